@@ -5,6 +5,9 @@ patterns, too: a pattern is allowed if everything that it can match is allowed.
 
 Scopes to administer, to manage and to resend also allow reading. One to administer allows resending, and managing if it is for all tenants.
 Scopes to read, to manage and to resend also cover a tenant's further endpoints.
+
+The tenant of an event in EVENTS is the destination that it is about, and a customer may have the same name. So a scope for only some
+tenants covers those events, and a route's copies of them, only if it names their destination.
 """
 from __future__ import annotations
 
@@ -20,6 +23,7 @@ from spillway.contract.patterns import fits
 PRODUCE, LEASE, ADMIN, READ, MANAGE, RESEND = range(6)  # Scope.action
 ACTIONS = ("produce", "lease", "admin", "read", "manage", "resend")
 ANY = "*"  # a pattern that everything matches; to ask for it is to ask for everything
+EVENTS = "spillway.events"  # the destination that gets events about failures
 OFFERED = "\x1eoffered"  # in place of a pattern: what `Directory.offered` has at the time. No name has this character
 TOKENS_MAX = 100_000  # each costs about 800 bytes in every process
 TOKENS_V1_MAX = 10_000  # replicas apply the limit, so it is fixed for each version of a token
@@ -75,6 +79,10 @@ class Link(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknow
         return tuple(Scope(action, pattern, self.tenant) for pattern in self.destinations or (OFFERED,)
                      for action in ((READ,) if self.read_only else (MANAGE, RESEND)))
 
+    def scopes_within(self, maker: Grants) -> tuple[Scope, ...]:
+        """Returns those of its scopes that its maker still has, for all tenants."""
+        return tuple(one for one in self.scopes if maker.allows(one.action, ANY if one.destinations == OFFERED else one.destinations))
+
 
 class Pattern:
     """A text in which '*' stands for any characters."""
@@ -99,7 +107,17 @@ class Pattern:
         return fits(self._parts, text) if len(self._parts) > 1 else text == self.text
 
 
-class Offer(Pattern):
+class Customers(Pattern):
+    """A pattern of destinations in a scope for only some tenants."""
+
+    __slots__ = ()
+
+    def covers(self, text: str) -> bool:
+        """See Pattern."""
+        return text != EVENTS and super().covers(text)
+
+
+class Offer(Customers):
     """Stands for the destinations that are offered to customers."""
 
     __slots__ = ("names",)
@@ -112,23 +130,25 @@ class Offer(Pattern):
 
     def covers(self, text: str) -> bool:
         """See Pattern."""
-        return text in self.names()
+        return text != EVENTS and text in self.names()
 
 
 class Grants:
     """Answers what some scopes allow together, and remembers the answers."""
 
-    __slots__ = ("_decisions", "_owners", "_scopes", "everything", "offer", "policy_of", "scopes")
+    __slots__ = ("_decisions", "_owners", "_scopes", "everything", "has_events", "offer", "policy_of", "scopes")
 
     def __init__(self, scopes: Sequence[Scope]) -> None:
         self.scopes = tuple(scopes)
         offer = self.offer = Offer() if any(s.destinations == OFFERED for s in scopes) else None
-        patterns = [(s, (offer if offer and s.destinations == OFFERED else Pattern(s.destinations), Pattern(s.tenants))) for s in scopes]
+        patterns = [(s, (offer if offer and s.destinations == OFFERED else _destinations(s), Pattern(s.tenants))) for s in scopes]
         self._scopes = tuple([pair for s, pair in patterns if _includes(s, action)] for action in range(len(ACTIONS)))
         self._owners = {action: [pair for s, pair in patterns if s.action >= READ and _includes(s, action)]
                         for action in (READ, MANAGE, RESEND)}
         self.policy_of: Callable[[str], Policy | None] | None = None
         """Returns a destination's policy, which says whose endpoint a tenant is."""
+        self.has_events: Callable[[str, str], bool] | None = None
+        """Returns whether a route copies events from EVENTS to a destination and tenant."""
         self._decisions: dict[tuple[int, str, str], bool] = {}
         self.everything = tuple(any(d.text == ANY and t.text == ANY for d, t in pairs) for pairs in self._scopes)
         """By action: whether it is allowed everywhere."""
@@ -142,6 +162,8 @@ class Grants:
 
     def allows(self, action: int, destination: str, tenant: str = ANY) -> bool:
         """Returns whether an action is allowed on a destination and a tenant. With a pattern, it must be allowed on all matches."""
+        if action > LEASE and self._has_events(destination, tenant):  # not remembered: routes change
+            return any(not isinstance(d, Customers) and d.covers(destination) and t.covers(tenant) for d, t in self._scopes[action])
         key = action, destination, tenant
         known = self._decisions.get(key)
         if known is None:
@@ -154,6 +176,9 @@ class Grants:
         if known or action < READ or (owner := self._owner(destination, tenant)) == tenant:  # not remembered: policies change
             return known
         return any(d.covers(destination) and t.covers(owner) for d, t in self._owners[action])
+
+    def _has_events(self, destination: str, tenant: str) -> bool:
+        return self.has_events is not None and self.has_events(destination, tenant)
 
     def _policy(self, destination: str) -> Policy | None:
         return None if self.policy_of is None else self.policy_of(destination)
@@ -195,7 +220,7 @@ class Grants:
         found = {t.text for d, t in self._scopes[action] if d.covers(destination)}
         if (policy := self._policy(destination)) is not None:
             found.update(name for d, t in self._owners.get(action, ()) if d.covers(destination) for name in endpoints_of(policy, t.text))
-        return found
+        return {name for name in found if not self._has_events(destination, name) or self.allows(action, destination, name)}
 
     def sees(self, destination: str, tenant: str) -> bool:
         """Returns whether the token may read about a destination and a tenant; see `covered`."""
@@ -208,6 +233,10 @@ class Grants:
     def lease_patterns(self) -> list[str]:
         """Returns the patterns of destinations that may be leased from."""
         return [d.text for d, _ in self._scopes[LEASE]]
+
+
+def _destinations(scope: Scope) -> Pattern:
+    return (Customers if ANY in scope.destinations and scope.tenants != ANY else Pattern)(scope.destinations)
 
 
 def _includes(scope: Scope, action: int) -> bool:

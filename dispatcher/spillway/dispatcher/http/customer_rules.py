@@ -4,8 +4,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from spillway.client.endpoints import Endpoint, HttpTarget
-from spillway.contract.http.customers import AWS, OAUTH2, TLS, URL, header_part, overriding, value_part
+from spillway.contract.http.customers import AWS, OAUTH2, TLS, URL, alike, header_part, overriding, value_part
 from spillway.contract.http.fields import CREDENTIALS
+from spillway.contract.http.headers import token_header
 from spillway.contract.http.secrets import has_values
 
 
@@ -40,6 +41,14 @@ def added_headers(own: Endpoint) -> frozenset[str]:
     which `permitted` cannot know."""
     theirs = own.set_by_customer
     return frozenset(name.lower() for name in own.headers if URL not in theirs and header_part(name) in theirs)
+
+
+def added_login(own: Endpoint) -> str:
+    """Returns the header of the login that a customer adds at a URL of the operator's, as `alike` reads it, or "". A request for which a
+    mapping gives that header goes without the login."""
+    theirs = own.set_by_customer
+    added = URL not in theirs and ((own.oauth2 is not None and OAUTH2 in theirs) or (own.aws is not None and AWS in theirs))
+    return alike(token_header(own.oauth2)) if added else ""
 
 
 def trusted_at_aws(own: Endpoint, target: HttpTarget) -> bool:

@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from itertools import islice
 from typing import Final
 
+from spillway.contract.http.customers import alike
 from spillway.dispatcher.http.batch_request import NOT_JSON, BatchFormat, id_of, uid_of
 from spillway.dispatcher.http.headers import REPLAY
 from spillway.dispatcher.http.result import Failure, Result
@@ -164,6 +165,9 @@ def body_with(mapped: Mapped, payload: bytes, headers: dict[str, str], content_t
             del headers[name]
         headers["Content-Type"] = content_type
     if mapped.headers:
+        taken = {alike(name) for name in mapped.headers}
+        for name in [name for name in headers if alike(name) in taken]:  # the message's
+            del headers[name]
         headers.update(mapped.headers)
     if mapped.method == "GET" or (mapped.method == "DELETE" and mapped.body is None):
         headers.pop("Content-Type", None)

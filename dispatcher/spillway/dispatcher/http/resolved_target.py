@@ -23,4 +23,5 @@ class ResolvedTarget(Target):
     url_has_secret: bool = False  # one was put in by reference
     referred: tuple[str, ...] = field(default=(), repr=False)  # the values of all secrets that were put in by reference
     customer_headers: frozenset[str] = frozenset()  # see `customer_rules.added_headers`
+    customer_login: str = ""  # see `customer_rules.added_login`
     aws_signer: SignsRequests | None = field(default=None, repr=False, compare=False)  # follows from `http`

@@ -105,6 +105,13 @@ class Sender:
             own.setdefault("authorization", f"Authorization: Basic {b64encode(':'.join(user).encode()).decode()}\r\n")
         self._own = own  # the target's headers, as Lines
         self._customer_headers = target.customer_headers
+        self._customer_login = target.customer_login
+        # Names, as `alike` reads them, that no header of a message may have: the receiver would see it beside the operator's.
+        self._taken = {alike(name) for name in own if name not in target.customer_headers}
+        if http.signing_secrets:
+            self._taken.update(SIGNATURE_HEADERS)
+        if http.oauth2 is not None:
+            self._taken.discard(alike(token_header(http.oauth2)))  # it comes with those of the message
         self._token_header = token_header(http.oauth2).lower()
         self._token_prefix = f"{http.oauth2.token_prefix} " if http.oauth2 else ""  # is no secret, and errors may name it
         self._withheld = _CREDENTIALS | {self._token_header} | own.keys() - _FOR_ANYBODY  # headers that other origins do not get
@@ -178,7 +185,7 @@ class Sender:
             method, endpoint = self._method, self.endpoint
             if line is not None:
                 method, endpoint = line.method or method, endpoint._replace(target=line.after(endpoint.target))
-            if self._aws_signer is not None:
+            if self._aws_signer is not None and not (line is not None and line.has(self._customer_login)):
                 lines = self._aws_signer.signed(method, endpoint, lines, payload, self._wall())
             if self._redirects_max:
                 return await self._post_and_follow(method, endpoint, payload, lines, deadline, line is not None)
@@ -189,11 +196,12 @@ class Sender:
     def _lines(self, payload: bytes, headers: Mapping[str, str], line: RequestLine | None) -> Lines:
         lines = self._defaults.copy()
         for name, value in headers.items():
-            lines[_IN_LOWER_CASE.get(name) or name.lower()] = f"{name}: {value}\r\n"
+            lower = _IN_LOWER_CASE.get(name)
+            if lower is not None or alike(name) not in self._taken:
+                lines[lower or name.lower()] = f"{name}: {value}\r\n"
         own = self._own
         if line is not None and self._customer_headers:
-            mapped = {alike(name) for name in line.header_names}
-            own = {name: text for name, text in own.items() if name not in self._customer_headers or alike(name) not in mapped}
+            own = {name: text for name, text in own.items() if name not in self._customer_headers or not line.has(alike(name))}
         lines.update(own)
         if self._signer is not None:
             for name, value in self._signer.headers(headers["Spillway-Message-Id"], payload, self._wall()).items():

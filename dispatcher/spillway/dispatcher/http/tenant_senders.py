@@ -11,7 +11,7 @@ from spillway.client.admin.convert import endpoint_from_pb
 from spillway.client.endpoints import Batch, Endpoint
 from spillway.contract.http.sealed import Owner, has_sealed, secrets_of
 from spillway.contract.http.secrets import SEALED, wrapper_names
-from spillway.dispatcher.http.customer_rules import trusted_at_aws
+from spillway.dispatcher.http.customer_rules import added_login, trusted_at_aws
 from spillway.dispatcher.http.failure_text import CLIENT_CERTIFICATE
 from spillway.dispatcher.http.keyring import Keyring
 from spillway.dispatcher.http.logins.aws import AwsSigner, signer_of
@@ -93,8 +93,8 @@ class TenantSenders:
 class TenantSender:
     """Sends the requests of one tenant, or of all that have no endpoint of their own."""
 
-    __slots__ = ("_aws_signer", "_fresh_until", "_lacks_value", "_sender", "_stored", "_tenant", "_token_server", "group", "lent",
-                 "own", "own_endpoint", "own_mapping", "refused_some", "signs_for_aws", "steps", "target", "values")
+    __slots__ = ("_aws_signer", "_customer_login", "_fresh_until", "_lacks_value", "_sender", "_stored", "_tenant", "_token_server",
+                 "group", "lent", "own", "own_endpoint", "own_mapping", "refused_some", "signs_for_aws", "steps", "target", "values")
 
     def __init__(self, group: TenantSenders, own: Endpoint, sealed_for: str | None = None, tenant: str | None = None) -> None:
         """`sealed_for` is the tenant, if `own` has sealed secrets."""
@@ -103,6 +103,7 @@ class TenantSender:
         self._stored = TenantTarget(group.target, group.sealed, own, sealed_for, group.shared.keyring, group.shared.secrets_dir)
         self.own = own = self._stored.own
         self.lent = self._stored.lent
+        self._customer_login = added_login(own)
         self.own_endpoint = bool(own.url or own.tls)  # so its failures say nothing about the destination
         self.signs_for_aws = own.aws is not None or self.lent.aws is not None
         self.refused_some = False  # its receiver has refused single messages of a batch, whatever the target says
@@ -151,7 +152,9 @@ class TenantSender:
     async def _prepare_and_post(self, payload: bytes, headers: Mapping[str, str], line: RequestLine | None) -> Result:
         try:
             sender = self.prepare()
-            if self._aws_signer is not None:
+            if line is not None and line.has(self._customer_login):
+                result = await sender.post(payload, headers, line)
+            elif self._aws_signer is not None:
                 result = await self._aws_signer.post(partial(sender.post, payload, headers, line), payload)
             elif self.target.http.oauth2 is None:
                 result = await sender.post(payload, headers, line)

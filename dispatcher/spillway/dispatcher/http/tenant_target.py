@@ -13,7 +13,7 @@ from spillway.contract.http.fields import CREDENTIALS, PRIVATE_ADDRESSES, with_t
 from spillway.contract.http.headers import token_header
 from spillway.contract.http.sealed import Owner
 from spillway.contract.http.secrets import SEALED_PREFIX
-from spillway.dispatcher.http.customer_rules import added_headers, lent_to, permitted
+from spillway.dispatcher.http.customer_rules import added_headers, added_login, lent_to, permitted
 from spillway.dispatcher.http.keyring import Keyring
 from spillway.dispatcher.http.logins.token_url import token_server
 from spillway.dispatcher.http.resolved_target import ResolvedTarget
@@ -80,7 +80,8 @@ class TenantTarget:
         owned_values = [*own_values.items(), *own.values.items()]
         referred = tuple(one for _, one in lent_values + owned_values if PEM_MARK not in one)
         http = _merged(stored, inherited, replace(own, aws=self.own.aws))
-        target = ResolvedTarget(name, http, http.url != (self.own.url or stored.url), referred, added_headers(self.own))
+        target = ResolvedTarget(name, http, http.url != (self.own.url or stored.url), referred, added_headers(self.own),
+                                added_login(self.own))
 
         seconds = SECRETS_SECONDS if self.own.secrets or stored.secrets else math.inf
         if (end := min(inherited_end, own_end)) < math.inf:

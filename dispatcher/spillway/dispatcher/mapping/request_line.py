@@ -4,6 +4,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from spillway.contract.http.customers import alike
+
 
 class RequestLine(NamedTuple):
     """Has a method, a path and a query, as they are sent. Each may be empty."""
@@ -11,7 +13,11 @@ class RequestLine(NamedTuple):
     method: str = ""
     path: str = ""  # begins with "/"
     query: str = ""
-    header_names: Iterable[str] = ()  # a customer's headers do not replace these
+    header_names: Iterable[str] = ()  # a customer's headers and login do not replace these
+
+    def has(self, header: str) -> bool:
+        """Returns whether the mapping gave a header, which is named as `alike` reads it."""
+        return bool(header) and any(alike(name) == header for name in self.header_names)
 
     def after(self, target: str) -> str:
         """Returns the path and query of a URL with these added."""

@@ -18,6 +18,7 @@ URL, OAUTH2, AWS, TLS = "url", "oauth2", "aws", "tls"  # the parts, beside each 
 ECHO = "(set_by_customer)"  # not a valid name, so older nodes refuse it
 _LOGIN = re.compile(r"\w+://[^/?#]*@")
 _AUTHORIZATION = "authorization"
+_AUTHORIZATION_ENTRY = re.compile(r"""[{,]\s*["']authorization["']\s*:""", re.IGNORECASE)
 
 
 def header_part(name: str) -> str:
@@ -44,7 +45,7 @@ def overriding(own: Any, lent: Any) -> list[str]:
         taken.add(alike(token_header(own.oauth2)))
     found = [header_part(name) for name in sorted(own.headers) if alike(name) in taken or (signed and steers(name))]
     found += [value_part(name) for name in sorted(own.values) if name in lent.values or name in lent.secrets or name in own.secrets]
-    if _AUTHORIZATION in taken:
+    if _AUTHORIZATION in taken or _maps_login(own if _maps_headers(own) else lent):
         found += [OAUTH2, AWS]
     elif (header := alike(token_header(own.oauth2))) in taken or (header != _AUTHORIZATION and (_maps_headers(own) or _maps_headers(lent))):
         found.append(OAUTH2)  # the customer's token URL chooses the value of that header
@@ -59,6 +60,12 @@ def _has_login(http: Any) -> bool:
 
 def _maps_headers(http: Any) -> bool:
     return bool(http.mapping and http.mapping.headers)
+
+
+def _maps_login(http: Any) -> bool:
+    """Returns whether a mapping plainly gives `Authorization`. Of other expressions, the dispatcher finds that out for each request."""
+    expression = http.mapping.headers.strip() if _maps_headers(http) else ""
+    return expression.startswith("{") and "null" not in expression and _AUTHORIZATION_ENTRY.search(expression) is not None
 
 
 def _has_aws(http: Any) -> bool:

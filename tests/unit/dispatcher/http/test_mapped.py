@@ -18,6 +18,7 @@ from spillway.v1 import http_pb2 as pb
 from tests.unit.dispatcher import broker_model
 from tests.unit.dispatcher.broker_model import FakeBroker, Gap
 from tests.unit.dispatcher.http.leased import guarded
+from tests.unit.dispatcher.http.logins.test_aws import Site
 from tests.unit.dispatcher.sending import connecting, local
 
 KEY = 'k3y-"0123456789"'
@@ -199,6 +200,33 @@ async def test_a_customers_header_does_not_replace_one_that_the_operators_mappin
     await api.deliver([1], own=own, mapping=mapping, **fields)
     sent = api.requests[0].headers
     assert [sent.get(name) for name in own["headers"]] == [sent["Spillway-Tenant"], None, "kept", "operator"]
+
+
+async def test_no_header_of_a_message_stands_beside_one_of_the_operator(api):
+    """Many servers read "_" as "-", and join the values."""
+    forged = dict.fromkeys(("X_Shared", "x-tenant-id", "X_MAPPED", "Webhook_Signature", "X_Free"), "rival")
+    await api.deliver([1], headers=forged, own={"headers": {"X_Tenant_Id": "acme", "X-Shared": "ours"}},
+                      mapping=HttpMapping(headers='{"X-Mapped": tenant}'), signing_secrets=("whsec_" + "c2VjcmV0" * 4,))
+    sent = api.requests[0].headers
+    assert [name for name, value in sent.items() if value == "rival"] == ["X_Free"]
+    assert all(name in sent for name in ("X_Tenant_Id", "X-Shared", "X-Mapped", "webhook-signature"))
+
+
+@pytest.mark.parametrize("fields", [{}, {"batch": Batch()}])
+@pytest.mark.parametrize("expression", ['{"Authorization": "ours"}', '{"author" + "ization": "ours"}'])
+@pytest.mark.parametrize("login", [{"oauth2": {"token_url": "http://127.0.0.1:1/", "client_id": "c"}},
+                                   {"aws": {"service": "sqs", "region": "r", "role_arn": "acme", "external_id": "id"}}])
+async def test_a_customers_login_does_not_replace_a_mapped_one(api, login, expression, fields):
+    api.shared.aws = Site().identities()
+    await api.deliver([1], own={**login, "set_by_customer": [*login]}, mapping=HttpMapping(headers=expression), **fields)
+    assert [one.headers.getall("Authorization") for one in api.requests] == [["ours"]]
+
+
+async def test_a_customers_login_works_beside_other_mapped_headers(api):
+    api.shared.aws = Site().identities()
+    own = {"aws": {"service": "sqs", "region": "r", "role_arn": "acme", "external_id": "id"}, "set_by_customer": ["aws"]}
+    await api.deliver([1], own=own, mapping=HttpMapping(headers='{"X-Account": tenant}'))
+    assert "Credential=acme" in api.requests[0].headers["Authorization"]
 
 
 async def test_lines_with_an_action_before_each_event(api):

@@ -20,6 +20,10 @@ function matches(pattern, name) {
 /** Returns "acme" for "acme#2". */
 export const ownerOf = (tenant) => tenant.replace(/#([2-9]|[1-3]\d)$/, "");
 
+/** A scope for only some tenants covers the events about failures only by their name. */
+const reaches = (scope, destination) =>
+  destination === "spillway.events" && scope.tenants !== "*" ? scope.destinations === destination : matches(scope.destinations, destination);
+
 const READERS = ["admin", "read", "manage", "resend"];
 
 /** Takes the answer of GetCaller. All but `may` is about what the token may read. */
@@ -27,7 +31,7 @@ export function accessOf(caller) {
   const open = !caller.scopes.length;
   const given = caller.scopes.map((one) => ({ ...one, action: lastWord(one.action) }));
   const scopes = open ? [{ action: "admin", destinations: "*", tenants: "*" }] : given.filter((one) => READERS.includes(one.action));
-  const tenants = (destination) => scopes.filter((one) => matches(one.destinations, destination)).map((one) => one.tenants);
+  const tenants = (destination) => scopes.filter((one) => reaches(one, destination)).map((one) => one.tenants);
   const allows = (scope, action) =>
     scope.action === action || (scope.action === "admin" && (action === "resend" || scope.tenants === "*"));
   const covers = (scope, tenant) => matches(scope.tenants, tenant) || (scope.action !== "admin" && matches(scope.tenants, ownerOf(tenant)));
@@ -39,7 +43,7 @@ export function accessOf(caller) {
     someTenant: scopes.some((one) => one.tenants !== "*"),
     /** Returns whether the token may "admin", "manage" or "resend" in a subject. What that does not name, it means all of. */
     may: (action, { destination = "*", tenant = "*" } = {}) =>
-      scopes.some((one) => allows(one, action) && matches(one.destinations, destination) && covers(one, tenant)),
+      scopes.some((one) => allows(one, action) && reaches(one, destination) && covers(one, tenant)),
     /** Returns the same for any destination, and if no tenant is named, for all tenants of one. */
     maySomewhere: (action, tenant = "*") => scopes.some((one) => allows(one, action) && covers(one, tenant)),
     whole: (destination) => tenants(destination).includes("*"),

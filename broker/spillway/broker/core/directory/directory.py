@@ -5,7 +5,7 @@ from bisect import insort
 from collections.abc import Container, Iterator, Sequence
 
 from msgspec.structs import replace
-from spillway.broker.core.access import TOKENS_MAX, TOKENS_V1_MAX, Grants, Link, Token, TokenV2
+from spillway.broker.core.access import EVENTS, TOKENS_MAX, TOKENS_V1_MAX, Grants, Link, Token, TokenV2
 from spillway.broker.core.directory.colocation import Colocation
 from spillway.broker.core.directory.commands import (
     CYCLE,
@@ -133,11 +133,19 @@ class Directory:
         return self._offered
 
     def inform(self, grants: Grants) -> Grants:
-        """Lets grants follow what they depend on: whose endpoint a tenant is, and what is offered. Returns them."""
-        grants.policy_of = self._policy_of
+        """Lets grants follow what they depend on: whose endpoint a tenant is, where events go, and what is offered. Returns them."""
+        grants.policy_of, grants.has_events = self._policy_of, self._has_events
         if grants.offer is not None:
             grants.offer.names = self.offered
         return grants
+
+    def event_targets(self) -> set[str]:
+        """Returns the names that get copies of the events about failures."""
+        route = self.routes.get(EVENTS)
+        return set() if route is None else {target.destination for one in self.routes_from(route) for target in one.targets}
+
+    def _has_events(self, destination: str, tenant: str) -> bool:
+        return tenant in self.destinations and destination in self.event_targets()
 
     def _policy_of(self, name: str) -> Policy | None:
         return None if (known := self.destinations.get(name)) is None else known.policy

@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 import grpc
+from spillway.broker.core.access import EVENTS
 from spillway.broker.core.diagnosis.incidents import Kind, Notice
 from spillway.broker.core.redaction import told
 from spillway.broker.errors import BrokerError, NotFound
@@ -26,7 +27,6 @@ from spillway.v1.queue_service_pb2 import OUTCOME_THROTTLED, Outcome, ProduceRec
 
 log = logging.getLogger(__name__)
 
-EVENTS = "spillway.events"
 STREAM = 0  # the number under which events are produced; clients' streams are numbered from 1
 SKIPPED = "A route has skipped copies for this tenant, because they did not fit into a budget or its filter failed. "
 STORE_SECONDS = 5.0  # an event that takes longer is sent again later, with the same dedup id
@@ -51,10 +51,7 @@ class Notices:
 
     def silent(self) -> set[bytes]:
         """Returns the destinations that get events, or copies of them."""
-        directory, found = self._meta.directory, {EVENTS}
-        if (route := directory.routes.get(EVENTS)) is not None:
-            found |= {target.destination for one in directory.routes_from(route) for target in one.targets}
-        return {name.encode() for name in found}
+        return {name.encode() for name in (EVENTS, *self._meta.directory.event_targets())}
 
     async def tell(self, notice: Notice) -> bool:
         """Stores an event, unless its destination is gone. Returns False if that is not possible now."""

@@ -208,18 +208,21 @@ class Authenticator:
     def _row(self, token_id: str) -> Token | Link | None:
         directory = self._directory()
         row = directory.tokens.get(token_id) or directory.links.by_id.get(token_id)
-        return None if isinstance(row, Link) and not self._accepts(row.maker) else row
+        return None if isinstance(row, Link) and not self._scopes_of(row) else row
 
-    def _accepts(self, credential: str) -> bool:
-        """Returns whether a link's maker is still valid. Each node decides this for itself, as files are not replicated."""
-        kind, _, name = credential.rpartition(":")
+    def _scopes_of(self, link: Link) -> tuple[Scope, ...]:
+        """Returns what a link allows now: nothing if its maker is no longer valid, and no more than its maker may do. Each node decides
+        this for itself, as files are not replicated."""
+        kind, _, name = link.maker.rpartition(":")
         if kind == "key":
-            return self._claims is not None and self._claims.still(name)
-        if kind == "file":
-            digest = bytes.fromhex(name)
-            return (self._admin is not None and self._admin.digest == digest) or (
-                self._declared is not None and self._declared.principal(digest) is not None)
-        return not name or name in self._directory().tokens
+            return link.scopes if self._claims is not None and self._claims.still(name) else ()
+        if kind != "file":
+            return link.scopes if not name or name in self._directory().tokens else ()
+        digest = bytes.fromhex(name)
+        if self._admin is not None and self._admin.digest == digest:
+            return link.scopes
+        maker = None if self._declared is None else self._declared.principal(digest)  # only such a token's scopes can change
+        return () if maker is None or maker.grants is None else link.scopes_within(maker.grants)
 
     async def _stored(self, token: str) -> Principal:
         token_id, _, secret = token.removeprefix(PREFIX).partition("_")
@@ -238,7 +241,8 @@ class Authenticator:
         if row.expires_ms and row.expires_ms <= self._now() * 1000:
             raise Unauthenticated(f"the token {token_id} has expired")
         if isinstance(row, Link):  # not remembered: they would displace the tokens of producers
-            return Principal(f"link {token_id} ({row.tenant})", Grants(row.scopes), token_id, row.digest, row.expires_ms / 1000, link=row)
+            return Principal(f"link {token_id} ({row.tenant})", Grants(self._scopes_of(row)), token_id, row.digest, row.expires_ms / 1000,
+                             link=row)
         known = self._known.get(token_id)
         if known is None or known[0] is not row:
             if len(self._known) >= KNOWN_MAX:
@@ -255,7 +259,10 @@ class Authenticator:
             return "" if self._admin is not None and self._admin.digest == principal.mark else "the admin token was changed"
         if isinstance(principal.mark, bytes):
             row = self._row(principal.key)
-            return "" if row is not None and row.digest == principal.mark else "the token was revoked"
+            if row is None or row.digest != principal.mark:
+                return "the token was revoked"
+            changed = isinstance(row, Link) and principal.grants is not None and principal.grants.scopes != self._scopes_of(row)
+            return "the scopes of the token that made the link were changed" if changed else ""
         if isinstance(principal.mark, tuple) and self._declared is not None:
             found = self._declared.principal(principal.mark[0])
             same = found is not None and (found.key, found.mark) == (principal.key, principal.mark)

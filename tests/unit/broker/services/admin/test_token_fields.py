@@ -47,6 +47,9 @@ async def test_what_cannot_be_sent_is_refused(leader, tenant, login, headers, er
     ({"headers": {"X-Shop": "1"}}, {"oauth2": SHOP, "set_by_customer": ["oauth2"]}, ["oauth2"]),
     ({"mapping": {"headers": "{}"}}, {"oauth2": SHOP, "set_by_customer": ["oauth2"]}, ["oauth2"]),
     ({"mapping": {"headers": "{}"}}, {"oauth2": LOGIN, "set_by_customer": ["oauth2"]}, []),
+    *(({"mapping": {"headers": headers}}, {"oauth2": LOGIN, "aws": {}, "set_by_customer": ["oauth2", "aws"]}, refused)
+      for headers, refused in (('{"A": 1, "authorization" : "Bearer " + values.?t.orValue("none")}', ["oauth2", "aws"]),
+                               ('{"X-Authorization": 1}', []), ('has(values.t) ? {"Authorization": values.t} : {}', []))),
     ({"headers": {"X-Other": "1"}}, {"oauth2": SHOP, "set_by_customer": ["oauth2"]}, [])])
 def test_a_customer_cannot_replace_a_header_of_the_operator_by_way_of_a_token(lent, own, refused):
     assert overriding(Endpoint(**own), HttpTarget(url=URL, **lent)) == refused

@@ -6,7 +6,7 @@ from urllib.parse import parse_qs
 
 import pytest
 from spillway.broker.core import directory as d
-from spillway.broker.core.access import ADMIN, MANAGE, READ, RESEND, Grants, Scope
+from spillway.broker.core.access import ADMIN, EVENTS, LEASE, MANAGE, PRODUCE, READ, RESEND, Grants, Scope
 from spillway.broker.core.directory import links
 from spillway.broker.core.tenant_settings import Subscription, TenantSettings
 from spillway.broker.errors import Unauthenticated
@@ -191,6 +191,46 @@ async def test_it_ends_with_the_token_that_made_it(leader, tmp_path, withdrawn):
         await holder(leader, made.pop(withdrawn), **files)
     for link in made.values():
         await holder(leader, link, **files)
+
+
+async def test_it_loses_what_its_maker_loses(leader, tmp_path):
+    def declare(scopes):
+        (tmp_path / "tokens").write_text(f'[[token]]\nname = "backend"\nfiles = ["text"]\nscopes = [{scopes}]')
+
+    (tmp_path / "text").write_text("t" * 40)
+    declare('{action = "admin"}')
+    declared = TokensFile(tmp_path / "tokens")
+    authenticator = Authenticator(True, lambda: leader.node.meta.directory, lambda: leader.now / 1000, declared=declared)
+    maker = await authenticator.by_header([f"Bearer {'t' * 40}"])
+    named, offered = await make(leader, maker, destinations=["d", "e*"]), await make(leader, maker)
+    before = await holder(leader, named, declared=declared)
+    assert not authenticator.refusal(before)
+
+    declare('{action = "resend", destinations = "d"}, {action = "admin", destinations = "e1"}, {action = "produce"}')
+    assert declared.poll() and "were changed" in authenticator.refusal(before)
+    assert (await holder(leader, named, declared=declared)).grants.scopes == (Scope(RESEND, "d", "acme"),)
+    with pytest.raises(Unauthenticated):
+        await holder(leader, offered, declared=declared)
+
+
+async def test_a_customer_named_like_a_destination_gets_no_events_about_it(leader):
+    """Neither by a pattern nor by what is offered, and not in the target of a route either."""
+    for name in "slack", "ops":
+        await leader.admin("CreateDestination", pb.CreateDestinationRequest(destination={"name": name}))
+    await leader.admin("CreateRoute", pb.CreateRouteRequest(route={"source": EVENTS, "targets": [
+        {"destination": "ops"}, {"destination": "d", "by_subscription": True}]}))
+
+    def grants(*scope):
+        return leader.node.meta.directory.inform(Grants([Scope(*scope)]))
+
+    link = await holder(leader, await make(leader, tenant="slack"))
+    for own in link.grants, grants(RESEND, "*", "slack"), grants(ADMIN, "*s", "sl*"), grants(PRODUCE, "spillway.*", "slack"):
+        assert not own.touches(EVENTS) and not own.sees(EVENTS, "slack") and not own.tenants(READ, EVENTS)
+        assert not any(own.allows(READ, name, "slack") or "slack" in own.tenants(READ, name) for name in ("ops", "d"))
+    assert grants(RESEND, "*", "slack").allows(RESEND, "slack", "slack") and grants(RESEND, "*", "acme").allows(RESEND, "ops", "acme")
+    for name in EVENTS, "ops":
+        assert grants(READ, name, "slack").allows(READ, name, "slack") and grants(ADMIN).allows(READ, name, "slack")
+    assert grants(LEASE).allows(LEASE, EVENTS)
 
 
 async def test_a_revoked_token_frees_the_room_of_its_links_and_makes_no_more(leader):
