@@ -79,7 +79,8 @@ def test_times_and_durations_that_say_what_they_are() -> None:
     """A Unix time has an @, and how long ago has a unit."""
     assert moment_or_ago("@1896076800") == moment_or_ago("20300131T080000Z") == datetime(2030, 1, 31, 8, tzinfo=UTC)
     assert moment_or_ago("2h") < moment_or_ago("1h") and seconds("31536000") == 365 * 86400
-    for text in ("3600", "@1896076800000"):
+    assert moment_or_ago("61m") < moment_or_ago("3600") < moment_or_ago("59m")
+    for text in ("2030", "203001", "20300131080000", "@1896076800000"):
         with pytest.raises(typer.BadParameter):
             moment_or_ago(text)
 
@@ -102,7 +103,6 @@ def test_what_pythons_csv_writes_is_read(cells: list[list[str]], delimiter: str)
 
 
 @pytest.mark.parametrize(("line", "says"), [
-    ('{"key": "k"}', "it has no payload"), ('{"payload": null}', "it has no payload"),
     ('{"payload": "a", "payload_base64": "YQ=="}', "both"),
     ('{"message": {"payload": "no base64!"}}', "not base64"), ('{"message": {"text": "a", "json": 1}}', "payload twice"),
     ('{"destination": "other", "message": {}}', "it is for 'other'"), ('{"payload": "", "deliver_at": 1798234567}', "Unix time"),
@@ -120,6 +120,15 @@ def test_an_empty_tenant_needs_a_word(file: Path) -> None:
         list(read(file, Form.TABLE, Record("d", b""), {"tenant": "who"}))
     assert [one.record.tenant for some in read(file, Form.TABLE, Record("d", b"", "rest"), {"tenant": "who"}) for one in some] == [
         "acme", "rest"]
+    assert [one.record.tenant for some in read(file, Form.TABLE, Record("d", b""), {"tenant": "who"}, nameless=True) for one in some] == [
+        "acme", ""]
+
+
+@pytest.mark.parametrize(("line", "warnings"), [('{"headers": {"kind": "ping"}}', 0), ('{"key": "k"}', 1), ('{"payload": null}', 1)])
+def test_a_record_without_a_payload_is_an_empty_message(file, capsys, line, warnings):
+    """If it has no headers either, it may be an event that was not meant as a record."""
+    assert [one.payload for one in records(file, f"{line}\n{line}\n")] == [b"", b""]
+    assert capsys.readouterr().err.count("warning") == warnings
 
 
 def test_tenants_as_csv() -> None:

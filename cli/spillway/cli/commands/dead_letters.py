@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from spillway.cli.commands.find import receipt_of
 from spillway.cli.frame.running import confirmed, run_admin
+from spillway.cli.frame.selection import KeyOption, WholeDestination, WholeTenant, selected_key
 from spillway.cli.options.shared import (
     HERE,
     Connection,
@@ -93,13 +94,16 @@ def reasons(
 
 
 @command(app, "add", examples=(
-    "spillway dead-letter add billing acme user-1 --reason 'order deleted'",
+    "spillway dead-letter add billing acme --key=user-1 --reason 'order deleted'",
     "spillway dead-letter add billing --stuck-for 1h --attempts 20 --dry-run",
-    "spillway dead-letter add billing --stuck-for 1h --yes"))
+    "spillway dead-letter add billing --whole-destination --stuck-for 1h --yes"))
 def add(
     destination: DestinationName,
     tenant: TenantName = None,
     key: KeyName = None,
+    key_option: KeyOption = None,
+    whole_tenant: WholeTenant = False,
+    whole_destination: WholeDestination = False,
     stuck_for: Annotated[float | None, typer.Option(parser=seconds, metavar="DURATION", help=(
         "Only messages that first failed at least this long ago."))] = None,
     attempts: Annotated[int | None, typer.Option(min=1, help="Only messages that failed at least this many times.")] = None,
@@ -111,6 +115,7 @@ def add(
 ) -> None:
     """Makes the first message of stuck queues a dead letter. The queues then continue with their next message. `spillway stuck` lists such
     queues, and `dead-letter redrive` puts the messages back."""
+    key = selected_key(tenant, key, key_option, whole_tenant, whole_destination, warns=yes)
 
     async def work(admin: Admin) -> int:
         async def skip(dry_run: bool) -> GivenUp:
@@ -134,10 +139,12 @@ def add(
 
 @command(app, "purge", examples=(
     "spillway dead-letter purge billing acme --dry-run",
-    "spillway dead-letter purge billing --yes"))
-def purge(destination: DestinationName, tenant: TenantName = None, only: Only = None, yes: Yes = False, dry_run: DryRun = False,
-          output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+    "spillway dead-letter purge billing --whole-destination --yes"))
+def purge(destination: DestinationName, tenant: TenantName = None, only: Only = None, whole_tenant: WholeTenant = False,
+          whole_destination: WholeDestination = False, yes: Yes = False, dry_run: DryRun = False, output: Format = Output.TABLE,
+          connection: Connection = HERE) -> None:
     """Removes the dead letters of a destination or tenant. This cannot be undone."""
+    selected_key(tenant, None, None, whole_tenant, whole_destination, warns=yes and only is None)
 
     async def work(admin: Admin) -> int:
         count = await admin.purge_dead_letters(destination, tenant, only=only, dry_run=True)
@@ -158,6 +165,9 @@ def redrive(
     destination: DestinationName,
     tenant: TenantName = None,
     key: KeyName = None,
+    key_option: KeyOption = None,
+    whole_tenant: WholeTenant = False,
+    whole_destination: WholeDestination = False,
     rate: Annotated[float, typer.Option(help="Put back at most this many per second; 0.1 to 100,000.")] = 100.0,
     only: Only = None,
     dry_run: DryRun = False,
@@ -165,6 +175,7 @@ def redrive(
     connection: Connection = HERE,
 ) -> None:
     """Puts dead letters back at the head of their queues. Their order is kept. If it is interrupted, run it again for the rest."""
+    key = selected_key(tenant, key, key_option, whole_tenant, whole_destination)
 
     async def work(admin: Admin) -> int:
         total = count = 0

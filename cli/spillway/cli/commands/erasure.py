@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 from spillway.cli.frame.running import confirmed, run_admin
+from spillway.cli.frame.selection import selected_key
 from spillway.cli.options.shared import HERE, Connection, DryRun, Format, Output, Yes, command
 from spillway.cli.output.formatting import plural, when
 from spillway.cli.output.json_values import plain
@@ -71,9 +72,18 @@ def erasure(tenant: Tenant, keys: Keys = None, output: Format = Output.TABLE, co
     run_admin(connection, show)
 
 
-@command(app, examples=("spillway unsuppress acme user-1",))
-def unsuppress(tenant: Tenant, keys: Keys = None, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+@command(app, examples=("spillway unsuppress acme --key=user-1", "spillway unsuppress acme --whole-tenant"))
+def unsuppress(
+    tenant: Tenant,
+    keys: Keys = None,
+    key_options: Annotated[list[str] | None, typer.Option("--key", metavar="ID", help="The key of a user; repeatable.")] = None,
+    whole_tenant: Annotated[bool, typer.Option("--whole-tenant", help="The tenant's own suppression; those of users stay.")] = False,
+    output: Format = Output.TABLE,
+    connection: Connection = HERE,
+) -> None:
     """Stores messages again after `erase --suppress`. Succeeds if nothing was suppressed."""
+    keys = [*(keys or ()), *(key_options or ())]
+    selected_key(tenant, keys[0] if keys else None, None, whole_tenant, False, warns=True)
 
     async def work(admin: Admin) -> int:
         return _print(await admin.lift_suppressions(tenant, keys or None), f"not suppressed: {_who(tenant, keys or [])}", output)

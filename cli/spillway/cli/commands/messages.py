@@ -35,7 +35,7 @@ def produce(
     destination: Annotated[str, typer.Argument(help="The destination, or the source of a route.", metavar="DESTINATION")],
     payload: Annotated[str | None, typer.Argument(help="The message. Without it, messages come from --file or standard input.",
                                                   metavar="PAYLOAD", show_default=False)] = None,
-    tenant: Annotated[str, typer.Option(help="Tenant that the messages belong to.")] = "",
+    tenant: Annotated[str | None, typer.Option(help="Tenant that the messages belong to.")] = None,
     key: Annotated[str, typer.Option(help="Ordering key within the tenant.")] = "",
     header: Annotated[list[str] | None, typer.Option(metavar="NAME=VALUE", help="Add a header; repeatable.")] = None,
     delay: Annotated[float | None, typer.Option(parser=seconds, metavar="DURATION", help=(
@@ -77,14 +77,14 @@ def produce(
                                  "--whole",
                                  param_hint="--json")
 
-    template = record_type(lane)(destination, b"", tenant, key, _headers(header or []), "", delay, deliver_at, ttl, dedup_id)
+    template = record_type(lane)(destination, b"", tenant or "", key, _headers(header or []), "", delay, deliver_at, ttl, dedup_id)
     if payload is not None:
         batches: Iterator[list[Numbered]] = iter([[Numbered(0, template._replace(payload=payload.encode(errors="surrogateescape")))]])
     else:
         form = Form.WHOLE if whole else Form.RECORDS if json_lines else Form.TABLE if table else Form.EVENTS if fields else Form.LINES
         if form is Form.LINES and file is not None and ".csv" in file.suffixes:
             remark("sending each line as it is, the header too; to send each row as a JSON object, use --csv")
-        batches = read(file, form, template, fields, delimiter)
+        batches = read(file, form, template, fields, delimiter, nameless=tenant == "")
 
     async def run() -> int:
         bar, total = _bar(file), 0

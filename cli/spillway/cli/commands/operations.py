@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 from spillway.cli.frame.running import confirmed, run_admin
+from spillway.cli.frame.selection import KeyOption, WholeDestination, WholeTenant, selected_key
 from spillway.cli.options.shared import (
     HERE,
     Connection,
@@ -134,10 +135,12 @@ def explain(destination: DestinationName, tenant: TenantName = None, key: KeyNam
     run_admin(connection, show)
 
 
-@command(app, examples=("spillway purge billing acme user-1 --dry-run", "spillway purge billing acme --yes"))
-def purge(destination: DestinationName, tenant: TenantName = None, key: KeyName = None, yes: Yes = False, dry_run: DryRun = False,
+@command(app, examples=("spillway purge billing acme --key=user-1 --dry-run", "spillway purge billing acme --whole-tenant --yes"))
+def purge(destination: DestinationName, tenant: TenantName = None, key: KeyName = None, key_option: KeyOption = None,
+          whole_tenant: WholeTenant = False, whole_destination: WholeDestination = False, yes: Yes = False, dry_run: DryRun = False,
           output: Format = Output.TABLE, connection: Connection = HERE) -> None:
     """Removes all messages of a destination, tenant or queue. This cannot be undone. Dead letters stay."""
+    key = selected_key(tenant, key, key_option, whole_tenant, whole_destination, warns=yes)
 
     def told(found: Purged) -> str:
         return f"{plural(found.messages, 'message')} of {plural(found.queues, 'queue')} of {subject(destination, tenant, key)}"

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 from spillway.cli.frame.running import run_admin
+from spillway.cli.frame.selection import KeyOption, WholeDestination, WholeTenant, selected_key
 from spillway.cli.options.shared import HERE, Connection, DestinationName, Format, KeyName, Output, TenantName, command
 from spillway.cli.output.formatting import plural, subject, told_failure, when
 from spillway.cli.output.json_values import plain
@@ -45,11 +46,13 @@ def stuck(
     run_admin(connection, show)
 
 
-@command(app, examples=("spillway retry billing", "spillway retry billing acme user-1"))
-def retry(destination: DestinationName, tenant: TenantName = None, key: KeyName = None, output: Format = Output.TABLE,
+@command(app, examples=("spillway retry billing", "spillway retry billing acme --key=user-1"))
+def retry(destination: DestinationName, tenant: TenantName = None, key: KeyName = None, key_option: KeyOption = None,
+          whole_tenant: WholeTenant = False, whole_destination: WholeDestination = False, output: Format = Output.TABLE,
           connection: Connection = HERE) -> None:
     """Retries stuck queues now, without waiting for their backoff. Also resumes deliveries that are parked after failures, but not what an
     operator paused or parked."""
+    key = selected_key(tenant, key, key_option, whole_tenant, whole_destination)
 
     async def work(admin: Admin) -> int:
         done = await admin.retry_stuck_queues(destination, tenant, key)

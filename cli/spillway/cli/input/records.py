@@ -5,9 +5,9 @@ import base64
 import enum
 import math
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +29,7 @@ _PROTOBUF_NAMES = {"dedupId": "dedup_id", "deliverAt": "deliver_at", "producerSe
 _PROTOBUF_LANES: dict[Any, str | None] = {0: None, "LANE_UNSPECIFIED": None, 1: "live", "LANE_LIVE": "live", 2: "bulk", "LANE_BULK": "bulk"}
 _OF_REQUEST = {"records", "producer_id", "producerId"}
 _OF_MESSAGE = {"id": "id", "headers": "headers", "payload": "payload_base64", "text": "payload", "json": "payload"}
+_EMPTY = "spillway: warning: records without a payload become empty messages; to send each line as it is, leave out --json"
 
 
 class Form(enum.Enum):
@@ -41,9 +42,10 @@ class Form(enum.Enum):
     TABLE = enum.auto()  # each row of a spreadsheet is a payload
 
 
-def read(file: Path | None, form: Form, template: Record, fields: Mapping[str, str], delimiter: str = "") -> Iterator[list[Numbered]]:
+def read(file: Path | None, form: Form, template: Record, fields: Mapping[str, str], delimiter: str = "", *,
+         nameless: bool = False) -> Iterator[list[Numbered]]:
     """Yields records in batches, as they arrive. Reads standard input if `file` is None. Fields that the input lacks come from
-    `template`."""
+    `template`. With `nameless`, an event whose tenant is empty belongs to the tenant without a name."""
     with _opened(file) as source:
         if form is Form.WHOLE:
             yield [Numbered(0, template._replace(payload=b"".join(iter(lambda: source.read(1 << 20) or b"", b""))))]
@@ -52,10 +54,11 @@ def read(file: Path | None, form: Form, template: Record, fields: Mapping[str, s
         if form is Form.LINES:
             yield from batches(text.lines(), lambda _, line: template._replace(payload=line) if line else None, lambda: text.taken)
         elif form is Form.RECORDS:
-            yield from batches(map(_unwrapped, values(text)), partial(record, template), lambda: text.taken)
+            warn_once = cache(partial(remark, _EMPTY))
+            yield from batches(map(_unwrapped, values(text)), partial(record, template, warn_once), lambda: text.taken)
         else:
             found = rows(text, delimiter) if form is Form.TABLE else values(text)
-            yield from batches(found, partial(event, template, fields), lambda: text.taken)
+            yield from batches(found, partial(event, template, fields, nameless), lambda: text.taken)
 
 
 @contextmanager
@@ -86,7 +89,7 @@ def _unwrapped(some: list[tuple[int, Value]]) -> list[tuple[int, Value]]:
     return found
 
 
-def record(template: Record, number: int, value: Value) -> Record:
+def record(template: Record, warn: Callable[[], None], number: int, value: Value) -> Record:
     """Makes a record of a JSON object with a payload, a tenant, a key and so on. Fields that it lacks come from `template`."""
     where = f"line {number}" if number else "an item"
     if not isinstance(value.parsed, dict):
@@ -109,6 +112,8 @@ def record(template: Record, number: int, value: Value) -> Record:
         if "lane" in found:
             template = record_type(found["lane"])(*template)
         changes["payload"] = _payload(found)
+        if not found.keys() & {"payload", "payload_base64", "headers"}:
+            warn()
     except typer.BadParameter as error:
         raise InvalidArgument(f"{where}: {name}", error.message) from None
     except (ValueError, TypeError, RecursionError, InvalidArgument) as error:
@@ -142,9 +147,7 @@ def _in_own_form(given: dict[str, Any], destination: str) -> dict[str, Any]:
 def _payload(found: Mapping[str, Any]) -> bytes:
     """Returns the payload of a record. Raises ValueError."""
     if "payload_base64" not in found:
-        if "payload" not in found:
-            raise ValueError('it has no payload; write "payload": "" for an empty message, or leave out --json to send each line as it is')
-        return _text(found["payload"]).encode()
+        return _text(found.get("payload", "")).encode()
     if found.get("payload", "") != "":
         raise ValueError("it has both payload and payload_base64; give one of them")
     text = _text(found["payload_base64"]).rstrip("=")  # protobuf allows both alphabets, with or without padding
@@ -159,12 +162,12 @@ def _text(value: Any) -> str:
     return value if isinstance(value, str) else encoded(value)
 
 
-def event(template: Record, fields: Mapping[str, str], number: int, value: Value) -> Record:
+def event(template: Record, fields: Mapping[str, str], nameless: bool, number: int, value: Value) -> Record:
     """Makes a record whose payload is a JSON value. `fields` names the fields of the value that are its tenant, key, id and so on."""
     where = f"line {number}" if number else "an item"
     found: dict[str, Any] = {name: _field(where, value.parsed, path) for name, path in fields.items()}
     if "tenant" in found and not found["tenant"].strip():
-        if not template.tenant:
+        if not template.tenant and not nameless:
             raise InvalidArgument(where, f"its field {fields['tenant']!r} is empty; fill it in, or give a default with --tenant")
         del found["tenant"]
     return template._replace(payload=value.raw, **found)

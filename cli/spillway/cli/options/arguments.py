@@ -4,6 +4,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
+import typer
 from spillway.client.programs.connecting import OPTIONS
 from typer.core import TyperCommand
 
@@ -25,7 +26,15 @@ class Command(TyperCommand):
             free = argument not in valued
         rest = super().parse_args(ctx, marked)
         ctx.params = {name: _unmarked(value) for name, value in ctx.params.items()}
+        self._check_yes(ctx, args[:args.index("--")] if "--" in args else args)
         return [_unmarked(one) for one in rest]
+
+    def _check_yes(self, ctx: Any, args: list[str]) -> None:
+        """Refuses `purge crm acme "$ID" --yes` for the id `-y`, which would select all keys."""
+        missing = [one for one in self.params if one.param_type_name == "argument" and ctx.params.get(one.name) in (None, (), [])]
+        if missing and "yes" in ctx.params and sum(one in ("--yes", "-y") for one in args) > 1 and not ctx.resilient_parsing:
+            raise typer.BadParameter("is given twice; if one of them is a name, put the options first, then --, then the names", ctx,
+                                     param_hint="--yes")
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
         """Lists arguments, then the command's own options, then those of the connection. See click.Command."""

@@ -147,6 +147,7 @@ def context_names(incomplete: str) -> list[str]:
 _BARE_NUMBER = re.compile(r"\d+(?:\.\d+)?")
 _UNIX_TIME = re.compile(r"@\d{1,10}(?:\.\d+)?")  # more digits are milliseconds
 _LIKE_A_TIME = re.compile(r"20[2-9]\d(?:0[1-9]|1[0-2])(?:0[1-9]|[12]\d|3[01])|[12]\d{9}(?:\d{3})?(?:\.\d+)?")  # 20300131, or Unix time
+_SECONDS_AGO = re.compile(r"(?!20[2-9]\d(?:0[1-9]|1[0-2])?$)\d{1,8}(?:\.\d+)?")  # not 2030 or 203001, nor a time with more digits
 _TIMES = "a time such as 2030-01-31T08:00:00Z, or @1896076800 for seconds since 1970"
 
 
@@ -179,8 +180,8 @@ def moment(text: str | datetime) -> datetime:
 
 
 def moment_or_ago(text: str | datetime) -> datetime:
-    """Parses a time, or a duration with a unit that says how long ago. Raises BadParameter."""
-    if isinstance(text, datetime) or not text.rstrip().endswith(("s", "m", "h", "d")):
+    """Parses a time, or a duration that says how long ago. Raises BadParameter."""
+    if isinstance(text, datetime) or not (text.rstrip().endswith(("s", "m", "h", "d")) or _SECONDS_AGO.fullmatch(text.strip())):
         if isinstance(text, str) and _BARE_NUMBER.fullmatch(text.strip()):
             raise typer.BadParameter(f"{text} could be a date, a duration or a Unix time; write 2h for two hours ago, or {_TIMES}")
         return moment(text)

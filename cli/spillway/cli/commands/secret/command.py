@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from spillway.cli.frame.running import connect, run_admin, run_async
 from spillway.cli.options.shared import HERE, Connection, DestinationName, DryRun, Format, Output, command, seconds
-from spillway.cli.output.formatting import when
+from spillway.cli.output.formatting import subject, when
 from spillway.cli.output.json_values import plain
 from spillway.cli.output.printing import print_json, remark, say
 
@@ -39,8 +39,9 @@ def rotate(
         if output is Output.JSON:
             print_json({"destination": destination, "tenant": tenant, **plain(made)})
         else:
-            remark("requests are signed with this secret alone:" if made.overlap_end_time is None else
-                   f"requests are signed with this secret, and until {when(made.overlap_end_time)} also as before:")
+            whose = f"requests of {subject(destination, tenant)}"
+            remark(f"{whose} are signed with this secret alone:" if made.overlap_end_time is None else
+                   f"{whose} are signed with this secret, and until {when(made.overlap_end_time)} also as before:")
             say(made.signing_secret)
         return 0
 

@@ -1,0 +1,81 @@
+"""Commands select what they say, whatever the ids are and whichever argument is missing."""
+import json
+import re
+
+import pytest
+from spillway.client import sync
+
+from tests.integration.cluster_process import ClusterProcesses
+from tests.shells import passed
+
+pytestmark = pytest.mark.xdist_group("selection")
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    processes = ClusterProcesses(tmp_path_factory.mktemp("node"), 1, ["--shards", "1"])
+    try:
+        processes.start()
+        yield processes.addresses[0]
+    finally:
+        processes.end()
+
+
+@pytest.fixture
+def run(node, command_line, monkeypatch):
+    monkeypatch.setenv("SPILLWAY_ADDRESS", node)
+    return command_line
+
+
+def fill(run, destination, *keys):
+    lines = "".join(json.dumps({"tenant": tenant, "key": key, "payload": "x"}) + "\n" for tenant in ("acme", "beta") for key in keys)
+    assert run("produce", destination, "--json", stdin=lines)[0] == 0
+
+
+@pytest.mark.parametrize(("n", "words", "removed", "warning"), [(n, *one) for n, one in enumerate([
+    (["acme", "--key=-y"], 1, ""), (["acme", "--key="], 0, ""), (["acme", "--whole-tenant"], 2, ""), (["--whole-destination"], 4, ""),
+    (["acme", "k"], 1, ""), (["acme"], 2, "--whole-tenant"), ([], 4, "--whole-destination")])])
+def test_what_a_purge_removes(run, n, words, removed, warning):
+    fill(run, f"purged-{n}", "-y", "k")
+    code, out, err = run("purge", f"purged-{n}", *words, "--yes", "-o", "json")
+    assert (code, json.loads(out)["messages"]) == (0, removed)
+    assert warning in err if warning else not err
+
+
+@pytest.mark.parametrize("command", ["purge", "retry", "dead-letter add", "dead-letter purge", "dead-letter redrive"])
+@pytest.mark.parametrize(("words", "says"), [(["--whole-tenant"], "needs TENANT"), (["acme", "--whole-destination"], "cannot be combined")])
+def test_options_that_disagree_with_the_arguments_are_refused(run, command, words, says):
+    code, _, err = run(*command.split(), "d", *words)
+    assert code == 2 and says in err
+
+
+@pytest.mark.parametrize("words", ["purge d acme -y --yes", "dead-letter add d acme --yes --yes", "dead-letter purge d -y -y",
+                                   "replay d acme -y --yes"])
+def test_an_id_that_reads_as_yes_selects_nothing(run, words):
+    code, _, err = run(*words.split())
+    assert code == 2 and "is given twice" in err
+
+
+def test_unsuppress_lifts_what_it_names(run, node):
+    with sync.Client(node) as client:
+        client.admin.erase_tenant("gone", suppress=True, wait=False)
+        client.admin.erase_users("gone", "-y", suppress=True, wait=False)
+        assert run("unsuppress", "gone", "--key=")[0] == run("unsuppress", "gone", "--key=a", "--whole-tenant")[0] == 2
+        assert run("unsuppress", "gone", "--key=-y")[0] == 0
+        assert client.admin.erasures("gone")[0].suppressed
+        assert run("unsuppress", "gone", "--whole-tenant")[::2] == (0, "")
+        assert not client.admin.erasures("gone")[0].suppressed and not client.admin.erasures("gone", "-y")[0].suppressed
+        assert "--whole-tenant" in run("unsuppress", "gone")[2]
+
+
+@pytest.mark.parametrize(("destination", "key"), [("crm", "-y"), ("hidden", "o'\u00a0$(touch ran)\u200b")])
+def test_a_pasted_remedy_concerns_its_own_queue(run, node, tmp_path, destination, key):
+    fill(run, destination, key, "other")
+    with sync.Client(node) as client, client.consumer(destination) as consumer:
+        for _ in range(4):
+            consumer.next_message(30).retry(3600)
+    told = run("explain", "--", destination, "acme", key)[1]
+    words, = passed("dash", ["spillway " + re.search("dead-letter add .*", told)[0]], tmp_path)
+    assert run(*words)[0] == 0
+    letters = json.loads(run("dead-letter", "list", destination, "-o", "json")[1])
+    assert [(one["tenant"], one["key"]) for one in letters] == [("acme", key)]
