@@ -9,6 +9,8 @@ from base64 import b64encode
 from datetime import UTC, datetime
 
 import pytest
+from spillway.client import InvalidArgument
+from spillway.web.incoming.hook_file import load_hooks
 from spillway.web.incoming.hook_headers import is_kept
 from standardwebhooks import Webhook
 
@@ -27,7 +29,8 @@ def hooks(server):
     folder = server.nodes.directory
     (folder / "secret").write_text(SECRET)
     (folder / "hooks.toml").write_text("".join(f'[[hook]]\nname = "{name}"\ndestination = "in"\n{more}\n' for name, more in {
-        "plain": "", **{name: f'sender = "{sender}"\nsecrets = ["file:secret"]' for name, sender in SIGNED.items()},
+        "plain": "", "gitlab": 'keep_headers = ["X-Gitlab-Token"]',
+        **{name: f'sender = "{sender}"\nsecrets = ["file:secret"]' for name, sender in SIGNED.items()},
         **{name: f'key_field = "{field}"' for name, field in KEYS.items()}}.items()))
     with serving(server.nodes, "--hooks", str(folder / "hooks.toml"), "--token", server.token, "--behind-proxy") as made:
         yield made
@@ -123,3 +126,17 @@ def test_signatures_and_what_describes_an_event_are_kept():
         x-twilio-signature i-twilio-idempotency-token idempotency-key x-event-key paypal-auth-algo paypal-cert-url x-shopify-shop-domain
         x-github-hook-installation-target-id x-author x-amz-sns-message-type x-slack-retry-num x-key-id"""
     assert not [name for name in names.split() if not is_kept(name)]
+
+
+def test_a_hook_keeps_the_headers_that_it_names(server, hooks):
+    headers = {"X-Gitlab-Token": "checked by the handler", "X-Api-Key": "other", "Authorization": f"Bearer {server.token}"}
+    for name, kept in ("gitlab", {"x-gitlab-token"}), ("plain", set()):
+        assert fetch(hooks, f"/hooks/{name}", data=b"{}", headers=headers)[0] == 200
+        assert server.take("in", 1)[0]["message"]["headers"].keys() & set(map(str.lower, headers)) == kept
+
+
+@pytest.mark.parametrize("name", ["Authorization", "cookie", "Spillway_Tenant", "Host", "a b", ""])
+def test_some_headers_cannot_be_kept(tmp_path, name):
+    (tmp_path / "hooks.toml").write_text(f'[[hook]]\nname = "a"\ndestination = "in"\nkeep_headers = ["{name}"]')
+    with pytest.raises(InvalidArgument, match=r"hook\[0\]\.keep_headers"):
+        load_hooks(tmp_path / "hooks.toml")

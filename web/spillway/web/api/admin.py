@@ -14,6 +14,7 @@ from spillway.v1 import admin_service_pb2, cluster_service_pb2
 from spillway.v1.token_pb2 import GetCallerResponse
 from spillway.web.api.json_form import parse, plain, wants_base64
 from spillway.web.api.response_cache import FRESH_SECONDS_MAX, Recent
+from spillway.web.api.strict_clients import as_in_0_4, is_strict
 from spillway.web.errors import Refusal
 from spillway.web.guards.parse_time import Work
 from spillway.web.guards.requests import token_of
@@ -54,9 +55,9 @@ class Administration:
 
         async def fetch() -> bytes:
             answer = await self._nodes.call(path, data, token, CALL_SECONDS if reads else CHANGE_SECONDS)
-            return _line(method, answer, wants_base64(request.headers))
+            return _line(method, answer, wants_base64(request.headers), is_strict(request.headers))
 
-        if name in SHARED and request.headers.get("Cache-Control") == "max-stale":
+        if name in SHARED and request.headers.get("Cache-Control") == "max-stale" and not is_strict(request.headers):
             answer = await self._recent.get(token, name.encode() + hashlib.sha256(data).digest(), fetch, SHARED[name])
             return web.Response(body=answer.body, content_type="application/json", headers={
                 "Spillway-Time": str(answer.unix_ms), "Age": str(max(0, int(time.time() - answer.unix_ms / 1000)))})
@@ -79,7 +80,7 @@ class Administration:
             async with aclosing(self._nodes.stream(path, data, token_of(request))) as parts:
                 async for part in parts:
                     await response.prepare(request)
-                    await response.write(_line(method, part))
+                    await response.write(_line(method, part, strict=is_strict(request.headers)))
         except Refusal as refusal:
             if not response.prepared:
                 raise
@@ -87,5 +88,6 @@ class Administration:
         return response
 
 
-def _line(method: Any, data: bytes, base64: bool = False) -> bytes:
-    return msgspec.json.encode(plain(GetMessageClass(method.output_type).FromString(data), base64)) + b"\n"
+def _line(method: Any, data: bytes, base64: bool = False, strict: bool = False) -> bytes:
+    value = plain(GetMessageClass(method.output_type).FromString(data), base64)
+    return msgspec.json.encode(as_in_0_4(method.output_type, value) if strict else value) + b"\n"

@@ -11,6 +11,7 @@ from spillway.contract.files.text import parse_toml, text_of
 from spillway.contract.http.secrets import SYMMETRIC, signing_key
 from spillway.contract.limits import NAME_BYTES_MAX
 from spillway.web.api.shape_errors import misfit
+from spillway.web.incoming.hook_headers import may_be_kept
 from spillway.web.incoming.signatures import SENDERS, STANDARD
 
 
@@ -23,6 +24,7 @@ class Hook(msgspec.Struct, forbid_unknown_fields=True):
     secrets: list[str] = []
     tenant: str = ""
     key_field: str = ""
+    keep_headers: list[str] = []
 
 
 class _File(msgspec.Struct, forbid_unknown_fields=True):
@@ -44,6 +46,10 @@ def load_hooks(path: Path) -> dict[str, Hook]:
         if not re.fullmatch(r"[\w-]+", hook.name, re.ASCII) or hook.name in hooks:
             raise InvalidArgument(f"{where}.name", "must be unique, and have only letters, digits, '_' and '-'")
         _check_target(where, hook)
+        hook.keep_headers = [name.lower() for name in hook.keep_headers]
+        if not all(map(may_be_kept, hook.keep_headers)):
+            raise InvalidArgument(f"{where}.keep_headers", "must be names of headers, other than Authorization, Cookie, Spillway-* and "
+                                                           "those of the connection")
         if (hook.secrets or hook.sender is not None) and hook.sender not in SENDERS:
             raise InvalidArgument(f"{where}.sender", f"must be one of: {', '.join(SENDERS)}")
         hook.secrets = [_secret(f"{where}.secrets[{n}]", one, path.parent) for n, one in enumerate(hook.secrets)]

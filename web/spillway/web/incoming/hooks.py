@@ -64,7 +64,7 @@ class Hooks:
         """Checks the signature of a request to a hook that has secrets. Raises Refusal."""
         hook = self._hooks[request.match_info["name"]]
         with self._unchecked:
-            headers = _headers(request)
+            headers = _headers(request, hook)
             if why := fault(sender := sender_of(hook.sender or "", headers), hook.secrets, headers, body, time.time()):
                 raise Refusal("UNAUTHENTICATED", why, sender.header)
         return "", f"/hooks/{hook.name}"
@@ -80,7 +80,7 @@ class Hooks:
             field = partial(_text, event, _fields(event) if event else {})
             if hook.sender == "slack" and field("type") == "url_verification":
                 return json_response({"challenge": field("challenge")})
-            wanted = _request(hook, _headers(request), body, field)
+            wanted = _request(hook, _headers(request, hook), body, field)
             carry_trace(request, wanted)
         if hook.secrets:
             response = await self._store_signed(hook, wanted)
@@ -105,9 +105,9 @@ class Hooks:
         return response
 
 
-def _headers(request: web.Request) -> dict[str, str]:
+def _headers(request: web.Request, hook: Hook) -> dict[str, str]:
     names = dict.fromkeys(map(str.lower, request.headers))
-    return {name: header_text(", ".join(request.headers.getall(name))) for name in names if is_kept(name)}
+    return {name: header_text(", ".join(request.headers.getall(name))) for name in names if is_kept(name) or name in hook.keep_headers}
 
 
 def _event(body: bytes) -> bytes:
