@@ -9,6 +9,7 @@ scripts/released.json has what users of the last release can rely on. It is in t
 | settings | settings of nodes |
 | values | values of the Helm chart |
 | protos | messages and services of `spillway.v1`, by the category FILE of `buf breaking` |
+| changelog | the words of each released section of CHANGELOG.md; its links may follow pages that move |
 """
 from __future__ import annotations
 
@@ -16,6 +17,7 @@ import argparse
 import ast
 import enum
 import functools
+import hashlib
 import importlib
 import inspect
 import json
@@ -133,7 +135,7 @@ def lost_calls(name: str, released: str, today: str) -> Iterator[str]:
             yield f"{name}: {parameter} is new, and must be given"
 
 
-# Commands, settings, values
+# Commands, settings, values, the changelog
 
 
 def commands() -> dict[str, str]:
@@ -192,6 +194,12 @@ def values(chart: Any = None, path: str = "") -> list[str]:
     return sorted(found)
 
 
+def changelog(text: str) -> dict[str, str]:
+    """Returns version -> a digest of what its section says."""
+    sections = re.findall(r"^## (\S+)[^\n]*(.*?)(?=^## |\Z)", re.sub(r"\]\([^)]*\)", "]", text), re.MULTILINE | re.DOTALL)
+    return {version: hashlib.sha256(" ".join(words.split()).encode()).hexdigest()[:16] for version, words in sections}
+
+
 # Protos
 
 
@@ -223,7 +231,8 @@ def today() -> dict[str, Any]:
     """Returns what users can rely on today, except for the protos."""
     from spillway.contract.version import VERSION
 
-    return {"version": VERSION, "python": python(), "commands": commands(), "settings": settings(), "values": values()}
+    return {"version": VERSION, "python": python(), "commands": commands(), "settings": settings(), "values": values(),
+            "changelog": changelog((ROOT / "CHANGELOG.md").read_text())}
 
 
 def lost(released: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
@@ -241,6 +250,8 @@ def lost(released: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
             found += [f"{command} {word} is gone" for word in words.split() if word not in now["commands"][command].split()]
     for part, what in (("settings", "the setting"), ("values", "the chart's value")):
         found += [f"{what} {one} is gone" for one in released[part] if one not in now[part]]
+    found += [f"the section {version} of CHANGELOG.md is not as it was released; put new entries into the unreleased section"
+              for version, digest in released["changelog"].items() if now["changelog"].get(version) != digest]
     return found
 
 

@@ -21,6 +21,7 @@ BREAKS = (
     ("client/spillway/client/client.py", r"\blinger\b", "patience", "spillway.client.Client.producer: linger is gone"),
     ("cli/spillway/cli/commands/messages.py", r"\bdedup_id\b", "unique_id", "spillway produce --dedup-id= is gone"),
     ("broker/spillway/broker/config.py", r"\bzone\b", "room", "the setting zone is gone"),
+    ("CHANGELOG.md", r"^- Customers that chose", "- A later fix.\n- Customers that chose", "the section 0.4.0 of CHANGELOG.md is not as"),
     ("helm/spillway/values.yaml", r"^clusterDomain:", "domain:", "the chart's value clusterDomain is gone"),
     ("protos/spillway/v1/message.proto", r"\bpayload = 3;", "payload = 4;", 'field "3" with name "payload" on message "Message"'),
     ("protos/spillway/v1/queue_service.proto", r"\brpc Ack\(stream ", "rpc Ack(", '"QueueService" changed from client streaming'),
@@ -44,6 +45,7 @@ def test_a_change_that_breaks_programs_is_found(tmp_path: Path) -> None:
     """The check finds a break in every kind of thing that is released: parameters, flags, settings, values, fields and calls."""
     for folder in (*SOURCES, "helm", "scripts"):
         shutil.copytree(ROOT / folder, tmp_path / folder)
+    shutil.copy(ROOT / "CHANGELOG.md", tmp_path)
     for file, word, instead, _ in BREAKS:
         text, count = re.subn(word, instead, (tmp_path / file).read_text(), flags=re.MULTILINE)
         assert count, f"{file} has no {word}: break something else"
@@ -69,6 +71,14 @@ def test_a_change_that_breaks_programs_is_found(tmp_path: Path) -> None:
 def test_calls_that_were_possible(script: ModuleType, released: str, today: str, said: list[str]) -> None:
     """More may be possible; what was possible stays, and means the same."""
     assert list(script.lost_calls("f", released, today)) == said
+
+
+def test_a_released_section_keeps_its_words(script):
+    """Its date, its line ends and the targets of its links may change, and so may other sections."""
+    released = script.changelog("## 2 (unreleased)\n\n- See [it](a.md) now.\n\n## 1\n\n- Old.\n")
+    later = "## 3\n\n- New.\n\n## 2 (2030-01-31)\n\n- See [it](b/a.md#c)\n  now.\n\n## 1\n\n- Old.\n"
+    assert released.items() < script.changelog(later).items()
+    assert script.changelog(later.replace("now", "soon"))["2"] != released["2"]
 
 
 def test_a_release_is_noted(script: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
