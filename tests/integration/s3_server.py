@@ -3,17 +3,18 @@
     def test_something(s3):                       # this process, and those that it starts, are logged in
         store = open_store(s3.new_bucket() + "/prefix")
 
-moto does not check signatures here. `failing_s3` stands for a store that refuses.
+moto does not check signatures here. `failing_s3` stands for a store that refuses, and `strict_s3` for one that refuses some requests.
 """
 from __future__ import annotations
 
+import http.client
 import itertools
 import os
 import subprocess
 import sys
 import threading
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -92,15 +93,50 @@ def failing_s3(status: int | None, code: str = "") -> Iterator[str]:
         def log_message(self, *_: object) -> None:
             pass
 
+    with _serving(Handler) as endpoint:
+        try:
+            yield endpoint
+        finally:
+            over.set()
+
+
+@contextmanager
+def strict_s3(s3: S3Server, refusal: Callable[[BaseHTTPRequestHandler], tuple[int, str] | None]) -> Iterator[str]:
+    """Yields the endpoint of a server in front of moto. `refusal` may give a status, and the XML inside the error."""
+    class Handler(BaseHTTPRequestHandler):
+        def respond(self) -> None:
+            body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            if refused := refusal(self):
+                status, body = refused[0], f"<Error>{refused[1]}</Error>".encode()
+                headers = [("Content-Length", str(len(body)))]
+            else:
+                behind = http.client.HTTPConnection(s3.url.removeprefix("http://"), timeout=60)
+                behind.request(self.command, self.path, body, dict(self.headers))
+                with behind.getresponse() as response:
+                    status, headers, body = response.status, response.getheaders(), response.read()
+                behind.close()
+            self.send_response_only(status)
+            for header in headers:
+                self.send_header(*header)
+            self.end_headers()
+            self.wfile.write(body)
+
+        do_GET = do_PUT = do_POST = do_DELETE = do_HEAD = respond
+
+    with _serving(Handler) as endpoint:
+        yield endpoint
+
+
+@contextmanager
+def _serving(handler: type[BaseHTTPRequestHandler]) -> Iterator[str]:
     class Server(ThreadingHTTPServer):
         request_queue_size = 64
 
-    with Server(("127.0.0.1", 0), Handler) as server:
+    with Server(("127.0.0.1", 0), handler) as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
         try:
             yield f"http://127.0.0.1:{server.server_port}"
         finally:
-            over.set()
             server.shutdown()
             thread.join()

@@ -18,7 +18,8 @@ from spillway.client.model import BackupProgress
 from spillway.contract import backup as format_
 from spillway.contract.backup import LENGTH, META_GROUP, BackupInvalid, Chain, GroupFile, Manifest, encode_manifest, file_name
 from spillway.contract.snapshot import ChunkInvalid
-from spillway.contract.stores import Bucket, StoreError, Upload, locate
+from spillway.contract.stores import Bucket, Interrupted, StoreError, Upload, locate
+from spillway.contract.stores.bucket import BEGINS_MAX
 from spillway.v1 import cluster_service_pb2 as pb
 
 SILENCE_SECONDS = 30.0  # a node may need 10 s to find the leader and to get ready; then chunks follow each other
@@ -111,6 +112,13 @@ class ChunkReader:
     async def read(self, stub: Any) -> None:
         """Asks a node for the group, and writes its file from the beginning. Raises Unavailable if the stream broke off or came damaged;
         then another attempt may succeed. Also raises BackupError and grpc.aio.AioRpcError."""
+        with _translated():
+            for _ in range(BEGINS_MAX - 1):
+                with contextlib.suppress(Interrupted):
+                    return await self._read(stub)
+            return await self._read(stub)
+
+    async def _read(self, stub: Any) -> None:
         self.close()
         file = self._file = self._writer.open(self._group)
         chain, digest, size = Chain(self._group), hashlib.sha256(), 0
@@ -131,8 +139,7 @@ class ChunkReader:
                 framed = LENGTH.pack(len(part.chunk)) + part.chunk
                 digest.update(framed)
                 size += len(framed)
-                with _translated():
-                    await file.write(framed)
+                await file.write(framed)
                 self._writer.wrote(size)
             if not chain.complete:
                 raise ChunkInvalid("the stream ended early")
@@ -143,8 +150,7 @@ class ChunkReader:
         finally:
             call.cancel()
 
-        with _translated():
-            await file.finish()
+        await file.finish()
         self._writer.add(GroupFile(self._group, chain.index, chain.term, chain.rows, size, digest.hexdigest()))
 
     def close(self) -> None:

@@ -13,9 +13,9 @@ from pathlib import Path
 
 from spillway.contract.stores.bucket import Bucket, Upload
 from spillway.contract.stores.directory import Directory
-from spillway.contract.stores.store import Missing, Store, StoreError
+from spillway.contract.stores.store import Cold, Interrupted, Missing, Store, StoreError
 
-__all__ = ["Bucket", "Directory", "Missing", "Store", "StoreError", "Upload", "locate", "open_store"]
+__all__ = ["Bucket", "Cold", "Directory", "Interrupted", "Missing", "Store", "StoreError", "Upload", "locate", "open_store"]
 
 
 def open_store(url: str) -> Store:

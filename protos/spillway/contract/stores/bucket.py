@@ -13,20 +13,29 @@ import re
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from spillway.contract.stores import clouds
-from spillway.contract.stores.store import Missing, Store, StoreError, checked_folder, checked_path
+from spillway.contract.stores.store import Cold, Interrupted, Missing, Store, StoreError, checked_folder, checked_path
 
 if TYPE_CHECKING:
     from obstore import WritableFile
-    from obstore.store import AzureStore, GCSStore, S3Store
+    from spillway.contract.stores.clouds import Client
 
 REQUESTS_MAX = 32  # at once in a process; each has a thread
 PART_BYTES = 16 << 20  # of a large object, in one request. S3 takes 10,000 parts, so an object may have 156 GiB
+BEGINS_MAX = 3  # of a request or an upload: it may need new credentials, and then a checksum
 _URL = re.compile(r"(s3|gs|az)://([A-Za-z0-9][\w.-]*)(?:/([^?#]*))?", re.ASCII)
 _THREADS = ThreadPoolExecutor(REQUESTS_MAX, "store")  # its own, so that a store that hangs holds up nothing else
 _T = TypeVar("_T")
+
+
+class _Link(NamedTuple):
+    """Is obstore's client, with what it was made of."""
+
+    client: Client
+    credentials: Callable[[], object]
+    checksums: bool
 
 
 class Bucket(Store):
@@ -40,28 +49,29 @@ class Bucket(Store):
         self._scheme, self._bucket, self._prefix = found[1], found[2], checked_folder(found[3] or "")
         self.url = url.removesuffix("/")
         self._connecting = threading.Lock()
-        self._client: S3Store | GCSStore | AzureStore | None = None
+        self._link: _Link | None = None
+        self._looks = 0  # for new credentials; requests that are refused together share one
 
     async def put(self, path: str, data: bytes) -> None:
-        await _in_thread(self._put, checked_path(path), data)
+        await _in_thread(self._request, checked_path(path), "written", lambda client: client.put(path, data, use_multipart=False))
 
     async def get(self, path: str, start: int = 0, end: int | None = None) -> bytes:
         return await _in_thread(self._get, checked_path(path), start, end)
 
     async def list(self, folder: str) -> dict[str, int]:
-        objects = self._objects(checked_folder(folder), 1000)
-        return await _in_thread(lambda: dict(sorted(objects)))
+        folder = checked_folder(folder)
+        return await _in_thread(self._request, folder, "listed", lambda client: dict(sorted(_objects(client, folder, 1000))))
 
     async def folders(self, folder: str) -> builtins.list[str]:
         return await _in_thread(self._folders, checked_folder(folder))
 
     async def delete(self, path: str) -> None:
         with contextlib.suppress(Missing):
-            await _in_thread(self._delete, checked_path(path))
+            await _in_thread(self._request, checked_path(path), "deleted", lambda client: client.delete(path))
 
     async def is_empty(self) -> bool:
         """Tells whether the store has no object, without listing them all."""
-        return not await _in_thread(lambda: any(self._objects("", 2)))
+        return not await _in_thread(self._request, "", "listed", lambda client: any(_objects(client, "", 2)))
 
     def upload(self, path: str) -> Upload:
         """Begins an object that is written piece by piece."""
@@ -73,53 +83,55 @@ class Bucket(Store):
 
     def size(self, path: str) -> int:
         """Returns the size of an object, and blocks meanwhile. Raises Missing, here also for a missing bucket."""
-        with self._request(path, "read") as client:
-            return int(client.head(path)["size"])
-
-    def _put(self, path: str, data: bytes) -> None:
-        with self._request(path, "written") as client:
-            client.put(path, data, use_multipart=False)
+        return int(self._request(path, "read", lambda client: client.head(path))["size"])
 
     def _get(self, path: str, start: int, end: int | None) -> bytes:
-        with self._request(path, "read") as client:
-            if not start and end is None:
-                return bytes(client.get(path).bytes())
-            try:
-                if end is None or start < end:
-                    return bytes(client.get(path, options={"range": {"offset": start} if end is None else (start, end)}).bytes())
-            except Exception as error:
-                if not clouds.is_beyond_the_end(error):
-                    raise
-                return b""
-            client.get(path, options={"head": True})  # an empty range of a missing object is missing, too
-            return b""
-
-    def _objects(self, folder: str, at_once: int) -> Iterator[tuple[str, int]]:
-        with self._request(folder, "listed") as client:
-            for page in client.list(folder or None, chunk_size=at_once):
-                # The clouds' consoles mark a new folder with an empty object of its name.
-                yield from ((found["path"], found["size"]) for found in page if found["path"] != folder)
+        return self._request(path, "read", lambda client: _range(client, path, start, end))
 
     def _folders(self, folder: str) -> builtins.list[str]:
-        with self._request(folder, "listed") as client:
-            return sorted(path.rpartition("/")[2] for path in client.list_with_delimiter(folder or None)["common_prefixes"])
+        found = self._request(folder, "listed", lambda client: client.list_with_delimiter(folder or None))
+        return sorted(path.rpartition("/")[2] for path in found["common_prefixes"])
 
-    def _delete(self, path: str) -> None:
-        with self._request(path, "deleted") as client:
-            client.delete(path)
+    def _request(self, path: str, verb: str, work: Callable[[Client], _T]) -> _T:
+        """Does some work with the client, and again if what made it fail is gone."""
+        def attempt() -> _T:
+            return self._attempt(path, verb, None, lambda link: work(link.client))
 
-    @contextlib.contextmanager
-    def _request(self, path: str, verb: str) -> Iterator[S3Store | GCSStore | AzureStore]:
-        """Yields the client, which the first request makes, and translates its errors."""
+        for _ in range(BEGINS_MAX - 1):
+            with contextlib.suppress(Interrupted):
+                return attempt()
+        return attempt()
+
+    def _attempt(self, path: str, verb: str, link: _Link | None, work: Callable[[_Link], _T]) -> _T:
+        """Uses a link, or else the present one, which the first request makes. Translates errors."""
+        looks = self._looks
         try:
-            with self._connecting:
-                if self._client is None:
-                    self._client = clouds.connect(self._scheme, self._bucket, self._prefix)
-            yield self._client
+            if link is None:
+                with self._connecting:
+                    link = self._link = self._link or self._connect(False)
+            return work(link)
         except Exception as error:  # obstore raises its own and many built-in ones, and passes on those of botocore
             if verb in ("read", "deleted") and clouds.is_missing_object(error):
                 raise Missing(f"{self.where(path)} does not exist") from None
-            raise StoreError(f"{self.where(path)} cannot be {verb}: {clouds.reason(error)}") from None
+            kind = Cold if clouds.is_cold(error) else Interrupted if link and self._mend(link, looks, verb, error) else StoreError
+            raise kind(f"{self.where(path)} cannot be {verb}: {clouds.reason(error)}") from None
+
+    def _mend(self, link: _Link, looks: int, verb: str, error: Exception) -> bool:
+        """Replaces a link if another may succeed where it has failed. Returns whether to try again."""
+        checksums = verb == "written" and self._scheme == "s3" and not link.checksums and clouds.wants_checksum(error)
+        if not checksums and not clouds.is_refused_login(error):
+            return clouds.is_idle_timeout(error)
+        with self._connecting:
+            if self._link is link and (checksums or looks == self._looks):
+                with contextlib.suppress(Exception):  # the first error says more
+                    new = self._connect(checksums or link.checksums)
+                    if checksums or new.credentials() != link.credentials():
+                        self._link = new
+                self._looks += 1
+            return self._link is not link
+
+    def _connect(self, checksums: bool) -> _Link:
+        return _Link(*clouds.connect(self._scheme, self._bucket, self._prefix, checksums), checksums)
 
 
 class Upload:
@@ -130,6 +142,7 @@ class Upload:
         self._bucket = bucket
         self._path = path
         self._file: WritableFile | None = None
+        self._link: _Link | None = None  # of the file
 
     async def write(self, data: bytes) -> None:
         """Appends to the object, and waits while the store is behind. Raises StoreError."""
@@ -144,12 +157,14 @@ class Upload:
         self._file = None
 
     def _with_file(self, work: Callable[[WritableFile], object]) -> None:
-        with self._bucket._request(self._path, "written") as client:
+        def opened(link: _Link) -> None:
             if self._file is None:
                 from obstore import open_writer
 
-                self._file = open_writer(client, self._path, buffer_size=PART_BYTES, max_concurrency=2)
+                self._file, self._link = open_writer(link.client, self._path, buffer_size=PART_BYTES, max_concurrency=2), link
             work(self._file)
+
+        self._bucket._attempt(self._path, "written", self._link, opened)
 
 
 class _Download(io.RawIOBase):
@@ -170,6 +185,26 @@ class _Download(io.RawIOBase):
         self._position += len(data)
         self._ended = len(data) < len(buffer)
         return len(data)
+
+
+def _objects(client: Client, folder: str, at_once: int) -> Iterator[tuple[str, int]]:
+    for page in client.list(folder or None, chunk_size=at_once):
+        # The clouds' consoles mark a new folder with an empty object of its name.
+        yield from ((found["path"], found["size"]) for found in page if found["path"] != folder)
+
+
+def _range(client: Client, path: str, start: int, end: int | None) -> bytes:
+    if not start and end is None:
+        return bytes(client.get(path).bytes())
+    try:
+        if end is None or start < end:
+            return bytes(client.get(path, options={"range": {"offset": start} if end is None else (start, end)}).bytes())
+    except Exception as error:
+        if not clouds.is_beyond_the_end(error):
+            raise
+        return b""
+    client.get(path, options={"head": True})  # an empty range of a missing object is missing, too
+    return b""
 
 
 async def _in_thread(work: Callable[..., _T], *arguments: Any) -> _T:

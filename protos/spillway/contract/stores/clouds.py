@@ -5,6 +5,7 @@ import ipaddress
 import os
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -13,9 +14,11 @@ from urllib.parse import urlsplit
 if TYPE_CHECKING:
     from obstore.store import AzureStore, ClientConfig, GCSStore, RetryConfig, S3Credential, S3Store
 
-# No retry begins after the first of these, and none takes longer than the second. So a request ends within 30 s.
-RETRY_SECONDS = 3.0
-REQUEST_SECONDS = 25.0
+    Client = S3Store | GCSStore | AzureStore
+
+RETRY_SECONDS = 3.0  # at most, of all pauses between the attempts of a request
+REQUEST_SECONDS = 25.0  # of one attempt
+SLOW_RETRIES = 2  # that a request gets however slow its attempts are. So it ends within 80 s
 # obstore asks again five minutes before credentials expire, and botocore renews them ten minutes before they really do.
 _CREDENTIALS_KEPT = timedelta(minutes=6)
 _ENDPOINTS = {"s3": ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"), "gs": ("GOOGLE_BASE_URL",),
@@ -24,7 +27,14 @@ _ALLOW_HTTP = {"s3": "AWS_ALLOW_HTTP", "gs": "GOOGLE_ALLOW_HTTP", "az": "AZURE_A
 
 # obstore's errors are long texts. They quote URLs and responses, which may have signatures and tokens, so only these parts are shown.
 _STATUS = re.compile(r"(?:status |\()code: (\d{3})")  # the second form is that of Azure's deletions
-_CODE = re.compile(r"<Code>(\w{1,64})</Code>")
+_CODE = re.compile(r"<Code>([\w.]{1,64})</Code>")
+_COLD = re.compile(r"<Code>(InvalidObjectState|BlobArchived|BlobBeingRehydrated)<")
+_STORAGE_CLASS = re.compile(r"<(?:StorageClass|AccessTier)>([A-Z_]{1,32})<")
+_LOCKED = re.compile(r"ObjectLocked|BlobImmutableDueTo|[rR]etentionPolicyNotMet|ObjectUnderActiveHold|protected by object lock|"
+                     r"WORM protected")
+_NO_CHECKSUM = re.compile(r"<Code>(InvalidRequest|MissingContentMD5)<|(?i:content-md5|x-amz-checksum)")
+_KMS = re.compile(r"<Code>KMS\.|perform: kms:")
+_DENIED = re.compile(r"explicit deny")
 _NO_BUCKET = re.compile(r"<Code>(NoSuchBucket|ContainerNotFound)<|specified (bucket|container) does not exist")
 _FULL = re.compile(r"status code: 507|<Code>\w*(StorageFull|QuotaExceeded)\w*<")
 _OTHER_REGION = re.compile(r"redirect without LOCATION|<Code>(PermanentRedirect|IllegalLocationConstraintException)<|"
@@ -38,28 +48,35 @@ class Misconfigured(Exception):
     """The environment does not say how to reach the store. The text has the remedy, and no secret."""
 
 
-def connect(scheme: str, bucket: str, prefix: str) -> S3Store | GCSStore | AzureStore:
-    """Returns obstore's client. May block while it looks for credentials."""
+def connect(scheme: str, bucket: str, prefix: str, checksums: bool = False) -> tuple[Client, Callable[[], object]]:
+    """Returns obstore's client, and a function that tells its present credentials from others. May block while it looks for them.
+
+    `checksums`: S3 gets one with each write. Object Lock needs that, and some compatible servers refuse it."""
     from obstore.store import AzureStore, GCSStore, S3Store
 
     options: ClientConfig = {"timeout": timedelta(seconds=REQUEST_SECONDS), "allow_http": _allows_http(scheme)}
     patience = timedelta(seconds=RETRY_SECONDS)
-    retries: RetryConfig = {"max_retries": 4, "retry_timeout": patience,
+    retries: RetryConfig = {"max_retries": 4, "retry_timeout": patience + SLOW_RETRIES * timedelta(seconds=REQUEST_SECONDS),
                             "backoff": {"init_backoff": patience / 30, "max_backoff": patience / 3, "base": 2}}
     shared: dict[str, Any] = {"prefix": prefix or None, "client_options": options, "retry_config": retries}
     if scheme == "gs":
-        return GCSStore(bucket, **shared)
+        file = os.environ.get("GOOGLE_APPLICATION_CREDENTIALS")
+        key = Path(file).read_bytes() if file else b""
+        return GCSStore(bucket, **shared), lambda: key
     if scheme == "az":
         if not os.environ.get("AZURE_STORAGE_ACCOUNT_NAME"):
             raise Misconfigured("set AZURE_STORAGE_ACCOUNT_NAME")
-        return AzureStore(bucket, **shared)
+        return AzureStore(bucket, **shared), tuple  # its keys are in environment variables, which do not change
 
     session = _aws_session()
     if authorities := session.get_config_variable("ca_bundle"):
         options["root_certificate"] = Path(authorities).read_bytes()
     region = os.environ.get("AWS_REGION") or session.get_config_variable("region") or "us-east-1"
+    if checksums:
+        shared["checksum_algorithm"] = os.environ.get("AWS_CHECKSUM_ALGORITHM") or "SHA256"
+    credentials = _AwsCredentials(session)
     # Deleting in bulk needs a call that some compatible servers lack.
-    return S3Store(bucket, region=region, disable_bulk_delete=True, credential_provider=_aws_credentials(session), **shared)
+    return S3Store(bucket, region=region, disable_bulk_delete=True, credential_provider=credentials.current, **shared), credentials.last
 
 
 def _allows_http(scheme: str) -> bool:
@@ -90,24 +107,56 @@ def _aws_session() -> Any:
     return session
 
 
-def _aws_credentials(session: Any) -> Callable[[], S3Credential]:
+class _AwsCredentials:
     """botocore finds them, as for the dispatcher: obstore knows no profiles and no SSO, and ignores AWS_EC2_METADATA_DISABLED."""
-    found = session.get_credentials()
-    if found is None:
-        raise Misconfigured("no AWS credentials were found; give this program a role, or set AWS_PROFILE or AWS_ACCESS_KEY_ID")
 
-    def current() -> S3Credential:
-        keys = found.get_frozen_credentials()
+    def __init__(self, session: Any) -> None:
+        self._found = session.get_credentials()
+        if self._found is None:
+            raise Misconfigured("no AWS credentials were found; give this program a role, or set AWS_PROFILE or AWS_ACCESS_KEY_ID")
+        self._keys = self._found.get_frozen_credentials()  # here botocore's errors still have their types
+        self._asked = False
+
+    def current(self) -> S3Credential:
+        """Is called by obstore about once a minute. botocore reads a file only once, but a long upload must see its renewal."""
+        if self._asked and self._found.method in ("shared-credentials-file", "config-file"):
+            with suppress(Exception):  # the file is being written
+                self._found = _aws_session().get_credentials() or self._found
+        keys = self._keys = self._found.get_frozen_credentials()
+        self._asked = True
         return {"access_key_id": keys.access_key, "secret_access_key": keys.secret_key, "token": keys.token,
                 "expires_at": datetime.now(UTC) + _CREDENTIALS_KEPT}
 
-    current()  # here botocore's errors still have their types
-    return current
+    def last(self) -> object:
+        """Returns those that obstore has."""
+        return self._keys
 
 
 def is_missing_object(error: Exception) -> bool:
     """Tells whether the store responded that an object does not exist."""
     return isinstance(error, FileNotFoundError) and _status(error) == "404" and not _NO_BUCKET.search(str(error))
+
+
+def is_cold(error: Exception) -> bool:
+    """Tells whether an object must be restored from its storage class before it can be read."""
+    return bool(_COLD.search(str(error)))
+
+
+def is_refused_login(error: Exception) -> bool:
+    """Tells whether other credentials might help."""
+    text, code = str(error), _CODE.search(str(error))
+    refused = _status(error) in ("401", "403") or (code and "Token" in code[1]) or _NO_TOKEN.search(text)
+    return bool(refused) and not _COLD.search(text) and not _LOCKED.search(text)
+
+
+def wants_checksum(error: Exception) -> bool:
+    """Tells whether a write may have been refused because it had no checksum."""
+    return _status(error) == "400" and bool(_NO_CHECKSUM.search(str(error)))
+
+
+def is_idle_timeout(error: Exception) -> bool:
+    """Tells whether S3 got tired of waiting for a body. It means "try again" by that, but obstore sees only the status 400."""
+    return "<Code>RequestTimeout<" in str(error)
 
 
 def is_beyond_the_end(error: Exception) -> bool:
@@ -136,6 +185,19 @@ def reason(error: Exception) -> str:
         return "the bucket is in another region; set AWS_REGION"
     if _FULL.search(text):
         return f"the store is full{detail}"
+    if _COLD.search(text):
+        named = ", ".join(dict.fromkeys(_STORAGE_CLASS.findall(text))) or "such as Glacier or Archive"
+        return f"it is in a cold storage class, {named}; restore it in the bucket first{detail}"
+    if _LOCKED.search(text):
+        return f"it is locked by Object Lock, a retention policy or a hold{detail}"
+    if _KMS.search(text):
+        return f"the KMS key of the bucket or object cannot be used{detail}"
+    if code and code[1] == "RequestTimeTooSkewed":
+        return f"this machine's clock is wrong{detail}"
+    if _DENIED.search(text):
+        return f"a policy denies it; if that demands encryption, set AWS_SERVER_SIDE_ENCRYPTION{detail}"
+    if is_idle_timeout(error):
+        return f"the store is too slow: the request timed out{detail}"
     if status in ("401", "403") or (code and "Token" in code[1]):
         return f"the login was refused, or lacks the permission{detail}"
     if _NO_TOKEN.search(text) or kind == "UnauthenticatedError":

@@ -16,11 +16,20 @@ class Missing(StoreError):
     """The object does not exist. A missing bucket is a plain StoreError."""
 
 
+class Cold(StoreError):
+    """The object is in a storage class that cannot be read until somebody restores it."""
+
+
+class Interrupted(StoreError):
+    """A request failed for a reason that is gone by now, such as old credentials. Single requests are repeated by the
+    store; an upload must be begun again by its caller."""
+
+
 class Store(ABC):
     """Holds objects by path. Paths are relative to the store's URL, with "/" between their parts; the folder "" is the whole store.
 
-    All methods raise StoreError, and ValueError for a path that would leave the store. A request to a cloud is retried briefly, and
-    given up within 30 s. A write that failed or was cancelled may still take effect.
+    All methods raise StoreError, and ValueError for a path that would leave the store. A request to a cloud is tried three to five
+    times, and given up within 80 s. A write that failed or was cancelled may still take effect.
     """
 
     url: str
