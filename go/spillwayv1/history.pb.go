@@ -467,7 +467,11 @@ type ReplayMessagesRequest struct {
 	ValidateOnly bool `protobuf:"varint,7,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
 	// Identifies this replay; up to 255 bytes. If a call with the same id follows within an hour, it
 	// queues only what the first one has left out. If empty, every call queues everything.
-	RequestId     string `protobuf:"bytes,8,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	RequestId string `protobuf:"bytes,8,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	// With a tenant: queues the copies for its further endpoint of this number, such as 2 for
+	// "acme#2". The destination must be colocated. Nodes before 0.6.0 ignore it, so first check the
+	// response to `validate_only`.
+	ToEndpoint    uint32 `protobuf:"varint,9,opt,name=to_endpoint,json=toEndpoint,proto3" json:"to_endpoint,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -558,6 +562,13 @@ func (x *ReplayMessagesRequest) GetRequestId() string {
 	return ""
 }
 
+func (x *ReplayMessagesRequest) GetToEndpoint() uint32 {
+	if x != nil {
+		return x.ToEndpoint
+	}
+	return 0
+}
+
 // Response of ReplayMessages.
 type ReplayMessagesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -568,7 +579,9 @@ type ReplayMessagesResponse struct {
 	OldestTime *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=oldest_time,json=oldestTime,proto3" json:"oldest_time,omitempty"`
 	// Set if the replay may be incomplete: messages that were delivered up to this time were evicted
 	// before `keep_delivered` had passed, as `keep_delivered_bytes_max` was reached.
-	EvictedTime   *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=evicted_time,json=evictedTime,proto3" json:"evicted_time,omitempty"`
+	EvictedTime *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=evicted_time,json=evictedTime,proto3" json:"evicted_time,omitempty"`
+	// As in the request, from nodes that know that field.
+	ToEndpoint    uint32 `protobuf:"varint,4,opt,name=to_endpoint,json=toEndpoint,proto3" json:"to_endpoint,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -624,6 +637,13 @@ func (x *ReplayMessagesResponse) GetEvictedTime() *timestamppb.Timestamp {
 	return nil
 }
 
+func (x *ReplayMessagesResponse) GetToEndpoint() uint32 {
+	if x != nil {
+		return x.ToEndpoint
+	}
+	return 0
+}
+
 var File_spillway_v1_history_proto protoreflect.FileDescriptor
 
 const file_spillway_v1_history_proto_rawDesc = "" +
@@ -661,7 +681,7 @@ const file_spillway_v1_history_proto_rawDesc = "" +
 	"\battempts\x18\x01 \x03(\v2\x14.spillway.v1.AttemptR\battempts\x12\x1f\n" +
 	"\vall_tenants\x18\x02 \x01(\bR\n" +
 	"allTenants\x12%\n" +
-	"\x0eshards_missing\x18\x03 \x03(\rR\rshardsMissing\"\xd5\x02\n" +
+	"\x0eshards_missing\x18\x03 \x03(\rR\rshardsMissing\"\xf6\x02\n" +
 	"\x15ReplayMessagesRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x1b\n" +
 	"\x06tenant\x18\x02 \x01(\tH\x00R\x06tenant\x88\x01\x01\x12\x15\n" +
@@ -673,14 +693,18 @@ const file_spillway_v1_history_proto_rawDesc = "" +
 	"message_id\x18\x06 \x01(\tR\tmessageId\x12#\n" +
 	"\rvalidate_only\x18\a \x01(\bR\fvalidateOnly\x12\x1d\n" +
 	"\n" +
-	"request_id\x18\b \x01(\tR\trequestIdB\t\n" +
+	"request_id\x18\b \x01(\tR\trequestId\x12\x1f\n" +
+	"\vto_endpoint\x18\t \x01(\rR\n" +
+	"toEndpointB\t\n" +
 	"\a_tenantB\x06\n" +
-	"\x04_key\"\xb0\x01\n" +
+	"\x04_key\"\xd1\x01\n" +
 	"\x16ReplayMessagesResponse\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\x04R\bmessages\x12;\n" +
 	"\voldest_time\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
 	"oldestTime\x12=\n" +
-	"\fevicted_time\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\vevictedTimeB\x18Z\x16spillway/v1;spillwayv1b\x06proto3"
+	"\fevicted_time\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\vevictedTime\x12\x1f\n" +
+	"\vto_endpoint\x18\x04 \x01(\rR\n" +
+	"toEndpointB\x18Z\x16spillway/v1;spillwayv1b\x06proto3"
 
 var (
 	file_spillway_v1_history_proto_rawDescOnce sync.Once

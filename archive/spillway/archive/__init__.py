@@ -5,7 +5,7 @@
     metrics.py   what the archiver reports
     replay.py    sends archived events to a destination
     wanted.py    which events a replay leaves out, by opt-outs and filters
-    scrub.py     rewrites the objects that have erased users, and finds damaged ones
+    scrub.py     rewrites the objects that have erased users, expires old ones, and finds damaged ones
     merging.py   reads a span in order, each event once
     bookmark.py  where a replay is
     erasures.py  the archive's list of erased users

@@ -17,7 +17,7 @@ from spillway.archive.events import ms_of
 from spillway.archive.objects import Archive, packed
 from spillway.client import Admin
 from spillway.contract.hashing import digest_of
-from spillway.contract.stores import Missing
+from spillway.contract.stores import Cold, Missing
 
 NEW, DONE = "erasures/new", "erasures/done"
 RUNNING = 1 << 62  # in place of the end of an erasure that has none yet
@@ -82,10 +82,10 @@ async def paths(archive: Archive) -> list[str]:
     return sorted((path for path in found if _PATH.fullmatch(path)), key=lambda path: path.rpartition("/")[2])
 
 
-async def stored(archive: Archive, among: slice = slice(None), folder: str = "") -> dict[str, File]:
+async def stored(archive: Archive, among: slice = slice(None)) -> dict[str, File]:
     """Reads some objects of the list, by path. Raises Damaged: without the whole list, an erased user could come back."""
     while True:
-        wanted, files = [path for path in await paths(archive) if path.startswith(folder)][among], list[File]()
+        wanted, files = (await paths(archive))[among], list[File]()
         try:
             for i in range(0, len(wanted), READS_MAX):
                 files += await asyncio.gather(*(archive.unpacked(path, File) for path in wanted[i:i + READS_MAX]))
@@ -103,7 +103,10 @@ async def put(archive: Archive, folder: str, file: File) -> None:
 
 async def copy(admin: Admin, archive: Archive) -> None:
     """Copies the erasures that the cluster has finished since the last copy. Its cursor may pass running ones, which come again."""
-    newest = list((await stored(archive, slice(-1, None))).values())
+    try:
+        newest = list((await stored(archive, slice(-1, None))).values())
+    except (Cold, Damaged):  # without its cursor all come again, which does no harm
+        newest = []
     entries, cursor = await listed(admin, newest[0].cursor if newest else "")
     if finished := [one for one in entries if one.until_ms != RUNNING]:
         await put(archive, NEW, File(cursor, finished))

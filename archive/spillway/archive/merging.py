@@ -8,19 +8,21 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import aclosing, closing
 from typing import NamedTuple
 
 from spillway.archive.errors import ArchiveError, Damaged
 from spillway.archive.events import Event, Place, parse
 from spillway.archive.objects import Archive, Object, OnDamage
-from spillway.contract.stores import Missing
+from spillway.contract.stores import Cold, Missing, StoreError
 
 BATCH_EVENTS, BATCH_BYTES = 200, 512 << 10  # a node takes a batch in one turn, during which live events wait
 AHEAD_OBJECTS, AHEAD_BYTES = 32, 128 << 20
 CACHE_KIB = 64 << 10
 START: Place = (-1, 0, 0)
+
+Batch = list[tuple[Place, Event]]
 
 
 class Selection(NamedTuple):
@@ -30,21 +32,33 @@ class Selection(NamedTuple):
     until_ms: int  # excluded
     tenant: str | None = None
     key: str | None = None
+    others: frozenset[str] = frozenset()  # tenants beside `tenant`
+
+    @property
+    def tenants(self) -> frozenset[str] | None:
+        """Those that are chosen; None: all."""
+        return None if self.tenant is None else self.others | {self.tenant}
 
 
-async def merged(archive: Archive, chosen: Selection, after: Place, on_damage: OnDamage) -> AsyncGenerator[list[tuple[Place, Event]], None]:
-    """Yields the chosen events behind a place, in batches. Calls `on_damage` before anything that a damaged object may precede."""
-    chosen = chosen._replace(since_ms=max(chosen.since_ms, after[0]))
+async def merged(archive: Archive, chosen: Selection, after: Place, on_damage: OnDamage) -> AsyncGenerator[Batch, None]:
+    """Yields the chosen events behind a place, in batches. Calls `on_damage` before anything that a damaged or cold object may precede."""
+    chosen, tenants = chosen._replace(since_ms=max(chosen.since_ms, after[0])), chosen.tenants
+
+    def unread(error: StoreError) -> None:
+        if not isinstance(error, Cold):  # the next attempt may succeed, so it must not be skipped
+            raise error
+        on_damage(Damaged(str(error)))
+
     try:
         with closing(_Spool(after)) as spool:
             async for hour in archive.hours(chosen.since_ms, chosen.until_ms, on_damage):
-                async with aclosing(fetched(archive, hour, chosen, on_damage)) as objects:
+                async with aclosing(fetched(archive, hour, chosen, on_damage, unread)) as objects:
                     async for one, data, count in objects:
                         for batch in spool.before(one.first_ms):
                             yield batch
                         try:
                             spool.add([(ms, event.shard, event.sequence, line) for event, ms, line in archive.events(one, data, count)
-                                       if chosen.since_ms <= ms < chosen.until_ms and chosen.tenant in (None, event.tenant)
+                                       if chosen.since_ms <= ms < chosen.until_ms and (tenants is None or event.tenant in tenants)
                                        and chosen.key in (None, event.key)])
                         except Damaged as error:
                             on_damage(error)
@@ -54,10 +68,10 @@ async def merged(archive: Archive, chosen: Selection, after: Place, on_damage: O
         raise ArchiveError(f"cannot sort events in a temporary file: {error}; set TMPDIR to a directory with more room") from None
 
 
-async def fetched(archive: Archive, hour: str, chosen: Selection, on_damage: OnDamage,
+async def fetched(archive: Archive, hour: str, chosen: Selection, on_damage: OnDamage, on_unread: Callable[[StoreError], None],
                   tenants: list[str] | None = None) -> AsyncGenerator[tuple[Object, bytes, int], None]:
     """Yields the objects of an hour that overlap a span, in order, with what `Archive.fetch` gives. It reads ahead."""
-    tenants = tenants if chosen.tenant is None else [chosen.tenant]
+    tenants = tenants if chosen.tenants is None else sorted(chosen.tenants)
     seen: set[str] = set()
     reads: dict[Object, asyncio.Task[tuple[bytes, int]]] = {}
 
@@ -79,6 +93,8 @@ async def fetched(archive: Archive, hour: str, chosen: Selection, on_damage: OnD
                 data, count = await reads.pop(one)
             except Missing:  # a scrub has replaced it, and the new object begins no earlier
                 left = await unseen()
+            except StoreError as error:
+                on_unread(error)
             else:
                 yield one, data, count
     finally:
@@ -100,7 +116,7 @@ class _Spool:
     def add(self, rows: list[tuple[int, int, int, bytes]]) -> None:
         self._db.executemany("insert or ignore into spool values (?, ?, ?, ?)", sorted(row for row in rows if row[:3] > self._after))
 
-    def before(self, unix_ms: int) -> Iterator[list[tuple[Place, Event]]]:
+    def before(self, unix_ms: int) -> Iterator[Batch]:
         batch, size = [], 0
         for ms, shard, sequence, line in self._db.execute("select * from spool where ms < ? order by ms, shard, sequence", (unix_ms,)):
             self._after = ms, shard, sequence

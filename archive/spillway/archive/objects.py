@@ -10,6 +10,7 @@ import re
 import secrets
 from bisect import bisect_left
 from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import suppress
 from itertools import groupby
 from operator import itemgetter
 from typing import Any, NamedTuple, TypeVar
@@ -18,7 +19,7 @@ import msgspec
 from isal import igzip, isal_zlib
 from spillway.archive.errors import ArchiveError, Damaged
 from spillway.archive.events import Event, Line, parse, time_text
-from spillway.contract.stores import Missing, Store
+from spillway.contract.stores import Cold, Missing, Store
 
 log = logging.getLogger("spillway.archive")
 
@@ -131,6 +132,14 @@ class Archive:
         await self.store.delete(one.index_path)
         await self.store.delete(one.path)
 
+    async def expire(self, hour: str, dry_run: bool) -> list[Object]:
+        """Removes the objects of an hour without reading them, and the indexes of those that a rule has removed. Returns the objects."""
+        found = await self.objects(hour, lambda _: None)
+        if not dry_run:
+            for path in [*await self.store.list(f"index/{hour}"), *(one.path for one in found)]:
+                await self.store.delete(path)
+        return found
+
     async def hours(self, since_ms: int, until_ms: int, on_damage: OnDamage) -> AsyncIterator[str]:
         """Yields the folders that may have events of a span, in order. Reports those that do not belong there."""
         first, last = hour_of(since_ms), hour_of(max(until_ms - 1, 0))
@@ -162,7 +171,8 @@ class Archive:
         for index in indexes:
             if _NAME.match(index.rpartition("/")[2]):
                 try:
-                    await self.store.get(index)
+                    with suppress(Cold):
+                        await self.store.get(index)
                 except Missing:  # a scrub has replaced the object meanwhile, and the list may lack the new one
                     return await self.objects(hour, on_damage)
                 lost = f"events/{index.removeprefix('index/').removesuffix('.json.gz')}.jsonl.gz"
@@ -185,7 +195,7 @@ class Archive:
         """Returns an object's index, or None if that is missing or does not fit."""
         try:
             blocks = await self.unpacked(one.index_path, list[Block])
-        except Missing:  # its writer was killed
+        except (Missing, Cold):  # its writer was killed, or a rule has moved it
             return None
         except Damaged as error:
             log.warning("%s; reading all of its object instead", error)

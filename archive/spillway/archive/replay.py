@@ -1,23 +1,24 @@
 """Sends archived events to a destination's bulk lane: in order for each key, each once, none of an erased user, and none that is unwanted.
 
 One batch is on its way at a time, and the bookmark follows about once a second. What is sent again after a kill has the same dedup ids.
+No tenant waits for another: one whose budget is full, or whose events are not all archived yet, stays behind and catches up at the end.
 """
 from __future__ import annotations
 
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
 from contextlib import aclosing, suppress
 from typing import TypeVar
 
 from spillway.archive import bookmark, erasures
-from spillway.archive.bookmark import Bookmark
+from spillway.archive.bookmark import Behind, Bookmark
 from spillway.archive.erasures import Erased
 from spillway.archive.errors import ArchiveError, Damaged
 from spillway.archive.events import Event, Place, ms_of, time_text
-from spillway.archive.merging import Selection, merged
-from spillway.archive.objects import Archive
+from spillway.archive.merging import Batch, Selection, merged
+from spillway.archive.objects import HOUR_MS, Archive
 from spillway.archive.wanted import Wanted, subscribed_filters
 from spillway.client import (
     BulkRecord,
@@ -33,7 +34,9 @@ from spillway.client import (
     SpillwayError,
     Unavailable,
 )
-from spillway.contract.limits import HEADERS_BYTES_MAX
+from spillway.client.net.retry import Backoff
+from spillway.contract.ids import replay_name
+from spillway.contract.limits import ENDPOINT_SUFFIXES, HEADERS_BYTES_MAX
 from spillway.contract.stores import StoreError
 from spillway.contract.uids import uid
 
@@ -42,10 +45,11 @@ log = logging.getLogger("spillway.archive")
 QUEUED_MAX = 10_000
 SAVE_SECONDS = 1.0
 LOOK_SECONDS = 0.2  # between looks at what is queued; also how old the list of erasures may be when a batch goes
+ROUND_SECONDS = 0.5, 5.0  # between attempts to catch up: after progress, and at most
 STOP_SECONDS = 3.0  # for the batch on its way, after a signal
 REPLAYED = {"spillway-replay": "true"}  # as nodes mark the copies of kept messages
 
-Batch = list[tuple[Place, Event]]
+Handle = Callable[[Batch], Awaitable[set[str]]]  # returns the tenants whose budget is full
 T = TypeVar("T")
 
 
@@ -54,7 +58,8 @@ class Replay:
 
     def __init__(self, client: Client, archive: Archive, destination: str, tenant: str | None, key: str | None, mark: Bookmark, *,
                  queued_max: int = QUEUED_MAX, skip_damaged: bool = False, wait: bool = True, filtered: bool = True) -> None:
-        """`wait`: for the archiver, until it has written all events of the span. `filtered`: by the tenant's subscription."""
+        """`tenant` may be a further endpoint, which gets the events of its owner. `wait`: for the archiver, until it has written all
+        events of the span. `filtered`: by the tenant's subscription."""
         self.mark = mark
         self.waiting = ""  # for what
         self._client, self._admin = client, client.admin
@@ -66,6 +71,10 @@ class Replay:
         self._filtered = filtered
         self._wanted = Wanted(Destination(destination), ())
         self._source = ""
+        self._has_endpoints = False  # whether the destination takes `acme#2` for an endpoint of `acme`
+        self._full: set[str] = set()  # tenants that have reached their budget
+        self._refusal = ""  # the last one for a budget
+        self._changes = 0  # of the bookmark
         self._erased = Erased()
         self._cursor = ""
         self._looked = 0.0  # at the erasures
@@ -82,9 +91,14 @@ class Replay:
         if offering and self._tenant is None:
             raise InvalidArgument("tenant", f"is missing: {self._destination!r} is only for the tenants that subscribe to it, so "
                                             "replay each of them by name")
+        self._has_endpoints = bool(destination.policy.tenant_endpoints_max)
         filters = []
-        if self._filtered and self._tenant is not None:
-            filters = await subscribed_filters(self._admin, offering, self._source, self._destination, self._tenant)
+        if self._tenant is not None:
+            suffix = self._tenant.removeprefix(owner := self._owner_of(self._tenant))
+            if suffix and int(suffix[1:]) > (most := destination.policy.tenant_endpoints_max or 0):
+                raise InvalidArgument("tenant", f"names endpoint {suffix[1:]}, but tenant_endpoints_max of {self._destination!r} is {most}")
+            if self._filtered:
+                filters = await subscribed_filters(self._admin, offering, self._source, self._destination + suffix, owner)
         self._wanted = Wanted(destination, filters)
         if not self.mark.exact and time.time() - self.mark.saved_ms / 1000 > (destination.policy.dedup_window or 0):
             log.warning("this replay was killed longer ago than the dedup_window of %r, so the events of its last second may come twice",
@@ -99,40 +113,34 @@ class Replay:
 
     async def count(self) -> None:
         """Does a dry run, which counts in the bookmark."""
-        async def counted(batch: Batch) -> None:
+        async def counted(batch: Batch) -> set[str]:
             events, filtered, opted_out = self._chosen(batch)
-            self._note(batch, len(events), 0, filtered, opted_out)
+            self._note(batch, [], len(events), 0, filtered, opted_out)
+            return set()
 
-        await self._each(self.mark.until_ms, counted)
+        await self._advance(self.mark.until_ms, counted)
+        await self._catch_up({}, counted)
 
     async def run(self, path: str) -> None:
         """Replays, and keeps the bookmark at `path`."""
         mark = self.mark
         mark.exact = False
         await bookmark.save(self._archive, path, mark)
-        sending: asyncio.Task[None] | None = None
+        sending: asyncio.Task[set[str]] | None = None
         ended = asyncio.Event()
         saving = asyncio.create_task(self._keep_bookmark(path, ended))
 
-        async def send(batch: Batch) -> None:
+        async def send(batch: Batch) -> set[str]:
             nonlocal sending
             await self._wait_for_room(len(batch))
             if saving.done():
                 saving.result()
             sending = asyncio.create_task(self._send(producer, batch))
-            await asyncio.shield(sending)
+            return await asyncio.shield(sending)
 
-        async with self._client.producer(close_timeout=STOP_SECONDS) as producer:
+        async with self._client.producer(producer_id=replay_name(mark.until_ms), close_timeout=STOP_SECONDS) as producer:
             try:
-                # History need not wait for the archiver to write the last minute.
-                if (archived_ms := await self._archived_until()) < mark.until_ms:
-                    await self._each(archived_ms, send)
-                    mark.place = max(mark.place, (archived_ms, 0, 0))  # shards begin at 1
-                    while (archived_ms := await self._archived_until()) < mark.until_ms:
-                        self.waiting = (f"{self._source!r} is archived only up to {time_text(archived_ms)}; does its archiver run? If an "
-                                        "event there is delayed or paused, go on without it with --no-wait")
-                        await asyncio.sleep(1)
-                await self._each(mark.until_ms, send)
+                await self._all(send)
                 mark.done = True
             finally:
                 ended.set()
@@ -147,30 +155,96 @@ class Replay:
         await bookmark.save(self._archive, path, mark)
 
     async def _keep_bookmark(self, path: str, ended: asyncio.Event) -> None:
-        saved = self.mark.place
+        saved = self._changes
         while not ended.is_set():
-            if saved != self.mark.place:
-                saved = self.mark.place
+            if saved != self._changes:
+                saved = self._changes
                 await bookmark.save(self._archive, path, self.mark)
             with suppress(TimeoutError):
                 await asyncio.wait_for(ended.wait(), SAVE_SECONDS)
 
-    async def _each(self, until_ms: int, handle: Callable[[Batch], Awaitable[None]]) -> None:
+    async def _all(self, send: Handle) -> None:
+        mark = self.mark
+        await self._advance(await self._archived_until(), send)  # history need not wait for the archiver to write the last minute
+        late = await self._unarchived()
+        await self._advance(min(late.values(), default=mark.until_ms), send)
+        for tenant in late:
+            mark.behind.setdefault(tenant, Behind(mark.place))
+        await self._advance(mark.until_ms, send)
+
+        backoff = Backoff(*ROUND_SECONDS)
+        while True:
+            queued = mark.queued
+            await self._catch_up(late, send)
+            if not mark.behind:
+                return
+            self.waiting = self._refusal if not late else (
+                f"{self._source!r} has archived tenant {(last := min(late, key=late.__getitem__))!r} only up to {time_text(late[last])}; "
+                "does its archiver run? If an event there is delayed or paused, go on without it with --no-wait")
+            if mark.queued > queued:
+                backoff.reset()
+            await asyncio.sleep(backoff.next())
+            late = late and await self._unarchived()
+
+    async def _advance(self, until_ms: int, handle: Handle) -> None:
+        """Deals with the events up to a time, except those of tenants that are behind."""
+        mark = self.mark
         self.waiting = ""
-        chosen = Selection(self.mark.since_ms, until_ms, self._tenant, self._key)
-        async with aclosing(merged(self._archive, chosen, self.mark.place, self._damaged)) as batches:
+        async with aclosing(self._batches(mark.place, until_ms)) as batches:
             async for batch in batches:
-                await handle(batch)
+                if due := [one for one in batch if one[1].tenant not in mark.behind]:
+                    await handle(due)
+        mark.place = max(mark.place, (until_ms, 0, 0))  # shards begin at 1
+        self._changes += 1
+
+    async def _catch_up(self, late: dict[str, int], handle: Handle) -> None:
+        """Takes each tenant that is behind as far as its budget allows, and as far as it is archived."""
+        mark, behind = self.mark, self.mark.behind
+        ends = {tenant: late.get(tenant, mark.until_ms) for tenant in behind}
+        going = {tenant for tenant, one in behind.items() if one.left or one.place < (ends[tenant], 0, 0)}
+
+        def start() -> Place:
+            return min(behind[tenant].start for tenant in going)
+
+        while going:
+            until_ms = max(max(ends[tenant], behind[tenant].place[0] + 1) for tenant in going)
+            async with aclosing(self._batches(start(), until_ms, going)) as batches:
+                async for batch in batches:
+                    due = [(place, event) for place, event in batch
+                           if event.tenant in going and behind[event.tenant].lacks(place, ends[event.tenant])]
+                    if due and (full := await handle(due)):
+                        going -= full
+                        if not going or start()[0] > batch[-1][0][0] + HOUR_MS:  # spares reading what only those need
+                            break
+                else:
+                    for tenant in going:
+                        behind[tenant] = Behind(max(behind[tenant].place, (ends[tenant], 0, 0)))
+                    going.clear()
+        mark.behind = {tenant: one for tenant, one in behind.items() if one.left or one.place < (mark.until_ms, 0, 0)}
+        self._changes += 1
+
+    async def _batches(self, after: Place, until_ms: int, tenants: Collection[str] = ()) -> AsyncGenerator[Batch, None]:
+        for span in self.mark.spans(after, until_ms):
+            async with aclosing(merged(self._archive, self._selection(*span, tenants), after, self._damaged)) as batches:
+                async for batch in batches:
+                    yield batch
+
+    def _selection(self, since_ms: int, until_ms: int, tenants: Collection[str] = ()) -> Selection:
+        """Chooses the events of some tenants, or else of all that the replay is for."""
+        if not tenants and self._tenant is not None:
+            tenants = self._tenant, self._owner_of(self._tenant)
+        return Selection(since_ms, until_ms, min(tenants, default=None), self._key, frozenset(tenants))
 
     def _damaged(self, error: Damaged) -> None:
         if not self._skip_damaged:
-            raise Damaged(f"{error}. Put back a good copy and run this again, or go on without its events with --skip-damaged")
+            raise Damaged(f"{error}. Put back a readable copy and run this again, or go on without its events with --skip-damaged")
         if str(error) not in self.mark.damaged:
             self.mark.damaged.append(str(error))
 
-    async def _send(self, producer: Producer, batch: Batch) -> None:
+    async def _send(self, producer: Producer, batch: Batch) -> set[str]:
+        """Returns the tenants whose budget is full. In a replay of one tenant, it waits for room instead."""
         left, filtered, opted_out = self._chosen(batch)
-        sent, refused = list[tuple[Place, Event]](), 0
+        sent, later, full, refused = list[tuple[Place, Event]](), list[tuple[Place, Event]](), set[str](), 0
         while left:
             if time.monotonic() - self._looked > LOOK_SECONDS:
                 await self._look()
@@ -183,20 +257,26 @@ class Replay:
                 if isinstance(error, OverBudget | OutcomeUnknown):
                     again.append(left[i])
                     self.waiting = str(error)
+                    if isinstance(error, OverBudget) and self._tenant is None:
+                        full.add(left[i][1].tenant)
+                        self._refusal = str(error)
                 elif isinstance(error, InvalidArgument):
                     refused += 1
                     log.error("%r refuses the event %d-%d of %s: %s", self._destination, *left[i][0][1:], left[i][1].time, error)
                 else:
                     raise error
-            if left := self._without_erased(again):
+            later += [one for one in again if one[1].tenant in full]
+            if left := self._without_erased([one for one in again if one[1].tenant not in full]):
                 await asyncio.sleep(1)
         self.waiting = ""
         self._queued += len(sent)
-        self._note(batch, len(sent), refused, filtered, opted_out)
+        self._full |= full
+        self._note(batch, later, len(sent), refused, filtered, opted_out)
+        return full
 
     async def _store(self, producer: Producer, batch: Batch) -> dict[int, SpillwayError]:
         """Returns the errors, by position."""
-        records = [BulkRecord(self._destination, event.content, event.tenant, event.key, event.headers | REPLAYED,
+        records = [BulkRecord(self._destination, event.content, self._tenant or event.tenant, event.key, event.headers | REPLAYED,
                               event.id or uid(shard, sequence, f"{ms:011x}"),  # the archive has no tags; the time tells clusters apart
                               dedup_id=f"{self.mark.id}-{ms:x}-{sequence:x}-{shard:x}") for (ms, shard, sequence), event in batch]
         # For one such event the client would refuse the whole batch, and the replay could never go on.
@@ -216,14 +296,26 @@ class Replay:
         chosen = [one for one in passing if not self._wanted.opts_out(one[1])]
         return chosen, len(left) - len(passing), len(passing) - len(chosen)
 
-    def _note(self, batch: Batch, queued: int, refused: int, filtered: int, opted_out: int) -> None:
+    def _note(self, batch: Batch, later: Batch, queued: int, refused: int, filtered: int, opted_out: int) -> None:
         mark = self.mark
-        mark.place, mark.queued, mark.refused = batch[-1][0], mark.queued + queued, mark.refused + refused
+        mark.passed(batch, later)
+        mark.queued, mark.refused = mark.queued + queued, mark.refused + refused
         mark.filtered, mark.opted_out = mark.filtered + filtered, mark.opted_out + opted_out
-        mark.erased += len(batch) - queued - refused - filtered - opted_out
+        mark.erased += len(batch) - len(later) - queued - refused - filtered - opted_out
+        self._changes += 1
 
     def _without_erased(self, batch: Batch) -> Batch:
-        return [(place, event) for place, event in batch if not self._erased.covers(event.tenant, event.key, place[0])]
+        covers = self._erased.covers
+        return [(place, event) for place, event in batch if not any(covers(name, event.key, place[0]) for name in self._names_of(event))]
+
+    def _names_of(self, event: Event) -> Collection[str]:
+        """Returns the tenants whose erasures cover an event where it goes."""
+        if not self._has_endpoints:
+            return (event.tenant,)
+        return {name := self._tenant or event.tenant, self._owner_of(name)}
+
+    def _owner_of(self, tenant: str) -> str:
+        return tenant.rpartition("#")[0] if self._has_endpoints and tenant.endswith(ENDPOINT_SUFFIXES) else tenant
 
     async def _look(self) -> list[erasures.Entry]:
         """Learns of the erasures since the last look, and returns them."""
@@ -236,14 +328,16 @@ class Replay:
         return entries
 
     async def _erase_again(self, entries: list[erasures.Entry], sent: Batch) -> None:
-        """Repeats the erasures that began while a batch was on its way, because it may have arrived after them."""
+        """Repeats the erasures that began while a batch was on its way, because it may have arrived after them. Nodes drop such
+        events by the producer's name, but only from 0.6.0 on, and for an hour."""
         new, users = Erased(entries), dict[str, set[str]]()
         whole, tenants = Erased(one for one in entries if not one.digest), set[str]()  # the list may repeat an old one
         for (ms, _, _), event in sent if entries else ():
-            if new.covers(event.tenant, event.key, ms):
-                users.setdefault(event.tenant, set()).add(event.key)
-            if whole.covers(event.tenant, event.key, ms):
-                tenants.add(event.tenant)
+            for name in self._names_of(event):
+                if new.covers(name, event.key, ms):
+                    users.setdefault(name, set()).add(event.key)
+                if whole.covers(name, event.key, ms):
+                    tenants.add(name)
         for tenant, keys in users.items():
             try:
                 if tenant in tenants:
@@ -266,8 +360,8 @@ class Replay:
         self.waiting = ""
 
     async def _parked(self) -> int:
-        """Counts the messages of tenants that are parked or paused. One dead endpoint must not stop the replay of all others."""
-        stopped = {gate.tenant async for gate in self._admin.list_gates(self._destination)}
+        """Counts the messages of tenants that are parked, paused or at their budget. They must not stop the replay of all others."""
+        stopped = {gate.tenant async for gate in self._admin.list_gates(self._destination)} | self._full
         if not stopped or None in stopped:
             return 0
         return sum(one.messages for one in (await self._admin.top_tenants(self._destination, 1000)).tenants if one.tenant in stopped)
@@ -285,6 +379,20 @@ class Replay:
         except DestinationNotFound:  # the archive is of another cluster
             pass
         return self.mark.until_ms
+
+    async def _unarchived(self) -> dict[str, int]:
+        """Returns the tenants with chosen events that are not in the archive yet, each with a time before which all are."""
+        async def listed() -> dict[str, int]:
+            late: dict[str, int] = {}
+            for tenant in self._selection(0, 0).tenants or (None,):
+                async for queue in self._admin.list_queues(self._source, tenant):
+                    ms = ms_of(queue.enqueue_time)
+                    if ms < mark.until_ms and self._key in (None, queue.key) and (ms >= mark.since_ms or queue.messages > 1):
+                        late[queue.tenant] = min(ms, late.get(queue.tenant, ms))
+            return late
+
+        mark = self.mark
+        return await self._patiently(listed) if await self._archived_until() < mark.until_ms else {}
 
     async def _patiently(self, call: Callable[[], Awaitable[T]]) -> T:
         while True:

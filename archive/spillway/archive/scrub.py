@@ -1,18 +1,20 @@
-"""Rewrites the objects of an archive that have events of erased users, and checks all objects."""
+"""Rewrites the objects of an archive that have events of erased users, expires old ones, and checks all objects."""
 from __future__ import annotations
 
+import asyncio
 import time
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 
 from spillway.archive import erasures
-from spillway.archive.erasures import DONE, NEW, RUNNING, Erased, File
+from spillway.archive.erasures import DONE, NEW, READS_MAX, RUNNING, Erased, File
 from spillway.archive.errors import Damaged
 from spillway.archive.merging import Selection, fetched
-from spillway.archive.objects import Archive
+from spillway.archive.objects import HOUR_MS, Archive
 from spillway.client import Admin
+from spillway.contract.stores import Missing, StoreError
 
-LATE_MS = 60_000  # after an erasure, for which an archiver's write that began before it may still arrive
+LATE_MS = 90_000  # after an erasure, for which an archiver's write that began before it may still arrive
 END_MS = 253_402_300_800_000  # the year 10000
 
 
@@ -25,30 +27,46 @@ class Report:
     rewritten: int = 0
     unfinished: int = 0  # erasures that are too recent, so the next scrub looks at them again
     damaged: list[str] = field(default_factory=list)
+    unread: list[str] = field(default_factory=list)  # objects that the store did not give, such as cold ones
+    expired: int = 0  # events
 
-    def add(self, error: Damaged) -> None:
-        """Notes a damaged object."""
-        if str(error) not in self.damaged:
-            self.damaged.append(str(error))
+    def add(self, error: Damaged | StoreError) -> None:
+        """Notes an object that is damaged, or could not be read."""
+        found = self.damaged if isinstance(error, Damaged) else self.unread
+        if str(error) not in found:
+            found.append(str(error))
 
 
-async def scrub(admin: Admin, archive: Archive, report: Report, dry_run: bool = False) -> None:
+async def expire(archive: Archive, before_ms: int, report: Report, dry_run: bool = False) -> int:
+    """Removes the hours that have ended before a time, and returns where the rest begins. A bucket's rules cannot do that for a
+    rewritten object: they count from its creation. Raises ArchiveError, StoreError."""
+    await archive.label()
+    end_ms = max(before_ms - before_ms % HOUR_MS, 0)
+    if end_ms:
+        async for hour in archive.hours(0, end_ms, report.add):
+            report.expired += sum(one.lines for one in await archive.expire(hour, dry_run))
+    return end_ms
+
+
+async def scrub(admin: Admin, archive: Archive, report: Report, dry_run: bool = False, since_ms: int = 0) -> None:
     """Removes the events of all users who were erased since the last scrub. It can be killed at any time, and run again.
 
-    A new object is written before the old one is deleted, so readers see repeats at worst. Raises SpillwayError, StoreError."""
+    A new object is written before the old one is deleted, so readers see repeats at worst. It goes on past what it cannot read.
+    `since_ms`: what is older has expired. Raises SpillwayError, StoreError."""
     await archive.label()
     final_ms = time.time_ns() // 1_000_000 - LATE_MS
     known, _ = await erasures.listed(admin, "")
     if not dry_run:
         await erasures.copy(admin, archive)
-    files = await erasures.stored(archive, folder=NEW)
-    entries = [one for file in files.values() for one in file.erasures] + [one for one in known if dry_run and one.until_ms != RUNNING]
+    files = await _read_erasures(archive, NEW, report)
+    unlisted = dry_run or report.damaged or report.unread  # so the cluster may know more than the files
+    entries = [one for file in files.values() for one in file.erasures] + [one for one in known if unlisted and one.until_ms != RUNNING]
     report.unfinished = len({one[:2] for one in (*known, *entries) if one.until_ms > final_ms})
     if not entries:
         return
-    erased, chosen = Erased(entries), Selection(0, max(one.until_ms for one in entries) + 1)
-    async for hour in archive.hours(0, chosen.until_ms, report.add):
-        async with aclosing(fetched(archive, hour, chosen, report.add, erased.tenants)) as objects:
+    erased, chosen = Erased(entries), Selection(since_ms, max(one.until_ms for one in entries) + 1)
+    async for hour in archive.hours(since_ms, chosen.until_ms, report.add):
+        async with aclosing(fetched(archive, hour, chosen, report.add, report.add, erased.tenants)) as objects:
             async for one, data, count in objects:
                 report.objects += 1
                 try:
@@ -58,7 +76,7 @@ async def scrub(admin: Admin, archive: Archive, report: Report, dry_run: bool = 
                         data, count = await archive.fetch(one)
                     kept = [(event.tenant, ms, line) for event, ms, line in archive.events(one, data, count)
                             if not erased.covers(event.tenant, event.key, ms)]
-                except Damaged as error:
+                except (Damaged, StoreError) as error:
                     report.add(error)
                     continue
                 if not dry_run:
@@ -67,9 +85,9 @@ async def scrub(admin: Admin, archive: Archive, report: Report, dry_run: bool = 
                 report.rewritten += 1
                 report.events += one.lines - len(kept)
 
-    # A damaged object may have erased users, and come back from a copy.
+    # An object that was not read may have erased users, and come back from a copy or from cold storage.
     final = {path: file for path, file in files.items() if all(one.until_ms <= final_ms for one in file.erasures)}
-    if final and not dry_run and not report.damaged:
+    if final and not dry_run and not report.damaged and not report.unread:
         cursor = list(final.values())[-1].cursor
         await erasures.put(archive, DONE, File(cursor, sorted({one for file in final.values() for one in file.erasures})))
         for path in final:
@@ -79,17 +97,30 @@ async def scrub(admin: Admin, archive: Archive, report: Report, dry_run: bool = 
 async def verify(archive: Archive, report: Report) -> None:
     """Reads everything. Raises ArchiveError, StoreError."""
     await archive.label()
-    for path in await erasures.paths(archive):
-        try:
-            await archive.unpacked(path, File)
-        except Damaged as error:
-            report.add(error)
+    await _read_erasures(archive, "", report)
     async for hour in archive.hours(0, END_MS, report.add):
-        async with aclosing(fetched(archive, hour, Selection(0, END_MS), report.add)) as objects:
+        async with aclosing(fetched(archive, hour, Selection(0, END_MS), report.add, report.add)) as objects:
             async for one, data, count in objects:
                 report.objects += 1
                 try:
                     report.events += len(archive.events(one, data, count))
-                except Damaged as error:
+                    await archive.blocks(one)  # warns of a damaged index
+                except (Damaged, StoreError) as error:
                     report.add(error)
-                await archive.blocks(one)  # warns of a damaged index
+
+
+async def _read_erasures(archive: Archive, folder: str, report: Report) -> dict[str, File]:
+    """Returns the objects of the list that can be read, by path, and reports the others."""
+    files: dict[str, File] = {}
+
+    async def read(path: str) -> None:
+        try:
+            with suppress(Missing):  # another scrub has finished it
+                files[path] = await archive.unpacked(path, File)
+        except (Damaged, StoreError) as error:
+            report.add(error)
+
+    wanted = [path for path in await erasures.paths(archive) if path.startswith(folder)]
+    for i in range(0, len(wanted), READS_MAX):
+        await asyncio.gather(*map(read, wanted[i:i + READS_MAX]))
+    return {path: files[path] for path in wanted if path in files}

@@ -31,15 +31,15 @@ class Wanted:
         return not self._filters or any(_matches(one, event) for one in self._filters)
 
 
-async def subscribed_filters(admin: Admin, routes: Sequence[Route], archived: str, destination: str, tenant: str) -> list[str]:
-    """Returns the filters of a tenant's subscriptions to a destination; none if one of them takes everything. Of the `routes` that offer
-    it, those count that also lead to the `archived` destination, or else all."""
+async def subscribed_filters(admin: Admin, routes: Sequence[Route], archived: str, target: str, tenant: str) -> list[str]:
+    """Returns the filters of a tenant's subscriptions to a target, such as `hooks#2`; none if one of them takes everything. Of the
+    `routes` that offer it, those count that also lead to the `archived` destination, or else all."""
     feeding = [route for route in routes if any(one.destination == archived for one in route.targets)]
     filters = []
     for route in feeding or routes:
         settings = await admin.get_tenant(route.source, tenant)
-        if settings is not None and destination in settings.subscriptions:
-            filters.append(settings.subscriptions[destination].filter)
+        if settings is not None and target in settings.subscriptions:
+            filters.append(settings.subscriptions[target].filter)
     return filters if all(filters) else []
 
 

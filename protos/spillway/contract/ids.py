@@ -6,6 +6,7 @@ import secrets
 
 SUFFIX_BYTES = 17  # how much `unique_id` adds to a name
 _RANDOM = re.compile(r"(?:.*-)?(?=[0-9]*[a-f])[0-9a-f]{16}(?:[0-9a-f]{16})?\Z", re.DOTALL)  # needs a letter: people choose numbers
+_REPLAY = re.compile(r"spillway-replay-(\d{1,15})-", re.ASCII)
 
 
 def unique_id(name: str = "") -> str:
@@ -14,6 +15,18 @@ def unique_id(name: str = "") -> str:
         made = f"{name}-{secrets.token_hex(8)}" if name else secrets.token_hex(16)
         if is_unique(made):
             return made
+
+
+def replay_name(before_ms: int) -> str:
+    """Returns the name of a producer whose records all repeat messages from before a time. A shard drops those of users whose erasure
+    has ended since, so that no record which was on its way brings them back."""
+    return f"spillway-replay-{max(before_ms, 0)}"
+
+
+def replayed_before_ms(producer_id: str) -> int | None:
+    """Returns the time in the id of a producer that has a `replay_name`, or None."""
+    found = _REPLAY.match(producer_id)
+    return int(found[1]) if found else None
 
 
 def is_unique(name: str) -> bool:

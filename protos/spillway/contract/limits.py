@@ -40,6 +40,7 @@ EXPRESSION_BYTES_MAX = 16 << 10  # of a mapping; enough for some hundred fields
 ATTEMPTS_KEPT = 20  # a tenant's last successes, and as many of its last failures
 RECEIVE_WAIT_MS, RECEIVE_WAIT_MS_MAX = 20_000, 60_000
 TENANT_ENDPOINTS_MAX = 32  # of one tenant in one destination
+ENDPOINT_SUFFIXES = tuple(f"#{number}" for number in range(2, TENANT_ENDPOINTS_MAX + 1))  # of the names of its further ones
 SUBSCRIPTIONS_MAX = 100  # of one tenant on one route
 RESPONSE_VALUES_MAX = 100_000  # in the response to a batch; all deliveries wait while it is read
 FAILED_ITEMS_MAX = 2048  # that `failed_item` translates, with a run for each; two for each message of the largest batch

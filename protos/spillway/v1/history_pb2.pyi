@@ -244,6 +244,7 @@ class ReplayMessagesRequest(_message.Message):
     MESSAGE_ID_FIELD_NUMBER: _builtins.int
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
+    TO_ENDPOINT_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The destination's name."""
     tenant: _builtins.str
@@ -257,6 +258,11 @@ class ReplayMessagesRequest(_message.Message):
     request_id: _builtins.str
     """Identifies this replay; up to 255 bytes. If a call with the same id follows within an hour, it
     queues only what the first one has left out. If empty, every call queues everything.
+    """
+    to_endpoint: _builtins.int
+    """With a tenant: queues the copies for its further endpoint of this number, such as 2 for
+    "acme#2". The destination must be colocated. Nodes before 0.6.0 ignore it, so first check the
+    response to `validate_only`.
     """
     @_builtins.property
     def start_time(self) -> _timestamp_pb2.Timestamp:
@@ -277,10 +283,11 @@ class ReplayMessagesRequest(_message.Message):
         message_id: _builtins.str = ...,
         validate_only: _builtins.bool = ...,
         request_id: _builtins.str = ...,
+        to_endpoint: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_tenant", b"_tenant", "end_time", b"end_time", "key", b"key", "start_time", b"start_time", "tenant", b"tenant"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_tenant", b"_tenant", "destination", b"destination", "end_time", b"end_time", "key", b"key", "message_id", b"message_id", "request_id", b"request_id", "start_time", b"start_time", "tenant", b"tenant", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_tenant", b"_tenant", "destination", b"destination", "end_time", b"end_time", "key", b"key", "message_id", b"message_id", "request_id", b"request_id", "start_time", b"start_time", "tenant", b"tenant", "to_endpoint", b"to_endpoint", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__key: _TypeAlias = _typing.Literal["key"]  # noqa: Y015
     _WhichOneofArgType__key: _TypeAlias = _typing.Literal["_key", b"_key"]  # noqa: Y015
@@ -302,8 +309,11 @@ class ReplayMessagesResponse(_message.Message):
     MESSAGES_FIELD_NUMBER: _builtins.int
     OLDEST_TIME_FIELD_NUMBER: _builtins.int
     EVICTED_TIME_FIELD_NUMBER: _builtins.int
+    TO_ENDPOINT_FIELD_NUMBER: _builtins.int
     messages: _builtins.int
     """Number of messages queued again. With `validate_only`, the number that would be."""
+    to_endpoint: _builtins.int
+    """As in the request, from nodes that know that field."""
     @_builtins.property
     def oldest_time(self) -> _timestamp_pb2.Timestamp:
         """How far back a replay reaches: when the broker accepted the oldest kept message of the
@@ -322,10 +332,11 @@ class ReplayMessagesResponse(_message.Message):
         messages: _builtins.int = ...,
         oldest_time: _timestamp_pb2.Timestamp | None = ...,
         evicted_time: _timestamp_pb2.Timestamp | None = ...,
+        to_endpoint: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["evicted_time", b"evicted_time", "oldest_time", b"oldest_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicted_time", b"evicted_time", "messages", b"messages", "oldest_time", b"oldest_time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicted_time", b"evicted_time", "messages", b"messages", "oldest_time", b"oldest_time", "to_endpoint", b"to_endpoint"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -8,6 +8,8 @@ import subprocess
 import sys
 import time
 from contextlib import asynccontextmanager, suppress
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 from spillway.archive import bookmark, erasures, merging
@@ -16,9 +18,11 @@ from spillway.archive.events import Event, line_of, time_text
 from spillway.archive.objects import Archive
 from spillway.archive.replay import Replay
 from spillway.archive.scrub import Report, verify
-from spillway.client import Client, DeliveryPolicy, Destination, InvalidArgument, OverBudget, Record, Retention, Route, RouteTarget
+from spillway.client import Client, DeliveryPolicy, Destination, InvalidArgument, OverBudget, Record, Retention, Route, RouteTarget, Unavailable
+from spillway.client.endpoints import HttpMapping, HttpTarget
 from spillway.contract.limits import HEADERS_BYTES_MAX
 from spillway.contract.stores import StoreError, open_store
+from spillway.v1.history_pb2 import ReplayMessagesResponse
 
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.s3_server import SECRET, failing_s3
@@ -107,11 +111,23 @@ async def until(condition):
 async def scene(address, request, tmp_path, monkeypatch):
     monkeypatch.setattr(merging, "BATCH_EVENTS", 10)
     monkeypatch.setattr("spillway.archive.archiver.GATHER_SECONDS", 0.1)
+    monkeypatch.setattr("spillway.archive.replay.ROUND_SECONDS", (0.02, 0.1))
     async with Client(address) as client:
         made = Scene(client, request.node.name, tmp_path / "archive")
         await made.apply(made.source, ordered=False, backoff_base=0.01, backoff_cap=0.1)
         await made.apply(made.tool)
         yield made
+
+
+@pytest.fixture
+def command(address):
+    """Runs `spillway replay`, and returns the exit code with what it printed."""
+    async def run(*words):
+        done = await asyncio.to_thread(subprocess.run, [sys.executable, "-m", "spillway.cli.main", "replay", *words, "-a", address],
+                                       capture_output=True, text=True, timeout=LONG)
+        return done.returncode, done.stdout + done.stderr
+
+    return run
 
 
 async def test_the_commands_archive_replay_and_scrub_on_s3(scene, s3, address):
@@ -132,7 +148,6 @@ async def test_the_commands_archive_replay_and_scrub_on_s3(scene, s3, address):
         finally:
             run.send_signal(signal.SIGTERM)
     assert run.returncode == 0
-    assert (await spillway("replay", scene.tool, "--from", store, "--yes"))["messages"] == 30  # it is finished, and sends nothing
     assert (await scene.queued(), await scene.taken(30)) == (30, by_key(30))
 
     await scene.admin.erase_users(scene.tenant, "k1")
@@ -351,3 +366,124 @@ async def test_an_event_without_room_for_the_mark_does_not_stop_a_replay(scene):
     replay = await scene.replay()
     await replay.run("replays/one")
     assert (replay.mark.queued, replay.mark.refused, await scene.queued()) == (1, 1, 1)
+
+
+async def test_a_finished_replay_begins_anew_and_tells_of_a_filter(scene, command):
+    words = scene.tool, scene.tenant, "--from", scene.archive.store.url
+    await scene.history(2)
+    code, said = await command(*words, "--yes")
+    assert code == 0 and "2 events queued" in said and "skip" not in said
+    await scene.history(5)
+    http = HttpTarget("https://crm.example/", mapping=HttpMapping(filter="false"))
+    await scene.admin.update_destination(Destination(scene.tool, http=http))
+    code, said = await command(*words, "--yes")
+    assert code == 0 and "5 events queued" in said and "may still skip" in said and await scene.queued() == 7
+
+
+async def test_a_further_endpoint_gets_its_owners_events_by_its_own_filter(scene):
+    endpoint = scene.tenant + "#2"
+    await scene.history(18, [scene.tenant, "other"])
+    await scene.apply(scene.tool, tenant_endpoints_max=2)
+    await scene.admin.create_route(Route(scene.tenant, (RouteTarget(scene.source), RouteTarget(scene.tool, by_subscription=True))))
+    await scene.admin.subscribe(scene.tenant, scene.tenant, scene.tool, filter="false")
+    await scene.admin.subscribe(scene.tenant, scene.tenant, scene.tool + "#2", filter="key != 'k0'")
+    await scene.admin.erase_users(scene.tenant, "k1")
+    await (replay := await scene.replay(tenant=endpoint)).run("replays/one")
+    assert (replay.mark.queued, replay.mark.filtered, replay.mark.erased) == (3, 3, 3)
+    assert [(one.tenant, one.key, one.messages) async for one in scene.admin.list_queues(scene.tool)] == [(endpoint, "k2", 3)]
+    with pytest.raises(InvalidArgument, match="tenant_endpoints_max"):
+        await scene.replay(tenant=scene.tenant + "#3")
+
+
+async def test_kept_messages_fill_a_further_endpoint_only_when_asked(scene, command):
+    await scene.apply(scene.tool, tenant_endpoints_max=2, keep_delivered=600)
+    await scene.admin.create_route(Route(scene.tenant, (RouteTarget(scene.tool),)))
+    async with scene.client.producer() as producer:
+        await producer.send_many([Record(scene.tenant, b"[0]", "acme", str(n)) for n in range(8)])
+    async with scene.client.consumer(scene.tool) as consumer:
+        for _ in range(8):
+            await (await consumer.next_message(LONG)).ack()
+    code, said = await command(scene.tool, "acme#2", "--yes")
+    assert code == 1 and "--to-endpoint 2" in said
+    assert (await command(scene.tool, "acme", "--to-endpoint", "2", "--yes"))[0] == 0
+    assert [one.tenant async for one in scene.admin.list_queues(scene.tool)] == ["acme#2"] * 8
+
+
+async def test_nodes_that_would_ignore_the_endpoint_are_only_asked_to_count(scene, monkeypatch):
+    asked = []
+
+    async def older(request, timeout):
+        asked.append(request.validate_only)
+        return ReplayMessagesResponse(messages=1)
+
+    monkeypatch.setattr(scene.admin, "attempts", AsyncMock())
+    monkeypatch.setattr(scene.admin, "_call", lambda call, *_: call(SimpleNamespace(ReplayMessages=older), 1))
+    with pytest.raises(Unavailable, match="older than"):
+        await scene.admin.replay(scene.tool, "acme", to_endpoint=2)
+    assert asked == [True]
+
+
+@pytest.mark.parametrize("everybody", [False, True])
+async def test_a_delayed_event_holds_up_only_its_own_tenant(scene, everybody):
+    async with scene.client.producer() as producer:
+        await producer.send(scene.source, b"[0]", tenant="late", key="delayed", delay=3600)
+        await producer.send(scene.source, b"[1]", tenant="late", key="after")
+    await scene.send(9)
+    async with scene.archiving() as archiver:
+        await until(lambda: archiver.events == 10)
+    replay = await scene.replay(tenant=None if everybody else scene.tenant)
+    task = asyncio.create_task(replay.run("replays/one"))
+    assert await scene.taken(9) == by_key(9)
+    if everybody:
+        await until(lambda: "'late' only up to" in replay.waiting)
+        await scene.admin.purge(scene.source)
+        assert await scene.taken(1) == {"after": [1]}
+    await task
+    assert (replay.mark.queued, await scene.queued()) == (9 + everybody, 0)
+
+
+async def test_a_full_budget_holds_up_only_its_own_tenant_which_catches_up_in_order_after_a_stop(scene):
+    await scene.apply(scene.tool, tenant_retention=Retention(bytes_max=1000), dedup_window=1)
+    await scene.history(90, ["full", "full", "fine"], lambda n: b"[%d%b]" % (n, b" " * 150 * (n % 3 < 2)))
+    await scene.admin.pause(scene.tool, "full")
+    first = await scene.replay()
+    task = asyncio.create_task(first.run("replays/one"))
+    assert await scene.taken(30) == {"k2": by_key(90)["k2"]}
+    await until(lambda: "budget" in first.waiting and list(first.mark.behind) == ["full"])
+    task.cancel()
+    await asyncio.wait([task])
+
+    mark = await bookmark.load(scene.archive, "replays/one")
+    await (dry := await scene.replay(await bookmark.load(scene.archive, "replays/one"))).count()
+    assert 30 < mark.queued < dry.mark.queued == 90
+    await scene.admin.resume(scene.tool, "full")
+    task = asyncio.create_task((await scene.replay(mark)).run("replays/one"))
+    assert await scene.taken(60) == by_key(90, ["k2"])
+    await task
+    stats = await scene.admin.destination_stats(scene.tool)
+    assert (mark.queued, mark.erased, mark.behind, stats.messages, stats.deduplicated_total) == (90, 0, {}, 0, 0)
+
+
+@pytest.mark.parametrize("whole", [False, True])
+async def test_an_erasure_that_overtakes_a_batch_holds_if_the_replay_is_killed(scene, monkeypatch, whole):
+    await scene.history(9)
+    store = Replay._store
+
+    async def late_and_killed(self, producer, batch):
+        await (scene.admin.erase_tenant(scene.tenant) if whole else scene.admin.erase_users(scene.tenant, "k1"))
+        await store(self, producer, batch)
+        raise InterruptedError
+
+    monkeypatch.setattr(Replay, "_store", late_and_killed)
+    with pytest.raises(InterruptedError):
+        await (await scene.replay()).run("replays/one")
+    assert sorted([one.key async for one in scene.admin.list_queues(scene.tool)]) == ([] if whole else ["k0", "k2"])
+
+
+async def test_what_a_user_sent_after_an_erasure_is_replayed(scene):
+    await scene.admin.erase_users(scene.tenant, "k1")
+    await scene.send(3)
+    async with scene.archiving() as archiver:
+        await until(lambda: archiver.events)
+        await (await scene.replay()).run("replays/one")
+    assert await scene.taken(3) == by_key(3)

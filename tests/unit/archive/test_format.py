@@ -17,10 +17,10 @@ from spillway.archive.errors import ArchiveError, Damaged
 from spillway.archive.events import Event, line_of, parse, time_text
 from spillway.archive.merging import START, Selection, merged
 from spillway.archive.objects import HOUR_MS, Archive
-from spillway.archive.scrub import END_MS, Report, scrub, verify
+from spillway.archive.scrub import END_MS, Report, expire, scrub, verify
 from spillway.client import ErasurePage
 from spillway.contract.hashing import digest_of
-from spillway.contract.stores import open_store
+from spillway.contract.stores import Cold, StoreError, open_store
 
 from tests.checkout import ROOT
 from tests.integration.doc_page import blocks
@@ -87,6 +87,16 @@ async def test_no_payload_breaks_the_query_of_the_docs_and_it_removes_repeats(ar
         db.execute(query.replace("spillway-archive", str(tmp_path)))
         found = db.sql("select count(*), count(distinct sequence), max(json->>'event') from events").fetchall()
     assert found == [(len(lines), len(lines), "paid")]
+
+
+async def test_the_query_of_the_docs_finds_json_however_it_is_laid_out(archive, tmp_path):
+    paid = [b'{"event":"paid"}', b'{"event":"paid"}\n', b'{\r\n  "event": "paid"\r\n}', b' {"event":"paid"}',
+            b'\xef\xbb\xbf{"event":"paid"}']
+    await archive.write([line(T0, i + 2, content=content) for i, content in enumerate([*paid, b"paid", b'{"event":"paid"'])])
+    query = next(one.text for one in blocks(ROOT / "docs/operate/archive.md") if one.language == "sql")
+    with duckdb.connect(config={"autoinstall_known_extensions": False}) as db:
+        db.execute(query.replace("spillway-archive", str(tmp_path)))
+        assert db.sql("select json->>'event' from events order by sequence").fetchall() == [("paid",)] * 5 + [(None,)] * 2
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -226,6 +236,68 @@ async def test_a_scrub_may_be_killed_at_any_step_and_run_beside_a_reader(archive
     assert [place[0] - past for place, event in await read(archive) if event.key == "ada"] == [31, 33, 35, 37, 39]
     await scrub(NoErasures(), archive, again := Report())
     assert again == Report() and [len(file.erasures) for file in (await erasures.stored(archive)).values()] == [1]
+
+
+def withhold(archive, monkeypatch, part, kind):
+    """Makes the reads of all paths with a part fail."""
+    get = archive.store.get
+    monkeypatch.setattr(archive.store, "get", lambda path, *span: raising(kind(path)) if part in path else get(path, *span))
+
+
+@pytest.mark.parametrize("kind", [Cold, StoreError])
+async def test_a_scrub_goes_on_past_what_it_cannot_read_and_comes_back_to_it(archive, monkeypatch, kind):
+    past = 1_700_000_000_000
+    for ms in (past, past + 1):
+        await archive.write([line(ms, 2, key="ada"), line(ms, 3, key="bob")])
+    await erasures.put(archive, erasures.NEW, erasures.File("", [erasure("acme", "ada", past + 1)]))
+    with monkeypatch.context() as patch:
+        withhold(archive, patch, f"/{past}-", kind)
+        await scrub(NoErasures(), archive, report := Report())
+        await verify(archive, checked := Report())
+    assert (report.events, report.damaged, checked.events) == (1, [], 1)
+    assert [f"/{past}-" in one for one in report.unread + checked.unread] == [True, True]
+    await scrub(NoErasures(), archive, Report())
+    assert [event.key for _, event in await read(archive)] == ["bob", "bob"]
+
+
+async def test_a_scrub_goes_on_past_a_cold_list_of_erasures(archive, monkeypatch):
+    await archive.write([line(1000, 2, key="ada")])
+    await archive.store.put("erasures/new/1-a.json.gz", objects.packed(erasures.File("", [erasure("acme", "ada", 1000)])))
+    await archive.store.put("erasures/new/2-b.json.gz", objects.packed(erasures.File("", [])))
+    withhold(archive, monkeypatch, "2-b.json", Cold)
+    await scrub(NoErasures(), archive, report := Report())
+    assert (report.events, report.unread) == (1, ["erasures/new/2-b.json.gz"])
+
+
+async def test_a_reader_may_skip_a_cold_object_but_not_a_failure_of_the_store(archive, monkeypatch):
+    for ms in (T0, T0 + 1):
+        await archive.write([line(ms, 2)])
+    withhold(archive, monkeypatch, "index/", Cold)
+    assert len(await read(archive, ALL._replace(tenant="acme"))) == 2
+    withhold(archive, monkeypatch, f"/{T0}-", Cold)
+    named = []
+    assert len(await read(archive, on_damage=named.append)) == len(named) == 1
+    withhold(archive, monkeypatch, f"/{T0}-", StoreError)
+    with pytest.raises(StoreError):
+        await read(archive, on_damage=named.append)
+
+
+async def test_events_expire_by_their_own_time_though_a_scrub_has_rewritten_them(archive, monkeypatch):
+    await archive.write([line(ms, i, key=key) for ms in (T0, T0 + HOUR_MS) for i, key in enumerate(("ada", "bob"), 2)])
+    await erasures.put(archive, erasures.NEW, erasures.File("", [erasure("acme", "ada", T0 + HOUR_MS)]))
+    await scrub(NoErasures(), archive, Report())
+    withhold(archive, monkeypatch, "hour=08", Cold)
+    for dry_run, hours in ((True, ["hour=08", "hour=09"]), (False, ["hour=09"])):
+        assert await expire(archive, T0 + 2 * HOUR_MS - 1, report := Report(), dry_run) == T0 + HOUR_MS
+        assert report == Report(expired=1)
+        assert await archive.store.folders("events/dt=2030-01-31") == await archive.store.folders("index/dt=2030-01-31") == hours
+    assert await erasures.stored(archive)
+
+
+@pytest.mark.parametrize("words", [["6m"], ["0"], ["90d", "--verify"]])
+def test_an_expiry_that_is_not_meant_is_refused(command_line, tmp_path, words):
+    code, _, err = command_line("scrub", str(tmp_path), "--expire-after", *words)
+    assert code == 2 and "--expire-after" in err
 
 
 async def test_format_1_stays_readable(tmp_path):

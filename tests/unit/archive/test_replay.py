@@ -62,3 +62,11 @@ async def test_events_of_two_clusters_with_one_place_get_different_ids(replay):
 
     await replay._store(SimpleNamespace(send_many=send_many), [((ms, 3, 7), event) for ms in (1_900_000_000_000, 1_900_000_000_001)])
     assert [one.id for one in sent] == ["3-7-1ba60d33800", "3-7-1ba60d33801"]
+
+
+@pytest.mark.parametrize(("today", "spans"), [
+    ((0, 200), [(150, 200)]), ((120, 300), [(150, 300)]), ((500, 600), [(150, 200), (500, 600)]), ((0, 170), [(150, 200)])])
+def test_a_replay_that_goes_on_adds_what_its_words_mean_today_and_nothing_between(today, spans):
+    mark = bookmark.new(100, 200)
+    mark.extend(*today)
+    assert mark.spans((150, 1, 2), 1000) == spans

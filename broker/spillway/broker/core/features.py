@@ -53,6 +53,7 @@ KEPT_SHARES = 5  # entries of shards of version 4, and the rows of kept messages
 COUNTS = KEPT_SHARES  # the same entries are counted for each tenant by the hour
 ACCOUNTS = 6  # entries of shards of version 5, and the rows of storage accounts
 COLOCATION = 6  # the meta group's command 19 and its rows; fans, releases and placements in entries of shards
+ENDPOINT_REPLAYS = 6  # older leaders would queue the copies for the tenant itself
 UID_TAGS = 6  # in entries of shards, and their rows
 HEALTH = 5  # rows about tenants that fail, GetHealth, and tenants that a policy disables
 TENANT_LIMITS = 5  # reports of the demand of single tenants

@@ -10,7 +10,7 @@ from typing import Annotated, cast
 import msgspec
 from spillway.broker.core.bounds import Count, Number, Rate, Time, Weight
 from spillway.broker.core.features import LEVEL_MIN
-from spillway.contract.limits import TENANT_ENDPOINTS_MAX
+from spillway.contract.limits import ENDPOINT_SUFFIXES as ENDPOINT_SUFFIXES
 from spillway.contract.policy import FIELDS, SECONDS, Field
 
 
@@ -56,7 +56,6 @@ class Adaptive(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fiel
 UNLIMITED = Limit()
 UNBOUNDED = Retention()
 KEPT_BYTES = 1 << 30
-ENDPOINT_SUFFIXES = tuple(f"#{number}" for number in range(2, TENANT_ENDPOINTS_MAX + 1))
 
 
 class Policy(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):

@@ -3,14 +3,14 @@ from __future__ import annotations
 
 import sys
 from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
 from spillway.cli.frame.running import confirmed, connect, run_async
-from spillway.cli.options.shared import HERE, Connection, DryRun, Format, Output, command, moment_or_ago
+from spillway.cli.options.shared import HERE, Connection, DryRun, Format, Output, command, moment_or_ago, seconds
 from spillway.cli.output.formatting import plural, size, subject
 from spillway.cli.output.printing import print_done, remark
 from spillway.cli.plugins import missing
@@ -18,8 +18,11 @@ from spillway.client.programs.exit_codes import EXIT_FAILED
 
 if TYPE_CHECKING:
     from spillway.archive.objects import Archive
+    from spillway.client import Admin
 
 app = typer.Typer()
+MAY_SKIP = "the filter of a mapping or of the tenant may still skip them"
+EXPIRY_SECONDS_MIN = 86_400  # so that "6m", meant as months, does not empty an archive
 
 
 @dataclass(frozen=True)
@@ -35,18 +38,26 @@ def typed_time(text: str | Typed) -> Typed:
     return text if isinstance(text, Typed) else Typed(text, moment_or_ago(text))
 
 
-@command(app, examples=("spillway scrub ./spillway-archive", "spillway scrub ./spillway-archive --verify"))
+@command(app, examples=("spillway scrub ./spillway-archive", "spillway scrub ./spillway-archive --expire-after 90d --dry-run",
+                        "spillway scrub ./spillway-archive --verify"))
 def scrub(
     store: Annotated[str, typer.Argument(help="The archive: s3://BUCKET/PREFIX, gs://..., az://..., or a directory.", metavar="STORE")],
     verify: Annotated[bool, typer.Option("--verify", help="Only read everything and name what is damaged; needs no cluster.")] = False,
+    expire_after: Annotated[float | None, typer.Option(parser=seconds, metavar="DURATION", help=(
+        "Also delete all events that are older than this, such as 90d. A bucket's rules count anew for a rewritten object."))] = None,
     dry_run: DryRun = False,
     output: Format = Output.TABLE,
     connection: Connection = HERE,
 ) -> None:
     """Removes the events of erased users from an archive. It rewrites the objects that have any. Replays skip those events even before."""
+    if expire_after is not None and verify:
+        raise typer.BadParameter("it works only without --verify", param_hint="--expire-after")
+    if expire_after is not None and expire_after < EXPIRY_SECONDS_MIN:
+        raise typer.BadParameter("it must be at least 1d; write months as days, such as 180d", param_hint="--expire-after")
 
     async def work(archive: Archive) -> int:
         from spillway.archive import scrub
+        from spillway.contract.stores import Bucket
 
         report = scrub.Report()
         async with _progress(lambda: f"{plural(report.objects, 'object')} read, {report.rewritten} rewritten"):
@@ -54,18 +65,26 @@ def scrub(
                 await scrub.verify(archive, report)
             else:
                 async with connect(connection) as client:
-                    await scrub.scrub(client.admin, archive, report, dry_run)
-        for damage in report.damaged:
+                    before_ms = int((datetime.now(UTC).timestamp() - expire_after) * 1000) if expire_after else 0
+                    await scrub.scrub(client.admin, archive, report, dry_run, await scrub.expire(archive, before_ms, report, dry_run))
+        for damage in (*report.damaged, *report.unread):
             remark(f"spillway: {damage}")
+        if report.unread and not verify:
+            remark("warning: what was not read may still have erased users; run this again when it can be read")
+        if report.rewritten and not expire_after and isinstance(archive.store, Bucket):
+            remark("warning: a bucket's rules count the age of a rewritten object anew; if they expire events, give every scrub the same "
+                   "time with --expire-after")
         if report.unfinished:
-            remark(f"warning: {plural(report.unfinished, 'erasure')} did not end a minute ago yet, so an archiver may still write such "
-                   "events; run this again later")
+            remark(f"warning: {plural(report.unfinished, 'erasure')} did not end {scrub.LATE_MS // 1000} s ago yet, so an archiver may "
+                   "still write such events; run this again later")
         if verify:
             done = f"{plural(report.events, 'event')} read in {plural(report.objects, 'object')}"
         else:
             done = f"{plural(report.events, 'event')} {'would be ' * dry_run}removed from {plural(report.rewritten, 'object')}"
-        print_done(f"{archive.store.url}: {done}; {len(report.damaged) or 'none'} damaged", output, **vars(report), dry_run=dry_run)
-        return EXIT_FAILED if report.damaged else 0
+        notes = [done, *[f"{plural(report.expired, 'event')} {'would be ' * dry_run}expired"] * bool(expire_after),
+                 f"{len(report.damaged) or 'none'} damaged", *[f"{len(report.unread)} not read"] * bool(report.unread)]
+        print_done(f"{archive.store.url}: {'; '.join(notes)}", output, **vars(report), dry_run=dry_run)
+        return EXIT_FAILED if report.damaged or report.unread else 0
 
     _run(store, "STORE", work)
 
@@ -83,35 +102,54 @@ def replay_from(store: str, destination: str, tenant: str | None, key: str | Non
         from spillway.archive.replay import QUEUED_MAX, Replay
 
         what, now = subject(destination, tenant, key), datetime.now(UTC)
-        path = bookmark.path_of(destination, tenant, key, since.text if since else None, until.text if until else None)
-        earlier = None if restart else await bookmark.load(archive, path)
-        mark = earlier or bookmark.new(max(ms_of(since.moment), 0) if since else 0, ms_of(min(until.moment, now) if until else now))
-        if mark.done:
-            remark(f"this replay was finished at {time_text(mark.saved_ms)}; to send its events once more, add --restart")
-        else:
-            async with connect(connection) as client:
-                replay = Replay(client, archive, destination, tenant, key, mark, queued_max=queued_max or QUEUED_MAX,
-                                skip_damaged=skip_damaged, wait=wait, filtered=filtered)
-                await replay.check()
-                if earlier:
-                    remark(f"going on after {plural(mark.queued, 'event')}")
-                confirmed(f"send the archived events from {time_text(mark.since_ms) if since else 'the beginning'} to "
-                          f"{time_text(mark.until_ms)} to {what}?", yes or dry_run)
-                async with _progress(lambda: f"{plural(mark.queued, 'event')}, up to {time_text(max(mark.place[0], mark.since_ms))} of "
-                                             f"{time_text(mark.until_ms)}{replay.waiting and '; waiting: '}{replay.waiting}"):
-                    await (replay.count() if dry_run else replay.run(path))
+        path = bookmark.path_of(destination, tenant, key, since.text if since else None, until.text if until else None,
+                                *["--no-filter"] * (not filtered))
+        mark = bookmark.new(max(ms_of(since.moment), 0) if since else 0, ms_of(min(until.moment, now) if until else now))
+        if (earlier := None if restart else await bookmark.load(archive, path)) and earlier.done:
+            remark(f"this replay was last finished at {time_text(earlier.saved_ms)}, and begins anew")
+        elif earlier:
+            remark(f"going on after {plural(earlier.queued, 'event')}")
+            earlier.extend(mark.since_ms, mark.until_ms)
+            mark = earlier
+            if dry_run:
+                mark.queued = mark.erased = mark.refused = mark.opted_out = mark.filtered = 0
+        async with connect(connection) as client:
+            replay = Replay(client, archive, destination, tenant, key, mark, queued_max=queued_max or QUEUED_MAX,
+                            skip_damaged=skip_damaged, wait=wait, filtered=filtered)
+            await replay.check()
+            may_skip = await may_be_skipped(client.admin, destination, tenant)
+            confirmed(f"send the archived events from {time_text(mark.since_ms) if since else 'the beginning'} to "
+                      f"{time_text(mark.until_ms)} to {what}?", yes or dry_run)
+            async with _progress(lambda: f"{plural(mark.queued, 'event')}, up to {time_text(max(mark.place[0], mark.since_ms))} of "
+                                         f"{time_text(mark.until_ms)}{replay.waiting and '; waiting: '}{replay.waiting}"):
+                await (replay.count() if dry_run else replay.run(path))
+        may_skip = may_skip and mark.queued > 0
         for damage in mark.damaged:
             remark(f"warning: skipped: {damage}")
-        notes = [f"{plural(mark.queued, 'event')} {'would be ' * (dry_run and not mark.done)}queued",
+        notes = [f"{plural(mark.queued, 'event')} {'would be ' * dry_run}queued",
                  *([f"{mark.erased} of erased users left out"] * bool(mark.erased)), *([f"{mark.refused} refused"] * bool(mark.refused)),
                  *([f"{mark.opted_out} opted out"] * bool(mark.opted_out)),
-                 *([f"{mark.filtered} left out by the subscription's filter"] * bool(mark.filtered)), f"{size(archive.bytes_read)} read"]
+                 *([f"{mark.filtered} left out by the subscription's filter"] * bool(mark.filtered)), f"{size(archive.bytes_read)} read",
+                 *[MAY_SKIP] * may_skip]
         print_done(f"{what}: {'; '.join(notes)}", output, messages=mark.queued, erased=mark.erased, refused=mark.refused,
                    damaged=mark.damaged, bytes_read=archive.bytes_read, since=time_text(mark.since_ms), until=time_text(mark.until_ms),
-                   opted_out=mark.opted_out, filtered=mark.filtered, dry_run=dry_run)
+                   opted_out=mark.opted_out, filtered=mark.filtered, may_be_skipped=may_skip, dry_run=dry_run)
         return EXIT_FAILED if mark.refused else 0
 
     _run(store, "--from", work)
+
+
+async def may_be_skipped(admin: Admin, destination: str, tenant: str | None) -> bool:
+    """Returns whether a filter judges messages after they are queued, as far as the token may know."""
+    from spillway.client import PermissionDenied, Unavailable
+
+    filters: list[object] = []
+    with suppress(PermissionDenied, Unavailable):
+        http = (await admin.get_destination(destination)).http
+        filters.append(http and http.mapping and http.mapping.filter)
+        if tenant is not None and (own := await admin.get_tenant(destination, tenant)):
+            filters += [own.filter, own.http and own.http.mapping and own.http.mapping.filter]
+    return any(filters)
 
 
 def _run(url: str, hint: str, work: Callable[[Archive], Coroutine[Any, Any, int]]) -> NoReturn:

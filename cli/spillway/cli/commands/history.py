@@ -7,7 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from spillway.cli.commands.archive import Typed, replay_from, typed_time
+from spillway.cli.commands.archive import MAY_SKIP, Typed, may_be_skipped, replay_from, typed_time
 from spillway.cli.frame.running import confirmed, run_admin
 from spillway.cli.options.shared import (
     HERE,
@@ -26,6 +26,8 @@ from spillway.cli.output.formatting import plural, subject, when
 from spillway.cli.output.json_values import plain
 from spillway.cli.output.printing import print_done, print_json, remark, say
 from spillway.cli.output.tables import print_table
+from spillway.client.programs.exit_codes import EXIT_FAILED
+from spillway.contract.limits import ENDPOINT_SUFFIXES, TENANT_ENDPOINTS_MAX
 
 if TYPE_CHECKING:
     from spillway.client import Admin, Attempt
@@ -118,6 +120,8 @@ def replay(
     until: Annotated[Typed | None, typer.Option(parser=typed_time, metavar="TIME", help=(
         "Only those produced before this time."))] = None,
     request_id: Annotated[str, typer.Option(metavar="ID", help="Continue a replay that stopped within the last hour.")] = "",
+    to_endpoint: Annotated[int | None, typer.Option(min=2, max=TENANT_ENDPOINTS_MAX, metavar="N", help=(
+        "Send the tenant's messages to its further endpoint TENANT#N."))] = None,
     store: Annotated[str | None, typer.Option("--from", metavar="STORE", help=(
         "Send the events of this archive, in the bulk lane. The same command continues a replay that stopped."))] = None,
     queued_max: Annotated[int | None, typer.Option(min=1, metavar="N", help=(
@@ -138,17 +142,24 @@ def replay(
                "--no-filter": no_filter})
     for flag in filter(others.get, others):
         raise typer.BadParameter(f"it works only {'with' if store is None else 'without'} --from", param_hint=flag)
+    if to_endpoint and (tenant is None or tenant.endswith(ENDPOINT_SUFFIXES)):
+        raise typer.BadParameter("it needs the tenant that owns the endpoint, without '#'", param_hint="--to-endpoint")
+    target = f"{tenant}#{to_endpoint}" if to_endpoint else tenant
     if store is not None:
-        replay_from(store, destination, tenant, key, since, until, queued_max=queued_max, restart=restart, skip_damaged=skip_damaged,
+        replay_from(store, destination, target, key, since, until, queued_max=queued_max, restart=restart, skip_damaged=skip_damaged,
                     wait=not no_wait, filtered=not no_filter, dry_run=dry_run, yes=yes, output=output, connection=connection)
     if message_id == "":
         raise typer.BadParameter("it is empty; give an id, or leave the option out to send all messages again", param_hint="--id")
 
     async def work(admin: Admin) -> int:
         call = partial(admin.replay, destination, tenant, key, since=since.moment if since else None, until=until.moment if until else None,
-                       message_id=message_id or "", request_id=request_id)
-        what = subject(destination, tenant, key)
+                       message_id=message_id or "", request_id=request_id, to_endpoint=to_endpoint or 0)
+        what = subject(destination, target, key)
         count = await call(dry_run=dry_run or not yes)
+        if count.oldest_time is None and tenant and await _owner_has_kept(admin, destination, tenant):
+            remark(f"spillway: nothing is kept for {what}; to fill it with what its owner got, name the owner and add --to-endpoint "
+                   f"{tenant.rpartition('#')[2]}, or use --from")
+            return EXIT_FAILED
         if count.evicted_time is not None:
             remark(f"warning: some messages delivered up to {when(count.evicted_time)} are no longer kept; to keep more from now on, raise "
                    "keep_delivered_bytes_max")
@@ -156,8 +167,20 @@ def replay(
             confirmed(f"send {plural(count, 'message')} of {what} again?", False)
             count = await call()
         reach = f"kept messages reach back to {when(count.oldest_time)}" if count.oldest_time else "none are kept" if not count else ""
-        print_done(f"{what}: {plural(count, 'message')} {'would be ' if dry_run else ''}queued again{reach and '; '}{reach}", output,
-                   messages=int(count), dry_run=dry_run, oldest_time=plain(count.oldest_time), evicted_time=plain(count.evicted_time))
+        may_skip = bool(count) and await may_be_skipped(admin, destination, target)
+        notes = f"{plural(count, 'message')} {'would be ' * dry_run}queued again", reach, MAY_SKIP * may_skip
+        print_done(f"{what}: {'; '.join(filter(None, notes))}", output, messages=int(count), dry_run=dry_run,
+                   oldest_time=plain(count.oldest_time), evicted_time=plain(count.evicted_time), may_be_skipped=may_skip)
         return 0
 
     run_admin(connection, work)
+
+
+async def _owner_has_kept(admin: Admin, destination: str, tenant: str) -> bool:
+    """Returns whether a tenant is a further endpoint, and messages are kept for its owner."""
+    from spillway.client import PermissionDenied
+
+    with suppress(PermissionDenied):
+        if tenant.endswith(ENDPOINT_SUFFIXES) and (await admin.get_destination(destination)).policy.tenant_endpoints_max:
+            return bool(await admin.replay(destination, tenant.rpartition("#")[0], dry_run=True))
+    return False

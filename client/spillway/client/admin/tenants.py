@@ -9,7 +9,15 @@ from typing import Any
 
 import grpc
 from spillway.client.admin.calls import ATTEMPT_SECONDS_MAX, TIMEOUT_SECONDS, Calls
-from spillway.client.admin.convert import attempt_from_pb, count_from_pb, history_from_pb, replayed_from_pb, tenant_from_pb, tenant_to_pb
+from spillway.client.admin.convert import (
+    attempt_from_pb,
+    count,
+    count_from_pb,
+    history_from_pb,
+    replayed_from_pb,
+    tenant_from_pb,
+    tenant_to_pb,
+)
 from spillway.client.endpoints import Endpoint
 from spillway.client.errors import Conflict, InternalError, InvalidArgument, OutcomeUnknown, Unavailable, is_unknown_call, texts, wrong_type
 from spillway.client.model import Attempt, DeliveryCount, History, Replayed, Subscription, Tenant, TenantChange
@@ -187,17 +195,27 @@ class TenantCalls(Calls):
 
     async def replay(self, destination: str, tenant: str | None = None, key: str | None = None, *, since: datetime | None = None,
                      until: datetime | None = None, message_id: str = "", dry_run: bool = False,
-                     request_id: str = "", timeout: float = REPLAY_TIMEOUT_SECONDS) -> Replayed:
+                     request_id: str = "", to_endpoint: int = 0, timeout: float = REPLAY_TIMEOUT_SECONDS) -> Replayed:
         """Queues delivered messages again, in their original order, and returns how many. `dry_run` only counts.
 
         Takes those that the broker accepted from `since` and before `until`, or those with a `message_id`. Raises InvalidArgument unless
         the destination's policy has `keep_delivered`. Raises ResourceExhausted if it stops at a budget or at `timeout`: a call with the
-        same `request_id` within an hour queues only the rest."""
+        same `request_id` within an hour queues only the rest. With `to_endpoint=2`, the tenant's second endpoint gets the copies."""
         request = history_pb2.ReplayMessagesRequest(destination=destination, tenant=tenant, key=key, message_id=message_id,
-                                                    validate_only=dry_run, request_id=request_id or unique_id())
+                                                    validate_only=dry_run or bool(to_endpoint), request_id=request_id or unique_id(),
+                                                    to_endpoint=count("to_endpoint", to_endpoint))
         _set_times(request, since, until)
         await self.attempts(destination, tenant or "", timeout=min(timeout, TIMEOUT_SECONDS))  # fails soon if no node can serve it
-        response = await self._call(lambda stub, seconds: stub.ReplayMessages(request, timeout=seconds), timeout, timeout)
+
+        async def call() -> history_pb2.ReplayMessagesResponse:
+            return await self._call(lambda stub, seconds: stub.ReplayMessages(request, timeout=seconds), timeout, timeout)
+
+        response = await call()
+        if response.to_endpoint != to_endpoint:
+            raise Unavailable("to_endpoint: the nodes are older than 0.6.0, and would send the copies to the first endpoint; upgrade them")
+        if to_endpoint and not dry_run:
+            request.validate_only = False
+            response = await call()
         return replayed_from_pb(response)
 
 

@@ -8,7 +8,7 @@ import msgspec
 from spillway.client.endpoints import Batch
 from spillway.contract.http.secrets import expanded, wrapper_names
 from spillway.contract.uids import uid
-from spillway.dispatcher.http.headers import JSON, encode
+from spillway.dispatcher.http.headers import JSON, REPLAY, encode
 from spillway.dispatcher.mapping.parts import Mapped
 from spillway.dispatcher.ports import Action, Item, Message, Outcome, Run
 
@@ -60,7 +60,10 @@ class BatchFormat:
         body = b"".join((self._before, self._between.join([one.events[position] for one, position in items]), self._after))
         first, position = items[0]
         name = f"batch-{uid(first.run.shard, first.run.fencing_token, first.run.message_at(position).uid_tag)}-{position}-{len(items)}"
-        return body, {**self._headers, "Spillway-Message-Id": name, "Spillway-Batch-Size": str(len(items))}
+        headers = {**self._headers, "Spillway-Message-Id": name, "Spillway-Batch-Size": str(len(items))}
+        if all(REPLAY in one.run.message_at(at).headers for one, at in items):
+            headers["Spillway-Replay"] = "true"
+        return body, headers
 
 
 def id_of(run: Run, message: Message) -> str:

@@ -57,6 +57,16 @@ async def test_bodies(settings, expected):
     assert bodies(runs, settings)[0] == expected
 
 
+@pytest.mark.parametrize(("replayed", "header"), [((True, True), "true"), ((True, False), None), ((False, True), None)])
+async def test_a_batch_is_marked_as_a_replay_only_if_all_its_events_are(replayed, header):
+    broker = FakeBroker()
+    for key, one in enumerate(replayed):
+        broker.put("d", b"1", key=f"k{key}", headers={"spillway-replay": "true"} if one else {})
+    runs = [broker._lease(queue, 1000, 30.0) for queue in list(broker.queues.values())]
+    form = BatchFormat(runs[0], Batch(), "")
+    assert form.request(Batches(runs, Batch(), form).take(False))[1].get("Spillway-Replay") == header
+
+
 async def test_an_envelope_says_what_the_headers_of_a_single_request_say():
     (body,), _ = bodies(bundle_of([b"[1.10]"]), Batch(envelope=True))
     assert body == b'[{"id":"1-1","key":"k0","lane":"live","sequence":"1","attempt":1,"headers":{},"data":[1.10]}]'

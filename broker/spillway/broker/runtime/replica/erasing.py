@@ -14,6 +14,7 @@ from spillway.broker.core.shard import Shard
 from spillway.broker.core.subjects import destination_of
 from spillway.broker.runtime.base.calls import RecordBatch
 from spillway.contract.hashing import PART
+from spillway.contract.ids import replayed_before_ms
 from spillway.v1.history_pb2 import Attempt
 
 CLOCKS_MS = 5_000  # by which a dispatcher's clock may be ahead
@@ -65,12 +66,13 @@ class Erasing:
         return any(mark.blocks for mark in self._marks_on(queue))
 
     def _dropped(self, batch: RecordBatch) -> list[int]:
-        originals = batch.originals
+        originals, before_ms = batch.originals, replayed_before_ms(batch.producer)
         dropped = []
         for i, name in enumerate(batch.names):
             marks = self._marks_on(name)
             # A replay may have read its message before an erasure that has ended since.
-            if marks and (any(mark.blocks for mark in marks) or (originals and not self._state.kept.has(originals[i]))):
+            if marks and (any(mark.blocks or (before_ms is not None and before_ms <= mark.ended_ms) for mark in marks)
+                          or (originals and not self._state.kept.has(originals[i]))):
                 dropped.append(i)
         return dropped
 

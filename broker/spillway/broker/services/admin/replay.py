@@ -12,8 +12,10 @@ from itertools import product
 from typing import Any
 
 import grpc
+from spillway.broker.core import features
 from spillway.broker.core.admission import prices
 from spillway.broker.core.entry import Option
+from spillway.broker.core.policy import owner_of, suffixes_of
 from spillway.broker.core.rows import DEAD, KEPT, KeptRow, numbered_key, sequence_of
 from spillway.broker.core.shard.kept import REPLAYED
 from spillway.broker.core.subjects import tenant_subject_of
@@ -60,6 +62,8 @@ class Replay:
         request.request_id = request.request_id or str(self._context.random())
         if not request.HasField("end_time"):  # or it would chase new deliveries
             request.end_time.FromMilliseconds(self._context.now_ms() + 1)
+        if request.to_endpoint and not request.validate_only and not self._shards.peer:  # so that it is refused before the first copy
+            await self.ReplayMessages(_counting(request), context)
         total = pb.ReplayMessagesResponse()
 
         async def once() -> None:
@@ -89,6 +93,7 @@ class Replay:
             raise TooMuch("the replay is incomplete: it takes longer than the call's deadline allows. The copies so far stay queued. "
                           f"Repeat it {_how_to_go_on(request)}") from None
         note(messages=total.messages)
+        total.to_endpoint = request.to_endpoint
         return total
 
     def _spans(self, request: pb.ReplayMessagesRequest) -> list[pb.ReplayMessagesRequest]:
@@ -109,7 +114,16 @@ class Replay:
             return
         if request.HasField("end_time") and _ms(request.end_time) <= _ms(request.start_time):
             raise RequestError("end_time", "must be after the start")
-        if not self._context.policy(request.destination.encode()).keep_delivered_ms:
+        policy = self._context.policy(request.destination.encode())
+        if request.to_endpoint:
+            self._leader.meta.require(features.ENDPOINT_REPLAYS, "to_endpoint: ")
+            if not request.HasField("tenant") or owner_of(policy, request.tenant) != request.tenant:
+                raise RequestError("to_endpoint", "needs the tenant that owns the endpoint, without '#'")
+            if _suffix(request).decode() not in suffixes_of(policy):
+                raise RequestError("to_endpoint", f"is {request.to_endpoint}; further endpoints have the numbers from 2 to "
+                                                  f"tenant_endpoints_max, which is {policy.tenant_endpoints_max or 1}")
+            check_name("tenant", request.tenant + _suffix(request).decode())
+        if not policy.keep_delivered_ms:
             raise RequestError("destination", f"{request.destination!r} keeps no delivered messages; set keep_delivered (--keep-delivered) "
                                               "to keep those from now on")
 
@@ -121,9 +135,7 @@ class Replay:
             return part
 
         if (quota := current_quota()) is not None and quota.rated and not request.validate_only:
-            counting = pb.ReplayMessagesRequest(validate_only=True)
-            counting.MergeFrom(request)
-            for left in range((await call(counting)).messages, 0, -PAGE):
+            for left in range((await call(_counting(request))).messages, 0, -PAGE):
                 await quota.wait_for_records(min(left, PAGE))
         return await call(request)
 
@@ -140,8 +152,11 @@ class Replay:
                           if _fits(request, place := uid(number, sequence := sequence_of(key), tags.of(sequence)), row)]
             if not page:
                 break
+            if request.to_endpoint and any(self._shards.shard_of(_queue_of_copy(request, row)) != number for _, _, row in chosen):
+                raise RequestError("to_endpoint", "works only for messages that were delivered while the destination was colocated "
+                                                  "(spillway route colocate); choose a later start, or replay from an archive (--from)")
             if chosen and unchecked:
-                await self._check_pile(number, gate_of(request))
+                await self._check_pile(number, gate_of(request) + _suffix(request))
                 unchecked = False
             after = page[-1][0]
             found = pb.ReplayMessagesResponse(messages=len(chosen))
@@ -149,7 +164,7 @@ class Replay:
             _add(part, found)
             if chosen and not request.validate_only and (full := await self._queue(number, request, chosen)):
                 refusal = refusal or next(iter(full.values()))
-                if (last := tenant_subject_of(page[-1][1].queue)) in full:  # rows are sorted by tenant, so only the last one has more
+                if (last := tenant_subject_of(page[-1][1].queue)) + _suffix(request) in full:  # rows are sorted by tenant
                     after = numbered_key(KEPT, last, (1 << 64) - 1)
 
         if refusal:
@@ -190,7 +205,7 @@ class Replay:
         now, state = self._context.now_ms(), self._shards.led_here(number).state
         copies = []
         for key, place, row in chosen:
-            digest = hashlib.blake2b(f"\0{request.request_id}\0{place}".encode(), digest_size=DIGEST_BYTES).digest()
+            digest = hashlib.blake2b(f"\0{request.request_id}\0{place}".encode() + _suffix(request), digest_size=DIGEST_BYTES).digest()
             if not state.first_with(request.destination.encode(), digest, now):  # what an earlier call has queued needs no room or rate
                 copies.append((key, place, row, digest))
         if copies and (quota := current_quota()) is not None:
@@ -202,7 +217,8 @@ class Replay:
         batch.options, batch.originals = {}, []
         full: dict[bytes, str] = {}
         for key, place, row, digest in copies:
-            if (subject := tenant_subject_of(row.queue)) in full:  # a later copy must not overtake the one that was refused
+            queue = _queue_of_copy(request, row)
+            if (subject := tenant_subject_of(queue)) in full:  # a later copy must not overtake the one that was refused
                 continue
             body = row.body + (b"" if Message.FromString(row.body).id else Message(id=place).SerializeToString()) + REPLAYED
             if refusal := self._budgets.refusal_of_copy(policy, destination, subject, len(body)):
@@ -211,7 +227,7 @@ class Replay:
             i = len(batch.names)
             batch.options[i] = Option(0, 0, digest, now + REMEMBER_MS)
             batch.originals.append(key)
-            batch.add(i, row.queue.partition(PART)[0] + BULK + (b"" if policy.ordered else PART), body)
+            batch.add(i, queue + BULK + (b"" if policy.ordered else PART), body)
 
         if batch.names:
             admission = self._context.admission
@@ -228,6 +244,22 @@ class Replay:
         await batch.call.done
         if batch.call.errors:
             raise Unavailable(f"shard {number}: the leader changed; retry")
+
+
+def _counting(request: pb.ReplayMessagesRequest) -> pb.ReplayMessagesRequest:
+    counting = pb.ReplayMessagesRequest(validate_only=True)
+    counting.MergeFrom(request)
+    return counting
+
+
+def _suffix(request: pb.ReplayMessagesRequest) -> bytes:
+    """Returns what follows the tenant's name in the queues of the copies."""
+    return b"#%d" % request.to_endpoint if request.to_endpoint else b""
+
+
+def _queue_of_copy(request: pb.ReplayMessagesRequest, row: KeptRow) -> bytes:
+    subject, _, key = row.queue.partition(PART)[0].rpartition(b"\0")
+    return b"%b%b\0%b" % (subject, _suffix(request), key)
 
 
 def _how_to_go_on(request: pb.ReplayMessagesRequest) -> str:

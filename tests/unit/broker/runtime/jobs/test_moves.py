@@ -73,6 +73,24 @@ async def test_sequences_tokens_and_replays_keep_their_order_across_moves(hub, d
     assert payloads(await drain("a")) == [b"0", b"1", b"2", b"3"]
 
 
+async def test_a_replay_fills_a_further_endpoint_only_with_what_lies_in_its_shards(hub, drain):
+    keys = [str(n) for n in range(8)]
+    for key in keys:
+        await hub.put("s", key.encode(), key=key)
+    await drain("a")
+    request = {"destination": "a", "tenant": "t", "to_endpoint": 2}
+    for wrong in ({"to_endpoint": 1}, {"to_endpoint": 3}, {"tenant": "t#2"}, {"tenant": None}):
+        with pytest.raises(Refused, match="to_endpoint"):
+            await hub.ask("ReplayMessages", ReplayMessagesRequest(**request | wrong))
+    assert (await hub.ask("ReplayMessages", ReplayMessagesRequest(**request))).to_endpoint == 2
+    assert sorted((run.tenant, run.key) for run in await drain("a")) == [("t#2", key) for key in keys]
+
+    await move(hub, destinations=["a"], undo=True)
+    with pytest.raises(Refused, match="colocated"):
+        await hub.ask("ReplayMessages", ReplayMessagesRequest(**request))
+    assert not await drain("a")
+
+
 async def test_tenants_with_messages_or_dead_letters_stay_until_the_next_move(hub, drain, time):
     await hub.put("s", b"0", key=KEY)
     run, = await time.finish(hub.take(hub.consumer(1, 1000, "b")))
