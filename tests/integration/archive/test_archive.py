@@ -18,7 +18,18 @@ from spillway.archive.events import Event, line_of, time_text
 from spillway.archive.objects import Archive
 from spillway.archive.replay import Replay
 from spillway.archive.scrub import Report, verify
-from spillway.client import Client, DeliveryPolicy, Destination, InvalidArgument, OverBudget, Record, Retention, Route, RouteTarget, Unavailable
+from spillway.client import (
+    Client,
+    DeliveryPolicy,
+    Destination,
+    InvalidArgument,
+    OverBudget,
+    Record,
+    Retention,
+    Route,
+    RouteTarget,
+    Unavailable,
+)
 from spillway.client.endpoints import HttpMapping, HttpTarget
 from spillway.contract.limits import HEADERS_BYTES_MAX
 from spillway.contract.stores import StoreError, open_store
