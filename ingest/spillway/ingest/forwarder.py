@@ -6,11 +6,11 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 
 from spillway.client.consumer import Consumer
-from spillway.client.errors import InvalidArgument, SpillwayError, Unavailable
+from spillway.client.errors import InvalidArgument, SpillwayError, StaleLease, Unavailable
 from spillway.client.leases import LeasedRun
 from spillway.client.model import Record
 from spillway.ingest.records import POINTER, BadRecord, KafkaRecord, Place, Rules, place_of
-from spillway.ingest.sender import Sender
+from spillway.ingest.sender import Sender, is_held
 
 IDLE_SECONDS = 0.2
 MESSAGES_MAX = 2000  # leased at a time
@@ -42,7 +42,8 @@ class Forwarder:
     async def forward(self, runs: Sequence[LeasedRun]) -> None:
         """Sends the records of runs as one batch."""
         parts = [self._restored(run) for run in runs]
-        refusals = await self._sender.to_target([record for records, _ in parts for record in records])
+        leases = [run for run, (records, _) in zip(runs, parts, strict=True) for _ in records]
+        refusals = await self._sender.to_target([record for records, _ in parts for record in records], leases)
         start = 0
         for run, (records, bad) in zip(runs, parts, strict=True):
             stored = next((i for i in range(len(records)) if start + i in refusals), len(records))
@@ -62,13 +63,16 @@ class Forwarder:
                 await asyncio.sleep(IDLE_SECONDS)
                 continue
             run = self._pointers.popleft()
+            if not is_held(run):
+                run.release()
+                continue
             message = run.messages[0]
             try:
                 record = self._rules.fetched(message.id, await self._fetch(place_of(message.payload)))
             except (BadRecord, Unavailable) as error:
                 self._settle(run, 0, error)
             else:
-                refusals = await self._sender.to_target([record])
+                refusals = await self._sender.to_target([record], [run])
                 self._settle(run, 1 - len(refusals), refusals.get(0))
 
     def _restored(self, run: LeasedRun) -> tuple[list[Record], BadRecord | None]:
@@ -95,7 +99,7 @@ class Forwarder:
         elif isinstance(error, InvalidArgument):
             run.reject(f"{error.field.rpartition('].')[2]}: {error.description}")  # without its position in the batch
             self.rejected_total += 1
-        elif error is not None:
+        elif error is not None and not isinstance(error, StaleLease):
             run.throttled(reason=str(error))
         elif stored < len(run):
             run.release()

@@ -39,9 +39,11 @@ class Ingester:
         self._intake = Intake(rules, self._sender, lambda: client.admin.top_tenants(rules.overflow, TENANTS_LISTED, timeout=CALL_SECONDS),
                               time.monotonic)
         # A producer of its own, because a refusal delays the records behind it in its shard.
-        self._forwarder = Forwarder(rules, Sender(client.producer()), lambda place: asyncio.to_thread(fetch, settings, place))
+        self._forwarder = Forwarder(rules, Sender(client.producer(), renew=client.producer),
+                                    lambda place: asyncio.to_thread(fetch, settings, place))
         self._storing_since: float | None = None
         self._late_total = 0
+        self._lost_total = 0
         self.stopping = False
 
     async def run(self) -> None:
@@ -87,6 +89,10 @@ class Ingester:
         self._storing_since = time.monotonic()
         if batch.reassigned:
             self._intake.reassigned()
+        for topic, partition, first, last in batch.lost:
+            self._lost_total += last + 1 - first
+            log.error("up to %d records of %s/%d are lost: offsets %d to %d were not read before Kafka's retention took effect",
+                      last + 1 - first, topic, partition, first, last)
         if batch.unfinished:
             await self._warn_if_late(batch.unfinished)
         await self._intake.store(batch.records)
@@ -115,7 +121,7 @@ class Ingester:
             return "it waits for the cluster"
         if self._batch_seconds() > STALLED_SECONDS:
             return f"the cluster does not store its batch: {self._sender.problem or 'no response'}"
-        return "" if self._reader.reachable else "Kafka is unreachable"
+        return self._reader.problem
 
     def _batch_seconds(self) -> float:
         return 0.0 if self._storing_since is None else time.monotonic() - self._storing_since
@@ -125,7 +131,8 @@ class Ingester:
         intake, forwarder = self._intake, self._forwarder
         outcomes = {"direct": intake.direct_total, "overflow": intake.overflow_total, "forwarded": forwarder.forwarded_total,
                     "rejected": forwarder.rejected_total}
-        single = {metrics.LATE: self._late_total, metrics.PARTITIONS: len(self._reader.assigned) if self._reader else 0,
+        single = {metrics.LATE: self._late_total, metrics.LOST: self._lost_total,
+                  metrics.PARTITIONS: len(self._reader.assigned) if self._reader else 0,
                   metrics.DIVERTED: -1 if intake.diverted is None else len(intake.diverted), metrics.READY: int(not self.unready()),
                   **process.values()}
         samples: dict[Metric, list[Sample]] = {metrics.RECORDS: [((name,), count) for name, count in outcomes.items()]}

@@ -2,18 +2,23 @@
 
 A batch is handed out only after Kafka has accepted a commit of everything before it. So a process that has lost a partition sends at most
 the batch that it has, and after a crash at most one batch comes again. That commit also notes the batch, for whoever takes over.
+
+Offsets have gaps where a transaction ended or was aborted, and where records were compacted. So the end of a partition is committed, too,
+or the group would seem to lag. A gap is a loss only if the partition now begins behind the offset that was due.
 """
 from __future__ import annotations
 
 import logging
 import re
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from functools import cache
 from typing import Any, NamedTuple
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 from spillway.client.errors import InvalidArgument, Unavailable
 from spillway.ingest.kafka_settings import KafkaSettings
+from spillway.ingest.readiness import Partition, Readiness
 from spillway.ingest.records import Place
 
 log = logging.getLogger("spillway.ingest")
@@ -22,9 +27,9 @@ RECORDS_MAX = 4000  # in a batch; one request takes them
 IDLE_SECONDS = 0.2  # how long a read waits for a record
 CALL_SECONDS = 10.0
 REPEAT_SECONDS = 30.0  # before an error of the same kind is logged again
+LOOK_SECONDS, LOOK_SOON_SECONDS = 30.0, 1.0  # between looks at the topics: while all is well, and otherwise
+METADATA_SECONDS = 3.0  # for one request of a look, during which nothing is read
 _SENDING = re.compile(r"spillway sends up to (\d{1,19}) since (\d{1,12})")
-
-Partition = tuple[str, int]
 
 
 class Unfinished(NamedTuple):
@@ -37,12 +42,22 @@ class Unfinished(NamedTuple):
     since: float  # seconds since 1970
 
 
+class Lost(NamedTuple):
+    """Describes offsets that were skipped, because Kafka had deleted the one that was due."""
+
+    topic: str
+    partition: int
+    first: int
+    last: int
+
+
 class Batch(NamedTuple):
     """Holds what one read gave."""
 
     records: list[Message]
     reassigned: bool  # partitions were taken over since the last batch
     unfinished: list[Unfinished]  # of those partitions
+    lost: Sequence[Lost] = ()
 
 
 class _Log(logging.Logger):
@@ -75,8 +90,12 @@ class Reader:
         self._settings = settings
         self._consumer = _consumer(settings, error_cb=self._failed)
         self.assigned: set[Partition] = set()
-        self.reachable = False
+        self._topics = topics
+        self._readiness = Readiness()
+        self._looked_at = -LOOK_SECONDS
+        self._in_doubt = True  # whether something has happened to the topics since the last look
         self._polled: list[Message] = []
+        self._due: dict[Partition, int] = {}  # the offset behind all that was handed out
         self._stored: dict[Partition, int] = {}  # offsets that are yet to be committed
         self._ends: dict[Partition, int] = {}  # of the batch that was handed out
         self._reassigned = False
@@ -89,24 +108,43 @@ class Reader:
             self._consumer.close()
             raise InvalidArgument("--topic", _said(error)) from None
 
+    @property
+    def problem(self) -> str:
+        """Why it does not read, or nothing. Any thread may ask."""
+        return self._readiness.problem(bool(self.assigned), time.monotonic())
+
     def read(self) -> Batch:
         """Returns the next batch, which may be empty. Raises Unavailable if the consumer cannot go on."""
-        records = self._poll()
+        polled = self._poll()
         if self._fatal:
             raise Unavailable(f"Kafka: {self._fatal}")
+        records, lost, start_of = [], [], cache(self._start_of)
         firsts: dict[Partition, int] = {}
         lasts: dict[Partition, int] = {}
-        for record in records:
-            partition: Any = record.topic(), record.partition()
-            offset: Any = record.offset()
-            firsts.setdefault(partition, offset)
-            lasts[partition] = offset
+        ends: dict[Partition, int] = {}
+        for one in polled:
+            partition: Any = one.topic(), one.partition()
+            offset: Any = one.offset()
+            due = ends[partition] if partition in ends else self._due.get(partition, offset)
+            if offset > due and start_of(partition) > due:
+                lost.append(Lost(partition[0], partition[1], due, offset - 1))
+            if one.error() is None:
+                records.append(one)
+                firsts.setdefault(partition, offset)
+                lasts[partition] = offset
+                offset += 1
+            ends[partition] = offset
+        self._look_if_due(idle=not polled)
+        self._readiness.fetched(ends)
+
         now = int(time.time())
         if not self._commit([TopicPartition(*one, firsts[one], f"spillway sends up to {lasts[one]} since {now}") for one in firsts]):
             self._rewind(firsts)
-            records, lasts = [], {}
-        self._ends = {partition: last + 1 for partition, last in lasts.items()}
-        batch = Batch(records, self._reassigned, self._unfinished)
+            records, lost = [], [gap for gap in lost if (gap.topic, gap.partition) not in firsts]
+            ends = {partition: end for partition, end in ends.items() if partition not in firsts}
+        self._ends = {partition: end for partition, end in ends.items() if partition in firsts or end != self._due.get(partition)}
+        self._due |= ends
+        batch = Batch(records, self._reassigned, self._unfinished, lost)
         self._reassigned, self._unfinished = False, []
         return batch
 
@@ -123,25 +161,69 @@ class Reader:
         return committed
 
     def _poll(self) -> list[Message]:
+        """Returns records, and between them the events that say where a partition ends."""
         first = self._consumer.poll(IDLE_SECONDS)
         self._polled = [] if first is None else [first]
         more = self._consumer.consume(RECORDS_MAX - 1, 0) if first is not None else []  # a rebalance in here may change `_polled`
         polled, self._polled = self._polled + more, []
-        records = []
+        fetched = []
         for one in polled:
-            if (error := one.error()) is not None:
+            partition: Any = one.topic(), one.partition()
+            if (error := one.error()) is not None and error.code() != KafkaError._PARTITION_EOF:
                 self._failed(error)
-            elif (one.topic(), one.partition()) in self.assigned:
-                records.append(one)
-        self.reachable = self.reachable or bool(records) or self._responds()
-        return records
+                if partition in self.assigned:
+                    self._fetch_failed(partition, error)
+            elif partition in self.assigned:
+                fetched.append(one)
+        return fetched
 
-    def _responds(self) -> bool:
+    def _fetch_failed(self, partition: Partition, error: KafkaError) -> None:
+        text = self._settings.hidden(error.str())
+        if error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
+            self._readiness.denied(partition[0], text)
+        elif error.code() == KafkaError._AUTO_OFFSET_RESET:
+            self._readiness.stopped(partition, text)
+        else:
+            self._readiness.failed(partition, text, time.monotonic())
+
+    def _start_of(self, partition: Partition) -> int:
+        """Returns the first offset that Kafka has of a partition, or -1. The last fetch has told it, unless that failed."""
         try:
-            self._consumer.list_topics(timeout=IDLE_SECONDS * 5)
+            for cached in (True, False):
+                offsets = self._consumer.get_watermark_offsets(TopicPartition(*partition), CALL_SECONDS, cached=cached)
+                if offsets is not None and offsets[0] >= 0:
+                    return offsets[0]
+        except KafkaException as error:
+            self._failed(error.args[0], "cannot tell whether records were deleted before they were read: ")
+        return -1
+
+    def _look_if_due(self, idle: bool) -> None:
+        """Asks whether the topics exist. librdkafka says at most once that one is missing, and never that it is there again."""
+        soon = self._in_doubt or (idle and self.problem)
+        if time.monotonic() < self._looked_at + (LOOK_SOON_SECONDS if soon else LOOK_SECONDS):
+            return
+        readiness = self._readiness
+        try:
+            missing = next(filter(None, map(self._missing, self._topics)), "")
         except KafkaException:
-            return False
-        return True
+            readiness.reachable = False
+        else:
+            if missing and missing != readiness.missing:
+                log.warning("Kafka: %s", missing)
+            readiness.missing, readiness.reachable = missing, True
+        self._looked_at, self._in_doubt = time.monotonic(), False
+
+    def _missing(self, name: str) -> str:
+        """Returns why a topic or a pattern cannot be read, or nothing. Raises KafkaException."""
+        if name.startswith("^"):
+            listed = self._consumer.list_topics(timeout=METADATA_SECONDS).topics
+            whole = self._settings.values.get("group.protocol") == "consumer"
+            return "" if self.assigned or _may_match(name, listed, whole) else f"no topic matches {name}"
+        topic = self._consumer.list_topics(name, METADATA_SECONDS).topics.get(name)
+        if topic is None or topic.error is not None:
+            return f"cannot read {name}: {'Kafka does not list it' if topic is None else topic.error.str()}"
+        return next((f"{name}/{one.id} has no leader" for one in topic.partitions.values()
+                     if one.leader < 0 and (name, one.id) in self.assigned), "")
 
     def _commit(self, starts: Sequence[TopicPartition] = ()) -> bool:
         """Commits what is stored, and the starts of the next batch. Returns whether Kafka has accepted all of it."""
@@ -152,6 +234,8 @@ class Reader:
             error = next((one.error for one in answers if one.error is not None), None)
         except KafkaException as failure:
             error = failure.args[0]
+        if offsets:
+            self._readiness.member = error is None
         if error is not None:
             self._failed(error, "cannot commit offsets: ")
             return False
@@ -169,6 +253,7 @@ class Reader:
     # librdkafka calls these from within its calls
 
     def _assign(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
+        self._readiness.member, self._readiness.last_error, self._in_doubt = True, "", True
         if not partitions:
             return
         self.assigned |= {(one.topic, one.partition) for one in partitions}
@@ -177,35 +262,48 @@ class Reader:
         try:
             committed = consumer.committed([TopicPartition(one.topic, one.partition) for one in partitions], CALL_SECONDS)
         except KafkaException as error:
-            self._failed(error.args[0], "cannot tell whether the last reader has finished its batch: ")
+            self._failed(error.args[0], "cannot tell whether the last reader has finished its batch, or records were deleted since: ")
             return
+        self._due |= {(one.topic, one.partition): one.offset for one in committed if one.offset >= 0}
         self._unfinished += [Unfinished(one.topic, one.partition, one.offset, int(note[1]), int(note[2]))
                              for one in committed if (note := _SENDING.fullmatch(one.metadata or ""))]
 
     def _revoke(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
         self._commit()
         self._lose(consumer, partitions)
+        self._readiness.member = True  # it has handed them over in order
 
     def _lose(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
         self.assigned -= {(one.topic, one.partition) for one in partitions}
         self._stored = {partition: offset for partition, offset in self._stored.items() if partition in self.assigned}
         self._polled = [one for one in self._polled if (one.topic(), one.partition()) in self.assigned]
+        self._due = {partition: offset for partition, offset in self._due.items() if partition in self.assigned}
+        self._readiness.keep(self.assigned)
+        self._readiness.member, self._in_doubt = False, True
 
     def _failed(self, error: KafkaError, what: str = "") -> None:
         text, now = self._settings.hidden(error.str()), time.monotonic()
         if error.fatal():
             self._fatal = text
         if error.code() == KafkaError._ALL_BROKERS_DOWN:
-            self.reachable = False
+            self._readiness.reachable = False
+        self._readiness.last_error, self._in_doubt = f"{what}{text}", True
         if now >= self._logged.get(error.code(), now):
             self._logged[error.code()] = now + REPEAT_SECONDS
             log.warning("Kafka: %s%s", what, text)
 
 
+def _may_match(pattern: str, topics: Iterable[str], whole: bool) -> bool:
+    """Returns False if a pattern matches no topic. Kafka's dialects have more than Python's, so what that cannot read may match."""
+    try:
+        return "[:" in pattern or any(map(re.compile(pattern).fullmatch if whole else re.compile(pattern).search, topics))
+    except re.error:
+        return True
+
+
 def fetch(settings: KafkaSettings, place: Place) -> Message | None:
     """Returns the first record at or after a place, or None if there is none. Raises Unavailable."""
-    consumer = _consumer(settings, **{"auto.offset.reset": "error", "enable.partition.eof": "true", "queued.min.messages": "1",
-                                      "fetch.wait.max.ms": "10"})
+    consumer = _consumer(settings, **{"auto.offset.reset": "error", "queued.min.messages": "1", "fetch.wait.max.ms": "10"})
     gone = (KafkaError._AUTO_OFFSET_RESET, KafkaError._PARTITION_EOF, KafkaError._UNKNOWN_PARTITION, KafkaError.UNKNOWN_TOPIC_OR_PART)
     try:
         if _is_deleted(consumer, place):

@@ -11,8 +11,10 @@ DEFAULTS = {
     "queued.max.messages.kbytes": "16384",  # bounds what is read ahead, and with it a batch
     "fetch.max.bytes": "16777216",
     "fetch.queue.backoff.ms": "10",  # a full queue would stop fetching for a second
+    "topic.metadata.refresh.interval.ms": "30000",  # a new partition or topic would wait for five minutes
 }
-FIXED = {"enable.auto.commit": "false", "enable.partition.eof": "false"}  # an offset is committed only when its record is stored
+FIXED = {"enable.auto.commit": "false"}  # an offset is committed only when its record is stored
+INTERNAL = {"enable.partition.eof": "true"}  # nothing outside the program depends on it, so a file's value is ignored
 _SETTING = re.compile(r"([a-z][a-z0-9_.]*)\s*=\s*(.*)")
 _SECRET = re.compile(r"password|passphrase|secret|\.pem$|jaas|oauthbearer\.config")
 
@@ -26,7 +28,7 @@ class KafkaSettings:
         for name, value in (FIXED | {"group.id": group}).items():
             if given.get(name, value) != value:
                 raise ValueError(f"--kafka-config: {name} must be {value}; remove it")
-        self.values = DEFAULTS | given | FIXED | {"group.id": group} | ({"bootstrap.servers": brokers} if brokers else {})
+        self.values = DEFAULTS | given | FIXED | INTERNAL | {"group.id": group} | ({"bootstrap.servers": brokers} if brokers else {})
         if not self.values.get("bootstrap.servers"):
             raise ValueError("give --brokers, or bootstrap.servers in --kafka-config")
         self._secrets = sorted((value for name, value in given.items() if value and _SECRET.search(name)), key=len, reverse=True)

@@ -17,14 +17,17 @@ from typing import Any, NamedTuple, Protocol
 
 import msgspec
 from spillway.client.model import Record
-from spillway.contract.limits import HEADERS_BYTES_MAX, NAME_BYTES_MAX, PAYLOAD_BYTES_CEILING
+from spillway.contract.limits import HEADERS_BYTES_MAX, HTTP_HEADERS_BYTES_MAX, NAME_BYTES_MAX, PAYLOAD_BYTES_CEILING
 from xxhash import xxh3_64_hexdigest, xxh3_128_hexdigest
 
 UNNAMED, POINTER = "unnamed:", "pointer:"  # no topic has a colon
-KAFKA_KEY, TOMBSTONE = "kafka-key-bin", "kafka-tombstone"
+KAFKA_KEY, TOMBSTONE, TIMESTAMP = "kafka-key-bin", "kafka-tombstone", "kafka-timestamp"
+BINARY = "-bin"  # as in gRPC, a header with this ending has base64
 TOPIC_CHARACTERS_MAX = 160  # in an id, which must also have room for the rest
 SOURCES = "key, header:NAME, field:PATH, key-field:PATH or const:TEXT"
+REGISTRY_PREFIX_BYTES = 5  # a schema registry's serializers begin with a zero byte and the schema's id
 _CONTROL = re.compile("[\x00-\x1f\x7f-\x9f]")
+_NOT_IN_TEXT = re.compile(f"(?![\t\n\r]){_CONTROL.pattern}")
 # For a name that is not UTF-8, confluent-kafka returns a list with a hole and also sets an exception. Python turns that into a SystemError,
 # but skips this check in a direct call once it has optimised it, and then crashes on the hole.
 _read_headers = methodcaller("headers")
@@ -68,8 +71,11 @@ def source_of(text: str) -> Source:
     kind, _, name = text.partition(":")
     if text == "key":
         return Source(text, lambda key, value, headers: key)
+    if kind == "header" and name.endswith(BINARY):
+        plain = name.removesuffix(BINARY)  # has the bytes if they happen to be UTF-8
+        return Source(text, lambda key, value, headers: headers.get(name, "").encode() or b64encode(headers.get(plain, "").encode()))
     if kind == "header" and name:
-        return Source(text, lambda key, value, headers: headers.get(name, "").encode())
+        return _header(name)
     if kind == "const" and name:
         constant = name.encode()
         return Source(text, lambda key, value, headers: constant)
@@ -77,6 +83,18 @@ def source_of(text: str) -> Source:
         field = _field(name.split("."))
         return Source(text, (lambda key, value, headers: field(value)) if kind == "field" else (lambda key, value, headers: field(key)))
     raise ValueError(f"{text!r} must be {SOURCES}")
+
+
+def _header(name: str) -> Source:
+    return Source(f"header:{name}", lambda key, value, headers: headers.get(name, "").encode())
+
+
+def _leaving_text(sources: Sequence[Source]) -> list[Source]:
+    """Returns sources in which header:NAME-bin leaves text to a header:NAME behind it, which would otherwise never get a turn."""
+    texts = [source.text for source in sources]
+    return [_header(one.text.removeprefix("header:"))
+            if one.text.startswith("header:") and one.text.endswith(BINARY) and one.text.removesuffix(BINARY) in texts else one
+            for one in sources]
 
 
 def _field(path: list[str]) -> Callable[[bytes], bytes]:
@@ -89,9 +107,13 @@ def _field(path: list[str]) -> Callable[[bytes], bytes]:
     def read(text: bytes) -> bytes:
         if not text:
             return b""
+        prefixed = text[0] == 0 and len(text) > REGISTRY_PREFIX_BYTES  # no JSON begins with that byte
         try:
-            found = inner(decode(text))
+            found = inner(decode(memoryview(text)[REGISTRY_PREFIX_BYTES:] if prefixed else text))
         except msgspec.DecodeError as error:
+            if prefixed and not isinstance(error, msgspec.ValidationError):
+                raise BadRecord("it begins like the prefix of a schema registry, and no JSON follows; Avro and Protobuf are not decoded, "
+                                "so use the key or a header") from None
             raise BadRecord(str(error)) from None
         except (UnicodeDecodeError, RecursionError):
             raise BadRecord("the JSON is not UTF-8, or is nested too deeply") from None
@@ -106,8 +128,8 @@ class Rules:
     def __init__(self, target: str, overflow: str, tenant_from: Sequence[Source], key_from: Sequence[Source]) -> None:
         self.target = target
         self.overflow = overflow
-        self._tenant_from = tenant_from
-        self._key_from = key_from
+        self._tenant_from = _leaving_text(tenant_from)
+        self._key_from = _leaving_text(key_from)
         self._key_optional = any(source.text == "key" for source in key_from)  # Kafka's records need no key
 
     def convert(self, record: KafkaRecord) -> Record:
@@ -224,32 +246,50 @@ def _name(found: bytes) -> str | None:
 
 
 def _headers_of(record: KafkaRecord) -> Headers:
-    """Returns the headers as text. As in gRPC, NAME-bin has a binary value in base64. Of a repeated name the last one counts in Kafka,
-    so the earlier ones become NAME.1, NAME.2 and so on. Raises BadRecord."""
+    """Returns the headers as text. NAME-bin has a binary value in base64. Of a repeated name the last one counts in Kafka, so the
+    earlier ones become NAME.1, NAME.2 and so on. Raises BadRecord.
+
+    It adds the record's time, and NAME-bin beside a value that is UTF-8 but no text, such as a small number, unless that crosses a limit.
+    """
     try:
         pairs = _read_headers(record)
     except (UnicodeDecodeError, SystemError):
         raise BadRecord("the name of a header is not UTF-8") from None
     headers: dict[str, str] = {}
+    latest: dict[str, str] = {}  # by Kafka's name: the name under which its last value stands
     repeats: Counter[str] | None = None
-    for name, raw in pairs or ():
+    for own, raw in pairs or ():
         try:
-            text = "" if raw is None else raw.decode()
+            name, text = own, "" if raw is None else raw.decode()
         except UnicodeDecodeError:
-            name, text = f"{name}-bin", b64encode(raw).decode()
-        if name in headers:
-            repeats = repeats or Counter()
-            repeats[name] += 1
-            headers[f"{name}.{repeats[name]}"] = headers[name]
-        headers[name] = text
+            name, text = own + BINARY, b64encode(raw).decode()
+        for earlier in (latest.get(own, name), name):
+            if earlier in headers:
+                repeats = repeats or Counter()
+                repeats[earlier] += 1
+                headers[f"{earlier}.{repeats[earlier]}"] = headers.pop(earlier)
+        headers[name], latest[own] = text, name
     if record.value() is None:
         headers[TOMBSTONE] = "true"
-    return headers
+
+    added = {name + BINARY: b64encode(text.encode()).decode() for name, text in headers.items()
+             if not text.isprintable() and _NOT_IN_TEXT.search(text)} if pairs else {}
+    if (time_ms := record.timestamp()[1]) != -1:  # it has none
+        added[TIMESTAMP] = str(time_ms)
+    added |= headers
+    if pairs and (size := _size_of(added)) > HTTP_HEADERS_BYTES_MAX and (
+            size > HEADERS_BYTES_MAX or _size_of(headers) <= HTTP_HEADERS_BYTES_MAX):
+        return headers
+    return added
+
+
+def _size_of(headers: Headers) -> int:
+    return len("".join([*headers, *headers.values()]).encode())
 
 
 def _check_size(value: bytes, headers: Headers) -> None:
     """Raises BadRecord for what the client would refuse, as it would refuse the whole batch with it."""
     if len(value) > PAYLOAD_BYTES_CEILING:
         raise BadRecord(f"the value has {len(value)} bytes; no node takes more than {PAYLOAD_BYTES_CEILING}")
-    if headers and (size := len("".join([*headers, *headers.values()]).encode())) > HEADERS_BYTES_MAX:
+    if (size := _size_of(headers)) > HEADERS_BYTES_MAX:
         raise BadRecord(f"the headers have {size} bytes; at most {HEADERS_BYTES_MAX}")

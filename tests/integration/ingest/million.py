@@ -21,7 +21,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
-from confluent_kafka import Producer
+from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 from spillway.client import Client, DeliveryPolicy, Destination, Retention, Route, RouteTarget, TenantPolicy
 from spillway.ingest.destinations import overflow_of
@@ -101,6 +101,15 @@ class Proof:
             producer.produce(TOPIC, '{"tenant":"t0","n":-1}', f"u{number}")
         producer.flush()
         producer.abort_transaction()
+
+    def lag(self) -> int:
+        """Returns the group's lag, as Kafka's tools count it."""
+        consumer = Consumer(self.kafka.settings | {"group.id": "proof"})
+        try:
+            committed = consumer.committed([TopicPartition(TOPIC, number) for number in range(PARTITIONS)], STALL_SECONDS)
+            return sum(consumer.get_watermark_offsets(one, STALL_SECONDS)[1] - max(one.offset, 0) for one in committed)
+        finally:
+            consumer.close()
 
     # Programs
 
@@ -223,6 +232,9 @@ class Proof:
         self.start()
         await self.until(lambda: self.arrived == self.sent)
         await self.settled(client)
+        self.say("abort a transaction, after which the group must not lag")
+        await asyncio.to_thread(self.abort)
+        await self.until(lambda: not self.lag())
         await self.end(signal.SIGTERM)
         assert not self.checking.done(), self.checking.exception()
         self.checking.cancel()

@@ -20,9 +20,11 @@ from spillway.client import Client, DeliveryPolicy, Destination, LeasedMessage, 
 from spillway.client.errors import DestinationNotFound, InvalidArgument
 from spillway.ingest import metrics
 from spillway.ingest.destinations import dedup_seconds, prepare
+from spillway.ingest.forwarder import Forwarder
 from spillway.ingest.kafka import Reader, fetch
 from spillway.ingest.kafka_settings import KafkaSettings
-from spillway.ingest.records import Place
+from spillway.ingest.records import Place, Rules
+from spillway.ingest.sender import Sender
 
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.ingest.mock_kafka import MockKafka, mock_kafka
@@ -192,16 +194,16 @@ async def test_bad_records_are_dead_letters_that_can_be_sent_again(client: Clien
     """Each has its reason. After the rules and the limit have changed, a redrive stores them as they are in Kafka."""
     await client.admin.create_destination(Destination("bad", DeliveryPolicy(message_bytes_max=1000)))
     long, huge = (json.dumps({"tenant": "a", "text": "x" * size}).encode() for size in (2000, 1 << 20))
-    many_headers = {"h": "x" * 70_000}
+    many_headers, dated = {"h": "x" * 70_000}, {"kafka-timestamp": "7"}
     for value, headers in ((b"\xff{", {"h": b"\xff"}), (None, {}), (long, {}), (huge, {}), (b'{"tenant":"a"}', many_headers),
                            (b'{"tenant": "a"} ', {"h": "é"})):
-        kafka.producer.produce("t", value, "k", 0, headers=headers)
+        kafka.producer.produce("t", value, "k", 0, headers=headers, timestamp=7)
     kafka.producer.flush()
     kafka.produce_header(b"\xff")
     program.start("bad", "--tenant-from", "field:tenant")
     await program.until(has(client, "kafka.g.bad", dead_letters=6))
     (good,) = await take(client, "bad", 1)
-    assert (good.tenant, good.key, good.payload, dict(good.headers)) == ("a", "k", b'{"tenant": "a"} ', {"h": "é"})
+    assert (good.tenant, good.key, good.payload, dict(good.headers)) == ("a", "k", b'{"tenant": "a"} ', {"h": "é", **dated})
     await program.stop()
     letters = {int(one.id.split("/")[2]): one async for one in client.admin.list_dead_letters("kafka.g.bad")}
     for offset, reason in {0: "field:tenant: JSON is malformed", 1: "field:tenant is missing", 2: "message_bytes_max",
@@ -213,8 +215,8 @@ async def test_bad_records_are_dead_letters_that_can_be_sent_again(client: Clien
     async for _ in client.admin.redrive_dead_letters("kafka.g.bad"):
         pass
     again = {(one.tenant, one.key, one.payload): dict(one.headers) for one in await take(client, "bad", 3)}
-    assert again == {("unknown", "k", b"\xff{"): {"h-bin": "/w=="}, ("unknown", "k", b""): {"kafka-tombstone": "true"},
-                     ("a", "k", long): {}}
+    assert again == {("unknown", "k", b"\xff{"): {"h-bin": "/w==", **dated}, ("unknown", "k", b""): {"kafka-tombstone": "true", **dated},
+                     ("a", "k", long): dated}
     await program.until(has(client, "kafka.g.bad", dead_letters=3, messages=0))
     await program.stop()
     assert fetch(KafkaSettings(None, kafka.brokers, "g"), Place("t", 0, 7)) is None
@@ -269,6 +271,63 @@ def test_a_batch_is_handed_out_only_after_kafka_has_noted_it(kafka: MockKafka, p
     finally:
         reader.close()
         member.close()
+
+
+def test_it_is_ready_only_with_all_its_topics(kafka, program):
+    """Records of the other topic do not make up for one that is missing."""
+    kafka.producer.produce("t", b"x", partition=0)
+    kafka.producer.flush()
+    reader = Reader(KafkaSettings(program.config, "", "g"), ["t", "late"])
+    try:
+        while not reader.read().records:
+            pass
+        assert reader.problem == "cannot read late: Broker: Unknown topic or partition"
+        kafka.producer.produce("late", b"x", partition=0)
+        kafka.producer.flush()
+        while reader.problem:
+            reader.read()
+    finally:
+        reader.close()
+
+
+async def test_records_that_retention_took_are_counted(client, kafka, program):
+    """The mock cluster keeps 5 MiB of a partition."""
+    await client.admin.create_destination("behind")
+    member = other_member(kafka)
+    try:
+        for number in range(12):
+            kafka.producer.produce("t", bytes(500_000), partition=0)
+            kafka.producer.flush()
+            if not number:
+                member.commit(offsets=[TopicPartition("t", 0, 1)], asynchronous=False)
+        start, _ = member.get_watermark_offsets(TopicPartition("t", 0))
+    finally:
+        member.close()
+    program.start("behind", "--metrics-listen", "127.0.0.1:0")
+    await program.until(has(client, "behind", messages=12 - start))
+    assert start > 1 and f"spillway_ingest_lost_records_total {start - 1}\n" in program.page("metrics")
+    await program.stop()
+    assert f"of t/0 are lost: offsets 1 to {start - 1} " in program.log.read_text()
+
+
+async def test_nothing_is_sent_after_an_outage_that_outlasts_its_lease(client, node):
+    """An erasure may have come meanwhile. A producer that is left to itself would send the record as soon as the node is back."""
+    for name in ("after", "kafka.g.after"):
+        await client.admin.create_destination(name)
+    await client.producer().send("kafka.g.after", b"erased", key="ada", id="t/0/0/0")
+    sender = Sender(client.producer(), renew=client.producer)
+    rules = Rules("after", "kafka.g.after", [], [])
+    first = rules.restored("t/0/1/0", "", "ada", b"first", {})
+    assert not await sender.to_target([first])
+    async with client.consumer("kafka.g.after", lease_seconds=1.0) as consumer:
+        run = await consumer.next_run(SECONDS_MAX)
+        node.nodes["n1"].kill()
+        try:
+            await Forwarder(rules, sender, None).forward([run])
+        finally:
+            await asyncio.to_thread(node.start)
+    assert not await sender.to_target([rules.restored("t/0/2/0", "", "ada", b"last", {})])
+    assert [one.payload for one in await take(client, "after", 2)] == [b"first", b"last"]
 
 
 def test_a_record_is_gone_with_its_topic_or_partition(kafka: MockKafka) -> None:

@@ -9,10 +9,12 @@ from spillway.ingest.kafka_settings import KafkaSettings
 
 def test_a_file_overrides_defaults_and_flags_override_the_file(tmp_path: Path) -> None:
     """A file of any editor is read, and its secrets are hidden in texts."""
-    (file := tmp_path / "f").write_bytes(b"\xef\xbb\xbf# ours\r\nbootstrap.servers=a\r\n\r\n sasl.password = p=#w\rclient.id=x")
+    (file := tmp_path / "f").write_bytes(b"\xef\xbb\xbf# ours\r\nbootstrap.servers=a\r\n\r\n sasl.password = p=#w\rclient.id=x\n"
+                                         b"enable.partition.eof=false")
     settings = KafkaSettings(file, "b", "g")
     assert settings.values.items() >= {"bootstrap.servers": "b", "sasl.password": "p=#w", "client.id": "x", "group.id": "g",
-                                       "isolation.level": "read_committed", "enable.auto.commit": "false"}.items()
+                                       "isolation.level": "read_committed", "enable.auto.commit": "false",
+                                       "enable.partition.eof": "true"}.items()
     assert settings.hidden("x said p=#w") == "x said …" and "p=#w" not in repr(settings)
 
 

@@ -24,7 +24,9 @@ Queue = tuple[str, str]
 
 
 class Run:
-    """Is a lease of the overflow's model. One that was taken away settles nothing."""
+    """Is a lease of the overflow's model. One that was taken away settles nothing, and its holder does not notice."""
+
+    ended, lease_seconds = False, 30.0
 
     def __init__(self, world: World, queue: Queue) -> None:
         self.world, self.queue = world, queue
@@ -34,6 +36,13 @@ class Run:
 
     def __len__(self) -> int:
         return len(self.messages)
+
+    def seconds_left(self) -> float:
+        """Is sometimes too little, so that the forwarder gives the run up."""
+        return 0.0 if self.world.happens(0.05) else self.lease_seconds
+
+    def release(self) -> None:
+        """See LeasedRun."""
 
     def ack(self, upto: Record) -> None:
         """See LeasedRun."""

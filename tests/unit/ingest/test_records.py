@@ -42,8 +42,53 @@ def test_any_key_of_kafka_orders_its_records() -> None:
 def test_no_header_is_lost() -> None:
     """Repeated, binary and empty ones arrive, and a tombstone differs from an empty value."""
     headers = [("a", b"1"), ("b", b"\xff"), ("a", b"2"), ("c", None), ("a", b"3")]
-    assert rules().convert(kafka_record(b"", headers=headers)).headers == {"a.1": "1", "a.2": "2", "a": "3", "b-bin": "/w==", "c": ""}
-    assert rules().convert(kafka_record(None)).headers == {"kafka-tombstone": "true"}
+    assert rules().convert(kafka_record(b"", headers=headers)).headers == {
+        "a.1": "1", "a.2": "2", "a": "3", "b-bin": "/w==", "c": "", "kafka-timestamp": "1"}
+    assert rules().convert(kafka_record(None)).headers == {"kafka-tombstone": "true", "kafka-timestamp": "1"}
+
+
+def test_a_record_keeps_its_time():
+    """That replaces no header of its own, and takes no record over a limit."""
+    def time_of(time_ms=1614765600123, **headers):
+        record = rules().convert(kafka_record(b"", headers=list(headers.items()), time_ms=time_ms))
+        assert record.destination == "target"
+        return record.headers.get("kafka-timestamp")
+
+    assert [time_of(), time_of(0), time_of(-1), time_of(**{"kafka-timestamp": b"own"})] == ["1614765600123", "0", None, "own"]
+    assert [time_of(h=b"x" * size) for size in (8191, 8192, 65535)] == [None, "1614765600123", None]
+
+
+@pytest.mark.parametrize(("number", "name"), [(5, "AAAABQ=="), (127, "AAAAfw=="), (200, "AAAAyA=="), (0x41424344, "QUJDRA==")])
+@pytest.mark.parametrize("before", [[], [("account", b"\xff")], [("account", b"\1")]])
+def test_a_binary_header_is_found_whatever_its_value(number, name, before):
+    """Mappings find it under one name, too, unless it reads as text."""
+    record = rules("header:account-bin").convert(kafka_record(b"", headers=[*before, ("account", number.to_bytes(4, "big"))]))
+    assert (record.destination, record.tenant) == ("target", name)
+    assert record.headers.get("account-bin") == (None if number == 0x41424344 else name)
+
+
+def test_headers_that_are_utf_8_keep_their_names():
+    """So do the tenants and keys that come from them, and a dead letter that has only that name can be redriven."""
+    record = rules("header:a-bin header:a", "header:n").convert(kafka_record(b"", headers=[("a", b"acme"), ("n", b"\0\5"), ("t", b"a\nb")]))
+    assert (record.tenant, record.key) == ("acme", "0005")
+    assert record.headers == {"a": "acme", "n": "\0\5", "n-bin": "AAU=", "t": "a\nb", "kafka-timestamp": "1"}
+    assert rules("header:n-bin").restored("unnamed:t/0/0/0", "", "k", b"", {"n": "\0\5", "kafka-key-bin": "aw=="}).tenant == "AAU="
+
+
+def test_json_is_found_behind_the_prefix_of_a_registry():
+    """The payload keeps it. The reason for other formats names the registry."""
+    value = b'\0\0\0\0\x2a{"account": "acme"}'
+    assert rules("field:account", "key-field:id").convert(kafka_record(value, b'\0\0\0\1{{"id": 7}'))[:4] == ("target", value, "acme", "7")
+    for value, reason in ((b"\0\0\0\0\x2a\x08acme", "prefix of a schema registry"), (b"\0\0\0\0\x2a{}", "missing required field")):
+        with pytest.raises(BadRecord, match=reason):
+            rules("field:account").restored("unnamed:t/0/0/0", "", "k", value, {})
+
+
+def test_a_record_without_a_tenant_waits_under_its_users_key():
+    """An erasure has nothing else to find it by."""
+    record = kafka_record(b'{"user": "ada"}')
+    for made in (rules("field:account", "field:user").convert(record), rules("field:account", "field:user").pointer(record, {})):
+        assert (made.destination, made.tenant, made.key) == ("overflow", "", "ada")
 
 
 def test_ids_differ_where_offsets_repeat() -> None:
