@@ -43,7 +43,7 @@ ports:
   client: 7070
   # -- Peer port.
   peer: 7071
-  # -- Plaintext health probe port of nodes, dispatchers and archivers.
+  # -- Plaintext health probe port of nodes, dispatchers, archivers and ingest.
   probe: 7072
   # -- Prometheus port.
   metrics: 7073
@@ -85,7 +85,7 @@ auth:
   mode: none
   # -- Secret with the first admin token (key `token`). Empty: generated; `helm upgrade` keeps it, but each `helm template` makes a new one.
   adminTokenSecret: ""
-  # -- Further tokens: NAME: {scopes: [{action, destinations, tenants}], secret}. Without `secret`, RELEASE-NAME-token is generated like the admin's. The chart adds `archiver`, `backup`, `dispatcher` and `hooks` with their scopes, where needed.
+  # -- Further tokens: NAME: {scopes: [{action, destinations, tenants}], secret}. Without `secret`, RELEASE-NAME-token is generated like the admin's. The chart adds `archiver`, `backup`, `dispatcher`, `hooks` and `ingest` with their scopes, where needed.
   tokens: {}
   jwt:
     # -- Secret with JWT public keys (key `jwks.json`); empty: no JWTs.
@@ -333,6 +333,58 @@ archiver:
   # -- Extra arguments for `spillway archive`.
   extraArgs: []
   # -- Extra environment variables, such as AWS_REGION, AWS_ENDPOINT_URL or credentials.
+  extraEnv: []
+  # -- Extra volumes.
+  extraVolumes: []
+  # -- Extra volume mounts.
+  extraVolumeMounts: []
+  # -- Merged last into the pod spec. Lists are replaced.
+  podSpec: {}
+
+ingest:
+  # -- Run `spillway ingest kafka` (docs/deliver/kafka.md).
+  enabled: false
+  # -- Kafka's bootstrap servers, as HOST:PORT; empty: those in kafkaSecret.
+  brokers: []
+  # -- Secret with librdkafka's settings, such as TLS and SASL (key `kafka.properties`). All its keys are files in /etc/spillway/kafka.
+  kafkaSecret: ""
+  # -- Topics to read, or regular expressions that begin with ^.
+  topics: []
+  # -- Kafka's consumer group. Let the overflow drain before you change it.
+  group: spillway
+  # -- The destination, or the source of a route. Let the overflow drain before you change it.
+  to: ""
+  # -- Where the tenant is, with fallbacks, such as [field:account.id]; empty: no tenant.
+  tenantFrom: []
+  # -- Where the ordering key is; empty: Kafka's key.
+  keyFrom: []
+  # -- Number of processes. Those beyond the number of partitions stand by.
+  replicas: 1
+  # -- Secret (key `token`) with a token from `spillway token create`; empty: auth.tokens.ingest.
+  tokenSecret: ""
+  # -- PodDisruptionBudget, as a number or percentage; empty: none.
+  maxUnavailable: 25%
+  # -- With networkPolicy.egress: `egress` rules for all of Kafka's brokers.
+  egress:
+    - ports: [{port: 9092}, {port: 9093}]
+  # -- Resources. Memory does not grow with the lag.
+  resources:
+    requests:
+      cpu: 250m
+      memory: 512Mi
+    limits:
+      memory: 512Mi
+  # -- Node selector.
+  nodeSelector: {}
+  # -- Tolerations.
+  tolerations: []
+  # -- Extra pod annotations.
+  podAnnotations: {}
+  # -- Extra pod labels.
+  podLabels: {}
+  # -- Extra arguments for `spillway ingest kafka`.
+  extraArgs: []
+  # -- Extra environment variables.
   extraEnv: []
   # -- Extra volumes.
   extraVolumes: []

@@ -89,6 +89,10 @@ tests:
         values: '9x120'
       - series: 'spillway_fairness_index{job="spillway",instance="a",destination="d"}'
         values: '0.99x120'
+      - series: 'spillway_ingest_ready{job="spillway-ingest",instance="f"}'
+        values: '1x120'
+      - series: 'spillway_ingest_lost_records_total{job="spillway-ingest",instance="f"}'
+        values: '0x120'
       # A busy archive, whose messages are leased for up to 15 minutes.
       - series: 'spillway_archive_broker_reachable{job="spillway-archiver",instance="e",destination="archive"}'
         values: '1x120'
@@ -235,6 +239,12 @@ tests:
         values: '0+1x120'
       - series: 'spillway_archive_erasures_copied_timestamp_seconds{job="spillway-archiver",instance="e",destination="archive"}'
         values: '-90000x120'
+      - series: 'spillway_ingest_ready{job="spillway-ingest",instance="f"}'
+        values: '0x120'
+      - series: 'spillway_ingest_lost_records_total{job="spillway-ingest",instance="f"}'
+        values: '0+1x120'
+      - series: 'spillway_ingest_ready{job="spillway-ingest-2",instance="g"}'
+        values: '1x20 _x100'
       - series: 'spillway_archive_store_failing{job="spillway-archiver",instance="e",destination="d"}'
         values: '0x120'
       - series: 'spillway_web_broker_reachable{job="spillway-web",instance="c"}'
@@ -303,6 +313,10 @@ tests:
             value: 1
           - labels: '{alertname="SpillwayHookRefuses"}'
             value: 1
+          - labels: '{alertname="SpillwayIngestLostRecords"}'
+            value: 1
+          - labels: '{alertname="SpillwayIngestNotReading"}'
+            value: 1
           - labels: '{alertname="SpillwayIngressSaturated"}'
             value: 1
           - labels: '{alertname="SpillwayLeadersChange"}'
@@ -314,6 +328,8 @@ tests:
           - labels: '{alertname="SpillwayNoArchiver"}'
             value: 1
           - labels: '{alertname="SpillwayNoConsumers"}'
+            value: 1
+          - labels: '{alertname="SpillwayNoIngest"}'
             value: 1
           - labels: '{alertname="SpillwayNodeDown"}'
             value: 1

@@ -113,6 +113,18 @@ def test_only_a_store_that_still_fails(tmp_path: Path) -> None:
     firing(tmp_path, groups, {**series, parked: "0x5 1x55"}, 18, "SpillwayArchiveStoreFails queues d")
 
 
+@needs_promtool
+def test_records_that_were_lost_before_the_first_scrape(tmp_path: Path) -> None:
+    """They are reported for an hour, as is a later loss. A new Prometheus does not report an old one."""
+    groups = [one for one in rules() if one["name"] == "spillway-ingest"]
+    own = '{namespace="queues",pod="queue-spillway-ingest-5d4f-x2x",job="queues/queue-spillway-ingest",instance="a"}'
+    lost, started = f"spillway_ingest_lost_records_total{own}", f"process_start_time_seconds{own}"
+    firing(tmp_path, groups, {lost: "90x90", started: "0x90"}, 5, "SpillwayIngestLostRecords queues")
+    firing(tmp_path, groups, {lost: "90x90", started: "0x90"}, 70)
+    firing(tmp_path, groups, {lost: "90x90", started: "-90000x90"}, 5)
+    firing(tmp_path, groups, {lost: "0x5 90x85", started: "-90000x90"}, 10, "SpillwayIngestLostRecords queues")
+
+
 def test_links_lead_to_the_runbook() -> None:
     """Each alert links to its entry in the runbook, at the configured address. Without an address it only names the entry, because a broken
     link helps nobody."""

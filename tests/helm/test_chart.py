@@ -64,6 +64,9 @@ NEW_CASES: dict[str, Values] = {  # values that the last release does not know
         "enabled": True, "url": "s3://bucket/archive", "podLabels": {"a": "b"}, "serviceAccount": {"annotations": {"role": "bucket"}}},
         "metrics": {"enabled": True, "serviceMonitor": {"enabled": True}}},
     "an archive on a volume": {"archiver": {"enabled": True, "existingClaim": "events", "destination": "all", "every": "5m"}},
+    "records from Kafka": {**SECURE, "networkPolicy": {"egress": True}, "metrics": {"enabled": True, "serviceMonitor": {"enabled": True}},
+                           "ingest": {"enabled": True, "brokers": ["a:9092", "b:9092"], "kafkaSecret": "kafka", "to": "track",
+                                      "topics": ["events", r"^app\..*"], "tenantFrom": ["header:account", "const:a: b"]}},
     "protocol by hand": {"service": {"appProtocol": "grpc"}},
     "a runbook of one's own": {"metrics": {"enabled": True, "prometheusRule": {"enabled": True, "runbookUrl": "https://wiki/runbook"}}},
     "receivers with an authority of their own": {"dispatcher": {

@@ -15,7 +15,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: 'A node, dispatcher, archiver or web server cannot be scraped: {{ $labels.instance }}'
+          summary: 'A node, dispatcher, archiver, ingest process or web server cannot be scraped: {{ $labels.instance }}'
           description: 'The process is down or hangs, or Prometheus cannot reach it over the network.'
           runbook_url: docs/operate/runbook.md#node-down
       - alert: SpillwayGone
@@ -367,6 +367,38 @@ groups:
           summary: '{{ $labels.destination }}: erasures have not been copied to the archive for a day, or never'
           description: 'The cluster forgets an erasure after 30 days. A replay could then bring the user back.'
           runbook_url: docs/operate/runbook.md#erasures-not-copied
+  - name: spillway-ingest
+    rules:
+      - alert: SpillwayIngestNotReading
+        expr: >-
+          spillway_ingest_ready == 0
+        for: 10m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.instance }} does not move records from Kafka'
+          description: 'Its /readyz says why. Records wait in Kafka until its retention deletes them.'
+          runbook_url: docs/operate/runbook.md#ingest-does-not-read
+      - alert: SpillwayNoIngest
+        expr: >-
+          max by (namespace, job) (max_over_time(spillway_ingest_ready[1d])) unless max by (namespace, job) (spillway_ingest_ready)
+        for: 10m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.job }}: no spillway ingest runs'
+          description: 'One was seen within the last day. Records wait in Kafka until its retention deletes them.'
+          runbook_url: docs/operate/runbook.md#ingest-does-not-read
+      # A process mostly finds the loss as it starts, before its first scrape. Then the counter is never seen to increase.
+      - alert: SpillwayIngestLostRecords
+        expr: >-
+          sum by (namespace, job) ((spillway_ingest_lost_records_total and on (namespace, job, instance) process_start_time_seconds > time() - 3600) or increase(spillway_ingest_lost_records_total[1h])) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.job }}: Kafka has deleted up to {{ $value | humanize }} records before they were read'
+          description: 'The group lagged by more than the topic retains. The log names the partitions and offsets.'
+          runbook_url: docs/operate/runbook.md#kafka-records-lost
   - name: spillway-web
     rules:
       - alert: SpillwayWebLost

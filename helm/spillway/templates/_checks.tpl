@@ -70,6 +70,7 @@
 {{- end }}
 {{- include "spillway.webChecks" . }}
 {{- include "spillway.archiverChecks" . }}
+{{- include "spillway.ingestChecks" . }}
 {{- end }}
 
 {{- define "spillway.webChecks" -}}

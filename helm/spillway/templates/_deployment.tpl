@@ -58,6 +58,52 @@ spec:
 {{- end }}
 {{- end }}
 
+{{/* The network policy of a program that nobody calls. The argument has root, name, and egress: its rules beside those for nodes and DNS. */}}
+{{- define "spillway.programNetworkPolicy" -}}
+{{- $v := .root.Values }}
+{{- if $v.networkPolicy.enabled }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ include "spillway.fullname" .root }}-{{ .name }}
+  labels:
+    {{- include "spillway.labels" .root | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels:
+      {{- include "spillway.component" (list .root .name) | nindent 6 }}
+  policyTypes:
+    - Ingress
+    {{- if $v.networkPolicy.egress }}
+    - Egress
+    {{- end }}
+  {{- if $v.metrics.enabled }}
+  ingress:
+    - ports:
+        - port: metrics
+        - port: {{ int $v.ports.metrics }}
+      {{- with $v.networkPolicy.metricsFrom }}
+      from:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
+  {{- end }}
+  {{- if $v.networkPolicy.egress }}
+  egress:
+    - ports:
+        {{- include "spillway.processPorts" (dict "name" "client" "root" .root) | nindent 8 }}
+      to:
+        - podSelector:
+            matchLabels:
+              {{- include "spillway.nodes" .root | nindent 14 }}
+    {{- include "spillway.otherEgress" .root | nindent 4 }}
+    {{- with .egress }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
 {{- define "spillway.programServiceAccount" -}}
 {{- if (.of.serviceAccount).create }}
 ---
@@ -168,7 +214,7 @@ volumes:
   {{- end }}
 {{- end }}
 
-{{/* The options for probes and metrics, which dispatchers and archivers share. */}}
+{{/* The options for probes and metrics, which dispatchers, archivers and ingest share. */}}
 {{- define "spillway.monitorArgs" -}}
 - {{ printf "--probe-listen=%s:%d" .Values.listenHost (int .Values.ports.probe) | quote }}
 {{- if .Values.metrics.enabled }}

@@ -1,46 +1,48 @@
-{{- $v := .Values }}
 {{- $a := include "spillway.archiverValues" . | fromJson }}
 {{- if $a.enabled }}
 {{ include "spillway.deployment" (dict "root" . "name" "archiver" "of" $a "program" (include "spillway.archiverProgram" . | fromYaml)) }}
-{{- if $v.networkPolicy.enabled }}
----
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-metadata:
-  name: {{ include "spillway.fullname" . }}-archiver
-  labels:
-    {{- include "spillway.labels" . | nindent 4 }}
-spec:
-  podSelector:
-    matchLabels:
-      {{- include "spillway.component" (list . "archiver") | nindent 6 }}
-  policyTypes:
-    - Ingress
-    {{- if $v.networkPolicy.egress }}
-    - Egress
-    {{- end }}
-  {{- if $v.metrics.enabled }}
-  ingress:
-    - ports:
-        - port: metrics
-        - port: {{ int $v.ports.metrics }}
-      {{- with $v.networkPolicy.metricsFrom }}
-      from:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-  {{- end }}
-  {{- if $v.networkPolicy.egress }}
-  egress:
-    - ports:
-        {{- include "spillway.processPorts" (dict "name" "client" "root" $) | nindent 8 }}
-      to:
-        - podSelector:
-            matchLabels:
-              {{- include "spillway.nodes" . | nindent 14 }}
-    {{- include "spillway.otherEgress" . | nindent 4 }}
-    {{- if and $a.url $a.egress }}
-    {{- toYaml $a.egress | nindent 4 }}
-    {{- end }}
-  {{- end }}
+{{- include "spillway.programNetworkPolicy" (dict "root" . "name" "archiver" "egress" (and $a.url $a.egress)) }}
+{{- end }}
+
+{{/* The values under `archiver`, as JSON. `helm upgrade --reuse-values` from a release without them brings no defaults, so they stand here, too. */}}
+{{- define "spillway.archiverValues" -}}
+{{- $given := deepCopy (default dict .Values.archiver) }}
+{{- $defaults := dict "replicas" 1 "destination" "archive" "every" "60s" "serviceAccount" (dict "create" true) "egress" (list (dict "ports" (list (dict "port" 443)))) }}
+{{- if not (hasKey $given "resources") }}
+{{- $_ := set $given "resources" (dict "requests" (dict "cpu" "250m" "memory" "768Mi") "limits" (dict "memory" "768Mi")) }}
+{{- end }}
+{{- toJson (mergeOverwrite $defaults $given) }}
+{{- end }}
+
+{{- define "spillway.archiverProgram" -}}
+{{- $a := include "spillway.archiverValues" . | fromJson }}
+command: archive
+args:
+  - {{ $a.destination | quote }}
+  - {{ $a.url | default "/var/lib/spillway/archive" | quote }}
+  - --name=$(POD_NAME)
+  - --every={{ $a.every }}
+  {{- include "spillway.monitorArgs" . | nindent 2 }}
+{{ include "spillway.monitoredProgram" . }}
+{{- with $a.existingClaim }}
+volumeMounts:
+  - name: archive
+    mountPath: /var/lib/spillway
+volumes:
+  - name: archive
+    persistentVolumeClaim:
+      claimName: {{ . | quote }}
+# A new pod on another machine could not mount a ReadWriteOnce volume while the old pod runs.
+strategy: Recreate
+{{- end }}
+# It finishes one write and makes another, and a slow store takes up to 30 s for each call.
+stopSeconds: 90
+tokenSecret: {{ include "spillway.programTokenSecret" (list . "archiver" $a.tokenSecret) | toJson }}
+{{- end }}
+
+{{- define "spillway.archiverChecks" -}}
+{{- $a := default dict .Values.archiver }}
+{{- if and $a.enabled (eq (empty $a.url) (empty $a.existingClaim)) }}
+{{- fail "archiver is enabled, and needs exactly one store: set either archiver.url, such as s3://BUCKET/archive, or archiver.existingClaim" }}
 {{- end }}
 {{- end }}
