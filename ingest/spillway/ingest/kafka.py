@@ -91,6 +91,7 @@ class Reader:
         self._consumer = _consumer(settings, error_cb=self._failed)
         self.assigned: set[Partition] = set()
         self._topics = topics
+        self._classic = settings.values.get("group.protocol", "classic").lower() == "classic"
         self._readiness = Readiness()
         self._looked_at = -LOOK_SECONDS
         self._in_doubt = True  # whether something has happened to the topics since the last look
@@ -211,14 +212,23 @@ class Reader:
             if missing and missing != readiness.missing:
                 log.warning("Kafka: %s", missing)
             readiness.missing, readiness.reachable = missing, True
+            if not (missing or self._classic or self.assigned or readiness.member):
+                readiness.member = self._group_responds()
         self._looked_at, self._in_doubt = time.monotonic(), False
+
+    def _group_responds(self) -> bool:
+        """With the newer protocol, a member without partitions hears nothing of its joining. A refusal to let it join is fatal there."""
+        try:
+            self._consumer.committed([TopicPartition(self._topics[0], 0)], METADATA_SECONDS)
+        except KafkaException:
+            return False
+        return True
 
     def _missing(self, name: str) -> str:
         """Returns why a topic or a pattern cannot be read, or nothing. Raises KafkaException."""
         if name.startswith("^"):
             listed = self._consumer.list_topics(timeout=METADATA_SECONDS).topics
-            whole = self._settings.values.get("group.protocol") == "consumer"
-            return "" if self.assigned or _may_match(name, listed, whole) else f"no topic matches {name}"
+            return "" if self.assigned or _may_match(name, listed, whole=not self._classic) else f"no topic matches {name}"
         topic = self._consumer.list_topics(name, METADATA_SECONDS).topics.get(name)
         if topic is None or topic.error is not None:
             return f"cannot read {name}: {'Kafka does not list it' if topic is None else topic.error.str()}"

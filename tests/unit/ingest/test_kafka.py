@@ -22,12 +22,12 @@ def end(offset, partition=0):
 class Kafka:
     """Stands for the consumer and the clock. It has the topic t, whose partition 0 the group has read up to offset 10."""
 
-    def __init__(self, monkeypatch, *topics):
+    def __init__(self, monkeypatch, *topics, file=None):
         self.now, self.start, self.offsets, self.events, self.refusal = 0.0, 0, {0: 10}, [], None
         self.topics = {"t": None}
         monkeypatch.setattr(kafka, "Consumer", lambda settings: self)
         monkeypatch.setattr(kafka, "time", SimpleNamespace(monotonic=lambda: self.now, time=lambda: 0, sleep=lambda _: None))
-        self.reader = Reader(KafkaSettings(None, "nowhere", "g"), topics or ["t"])
+        self.reader = Reader(KafkaSettings(file, "nowhere", "g"), topics or ["t"])
 
     def subscribe(self, topics, on_assign, on_revoke, on_lost):
         self.assign = lambda *numbers: on_assign(self, [TopicPartition("t", one) for one in numbers])
@@ -47,6 +47,8 @@ class Kafka:
         return offsets
 
     def committed(self, partitions, timeout):
+        if self.refusal:
+            raise KafkaException(KafkaError(self.refusal))
         return [TopicPartition("t", one.partition, self.offsets.get(one.partition, -1001)) for one in partitions]
 
     def get_watermark_offsets(self, partition, timeout, cached):
@@ -121,6 +123,18 @@ def test_it_is_ready_once_it_has_joined_and_fetched(monkeypatch):
     assert world.reader.problem == ""
     world.lose(0)
     assert world.reader.problem == "it waits for its group"
+
+
+def test_the_newer_protocol_assigns_nothing_to_a_member_that_stands_by(monkeypatch, tmp_path):
+    """It must become ready all the same, or no rollout could begin for a topic of one partition."""
+    (tmp_path / "f").write_text("group.protocol=consumer")
+    world = Kafka(monkeypatch, file=tmp_path / "f")
+    world.refusal = KafkaError.GROUP_AUTHORIZATION_FAILED
+    world.read()
+    assert world.reader.problem == "it waits for its group"
+    world.refusal = None
+    world.read(after=1)
+    assert world.reader.problem == ""
 
 
 def test_it_is_not_ready_while_its_commits_are_refused(world):
