@@ -3,6 +3,7 @@ package spillway
 import (
 	"context"
 	"io"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc"
@@ -34,6 +35,16 @@ type failure struct {
 	err   error
 	sent  bool // so it may have had its effect
 	final bool
+}
+
+var unreadable = &failure{err: status.Error(codes.Internal, "the node's response does not fit the request"), sent: true}
+
+// checkErrors fails a request of `count` items if its response refuses one that it does not have.
+func checkErrors(count int, refusals []*pb.ItemError) *failure {
+	if slices.ContainsFunc(refusals, func(one *pb.ItemError) bool { return int(one.Index) >= count }) {
+		return unreadable
+	}
+	return nil
 }
 
 // call must always get the same context.

@@ -1,6 +1,9 @@
 package spillway
 
-import "sync"
+import (
+	"sync"
+	"time"
+)
 
 // line is a first-in, first-out queue that goroutines wait on. The caller holds its owner's mutex.
 type line[T any] struct {
@@ -29,6 +32,21 @@ func (l *line[T]) wait() bool {
 		l.changed.Wait()
 	}
 	return !l.closed
+}
+
+// waitWhile returns when the time is over or the line is closed, or when it is woken and the condition no longer holds.
+func (l *line[T]) waitWhile(limit time.Duration, condition func() bool) {
+	over := false
+	timer := time.AfterFunc(limit, func() {
+		l.changed.L.Lock()
+		defer l.changed.L.Unlock()
+		over = true
+		l.changed.Broadcast()
+	})
+	defer timer.Stop()
+	for !over && !l.closed && condition() {
+		l.changed.Wait()
+	}
 }
 
 func (l *line[T]) close() {

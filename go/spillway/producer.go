@@ -16,7 +16,7 @@ type ProducerConfig struct {
 	// BufferBytes limits the records that are not stored yet. Beyond it, sending waits. The default is 64 MiB.
 	BufferBytes int
 	// Linger makes a request wait for more records, which saves nodes work. Without it, a request has the records that
-	// came while earlier ones were under way.
+	// came while earlier ones were under way. Flush, Close, a full request and a buffer that runs short end the wait.
 	Linger time.Duration
 }
 
@@ -39,6 +39,7 @@ type Producer struct {
 	healthy, troubled *line[*shard]
 	pending           *sync.WaitGroup // the records that the next Flush waits for
 	buffered          int64
+	hurrying          int   // flushes under way, and calls that wait for room
 	unseen            error // of a record without a callback
 	unlogged          int   // such failures since the last line in the log
 	logged            time.Time
@@ -128,7 +129,7 @@ func (e *SendError) Unwrap() (errs []error) {
 	return errs
 }
 
-// Flush waits for the outcomes of all records that were buffered before the call.
+// Flush sends all records that were buffered before the call without lingering, and waits for their outcomes.
 func (p *Producer) Flush(ctx context.Context) error {
 	next, flushed := new(sync.WaitGroup), make(chan struct{})
 	next.Add(1)
@@ -136,8 +137,10 @@ func (p *Producer) Flush(ctx context.Context) error {
 	earlier := p.pending
 	p.pending = next
 	p.mu.Unlock()
+	calm := p.hurry()
 	go func() {
 		earlier.Wait()
+		calm()
 		close(flushed)
 		next.Done()
 	}()
@@ -175,7 +178,9 @@ func (p *Producer) accept(ctx context.Context, entries ...*entry) error {
 		size += e.room
 	}
 	if !p.room.TryAcquire(size) {
-		if err := p.room.Acquire(ctx, size); err != nil {
+		calm := p.hurry()
+		err := p.room.Acquire(ctx, size)
+		if calm(); err != nil {
 			return refuse(entries, fmt.Errorf("spillway: the producer's buffer is full: %w", err))
 		}
 	}
@@ -186,12 +191,33 @@ func (p *Producer) accept(ctx context.Context, entries ...*entry) error {
 		return refuse(entries, ErrClosed)
 	}
 	p.pending.Add(len(entries))
+	lingered := p.mayLinger()
 	p.buffered += size
 	for _, e := range entries {
 		e.flush = p.pending
 		p.place(e)
 	}
+	if lingered && !p.mayLinger() {
+		p.healthy.changed.Broadcast()
+	}
 	return nil
+}
+
+// hurry keeps requests from lingering until its result is called. The caller does not hold the mutex.
+func (p *Producer) hurry() (calm func()) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.hurrying++
+	p.healthy.changed.Broadcast()
+	return func() {
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		p.hurrying--
+	}
+}
+
+func (p *Producer) mayLinger() bool {
+	return p.linger > 0 && p.hurrying == 0 && p.buffered < min(requestBytesMax, p.buffer/2)
 }
 
 func refuse(entries []*entry, err error) error {

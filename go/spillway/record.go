@@ -29,7 +29,8 @@ type Record struct {
 	// DedupID keeps the queue from storing the record again within the destination's dedup_window. The producer's own
 	// retries need none: set it if you may send a record again yourself, such as after a restart.
 	DedupID string
-	// Delay or DeliverAt holds the record back for up to 7 days, with the records behind it.
+	// Delay or DeliverAt holds the record back for up to 7 days, with the records behind it. A time that has passed,
+	// as time.Until may give it, means now.
 	Delay     time.Duration
 	DeliverAt time.Time
 	// TTL limits how long the record waits.
@@ -73,7 +74,7 @@ func (c *Client) encode(ctx context.Context, r *Record) (*entry, error) {
 		Message: &pb.Message{Id: r.ID, Headers: headers, Payload: r.Payload},
 	}
 	if r.Delay != 0 {
-		record.Delay = durationpb.New(r.Delay)
+		record.Delay = durationpb.New(max(r.Delay, 0))
 	}
 	if r.TTL != 0 {
 		record.Ttl = durationpb.New(r.TTL)

@@ -193,3 +193,17 @@ func TestRecordsThatKeepFailingDoNotFloodTheLog(t *testing.T) {
 		t.Fatal(lines)
 	}
 }
+
+func TestAResponseThatDoesNotFitItsRequestIsAFailure(t *testing.T) {
+	two, stray := []batch{{entries: make([]*entry, 2)}}, []*pb.ItemError{{Index: 2}}
+	for _, response := range []*pb.ProduceResponse{
+		{Sequences: []uint64{2}}, {Sequences: []uint64{2, 3}, Duplicates: []uint32{2}}, {Sequences: []uint64{2, 3}, Errors: stray},
+	} {
+		if failed := checkResponse(two, response); failed == nil || !failed.sent || failed.final {
+			t.Errorf("%v: %+v", response, failed)
+		}
+	}
+	if fates := fatesOf(2, &pb.AckResponse{Errors: stray}, nil); !fates[0].passing || !fates[1].passing {
+		t.Errorf("%+v", fates)
+	}
+}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/rand"
 	"encoding/hex"
+	"slices"
 	"sync"
 
 	"google.golang.org/grpc/codes"
@@ -131,6 +132,9 @@ func (p *Producer) send(from *line[*shard]) {
 			continue
 		}
 		response, failed := stream.call(p.ctx, request(id, batches))
+		if failed == nil {
+			failed = checkResponse(batches, response)
+		}
 		if trouble := p.conclude(batches, response, failed); trouble == nil {
 			failures = 0
 		} else if stream.drop(true); from == p.troubled { // this node may be cut off from the leaders
@@ -147,10 +151,8 @@ func (p *Producer) take(from *line[*shard]) (id string, batches []batch, ok bool
 	if !from.wait() {
 		return "", nil, false
 	}
-	if p.linger > 0 && p.buffered < min(requestBytesMax, p.buffer/2) {
-		p.mu.Unlock()
-		sleep(p.ctx, p.linger)
-		p.mu.Lock()
+	if from == p.healthy && p.mayLinger() { // records that go again have lingered before
+		from.waitWhile(p.linger, func() bool { return len(from.items) > 0 && p.mayLinger() })
 	}
 	for records, bytes := 0, 0; len(from.items) > 0; {
 		s, count := from.items[0], 0
@@ -194,8 +196,23 @@ func request(id string, batches []batch) *pb.ProduceRequest {
 	return made
 }
 
+// checkResponse fails a request unless its response has one result for each record.
+func checkResponse(batches []batch, response *pb.ProduceResponse) *failure {
+	count := 0
+	for _, b := range batches {
+		count += len(b.entries)
+	}
+	if len(response.Sequences) != count || slices.ContainsFunc(response.Duplicates, func(i uint32) bool { return int(i) >= count }) {
+		return unreadable
+	}
+	return checkErrors(count, response.Errors)
+}
+
 // conclude applies the response to a request, or its failure. It returns an error if records must wait for a retry.
 func (p *Producer) conclude(batches []batch, response *pb.ProduceResponse, failed *failure) (trouble error) {
+	if failed != nil {
+		response = nil
+	}
 	results := make([]result, len(response.GetSequences()))
 	for i := range results {
 		results[i].sequence = response.Sequences[i]

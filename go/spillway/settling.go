@@ -1,6 +1,7 @@
 package spillway
 
 import (
+	"cmp"
 	"context"
 	"time"
 
@@ -98,10 +99,11 @@ type fate struct {
 
 func fatesOf(count int, response *pb.AckResponse, failed *failure) []fate {
 	fates := make([]fate, count)
-	if failed != nil {
+	if failed = cmp.Or(failed, checkErrors(count, response.GetErrors())); failed != nil {
 		for i := range fates {
 			fates[i] = fate{failed.err, !failed.final}
 		}
+		return fates
 	}
 	for _, one := range response.GetErrors() {
 		passing := one.Code == pb.ErrorCode_ERROR_CODE_UNAVAILABLE || one.Code == pb.ErrorCode_ERROR_CODE_RESOURCE_EXHAUSTED

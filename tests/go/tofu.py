@@ -1,18 +1,44 @@
 """Runs OpenTofu with the provider of this checkout. It reaches no registry, and no node but the one that a test gives it."""
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import subprocess
 import zipfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from tests.checkout import ROOT
+from spillway.client import Client
 
+from tests.checkout import ROOT
+from tests.integration.certificates import ADMIN_TOKEN, SecureCluster
+from tests.integration.cluster_process import ClusterProcesses
+from tests.integration.traffic import until
+
+MODULE = ROOT / "terraform"
 TOFU = ROOT / "build/tofu/bin/tofu"
 SOURCE = "spillway.example/spillway/spillway"
 RUN_SECONDS = 120
+
+
+@contextmanager
+def started(nodes: ClusterProcesses, level: int = 5) -> Iterator[ClusterProcesses]:
+    """Runs a node, once it has raised the cluster's feature level."""
+    async def raised() -> bool:
+        options = {"token": ADMIN_TOKEN, **nodes.trust} if isinstance(nodes, SecureCluster) else {}
+        async with Client(nodes.addresses, **options) as client:
+            return (await client.cluster.status()).feature_level >= level
+
+    try:
+        nodes.start()
+        with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+            runner.run(until("the feature level has risen", raised))
+        yield nodes
+    finally:
+        nodes.end()
 
 
 class Tofu:

@@ -169,6 +169,10 @@ class _OverBudgetInDoubt(OverBudget, OutcomeUnknown):
     pass
 
 
+class _ExhaustedInDoubt(ResourceExhausted, OutcomeUnknown):
+    pass
+
+
 class _DeniedInDoubt(PermissionDenied, OutcomeUnknown):
     pass
 
@@ -178,7 +182,8 @@ class _NotFoundInDoubt(DestinationNotFound, OutcomeUnknown):
 
 
 _IN_DOUBT: dict[type[SpillwayError], type[SpillwayError]] = {
-    OverBudget: _OverBudgetInDoubt, PermissionDenied: _DeniedInDoubt, DestinationNotFound: _NotFoundInDoubt}
+    OverBudget: _OverBudgetInDoubt, ResourceExhausted: _ExhaustedInDoubt, PermissionDenied: _DeniedInDoubt,
+    DestinationNotFound: _NotFoundInDoubt}
 
 
 def in_doubt(refusal: SpillwayError) -> SpillwayError:

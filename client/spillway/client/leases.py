@@ -34,6 +34,7 @@ from spillway.client.outcomes import (
     Retry,
     Throttled,
 )
+from spillway.contract.limits import DELAY_MS_MAX
 from spillway.v1 import queue_service_pb2 as pb
 from spillway.v1.message_pb2 import Message
 
@@ -312,6 +313,14 @@ def _check(delay: float | None, reason: str) -> None:
         raise wrong_type("reason", reason, "str")
 
 
+def _within_limits(delay: float | None) -> float | None:
+    """Returns the delay of a raised outcome as nodes take it. It may come from a receiver's Retry-After, and an error would end the
+    consumer's loop. One that has passed stands for the policy's backoff."""
+    if not isinstance(delay, int | float):
+        return delay
+    return min(delay, DELAY_MS_MAX / 1000) if delay >= 0 else None
+
+
 class LeasedMessage:
     """Holds one message under a lease. `async with message:` settles it by how the block ends:
 
@@ -493,15 +502,15 @@ class LeasedMessage:
         elif isinstance(error, Outcome):
             match error:
                 case Throttled():
-                    self.throttled(error.delay, error.reason)
+                    self.throttled(_within_limits(error.delay), error.reason)
                 case Down():
-                    self.down(error.delay, error.reason)
+                    self.down(_within_limits(error.delay), error.reason)
                 case Reject():
                     self.reject(error.reason)
                 case Release():
                     self.release()
                 case Retry() | _:
-                    self.retry(error.delay, error.reason)
+                    self.retry(_within_limits(error.delay), error.reason)
         elif isinstance(error, Exception):
             self.retry(None, f"{type(error).__name__}: {error}")
         else:

@@ -21,7 +21,7 @@ class Record(NamedTuple):
     key: str = ""
     headers: Mapping[str, str] | None = None
     id: str = ""
-    delay: float | None = None  # seconds until it may be delivered, from when the broker gets it; 0 to 7 days
+    delay: float | None = None  # seconds until it may be delivered, from when the broker gets it; up to 7 days, and below 0 means now
     deliver_at: datetime | None = None  # when it may be delivered; an aware datetime; give either this or `delay`
     ttl: float | None = None  # seconds for which it may be delivered, from when the broker gets it; 1 ms to 366 days
     dedup_id: str = ""  # within the destination's dedup window, no second record with this id is stored in the queue

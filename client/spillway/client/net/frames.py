@@ -128,7 +128,8 @@ def record_options(delay: float | None, deliver_at: datetime | None, ttl: float 
     """Encodes delay = 5, ttl = 7, dedup_id = 8, deliver_at = 9 of a ProduceRecord. Raises InvalidArgument naming the field."""
     parts = []
     if delay is not None:
-        encoded = duration("delay", delay)
+        check_seconds("delay", delay)
+        encoded = duration("delay", 0 if delay < 0 else delay)  # a time that has passed is as good as now
         parts.append(b"\x2a" + _VARINTS[len(encoded)] + encoded)
     if ttl is not None:
         if isinstance(ttl, int | float) and not ttl * 1000 >= 1:

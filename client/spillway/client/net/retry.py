@@ -57,8 +57,11 @@ VERDICTS = {
 }
 
 
-def verdict_of(code: int) -> Verdict:
-    """Returns the verdict on a record refused with this ErrorCode. Unknown codes, of later versions, count as final failures."""
+def verdict_of(code: int, field: str = "") -> Verdict:
+    """Returns the verdict on a record refused with this ErrorCode, which blames `field`. Unknown codes, of later versions, count as final
+    failures."""
+    if field and code == message_pb2.ERROR_CODE_RESOURCE_EXHAUSTED:  # one destination too many; a full disk blames no field
+        return Verdict.REFUSED
     return VERDICTS.get(code, Verdict.REFUSED_UNKNOWN)  # type: ignore[call-overload,no-any-return]
 
 

@@ -24,9 +24,9 @@ from spillway.client.errors import (
     InternalError,
     InvalidArgument,
     OutcomeUnknown,
-    OverBudget,
     PartialFailure,
     PermissionDenied,
+    ResourceExhausted,
     SendTimeout,
     SpillwayError,
     Unavailable,
@@ -61,7 +61,7 @@ ENTRY_BYTES = 160  # memory that a waiting record takes beside its bytes
 NAMES_MAX = 65_536  # queue names whose encoding is cached
 RETRY_SECONDS_BASE = 0.02
 RETRY_SECONDS_CAP = 2.0
-HOLDING = (OverBudget, OutcomeUnknown, InternalError, PermissionDenied, DestinationNotFound)  # in a batch, these fail a queue's rest
+HOLDING = (ResourceExhausted, OutcomeUnknown, InternalError, PermissionDenied, DestinationNotFound)  # in a batch, these fail a queue's rest
 
 
 class _One:
@@ -182,7 +182,7 @@ class _Stream(RequestStream[_Request]):
         in_flight = len(self.in_flight)
         if in_flight >= EAGER_REQUESTS_MAX and (in_flight >= REQUESTS_MAX or self._waiting() < LARGE_BYTES):
             return None
-        if self.producer.linger and not self.producer._hurry:
+        if self.producer.linger and not self.producer._hurry and not self.producer._in_line:
             assert self.first_at is not None
             due = self.first_at + self.producer.linger
             if due > self._loop.time() and self._waiting() < FRAME_BYTES_SOFT_MAX:
@@ -317,9 +317,9 @@ class Producer:
         `Record` and `BulkRecord` explain the options. `timeout` is in seconds and covers the whole send; without one, it
         waits for as long as the cluster cannot be reached. Also waits while `in_flight_bytes_max` is reached.
 
-        Raises InvalidArgument, DestinationNotFound, OverBudget or PermissionDenied if the message is refused; then it is not stored.
-        Also raises SendTimeout (see its `outcome_unknown`), OutcomeUnknown and Closed. Cancelling drops a record that was not sent yet;
-        one that was sent may be stored.
+        Raises InvalidArgument, DestinationNotFound, ResourceExhausted (as OverBudget) or PermissionDenied if the message is refused;
+        then it is not stored. Also raises SendTimeout (see its `outcome_unknown`), OutcomeUnknown and Closed. Cancelling drops a record
+        that was not sent yet; one that was sent may be stored.
         """
         if timeout is not None:
             check_seconds("timeout", timeout)
@@ -579,6 +579,8 @@ class Producer:
         track.add(entry)
         if not track.queued:
             self._offer(track)
+        elif self.linger and track.stream is not None:
+            track.stream.wake()  # its request may be full now
         return entry
 
     async def _accept_many(self, encoded: list[tuple[_Track, bytes]], many: _Many, entries: list[Entry]) -> None:
@@ -631,6 +633,9 @@ class Producer:
     async def _turn(self) -> AsyncIterator[None]:
         """Waits in line for room. Inside the block it is this send's turn."""
         self._in_line += 1
+        if self.linger:  # only what is sent makes room
+            for stream in self._streams.values():
+                stream.wake()
         try:
             async with self._line:
                 yield
@@ -709,7 +714,7 @@ class Producer:
                 elif not track.queued:
                     self._offer(track)
         else:
-            refusals = {item.index: Refusal(verdict_of(item.code), from_item_error(item)) for item in errors}
+            refusals = {item.index: Refusal(verdict_of(item.code, item.field), from_item_error(item)) for item in errors}
             self._warn(next(iter(refusals.values())).error)
             if any(refusal.verdict is Verdict.UNKNOWN for refusal in refusals.values()):
                 self._router.watch.suspect(stream.address, alive=True)  # another node may know a new leader

@@ -346,6 +346,17 @@ async def test_a_full_disk_is_waited_for() -> None:
         assert issubclass(ResourceExhausted, Exception)
 
 
+async def test_a_destination_too_many_holds_up_nobody_else() -> None:
+    """Unlike a full disk, it blames a field, and is not waited for."""
+    async with serving() as (cluster, client), client.producer() as producer:
+        too_many = m.ItemError(code=m.ERROR_CODE_RESOURCE_EXHAUSTED, field="records[0].destination", description="too many destinations")
+        cluster.refuse = lambda r: too_many if r.destination == "new" else None
+        with pytest.raises(PartialFailure) as failure:
+            await producer.send_many([Record("new", b"0"), Record("d", b"1", key=key_of(shard("new")))])
+        assert {i: type(error) for i, error in failure.value.errors.items()} == {0: ResourceExhausted}
+        assert cluster.stored("d", key=key_of(shard("new"))) == [b"1"]
+
+
 async def test_a_broken_stream_does_not_hide_the_refusal_that_follows(caplog: pytest.LogCaptureFixture) -> None:
     """Each kind of failure is one warning."""
     async with serving() as (cluster, client), client.producer() as producer:
@@ -361,7 +372,7 @@ async def test_a_broken_stream_does_not_hide_the_refusal_that_follows(caplog: py
     ({"destination": ""}, "destination"), ({"destination": "a*"}, "destination"), ({"destination": "a\n"}, "destination"),
     ({"destination": "x" * 256}, "destination"), ({"tenant": "é" * 128}, "tenant"), ({"key": "\x7f"}, "key"),
     ({"key": "\ud800"}, "key"), ({"id": "\x00"}, "id"), ({"headers": {"a": "b" * 70_000}}, "headers"),
-    ({"delay": -1.0}, "delay"), ({"delay": 8 * 86400.0}, "delay"), ({"delay": float("nan")}, "delay"),
+    ({"delay": "1"}, "delay"), ({"delay": 8 * 86400.0}, "delay"), ({"delay": float("nan")}, "delay"),
     ({"payload": bytes((1 << 20) + 1)}, "payload"), ({"payload": "text"}, "payload"), ({"tenant": None}, "tenant"),
 ])
 async def test_wrong_fields_are_refused_before_anything_is_sent(arguments: dict[str, object], field: str) -> None:
