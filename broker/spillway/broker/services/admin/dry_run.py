@@ -13,6 +13,7 @@ from spillway.broker.services.admin.convert.http_target import http_proto, warni
 from spillway.broker.services.admin.convert.sealing import Sealer, builds_on_stored
 from spillway.broker.services.admin.routes import check_copies, parse_route
 from spillway.broker.services.rpc.meta_leader import MetaLeader
+from spillway.broker.services.rpc.redaction import tell
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS
 from spillway.broker.services.rpc.status import status_of
 from spillway.contract.limits import DEFINITIONS_PER_REQUEST_MAX
@@ -37,7 +38,7 @@ class DryRun:
                 raise RequestError(field, f"has {count} entries; at most {DEFINITIONS_PER_REQUEST_MAX}")
         if (stub := await self._leader.stub()) is not None:
             answer: pb.ValidateDefinitionsResponse = await stub.ValidateDefinitions(request, timeout=4 * CALL_SECONDS)
-            return answer
+            return self._told(answer)
 
         real, copy = self._leader.meta.directory, d.Directory()
         copy.destinations, copy.routes = dict(real.destinations), dict(real.routes)
@@ -56,6 +57,13 @@ class DryRun:
         except BrokerError as error:
             status = status_of(error)
             response.verdicts.add(code=status.code, message=status.message)
+        return self._told(response)
+
+    def _told(self, response: pb.ValidateDefinitionsResponse) -> pb.ValidateDefinitionsResponse:
+        """Shows a refusal as the caller may read it. Only the client's node knows who that is."""
+        if not self._leader.peer:
+            for verdict in response.verdicts[-1:]:
+                verdict.message = tell(verdict.message)
         return response
 
     async def _try_destination(self, copy: d.Directory, said: pb.Destination) -> pb.DefinitionVerdict:
