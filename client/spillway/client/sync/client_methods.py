@@ -80,9 +80,9 @@ class ProducerMethods(ABC):
         `Record` and `BulkRecord` explain the options. `timeout` is in seconds and covers the whole send; without one, it waits for as long
         as the cluster cannot be reached. Also waits while `in_flight_bytes_max` is reached.
 
-        Raises InvalidArgument, DestinationNotFound, OverBudget or PermissionDenied if the message is refused; then it is not stored. Also
-        raises SendTimeout (see its `outcome_unknown`), OutcomeUnknown and Closed. Cancelling drops a record that was not sent yet; one that
-        was sent may be stored."""
+        Raises InvalidArgument, DestinationNotFound, ResourceExhausted (as OverBudget) or PermissionDenied if the message is refused; then
+        it is not stored. Also raises SendTimeout (see its `outcome_unknown`), OutcomeUnknown and Closed. Cancelling drops a record that was
+        not sent yet; one that was sent may be stored."""
         loop, producer = self._here()
         return loop.run(producer.send(destination, payload, tenant=tenant, key=key, headers=headers, id=id, delay=delay,
                                       deliver_at=deliver_at, ttl=ttl, dedup_id=dedup_id, lane=lane, timeout=timeout))
