@@ -1,5 +1,6 @@
-"""Writes the Terraform provider's schema and its reference page, from the tables of fields in `spillway/contract`. Routes, tenants and
-tokens have no table, so their fields come from the protocol. `--check` only names the files that are not up to date.
+"""Writes the Terraform provider's schema and its reference page, from the tables of fields in `spillway/contract`, and its copy of the
+recipes. Routes, tenants and tokens have no table, so their fields come from the protocol. `--check` only names the files that are not up
+to date.
 
 The provider converts by this schema and by protobuf reflection; `terraform/provider/schema.go` says what each key means.
 """
@@ -13,18 +14,24 @@ from pathlib import Path
 from typing import Any
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
+from spillway.broker.core.access import SCOPES_MAX
+from spillway.broker.services.admin.tokens import LIMITS_MAX, TTL_MS_MAX, TTL_MS_MIN
+from spillway.client.files.policy_text import tables_in
+from spillway.client.files.recipes import recipes
 from spillway.contract import policy as kinds
 from spillway.contract.files import pem
 from spillway.contract.http import fields as http
 from spillway.contract.http.customers import ECHO
 from spillway.contract.http.guard import GUARDS
 from spillway.contract.http.secrets import SEALED_PREFIX, STRUCTURE
+from spillway.contract.limits import NAME_BYTES_MAX
 from spillway.contract.policy import Field
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1 import token_pb2
 
 ROOT = Path(__file__).resolve().parents[1]
 SCHEMA, PAGE = ROOT / "terraform/provider/schema.json", ROOT / "docs/reference/terraform.md"
+RECIPES = SCHEMA.with_name("recipes.json")
 TABLES = kinds.FIELDS | http.FIELDS
 OBJECT, OBJECT_LIST, OBJECT_MAP = "object", "object list", "object map"
 Attribute = dict[str, Any]
@@ -40,6 +47,29 @@ TYPES = {kinds.COUNT: "number", kinds.NUMBER: "number", kinds.BYTES: "size", kin
          kinds.COUNT_OR_AUTO: 'number or `"auto"`', kinds.TEXT: "string", kinds.CHOICE: "string", kinds.TEXTS: "list of strings",
          kinds.CHOICES: "list of strings", kinds.TABLE: "map of strings", kinds.STATUSES: "map of strings", OBJECT: "object",
          OBJECT_LIST: "list of objects", OBJECT_MAP: "map of objects"}
+UNORDERED = ("scopes", "targets", "segment_names", "consent_categories")  # lists of choices are sorted anyway
+# By the end of its path: what follows if a nested attribute is not set, where that allows more than a value would.
+WIDENS: dict[str, Attribute] = {
+    "scopes.destinations": {"widens": "the scope covers all destinations", "spelled": '"*"'},
+    "scopes.tenants": {"widens": "the scope covers all tenants", "spelled": '"*"', "widens_unless": {"action": "lease"}},
+    "targets.by_subscription": {"widens": "the target gets the messages of all tenants", "spelled": "false"},
+    "subscriptions.disabled": {"widens": "the subscription is on"},
+    ".filter": {"widens": "no message is filtered out"},
+    "mapping.body": {"widens": "the whole event is sent"},
+    "http.withhold_from_tenants": {"widens": "tenants' URLs get the destination's credentials", "widens_unless": {"url_per_tenant": None}},
+    "tls.ca": {"widens": "all public CAs are trusted"},
+    "aws.role_arn": {"widens": "requests use the dispatcher's own credentials"},
+    "limit.burst": {"widens": "one second's worth may go at once", "widens_unless": {"messages_per_second": None}},
+    **{end: {"widens": "no limit"} for end in ("limit.messages_per_second", "limit.leases_max", "retention.bytes_max", "retention.age_max",
+                                               "limits.streams_max", "limits.messages_per_second", "limits.bytes_in_flight_max")}}
+# What a plan tries in place of a value that another resource has yet to make, by path, and where that may cause a refusal.
+_URL = "https://stand-in.example"
+STAND_INS: dict[str, tuple[Any, list[str]]] = {
+    **dict.fromkeys(("http.url", "http.url_wo"), (_URL, ["http.url", "http.aws"])),
+    **dict.fromkeys(("http.oauth2.token_url", "http.oauth2.token_url_wo"), (_URL, ["http.oauth2"])),
+    **{f"http.oauth2.{name}": ("text", ["http.oauth2"]) for name in ("client_id", "client_secret", "refresh_token")},
+    "http.headers": ({}, []), "http.values": ({}, []), "http.signing_secrets": ([], []), "http.aws.role_arn": ("", ["http.aws"]),
+    "recipe_values": ({}, [])}
 
 
 def attribute(name: str, kind: str, description: str, **more: Any) -> Attribute:
@@ -147,6 +177,38 @@ def _comment(field: FieldDescriptor) -> str:
 # The resources
 
 
+def annotated(attributes: list[Attribute], prefix: str = "") -> list[Attribute]:
+    """Returns the attributes of a resource with what the tables above say of them, and with their likely misspellings."""
+    found, names = [], {one["name"] for one in attributes}
+    for one in attributes:
+        name, path = one["name"], prefix + one["name"]
+        more = next((dict(keys) for end, keys in WIDENS.items() if path.endswith(end)), {})
+        if name in UNORDERED:
+            more["unordered"] = True
+        if path in STAND_INS:
+            more["stand_in"], more["stand_in_affects"] = STAND_INS[path]
+        if path == "http.url" and "url_per_tenant" in names:
+            more["yields_to"] = "url_per_tenant"
+        if "attributes" in one:
+            more["attributes"] = annotated(one["attributes"], f"{path}.")
+        if prefix and not one.get("output") and (wrong := _misspellings(name, "widens" in more or "attributes" in one) - names):
+            more["misspellings"] = sorted(wrong)
+            names |= wrong
+        found.append(one | more)
+    return found
+
+
+def _misspellings(name: str, weighty: bool) -> set[str]:
+    """Returns the singular of each plural in a name, and more for a `weighty` one. Each costs every plan a little time."""
+    endings = re.finditer(r"(?:(?<=[su]s)es|(?<=[a-z]{3})s)(?=_|$)", name)
+    found = {name[:one.start()] + name[one.end():] for one in endings}
+    if weighty and name.endswith("_max"):
+        found.add("max_" + name.removesuffix("_max"))
+    elif weighty and name.endswith(("ed", "er", "g", "n", "t")):
+        found.add(name.removesuffix("d") if name.endswith("ed") else f"{name}s")
+    return found
+
+
 def resources() -> dict[str, Attribute]:
     """Returns each resource as an object."""
     key = {"required": True, "replaces": True}
@@ -160,6 +222,12 @@ def resources() -> dict[str, Attribute]:
     destination = from_protocol(pb.Destination.DESCRIPTOR, {
         "name": key, "etag": [], "policy": from_table("DeliveryPolicy", pb.DeliveryPolicy.DESCRIPTOR, "policy."),
         "http": {"attributes": from_table("HttpTarget", pb.HttpTarget.DESCRIPTOR)}})
+
+    recipe = [attribute("recipe", kinds.TEXT, "A [recipe](../deliver/recipes.md), which gives the attributes that are not set here",
+                        choices=[one.name for one in recipes()]),
+              attribute("recipe_values", kinds.TABLE, 'What fills the recipe\'s blanks, as `--set` does; `""` leaves one out',
+                        write_only=True),
+              attribute("with_recipe", kinds.TEXT, "With a recipe: all attributes but secrets, as JSON", output=True)]
 
     target = from_protocol(pb.RouteTarget.DESCRIPTOR, {"destination": {"required": True}, "over_budget": [attribute(
         "skip_over_budget", kinds.SWITCH, "While this target is over its retention budget, leave it out instead of refusing the message",
@@ -183,9 +251,9 @@ def resources() -> dict[str, Attribute]:
         "scopes": {"required": True, "attributes": scope},
         "limits": {"empty_is_unset": True, "attributes": from_protocol(token_pb2.TokenLimits.DESCRIPTOR, {})}})
 
-    return {one["name"]: one for one in (
+    return {one["name"]: one | {"attributes": annotated(one["attributes"])} for one in (
         attribute("destination", OBJECT, "A destination, with its policy and its HTTP target. Import it by its name", attributes=[
-            *destination, *secrets, force_destroy("its messages, its dead letters and the settings of its tenants")]),
+            *destination, *recipe, *secrets, force_destroy("its messages, its dead letters and the settings of its tenants")]),
         attribute("route", OBJECT, "A route, which copies messages from its source to its targets. Import it by its source", attributes=[
             *route, force_destroy("the subscriptions of its tenants")]),
         attribute("tenant", OBJECT, "A tenant's settings in a destination, or its subscriptions on a route. Import it as "
@@ -212,6 +280,19 @@ def provider() -> list[Attribute]:
              attribute("tls_server_name", kinds.TEXT, "The name that the nodes' certificates have")]
     return [*({"variable": f"SPILLWAY_{one['name'].upper()}"} | one for one in found),
             attribute("timeout", kinds.SECONDS, "Give up on reading or changing one resource after this time", default="2m")]
+
+
+# The recipes
+
+
+def from_file(attributes: list[Attribute], table: dict[str, Any]) -> dict[str, Any]:
+    """Returns a table of a policy file with the types of its attributes."""
+    known, found = {one["name"]: one for one in attributes}, {}
+    for name, value in table.items():
+        kind = known[name]["kind"]
+        found[name] = (from_file(known[name]["attributes"], value) if kind == OBJECT else
+                       str(value) if kind in (kinds.SECONDS, kinds.BYTES, kinds.COUNT_OR_AUTO) else value)
+    return found
 
 
 # The page
@@ -244,8 +325,11 @@ def page() -> str:
 
 def wanted() -> dict[Path, str]:
     """Returns path -> what the file should say."""
-    schema = {"sealed_prefix": SEALED_PREFIX, "provider": provider(), "resources": resources()}
-    return {SCHEMA: json.dumps(schema, indent=1) + "\n", PAGE: page()}
+    bounds = {"scopes": SCOPES_MAX, "nameBytes": NAME_BYTES_MAX, "ttl": [TTL_MS_MIN, TTL_MS_MAX], "limits": LIMITS_MAX}
+    schema = {"sealed_prefix": SEALED_PREFIX, "token_bounds": bounds, "provider": provider(), "resources": resources()}
+    destination = resources()["destination"]["attributes"]
+    copies = {one.name: {"blanks": one.blanks, "attributes": from_file(destination, tables_in(one.path, one.text))} for one in recipes()}
+    return {SCHEMA: json.dumps(schema, indent=1) + "\n", RECIPES: json.dumps(copies, indent=1) + "\n", PAGE: page()}
 
 
 def main(argv: list[str]) -> int:
@@ -253,7 +337,7 @@ def main(argv: list[str]) -> int:
     wrong = {path: text for path, text in wanted().items() if not path.exists() or path.read_text() != text}
     for path, text in wrong.items():
         if "--check" in argv:
-            print(f"{path.relative_to(ROOT)} is not up to date with the tables of fields: run make policies")
+            print(f"{path.relative_to(ROOT)} is not up to date with the tables of fields and the recipes: run make policies")
         else:
             path.write_text(text)
     return bool(wrong) if "--check" in argv else 0

@@ -97,7 +97,7 @@ resource "spillway_route" "track" {
     { destination = spillway_destination.analytics.name, by_subscription = true },
     { destination = spillway_destination.crm.name, by_subscription = true },
     { destination = spillway_destination.hooks.name, by_subscription = true },
-    { destination = spillway_destination.warehouse.name },
+    { destination = spillway_destination.warehouse.name, by_subscription = false },
   ]
 }
 
@@ -145,13 +145,13 @@ resource "spillway_tenant" "subscriptions" {
 
 resource "spillway_token" "producer" {
   name   = "tracking API"
-  scopes = [{ action = "produce", destinations = spillway_route.track.source }]
+  scopes = [{ action = "produce", destinations = spillway_route.track.source, tenants = "*" }]
   lifecycle { create_before_destroy = true }
 }
 
 resource "spillway_token" "dispatcher" {
   name   = "dispatcher"
-  scopes = [{ action = "lease" }, { action = "admin" }]
+  scopes = [{ action = "lease", destinations = "*" }, { action = "admin", destinations = "*", tenants = "*" }]
   lifecycle { create_before_destroy = true }
 }
 

@@ -24,6 +24,7 @@ type cluster struct {
 	nodes   pb.ClusterServiceClient
 	timeout time.Duration
 	tokens  tokenList
+	outlook outlook
 
 	levelLock sync.Mutex
 	level     uint32

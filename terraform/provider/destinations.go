@@ -2,6 +2,7 @@ package provider
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 
@@ -17,6 +18,8 @@ const (
 	forceDestroy = "force_destroy"
 	purgesMax    = 3 // if messages keep coming, only stopping their producers helps
 )
+
+var errNotEmpty = errors.New("Or set " + forceDestroy + " = true, apply that, and destroy again")
 
 type destinations struct{}
 
@@ -44,6 +47,15 @@ func (destinations) unchanged(ctx context.Context, c *cluster, _ object, present
 		&pb.ValidateDefinitionsRequest{Destinations: []*pb.Destination{inClear.(*pb.Destination)}})
 	verdicts := response.GetVerdicts()
 	return len(verdicts) == 1 && proto.Equal(verdicts[0].GetHttp(), present.(*pb.Destination).GetHttp()), err
+}
+
+func (destinations) try(ctx context.Context, c *cluster, t trial) error {
+	_, err := c.judged(ctx, &pb.ValidateDefinitionsRequest{Destinations: []*pb.Destination{t.message.(*pb.Destination)}})
+	return err
+}
+
+func (destinations) checkEmpty(ctx context.Context, c *cluster, values object) error {
+	return ensureEmpty(ctx, c, textOf(values["name"]), nil, false)
 }
 
 func (destinations) remove(ctx context.Context, c *cluster, values object) error {
@@ -80,5 +92,5 @@ func refusal(err error) string {
 }
 
 func notEmpty(err error) error {
-	return fmt.Errorf("%s. Or set %s = true, apply that, and destroy again", refusal(err), forceDestroy)
+	return fmt.Errorf("%s. %w", refusal(err), errNotEmpty)
 }

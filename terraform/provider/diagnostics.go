@@ -54,6 +54,9 @@ func (a *attribute) locate(field string, config object) path.Path {
 // report adds an error, at its attribute if the node names a field.
 func (a *attribute) report(action string, err error, config object, diags *diag.Diagnostics) {
 	summary, detail, field := "Cannot "+action+" the "+a.Name, status.Convert(err).Message(), spillway.Field(err)
+	if verdict, ok := err.(*refused); ok {
+		field = verdict.field
+	}
 	switch status.Code(err) {
 	case codes.AlreadyExists:
 		detail += ". To manage it with Terraform, import it."

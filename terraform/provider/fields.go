@@ -228,7 +228,10 @@ func (a *attribute) normal(value any, siblings object) any {
 	if a.set(message, value) != nil {
 		return value // validation reports it
 	}
-	if found := a.get(message); found != nil || equal(value, a.fallback(siblings)) {
+	if found := a.get(message); a.Unordered && found != nil {
+		slices.SortFunc(listOf(found), func(one, other any) int { return strings.Compare(textOf(one), textOf(other)) })
+		return slices.Compact(listOf(found))
+	} else if found != nil || equal(value, a.fallback(siblings)) {
 		return found
 	}
 	return a.normal(nil, siblings)

@@ -8,6 +8,15 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/path"
 )
 
+// plan returns a resource after an apply.
+func (a *attribute) plan(config, prior object, diags *diag.Diagnostics) object {
+	plan := objectOf(a.plannedObject(config, prior))
+	if a.child(secretNames) != nil {
+		plan[secretNames] = a.plannedSecrets(config, prior, plan, diags)
+	}
+	return plan
+}
+
 // planned returns the attribute's value after an apply. It is the prior one if the configuration means the same.
 func (a *attribute) planned(config, prior any, siblings object) any {
 	if a.WriteOnly {
@@ -23,6 +32,9 @@ func (a *attribute) planned(config, prior any, siblings object) any {
 	case kindObject:
 		return a.plannedObject(config, prior)
 	case kindObjectList:
+		if a.Unordered && prior != nil && a.same(config, prior) {
+			return prior
+		}
 		found := []any{}
 		for i, one := range listOf(config) {
 			found = append(found, a.plannedObject(one, element(prior, i)))
@@ -46,7 +58,8 @@ func (a *attribute) plannedObject(config, prior any) any {
 	if !ok {
 		return config
 	}
-	found, before, changed := object{}, objectOf(prior), prior == nil
+	found, before, changed := object{}, objectOf(prior), objectOf(prior) == nil
+	a.copyMisspellings(found, given)
 	for _, child := range a.Attributes {
 		if !child.Output {
 			found[child.Name] = child.planned(given[child.Name], before[child.Name], given)
@@ -71,10 +84,31 @@ func (a *attribute) same(one, other any) bool {
 		return !slices.ContainsFunc(a.Attributes, func(child *attribute) bool {
 			return !child.same(objectOf(one)[child.Name], objectOf(other)[child.Name])
 		})
+	case a.Attributes != nil && a.Unordered:
+		return known(one) && a.hasAll(one, other) && a.hasAll(other, one)
 	case a.Attributes != nil:
 		return equal(one, other)
 	}
 	return equal(a.normal(one, nil), a.normal(other, nil))
+}
+
+func (a *attribute) hasAll(list, wanted any) bool {
+	return !slices.ContainsFunc(listOf(wanted), func(one any) bool { return a.find(list, one) == nil })
+}
+
+// find returns the element of a list of objects that means the same as `wanted`, or nil.
+func (a *attribute) find(list, wanted any) any {
+	x := objectOf(wanted)
+	for _, one := range listOf(list) {
+		y := objectOf(one)
+		if !slices.ContainsFunc(a.Attributes, func(child *attribute) bool {
+			own, other := x[child.Name], y[child.Name]
+			return (own == nil || !equal(own, other)) && !equal(child.normal(own, x), child.normal(other, y))
+		}) {
+			return one
+		}
+	}
+	return nil
 }
 
 // validate reports what is wrong in an object without asking a node. Ranges and rules across fields are left to nodes.
@@ -82,6 +116,7 @@ func (a *attribute) validate(config any, at path.Path, diags *diag.Diagnostics) 
 	if config == nil {
 		addError(at, "Invalid value", "is null; give an object such as {}, or leave it out", diags)
 	}
+	a.refuseMisspellings(objectOf(config), at, diags)
 	for _, child := range a.Attributes {
 		value, at := objectOf(config)[child.Name], at.AtName(child.Name)
 		switch {

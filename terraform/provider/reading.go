@@ -28,6 +28,7 @@ func (a *attribute) state(found *stored, prior object) object {
 
 func (r *reading) object(a *attribute, message protoreflect.Message, prior object) object {
 	values, found := object{}, object{}
+	a.copyMisspellings(found, prior)
 	for _, child := range a.Attributes {
 		if child.Proto != "" && child.Attributes == nil {
 			values[child.Name] = child.get(message)
@@ -48,7 +49,7 @@ func (r *reading) object(a *attribute, message protoreflect.Message, prior objec
 		case child.Twin != "" && value != nil && slices.Contains(r.before, any(child.twin().path)):
 			r.names = append(r.names, child.twin().path)
 		case before == nil && setByCustomer(message, child, ""):
-		case child.hasSecret(textOf(value)):
+		case child.hasSecret(textOf(value)) && !equal(value, before): // a recipe's wrapper may only look like one
 			r.names = append(r.names, child.twin().path)
 		case child.Attributes != nil:
 			found[child.Name] = r.nested(child, message, before)
@@ -70,6 +71,9 @@ func (r *reading) nested(a *attribute, message protoreflect.Message, prior any) 
 		found := []any{}
 		for i := range value.List().Len() {
 			found = append(found, r.object(a, value.List().Get(i).Message(), objectOf(element(prior, i))))
+		}
+		if a.Unordered && prior != nil && a.same(found, prior) {
+			return prior
 		}
 		return found
 	case kindObjectMap:

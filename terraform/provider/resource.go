@@ -28,6 +28,18 @@ type api interface {
 	remove(ctx context.Context, c *cluster, values object) error
 }
 
+// A trying api can have a node try a change.
+type trying interface {
+	// try returns *refused if the change would be.
+	try(ctx context.Context, c *cluster, t trial) error
+}
+
+// A holding api has resources with messages.
+type holding interface {
+	// checkEmpty returns errNotEmpty if it has messages or dead letters.
+	checkEmpty(ctx context.Context, c *cluster, values object) error
+}
+
 // A sealing api has resources whose secrets nodes may seal.
 type sealing interface {
 	// unchanged says whether storing `inClear` would leave `present` as it is.
@@ -68,22 +80,35 @@ func (r *managed) Configure(_ context.Context, req resource.ConfigureRequest, _ 
 }
 
 func (r *managed) ValidateConfig(_ context.Context, req resource.ValidateConfigRequest, resp *resource.ValidateConfigResponse) {
-	r.schema.validate(fromTerraform(req.Config.Raw), path.Empty(), &resp.Diagnostics)
+	written := objectOf(fromTerraform(req.Config.Raw))
+	r.schema.validate(written, path.Empty(), &resp.Diagnostics)
+	validateRecipe(written, &resp.Diagnostics)
+	if !resp.Diagnostics.HasError() {
+		r.schema.warnOfOpenDefaults(written, &resp.Diagnostics)
+	}
+	if r.api == (tokens{}) {
+		validateToken(written, &resp.Diagnostics)
+	}
 }
 
 func (r *managed) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
+	written, before := objectOf(fromTerraform(req.Config.Raw)), objectOf(fromTerraform(req.State.Raw))
+	config, prior := r.schema.expanded(written), whole(before)
 	if req.Plan.Raw.IsNull() {
+		r.tryRemoval(ctx, prior, &resp.Diagnostics)
 		return
 	}
-	config, before := objectOf(fromTerraform(req.Config.Raw)), fromTerraform(req.State.Raw)
-	prior := objectOf(before)
+	if !known(written[recipeName]) {
+		addError(path.Root(recipeName), "Invalid value", "must be known at the time of the plan", &resp.Diagnostics)
+		return
+	}
 	if err := r.keepSealed(ctx, config, prior); err != nil {
 		r.schema.report("read", err, config, &resp.Diagnostics)
 		return
 	}
-	plan := objectOf(r.schema.plannedObject(config, before))
-	if r.schema.child(secretNames) != nil {
-		plan[secretNames] = r.schema.plannedSecrets(config, prior, plan, &resp.Diagnostics)
+	plan := r.schema.plan(config, prior, &resp.Diagnostics)
+	if r.schema.child(withRecipe) != nil {
+		plan = r.schema.folded(objectOf(r.schema.plannedObject(r.schema.withDefaults(written, config), before)), plan)
 	}
 	for _, child := range r.schema.Attributes {
 		if prior != nil && child.Replaces && !child.same(plan[child.Name], prior[child.Name]) {
@@ -95,6 +120,16 @@ func (r *managed) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest
 		resp.RequiresReplace.Append(path.Root(expireTime))
 	}
 	resp.Plan.Raw = toTerraform(req.Plan.Raw.Type(), plan)
+
+	if prior != nil && r.cluster != nil && r.api != (tokens{}) {
+		r.cluster.outlook.locked(func() { r.cluster.outlook.inState[subjectOf(prior)] = true })
+	}
+	if len(resp.RequiresReplace) > 0 { // Terraform plans the new one next
+		r.tryRemoval(ctx, prior, &resp.Diagnostics)
+	} else if !equal(plan, before) {
+		r.schema.warnOfNewDefaults(written, config, prior, &resp.Diagnostics)
+		r.try(ctx, r.schema.expanded(objectOf(fromTerraform(req.Config.Raw))), prior, &resp.Diagnostics) // without sealed text
+	}
 }
 
 // keepSealed gives the configuration the sealed text of an imported state, where that stands for the configured value.
@@ -138,7 +173,8 @@ func (r *managed) stateOf(ctx context.Context, found *stored, values object) (ob
 }
 
 func (r *managed) Read(ctx context.Context, req resource.ReadRequest, resp *resource.ReadResponse) {
-	prior := objectOf(fromTerraform(req.State.Raw))
+	shown := objectOf(fromTerraform(req.State.Raw))
+	prior := whole(shown)
 	var state object
 	err := r.cluster.call(ctx, func(ctx context.Context) error {
 		found, err := r.api.get(ctx, r.cluster, prior)
@@ -149,6 +185,9 @@ func (r *managed) Read(ctx context.Context, req resource.ReadRequest, resp *reso
 	})
 	switch status.Code(err) {
 	case codes.OK:
+		if shown[recipeName] != nil {
+			state = r.schema.folded(r.schema.withOutputs(shown, state), state)
+		}
 		resp.State.Raw = toTerraform(req.State.Raw.Type(), state)
 	case codes.NotFound:
 		resp.State.RemoveResource(ctx)
@@ -158,7 +197,8 @@ func (r *managed) Read(ctx context.Context, req resource.ReadRequest, resp *reso
 }
 
 func (r *managed) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
-	config, plan := objectOf(fromTerraform(req.Config.Raw)), objectOf(fromTerraform(req.Plan.Raw))
+	config, shown := r.schema.expanded(objectOf(fromTerraform(req.Config.Raw))), objectOf(fromTerraform(req.Plan.Raw))
+	plan := whole(shown)
 	var made *stored
 	err := r.cluster.change(ctx, func(ctx context.Context) error {
 		message, err := r.schema.request(r.api.message(), config, nil, plan)
@@ -172,12 +212,12 @@ func (r *managed) Create(ctx context.Context, req resource.CreateRequest, resp *
 		return
 	}
 	r.schema.warn(made.warnings, config, &resp.Diagnostics)
-	resp.State.Raw = toTerraform(req.Plan.Raw.Type(), r.applied(plan, made))
+	resp.State.Raw = toTerraform(req.Plan.Raw.Type(), r.applied(shown, made))
 }
 
 func (r *managed) Update(ctx context.Context, req resource.UpdateRequest, resp *resource.UpdateResponse) {
-	config, plan := objectOf(fromTerraform(req.Config.Raw)), objectOf(fromTerraform(req.Plan.Raw))
-	prior := objectOf(fromTerraform(req.State.Raw))
+	config, shown := r.schema.expanded(objectOf(fromTerraform(req.Config.Raw))), objectOf(fromTerraform(req.Plan.Raw))
+	prior, plan := whole(objectOf(fromTerraform(req.State.Raw))), whole(shown)
 	var made *stored
 	err := r.cluster.change(ctx, func(ctx context.Context) (err error) {
 		for {
@@ -196,7 +236,7 @@ func (r *managed) Update(ctx context.Context, req resource.UpdateRequest, resp *
 		return
 	}
 	r.schema.warn(made.warnings, config, &resp.Diagnostics)
-	resp.State.Raw = toTerraform(req.Plan.Raw.Type(), r.applied(plan, made))
+	resp.State.Raw = toTerraform(req.Plan.Raw.Type(), r.applied(shown, made))
 }
 
 // replace reads a resource, and stores the plan with the etag that it has read. The state's etag would not do: a customer's change, or a
@@ -228,7 +268,7 @@ func (r *managed) replace(ctx context.Context, config, prior, plan object) (*sto
 
 // applied returns the state after a change: the plan, with the outputs that the node gave.
 func (r *managed) applied(plan object, made *stored) any {
-	return resolved(plan, r.schema.state(made, objectOf(resolved(plan, nil))))
+	return resolved(plan, r.schema.state(made, objectOf(resolved(whole(plan), nil))))
 }
 
 func (r *managed) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {

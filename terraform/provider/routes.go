@@ -3,6 +3,7 @@ package provider
 import (
 	"context"
 	"fmt"
+	"strings"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -30,6 +31,50 @@ func (routes) create(ctx context.Context, c *cluster, _ object, message proto.Me
 func (routes) update(ctx context.Context, c *cluster, _ object, message proto.Message) (*stored, error) {
 	response, err := c.admin.UpdateRoute(ctx, &pb.UpdateRouteRequest{Route: message.(*pb.Route)})
 	return &stored{message: response.GetRoute()}, err
+}
+
+// try sends the route after those that it leads to and that the plan changes. Empty destinations stand for what does not exist yet.
+func (routes) try(ctx context.Context, c *cluster, t trial) error {
+	route, request := t.message.(*pb.Route), &pb.ValidateDefinitionsRequest{}
+	seen := map[string]bool{route.GetSource(): true}
+	var add func(*pb.Route)
+	add = func(one *pb.Route) {
+		for _, target := range one.GetTargets() {
+			name := target.GetDestination()
+			if seen[name] {
+				continue
+			}
+			if seen[name] = true; c.outlook.routes[name] != nil {
+				add(c.outlook.routes[name])
+			} else if c.outlook.changes[subject{name: name}] {
+				request.Destinations = append(request.Destinations, &pb.Destination{Name: name})
+			}
+		}
+		request.Routes = append(request.Routes, one)
+	}
+	c.outlook.locked(func() { add(route) })
+	for {
+		position, err := c.judged(ctx, request)
+		verdict, ok := err.(*refused)
+		if !ok {
+			c.outlook.locked(func() { c.outlook.routes[route.GetSource()] = route })
+			return err
+		}
+		var target int
+		position -= len(request.Destinations)
+		own := position == len(request.Routes)-1
+		if _, err := fmt.Sscanf(verdict.field, "route.targets[%d].destination", &target); err == nil && position >= 0 &&
+			strings.HasSuffix(verdict.text, "create it first") {
+			request.Destinations = append(request.Destinations, &pb.Destination{Name: request.Routes[position].Targets[target].Destination})
+			if own {
+				t.warn(missingSummary, verdict.text+missingRemedy)
+			}
+		} else if own {
+			return verdict
+		} else {
+			return nil // the plan of that other resource tells
+		}
+	}
 }
 
 func (routes) remove(ctx context.Context, c *cluster, values object) error {

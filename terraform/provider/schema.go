@@ -54,6 +54,17 @@ type attribute struct {
 	EmptyIsUnset   bool     `json:"empty_is_unset"`   // nodes do not tell {} from null
 	NodeEntries    []string `json:"node_entries"`     // entries that nodes add to a table for older programs
 
+	Unordered bool   // of a list: neither order nor repetition has a meaning
+	YieldsTo  string `json:"yields_to"` // a recipe's value is left out if this sibling is true
+
+	Misspellings []string       // wrong names that are refused
+	Widens       string         // what follows if it is not set, where that allows more than a value would
+	WidensUnless map[string]any `json:"widens_unless"` // normal values of siblings with which that does not matter
+	Spelled      string         // the default in HCL, if the provider warns until it is written
+
+	StandIn        any      `json:"stand_in"`         // is tried in place of a value that is not known yet
+	StandInAffects []string `json:"stand_in_affects"` // paths whose refusal may be due to it
+
 	WriteOnly     bool           `json:"write_only"`
 	MadeByNodes   bool           `json:"made_by_nodes"` // a secret that stays if the configuration does not have it
 	Twin          string         // the write-only sibling for values that have a secret, as one of these patterns tells
@@ -72,6 +83,7 @@ var schemaJSON []byte
 var generated = func() (found struct {
 	SealedPrefix string `json:"sealed_prefix"`
 	Provider     []*attribute
+	TokenBounds  tokenBounds `json:"token_bounds"`
 	Resources    map[string]*attribute
 }) {
 	if err := json.Unmarshal(schemaJSON, &found); err != nil {
@@ -128,6 +140,9 @@ func (a *attribute) terraformAttributes() map[string]schema.Attribute {
 	found := map[string]schema.Attribute{}
 	for _, child := range a.Attributes {
 		found[child.Name] = child.terraformAttribute()
+		for _, name := range child.Misspellings {
+			found[name] = child.misspelling()
+		}
 	}
 	return found
 }

@@ -23,12 +23,18 @@ const (
 // secrets returns the write-only attributes in an object, and in the objects inside it.
 func (a *attribute) secrets() (found []*attribute) {
 	for _, child := range a.Attributes {
-		if child.WriteOnly {
+		if child.WriteOnly && child.Proto != "" {
 			found = append(found, child)
 		}
 		found = append(found, child.secrets()...)
 	}
 	return found
+}
+
+// rotates says whether a plan stores all secrets again. One recipe's headers and values are of no use to another.
+func rotates(prior, plan object) bool {
+	return !equal(prior[secretsVersion], plan[secretsVersion]) ||
+		prior[recipeName] != nil && plan[recipeName] != nil && prior[recipeName] != plan[recipeName]
 }
 
 func (a *attribute) twin() *attribute { return a.parent.child(a.Twin) }
@@ -76,7 +82,7 @@ func sortedNames(names []string) []any {
 // plannedSecrets returns secret_names after an apply. It warns of those that stay though the configuration does not have them.
 func (a *attribute) plannedSecrets(config, prior, plan object, diags *diag.Diagnostics) any {
 	var names, strays []string
-	rotates := !equal(prior[secretsVersion], plan[secretsVersion])
+	rotates := rotates(prior, plan)
 	for _, secret := range a.secrets() {
 		value, plain := lookUp(config, secret.path), any(nil)
 		if secret.plain() != nil {

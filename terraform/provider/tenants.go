@@ -2,16 +2,21 @@ package provider
 
 import (
 	"context"
+	"crypto/rand"
 	"fmt"
 	"net/url"
+	"regexp"
 	"strings"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"spillway.example/go/spillway"
 	pb "spillway.example/go/spillwayv1"
 )
+
+var endpointNumber = regexp.MustCompile(`#\d+$`)
 
 type tenants struct{}
 
@@ -71,6 +76,94 @@ func (tenants) unchanged(ctx context.Context, c *cluster, values object, _, inCl
 	return err == nil && len(change.GetDifferences()) == 0, err
 }
 
+// try asks about the tenant itself, unless the plan changes what the verdict depends on.
+func (tenants) try(ctx context.Context, c *cluster, t trial) error {
+	it, unsettled := subjectOf(t.values), false
+	c.outlook.locked(func() {
+		_, unsettled = c.outlook.changes[subject{name: it.name}]
+		for name := range objectOf(t.values["subscriptions"]) {
+			target := subject{name: name}
+			if number := endpointNumber.FindString(name); number != "" { // a further endpoint needs its URL first
+				target.name = strings.TrimSuffix(name, number)
+				_, changes := c.outlook.changes[subject{target.name, it.tenant + number, true}]
+				unsettled = unsettled || changes
+			}
+			_, changes := c.outlook.changes[target]
+			unsettled = unsettled || changes
+		}
+	})
+	if !unsettled {
+		_, err := replaceTenant(ctx, c, t.values, t.message, true)
+		switch status.Code(err) {
+		case codes.InvalidArgument:
+			return &refused{spillway.Field(err), refusal(err)}
+		case codes.NotFound:
+			t.warn(missingSummary, refusal(err)+missingRemedy)
+		case codes.Aborted: // it has just changed
+		default:
+			return err
+		}
+	}
+	return tryParts(ctx, c, it.name, t.fresh.(*pb.Tenant))
+}
+
+// tryParts tries what does not depend on a tenant's destination. Nodes check that alike in destinations and routes, which need not exist.
+func tryParts(ctx context.Context, c *cluster, place string, tenant *pb.Tenant) error {
+	holder := &pb.Destination{Name: place + "/" + rand.Text()}
+	fields := map[string]string{`destination.policy.tenants["it"]`: "tenants[0].policy", "destination.http.": "tenants[0].http."}
+	if tenant.Policy != nil {
+		holder.Policy = &pb.DeliveryPolicy{Tenants: map[string]*pb.TenantPolicy{"it": tenant.Policy}}
+	}
+	if tenant.Http != nil && !isSealed(tenant.Http.String()) { // sealed text is valid only for its own tenant
+		holder.Http = &pb.HttpTarget{UrlPerTenant: tenant.Http.Url == ""}
+		target := holder.Http.ProtoReflect()
+		for field, value := range proto.Clone(tenant.Http).ProtoReflect().Range {
+			if same := target.Descriptor().Fields().ByName(field.Name()); same != nil {
+				target.Set(same, value)
+			}
+		}
+		holder.Http.Aws = nil // what is cleared here needs the destination's URL, batch or body
+		if mapping := holder.Http.Mapping; mapping != nil {
+			if mapping.Action = ""; mapping.Body == "" {
+				mapping.Format = ""
+			}
+		}
+	}
+	request, filters := &pb.ValidateDefinitionsRequest{Destinations: []*pb.Destination{holder}}, []string{}
+	addFilter := func(field, filter string) {
+		if filter != "" {
+			filters, request.Routes = append(filters, field), append(request.Routes, &pb.Route{
+				Source: fmt.Sprint(holder.Name, len(filters)), Targets: []*pb.RouteTarget{{Destination: holder.Name, Filter: filter}}})
+		}
+	}
+	addFilter("tenants[0].filter", tenant.Filter)
+	for name, one := range tenant.Subscriptions {
+		addFilter("tenants[0].subscriptions["+toJSON(name)+"].filter", one.Filter)
+	}
+	if holder.Policy == nil && holder.Http == nil && len(filters) == 0 {
+		return nil
+	}
+	position, err := c.judged(ctx, request)
+	verdict, ok := err.(*refused)
+	if !ok {
+		return err
+	}
+	if position > 0 {
+		fields = map[string]string{"route.targets[0].filter": filters[position-1]}
+	}
+	for theirs, own := range fields {
+		if rest, ok := strings.CutPrefix(verdict.field, theirs); ok {
+			return &refused{own + rest, verdict.text}
+		}
+	}
+	return nil
+}
+
+func (tenants) checkEmpty(ctx context.Context, c *cluster, values object) error {
+	name := textOf(values["name"])
+	return ensureEmpty(ctx, c, textOf(values["destination"]), &name, false)
+}
+
 // replaceTenant patches all fields, as UpdateTenants would ignore the etag.
 func replaceTenant(ctx context.Context, c *cluster, values object, message proto.Message, validateOnly bool) (*pb.TenantChange, error) {
 	response, err := c.admin.PatchTenants(ctx, &pb.PatchTenantsRequest{Destination: textOf(values["destination"]),
@@ -84,7 +177,7 @@ func replaceTenant(ctx context.Context, c *cluster, values object, message proto
 func (tenants) remove(ctx context.Context, c *cluster, values object) error {
 	destination, name := textOf(values["destination"]), textOf(values["name"])
 	// NotFound is for the source of a route, which has no messages.
-	if err := ensureEmpty(ctx, c, destination, name, values[forceDestroy] == true); err != nil && status.Code(err) != codes.NotFound {
+	if err := ensureEmpty(ctx, c, destination, &name, values[forceDestroy] == true); err != nil && status.Code(err) != codes.NotFound {
 		return err
 	}
 	_, err := c.admin.DeleteTenants(ctx, &pb.DeleteTenantsRequest{Destination: destination, Tenants: []string{name}})
@@ -92,18 +185,21 @@ func (tenants) remove(ctx context.Context, c *cluster, values object) error {
 }
 
 // ensureEmpty fails if a tenant has messages or dead letters, or purges them. Without its settings, they would go to the destination's
-// own URL.
-func ensureEmpty(ctx context.Context, c *cluster, destination, name string, purge bool) error {
-	waiting, err := c.admin.PurgeMessages(ctx, &pb.PurgeMessagesRequest{Destination: destination, Tenant: &name, ValidateOnly: !purge})
+// own URL. Nil stands for all tenants.
+func ensureEmpty(ctx context.Context, c *cluster, destination string, tenant *string, purge bool) error {
+	waiting, err := c.admin.PurgeMessages(ctx, &pb.PurgeMessagesRequest{Destination: destination, Tenant: tenant, ValidateOnly: !purge})
 	if err != nil {
 		return err
 	}
-	dead, err := c.admin.PurgeDeadLetters(ctx, &pb.PurgeDeadLettersRequest{Destination: destination, Tenant: &name, ValidateOnly: !purge})
+	dead, err := c.admin.PurgeDeadLetters(ctx, &pb.PurgeDeadLettersRequest{Destination: destination, Tenant: tenant, ValidateOnly: !purge})
 	if err != nil || purge || waiting.GetMessages()+dead.GetDeadLetters() == 0 {
 		return err
 	}
-	return notEmpty(fmt.Errorf("%q has %d messages and %d dead letters in %q; purge them first",
-		name, waiting.GetMessages(), dead.GetDeadLetters(), destination))
+	counts := fmt.Sprintf("%d messages and %d dead letters", waiting.GetMessages(), dead.GetDeadLetters())
+	if tenant == nil {
+		return notEmpty(fmt.Errorf("%q has %s; purge them first", destination, counts))
+	}
+	return notEmpty(fmt.Errorf("%q has %s in %q; purge them first", *tenant, counts, destination))
 }
 
 // removeAllTenants removes the settings of all tenants of a destination or route.

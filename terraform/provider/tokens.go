@@ -2,9 +2,15 @@ package provider
 
 import (
 	"context"
+	"fmt"
+	"math/big"
+	"strings"
 	"sync"
 	"time"
+	"unicode"
 
+	"github.com/hashicorp/terraform-plugin-framework/diag"
+	"github.com/hashicorp/terraform-plugin-framework/path"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
@@ -68,6 +74,52 @@ func (tokens) update(_ context.Context, _ *cluster, _ object, message proto.Mess
 func (tokens) remove(ctx context.Context, c *cluster, values object) error {
 	_, err := c.admin.RevokeToken(ctx, &pb.RevokeTokenRequest{TokenId: textOf(values["id"])})
 	return err
+}
+
+// tokenBounds has the limits of nodes. They have no call that only tries a token, and a replacement revokes the old one first.
+type tokenBounds struct {
+	Scopes, NameBytes int
+	TTL               [2]int64 // least and most, in milliseconds
+	Limits            map[string]uint64
+}
+
+// validateToken reports what a node would refuse, as parse_token in services/admin/tokens.py does.
+func validateToken(config object, diags *diag.Diagnostics) {
+	bounds := generated.TokenBounds
+	refuse := func(at path.Path, format string, values ...any) {
+		addError(at, "Invalid value", fmt.Sprintf(format, values...), diags)
+	}
+	checkName := func(at path.Path, value any) {
+		if text := textOf(value); len(text) > bounds.NameBytes || strings.ContainsFunc(text, unicode.IsControl) {
+			refuse(at, "must have at most %d bytes, and no control characters", bounds.NameBytes)
+		}
+	}
+	checkName(path.Root("name"), config["name"])
+	scopes, ok := config["scopes"].([]any)
+	if ok && (len(scopes) == 0 || len(scopes) > bounds.Scopes) {
+		refuse(path.Root("scopes"), "has %d entries; it must have 1 to %d", len(scopes), bounds.Scopes)
+	}
+	for i, one := range scopes {
+		scope, at := objectOf(one), path.Root("scopes").AtListIndex(i)
+		checkName(at.AtName("destinations"), scope["destinations"])
+		checkName(at.AtName("tenants"), scope["tenants"])
+		if tenants, ok := scope["tenants"].(string); ok && tenants != "*" && strings.EqualFold(textOf(scope["action"]), "lease") {
+			refuse(at.AtName("tenants"), "is set in a lease scope: a consumer gets messages of all tenants of a destination; leave it unset")
+		}
+	}
+	if ttl, err := parseDuration(textOf(config["ttl"])); err == nil && (ttl.Milliseconds() < bounds.TTL[0] || ttl.Milliseconds() > bounds.TTL[1]) {
+		refuse(path.Root("ttl"), "must be %s to %s", spelled(bounds.TTL[0], durationUnits), spelled(bounds.TTL[1], durationUnits))
+	}
+	for name, most := range bounds.Limits {
+		value := objectOf(config["limits"])[name]
+		amount, _ := parseSize(textOf(value))
+		if number, ok := value.(*big.Float); ok {
+			amount, _ = number.Uint64()
+		}
+		if amount > most {
+			refuse(path.Root("limits").AtName(name), "must be at most %d", most)
+		}
+	}
 }
 
 // storedToken returns a token as the request that makes it.

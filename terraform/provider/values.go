@@ -148,8 +148,31 @@ func resolved(plan, stored any) any {
 	return plan
 }
 
-// decimal returns a number as Terraform would read it from a file, where 0.1 has 512 bits.
-func decimal(number float64) *big.Float {
-	found, _, _ := big.ParseFloat(strconv.FormatFloat(number, 'g', -1, 64), 10, 512, big.ToNearestEven)
+// mapLeaves returns a copy of a tree with other leaves, and without entries that are null.
+func mapLeaves(tree any, change func(any) any) any {
+	switch tree := tree.(type) {
+	case []any:
+		found := make([]any, len(tree))
+		for i, one := range tree {
+			found[i] = mapLeaves(one, change)
+		}
+		return found
+	case object:
+		found := object{}
+		for name, one := range tree {
+			if one != nil {
+				found[name] = mapLeaves(one, change)
+			}
+		}
+		return found
+	}
+	return change(tree)
+}
+
+func decimal(number float64) *big.Float { return parseNumber(strconv.FormatFloat(number, 'g', -1, 64)) }
+
+// parseNumber returns a number as Terraform would read it from a file, where 0.1 has 512 bits.
+func parseNumber(text string) *big.Float {
+	found, _, _ := big.ParseFloat(text, 10, 512, big.ToNearestEven)
 	return found
 }

@@ -18,7 +18,7 @@ type writing struct {
 
 // request returns the message that makes a resource what is planned. It has the etag of `base`.
 func (a *attribute) request(base proto.Message, config, prior, plan object) (proto.Message, error) {
-	w := writing{config, listOf(prior[secretNames]), listOf(plan[secretNames]), !equal(prior[secretsVersion], plan[secretsVersion])}
+	w := writing{config, listOf(prior[secretNames]), listOf(plan[secretNames]), rotates(prior, plan)}
 	message := proto.Clone(base)
 	return message, w.object(a, message.ProtoReflect(), plan)
 }

@@ -6,8 +6,6 @@ import json
 import re
 import shutil
 import subprocess
-from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -23,79 +21,24 @@ from spillway.client.files.policy_file import load_destinations, parse_tenant
 from spillway.client.model import Destination, HttpTarget, Record, Route, RouteTarget, Subscription, Tenant
 from spillway.contract import policy as kinds
 from spillway.contract.http import fields as http_fields
-from spillway.contract.http.seal_keys import new_key
 from spillway.contract.policy import Field
 from spillway.dispatcher.broker import ClientBroker
 from spillway.dispatcher.dispatcher import Dispatcher
 
-from tests.checkout import ROOT
-from tests.go.tofu import SOURCE, TOFU, Tofu
-from tests.go.toolchain import build, go
+from tests.go.tofu import MODULE, SOURCE, Tofu, started
+from tests.go.toolchain import go
 from tests.integration.certificates import ADMIN_TOKEN, Authority, SecureCluster
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.traffic import until
 from tests.scripts import load
 
 pytestmark = pytest.mark.xdist_group("terraform")
-MODULE = ROOT / "terraform"
 TABLES = kinds.FIELDS | http_fields.FIELDS
 SECRET = "hush"  # is in every secret
 
 
 def signing_secret(number: int) -> str:
     return f"whsec_{SECRET * 8}AAA{number}"
-
-
-@pytest.fixture(scope="module")
-def provider(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Returns the folder with the provider."""
-    if not TOFU.exists():
-        pytest.skip("OpenTofu is not installed: make tofu")
-    folder = tmp_path_factory.mktemp("provider")
-    (folder / "terraform-provider-spillway").symlink_to(build(".", MODULE))
-    return folder
-
-
-@contextmanager
-def started(nodes: ClusterProcesses, level: int = 5) -> Iterator[ClusterProcesses]:
-    """Runs a node, once it has raised the cluster's feature level."""
-    async def raised() -> bool:
-        options = {"token": ADMIN_TOKEN, **nodes.trust} if isinstance(nodes, SecureCluster) else {}
-        async with Client(nodes.addresses, **options) as client:
-            return (await client.cluster.status()).feature_level >= level
-
-    try:
-        nodes.start()
-        with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
-            runner.run(until("the feature level has risen", raised))
-        yield nodes
-    finally:
-        nodes.end()
-
-
-@pytest.fixture(scope="module")
-def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    with started(ClusterProcesses(tmp_path_factory.mktemp("plain"), 1)) as nodes:
-        yield nodes.addresses[0]
-
-
-@pytest.fixture(scope="module")
-def secure(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterProcesses]:
-    folder, (private, public) = tmp_path_factory.mktemp("secure"), new_key()
-    (folder / "seal.pem").write_text(private)
-    with started(SecureCluster(folder, 1, ["--seal-public-key", public.text])) as nodes:
-        yield nodes
-
-
-@pytest.fixture
-def tofu(provider: Path, address: str, tmp_path: Path) -> Tofu:
-    return Tofu(tmp_path / "work", provider, SPILLWAY_ADDRESS=address)
-
-
-@pytest.fixture
-async def client(address: str) -> AsyncIterator[Client]:
-    async with Client(address) as found:
-        yield found
 
 
 def test_the_source_is_tidy() -> None:
@@ -184,7 +127,7 @@ async def test_the_hub_of_the_example(provider: Path, secure: SecureCluster, tmp
 
         # One apply takes a tool out of the route and destroys it, and switches another off for a customer.
         await admin.purge("warehouse")
-        hub.write_text(re.sub(r'(?s)resource "spillway_destination" "warehouse".*?\n}\n|    \{ [^\n]*warehouse.name \},\n', "",
+        hub.write_text(re.sub(r'(?s)resource "spillway_destination" "warehouse".*?\n}\n|    \{ [^\n]*warehouse.name, [^\n]* \},\n', "",
                               hub.read_text()))
         del customers["beta"]["tools"]["crm"]
         tofu.environment["TF_VAR_customers"] = json.dumps(customers)
@@ -285,6 +228,11 @@ async def test_every_field_goes_round_trip(tofu: Tofu, client: Client, tmp_path:
             assert compared(without_outputs(await client.admin.get_destination(wanted.name)), wanted, False) == ("unchanged", {})
         for one in tenants.values():
             assert without_outputs(await client.admin.get_tenant("shared", one["name"])) == parse_tenant(as_file(one))
+
+    # Before their destination exists, a plan tries tenants in another way.
+    tofu.write(destination={"d": {"name": "later"}}, tenant={
+        label: as_terraform(one) | {"destination": "${spillway_destination.d.name}"} for label, one in tenants.items()})
+    assert len(tofu.plan()) == 4 and "not checked" not in tofu.said()
 
     write()
     tofu.apply()
@@ -525,7 +473,7 @@ async def test_errors_stand_at_their_attribute(tofu: Tofu, client: Client) -> No
 
     await client.admin.update_destination(Destination("taken"), create=True)
     await client.admin.update_tenants("taken", [Tenant("taken", disabled=True)])
-    check(["apply", "-auto-approve"], f"""
+    check(["plan"], f"""
         resource "spillway_destination" "renamed_field" {{
           name = "wrong-1"
           backoff_cap = "2d" # wrong
@@ -542,16 +490,16 @@ async def test_errors_stand_at_their_attribute(tofu: Tofu, client: Client) -> No
           destination = "taken"
           name = "new"
           weight = 1000 # wrong
-        }}
-        resource "spillway_tenant" "taken" {{ # wrong
+        }}""")
+    for words in ("backoff_cap: ", 'http.headers["X.Key"]: ', "targets[0].filter: "):
+        assert words in tofu.said()
+
+    check(["apply", "-auto-approve"], """
+        resource "spillway_tenant" "taken" { # wrong
           destination = "taken"
           name = "taken"
-        }}
-        resource "spillway_token" "t" {{
-          scopes = [{{ action = "lease", tenants = "a" }}] # wrong
-        }}""")
-    for words in ("backoff_cap: ", 'http.headers["X.Key"]: ', "targets[0].filter: ", "scopes[0].tenants: ", "import it"):
-        assert words in tofu.said()
+        }""")
+    assert "import it" in tofu.errors("apply", "-auto-approve")[0]["detail"] and "The tenant exists already" in tofu.said()
 
 
 def test_installing_and_the_providers_settings(provider: Path, secure: SecureCluster, tmp_path: Path) -> None:

@@ -21,6 +21,7 @@ from spillway.v1 import token_pb2 as pb
 from spillway.v1.portal_pb2 import CreatePortalLinkRequest, CreatePortalLinkResponse
 
 TTL_MS_MIN, TTL_MS_MAX = 1000, 3650 * 86_400_000
+LIMITS_MAX = {"streams_max": COUNT_MAX, "messages_per_second": COUNT_MAX, "bytes_in_flight_max": NUMBER_MAX}
 MAKER = "spillway-link-maker"  # metadata between nodes, as the leader does not know the caller
 
 
@@ -121,7 +122,7 @@ def parse_token(request: pb.CreateTokenRequest, token_id: str, digest: bytes, no
 
     expires = now + duration_ms("ttl", request.ttl, TTL_MS_MIN, TTL_MS_MAX) if request.HasField("ttl") else 0
     limits = request.limits
-    for field, most in (("streams_max", COUNT_MAX), ("messages_per_second", COUNT_MAX), ("bytes_in_flight_max", NUMBER_MAX)):
+    for field, most in LIMITS_MAX.items():
         if (value := getattr(limits, field)) > most:
             raise RequestError(f"limits.{field}", f"is {value}; at most {most}")
     return Token(token_id, 0, request.name, digest, tuple(scopes), now, expires, limits.streams_max, limits.messages_per_second,

@@ -1,0 +1,96 @@
+"""Tests that a recipe means in Terraform what it means on the command line."""
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+
+import pytest
+from spillway.client import Client
+from spillway.client.files.policy_changes import compared
+from spillway.client.files.policy_file import load_destinations
+from spillway.client.files.recipes import read_filled, recipes
+
+from tests.go.tofu import Tofu
+from tests.integration.certificates import ADMIN_TOKEN
+
+pytestmark = pytest.mark.xdist_group("terraform")
+SECRET = "hush"
+PUBLIC = {"url": "https://a.example/In", "region": "eu-west-1", "queue_url": "https://sqs.eu-west-1.amazonaws.com/1/q.fifo",
+          "table": "events", "index": "events", "stream": "events", "client_id": "app"}
+
+
+def values_of(recipe):
+    return {name: PUBLIC.get(name, f"{SECRET}-{name}") for name in recipe.blanks}
+
+
+def write_all(tofu):
+    tofu.write(destination={one.name: {"name": one.name, "recipe": one.name, "recipe_values": values_of(one)} for one in recipes()})
+
+
+async def test_every_recipe_is_stored_as_the_command_line_stores_it(tofu, client):
+    write_all(tofu)
+    tofu.apply()
+    for recipe in recipes():
+        (wanted,) = load_destinations(recipe.path, read_filled(recipe.path, values_of(recipe))).values()
+        assert compared(await client.admin.get_destination(recipe.name), wanted, False) == ("unchanged", {})
+    assert tofu.plan() == {}
+    assert SECRET.encode() not in tofu.stored_bytes() and tofu.state()["destination.slack"]["nack_policy"] == "block_until"
+
+    # A state and a node that have an older recipe, and a change by hand.
+    names, admin = ["slack", "amplitude", "kinesis"], client.admin
+    slack, amplitude, kinesis = before = list((await admin.get_destinations(names)).values())
+    await admin.update_destination(replace(slack, http=replace(slack.http, mapping=replace(slack.http.mapping, filter="true"))))
+    await admin.update_destination(replace(amplitude, policy=replace(amplitude.policy, consent_categories=())))
+    await admin.update_destination(replace(kinesis, http=replace(kinesis.http, batch=replace(
+        kinesis.http.batch, wrapper='{"StreamName": "other", "Records": ${events}}'))))
+    tofu.apply("-refresh-only")
+    assert tofu.apply() == {f"destination.{name}": "update" for name in names}
+    assert [replace(one, etag="") for one in (await admin.get_destinations(names)).values()] == [replace(one, etag="") for one in before]
+    tofu.import_again()
+    assert tofu.plan() == {}
+
+
+async def test_recipes_hold_where_secrets_are_sealed(provider, secure, tmp_path):
+    tofu = Tofu(tmp_path / "work", provider, SPILLWAY_ADDRESS=secure.addresses[0], SPILLWAY_TOKEN=ADMIN_TOKEN,
+                SPILLWAY_TLS_CA=secure.trust["tls_ca"])
+    write_all(tofu)
+    tofu.apply()
+    assert tofu.plan() == {} and SECRET.encode() not in tofu.stored_bytes()
+    async with Client(secure.addresses, token=ADMIN_TOKEN, **secure.trust) as client:
+        assert "sealed:" in (await client.admin.get_destination("clickhouse")).http.url
+
+
+async def test_the_file_lies_over_the_recipe(tofu, client):
+    """Values may come late, and a URL with a password stays out of the state. Another recipe, or none, leaves nothing of the first."""
+    (tofu.folder / "late.tf").write_text('resource "terraform_data" "late" { input = "a.example" }')
+    url = f"https://user:{SECRET}@${{terraform_data.late.output}}"
+    blanks = {"url": url, "table": "t", "user": "u", "password": ""}
+    own = {"name": "own", "recipe": "clickhouse", "recipe_values": blanks, "attempts_max": 7, "http": {"headers": {"X-More": "m"}}}
+    each = {"name": "each", "recipe": "mixpanel", "recipe_values": {"token": ""},
+            "http": {"url_per_tenant": True, "batch": {"messages_max": 5}}}
+
+    async def apply():
+        tofu.write(destination={"own": own, "each": each})
+        tofu.apply()
+        assert tofu.plan() == {} and SECRET.encode() not in tofu.stored_bytes()
+        return (await client.admin.get_destinations(["own", "each"])).values()
+
+    first, second = await apply()
+    assert (first.policy.attempts_max, first.policy.backoff_cap, first.http.timeout) == (7, 300, 30)
+    assert (first.http.url, first.http.headers) == (f"https://user:{SECRET}@a.example", {"X-ClickHouse-User": "u", "X-More": "m"})
+    assert (second.http.url, second.http.values, second.http.batch.messages_max, second.http.batch.stores_rest) == ("", {}, 5, True)
+    assert json.loads(tofu.state()["destination.own"]["with_recipe"])["http"]["batch"]["lines"] is True
+
+    own |= {"recipe": "firehose", "recipe_values": {"region": "eu-west-1", "stream": "s"}}
+    each = {"name": "each", "http": {"url_per_tenant": True}}
+    first, second = await apply()
+    assert (first.http.url, set(first.http.headers)) == ("https://firehose.eu-west-1.amazonaws.com", {"X-Amz-Target", "X-More"})
+    assert (second.http.mapping, second.http.batch, second.policy.attempts_max) == (None, None, None)
+
+
+def test_wrong_names_and_blanks_are_refused(tofu):
+    tofu.write(destination={"a": {"name": "a", "recipe": "slak"}, "b": {"name": "b", "recipe_values": {"token": SECRET}},
+                            "c": {"name": "c", "recipe": "amplitude", "recipe_values": {"apikey": SECRET}}})
+    assert len(tofu.errors("plan")) == 4 and SECRET not in tofu.said()
+    for words in ('"slak" is none of amplitude, ', "needs recipe", 'has "apikey"', "needs api_key (the API key of the project)"):
+        assert words in tofu.said()
