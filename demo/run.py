@@ -181,7 +181,7 @@ class Demo:
         self.progress.note(f"the archive has all events, {len(company.erased)} of them of {company.user}, who asks to be erased")
 
         self.progress.phase = "erasing"
-        await run("erase", company.customer, company.user, "--yes")
+        await run("erase", company.customer, f"--key={company.user}", "--yes")
         self.progress.phase = "filling the new tool"
         await run("subscribe", SOURCE, company.customer, NEW_TOOL)
         await run("replay", NEW_TOOL, company.customer, "--from", self.store, "--since", "90d", "--yes")

@@ -93,7 +93,7 @@ type Erasure struct {
 	Suppressed bool `protobuf:"varint,3,opt,name=suppressed,proto3" json:"suppressed,omitempty"`
 	// When it was requested.
 	RequestTime *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=request_time,json=requestTime,proto3" json:"request_time,omitempty"`
-	// When it became ERASED, or will once the last lease has run out. Not set before that is known.
+	// When it became ERASED, or is about to. Not set before that is known.
 	EraseTime *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=erase_time,json=eraseTime,proto3" json:"erase_time,omitempty"`
 	// Waiting and leased messages that were removed.
 	Messages uint64 `protobuf:"varint,6,opt,name=messages,proto3" json:"messages,omitempty"`
@@ -104,9 +104,14 @@ type Erasure struct {
 	// Attempts that were removed.
 	Attempts uint64 `protobuf:"varint,9,opt,name=attempts,proto3" json:"attempts,omitempty"`
 	// For a whole tenant: for how many endpoints and routes its settings were removed.
-	Settings      uint64 `protobuf:"varint,10,opt,name=settings,proto3" json:"settings,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Settings uint64 `protobuf:"varint,10,opt,name=settings,proto3" json:"settings,omitempty"`
+	// In a dry run: the other keys that the user's `identify` and `alias` events name as `userId`,
+	// `anonymousId` or `previousId`. They are erased only if a request names them. Since 0.6.0.
+	LinkedKeys []string `protobuf:"bytes,11,rep,name=linked_keys,json=linkedKeys,proto3" json:"linked_keys,omitempty"`
+	// Whether there are more of those. The keys of a request share room for 8000. Since 0.6.0.
+	MoreLinkedKeys bool `protobuf:"varint,12,opt,name=more_linked_keys,json=moreLinkedKeys,proto3" json:"more_linked_keys,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Erasure) Reset() {
@@ -207,6 +212,20 @@ func (x *Erasure) GetSettings() uint64 {
 		return x.Settings
 	}
 	return 0
+}
+
+func (x *Erasure) GetLinkedKeys() []string {
+	if x != nil {
+		return x.LinkedKeys
+	}
+	return nil
+}
+
+func (x *Erasure) GetMoreLinkedKeys() bool {
+	if x != nil {
+		return x.MoreLinkedKeys
+	}
+	return false
 }
 
 // Request of Erase. Set either `keys` or `whole_tenant`.
@@ -752,7 +771,7 @@ var File_spillway_v1_erasure_proto protoreflect.FileDescriptor
 
 const file_spillway_v1_erasure_proto_rawDesc = "" +
 	"\n" +
-	"\x19spillway/v1/erasure.proto\x12\vspillway.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\x82\x03\n" +
+	"\x19spillway/v1/erasure.proto\x12\vspillway.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\xcd\x03\n" +
 	"\aErasure\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12/\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x19.spillway.v1.ErasureStateR\x05state\x12\x1e\n" +
@@ -767,7 +786,10 @@ const file_spillway_v1_erasure_proto_rawDesc = "" +
 	"\rkept_messages\x18\b \x01(\x04R\fkeptMessages\x12\x1a\n" +
 	"\battempts\x18\t \x01(\x04R\battempts\x12\x1a\n" +
 	"\bsettings\x18\n" +
-	" \x01(\x04R\bsettings\"\x9e\x01\n" +
+	" \x01(\x04R\bsettings\x12\x1f\n" +
+	"\vlinked_keys\x18\v \x03(\tR\n" +
+	"linkedKeys\x12(\n" +
+	"\x10more_linked_keys\x18\f \x01(\bR\x0emoreLinkedKeys\"\x9e\x01\n" +
 	"\fEraseRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x12\n" +
 	"\x04keys\x18\x02 \x03(\tR\x04keys\x12!\n" +

@@ -139,6 +139,7 @@ def _erasing() -> bytes:
         order = x.Order(digest_of(b"t", key), INDEX, bool(key))
         steps += [x.File(b"t", [key], True), x.Block(b"t", [order]),
                   x.Remove(b"t", order, [QUEUE], dead, kept, [(b"d\0t", b"1")], [b"d\0t"], 0, [b"d\0t"], [b"d\0t"]),
+                  x.Redact(b"t", order, [(b"d\0t", b"2", b"3")]),
                   x.Unblock(b"t", [order]), x.Finish(b"t", [(order, 5, x.no_counts())]), x.Lift(b"t", [order.digest])]
     dropped = Enqueue("", 0, [x.DROPPED + b"d"], [b""], None, {0: Option(0, 0, b"", 0)})
     return encode_entry(HeadsEntry(4, DUE, [dropped], notes=Notes([], [], [], erasures=[*steps, x.Forget(b"gone"), x.Lapse()])))

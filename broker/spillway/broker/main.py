@@ -163,7 +163,10 @@ def restore(argv: list[str]) -> int:
   from:   cluster {manifest.cluster!r} as of {manifest.begun.isoformat(" ", "seconds")} or later, {manifest.rows:,} rows
   start:  {program()} serve --data-dir {path} --node-id {config.node_id} {same}
   others: {program()} serve --join {config.peer_listen} {same}     (each with an id and an empty directory of its own)
-  The cluster that was backed up must not run under this name any more.""")
+  The cluster that was backed up must not run under this name any more.
+  Users and tenants that were erased since then are back, without their suppressions, and revoked tokens work again.
+  Before any producer, dispatcher, consumer or archiver starts, repeat what was not complete at that time:
+    each `{program()} erase` and `{program()} unsuppress`, each revocation of a token, and other changes of the configuration.""")
     return 0
 
 

@@ -221,12 +221,14 @@ class Erasure:
     state: ErasureState
     suppressed: bool  # new messages are accepted and dropped
     request_time: datetime | None
-    erase_time: datetime | None  # when it became ERASED, or will once the last lease has run out
+    erase_time: datetime | None  # when it became ERASED, or is about to
     messages: int  # waiting or leased
     dead_letters: int
     kept_messages: int
     attempts: int
     settings: int  # for how many endpoints and routes the tenant had some
+    linked_keys: tuple[str, ...] = ()  # in a dry run: other ids in the user's `identify` and `alias` events; they are not erased with it
+    more_linked_keys: bool = False  # there are more of those than the call had room for; ask for fewer users at once
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,10 +17,12 @@ from typing import Any, NamedTuple, Protocol
 
 import msgspec
 from spillway.client.model import Record
+from spillway.contract.hashing import UNNAMED as UNNAMED
+from spillway.contract.hashing import binary_key
 from spillway.contract.limits import HEADERS_BYTES_MAX, NAME_BYTES_MAX, PAYLOAD_BYTES_CEILING
-from xxhash import xxh3_64_hexdigest, xxh3_128_hexdigest
+from xxhash import xxh3_64_hexdigest
 
-UNNAMED, POINTER = "unnamed:", "pointer:"  # no topic has a colon
+POINTER = "pointer:"  # no topic has a colon
 KAFKA_KEY, TOMBSTONE = "kafka-key-bin", "kafka-tombstone"
 TOPIC_CHARACTERS_MAX = 160  # in an id, which must also have room for the rest
 SOURCES = "key, header:NAME, field:PATH, key-field:PATH or const:TEXT"
@@ -181,7 +183,7 @@ class Rules:
         name = _name(found)
         if name is not None:
             return name
-        return found.hex() if 2 * len(found) <= NAME_BYTES_MAX else xxh3_128_hexdigest(found)  # equal keys stay equal, as order needs
+        return binary_key(found)
 
 
 def id_of(record: KafkaRecord) -> str:

@@ -1,15 +1,19 @@
-"""Decides which shard a queue belongs to, and what stands for an erased user. Clients and brokers must agree on both."""
+"""Decides which shard a queue belongs to, and what stands for an erased user or for an id that cannot be a key. All must agree on that."""
 from __future__ import annotations
 
 import hashlib
+import re
 from typing import Final
 
-from xxhash import xxh3_64_intdigest
+from spillway.contract.limits import NAME_BYTES_MAX
+from xxhash import xxh3_64_intdigest, xxh3_128_hexdigest
 
 SEPARATOR = b"\0"
 PART: Final = b"\1"  # an unordered destination has a queue for each message, named by the queue's name, this byte and the message's number
 BULK: Final = b"\1L"  # follows the name of a queue in the bulk lane, which makes that a part of the live one
 DIGEST_BYTES: Final = 16
+UNNAMED: Final = "unnamed:"  # begins the id of a record from Kafka that lacks a tenant or a key
+_CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
 def queue_key(destination: str, tenant: str, key: str) -> bytes:
@@ -36,3 +40,34 @@ def shards_of(queues: list[bytes], shard_count: int) -> list[int]:
 def digest_of(tenant: bytes, key: bytes) -> bytes:
     """Returns what stands for a user's key in the records of erasures. It is empty for an empty key, which means the whole tenant."""
     return key and hashlib.blake2b(b"%b\0%b" % (tenant, key), digest_size=DIGEST_BYTES).digest()
+
+
+def is_name(text: str) -> bool:
+    """Returns whether nodes take a text as a tenant, a key or an id."""
+    return len(text.encode()) <= NAME_BYTES_MAX and (text.isprintable() or not _CONTROL.search(text))
+
+
+def as_name(text: str) -> str:
+    """Returns a text as it is if nodes take it as a name, and otherwise its SHA-256."""
+    return text if is_name(text) else hashlib.sha256(text.encode()).hexdigest()
+
+
+def binary_key(raw: bytes) -> str:
+    """Returns the key for one of Kafka's that is no name. Equal keys stay equal, as order needs."""
+    return raw.hex() if 2 * len(raw) <= NAME_BYTES_MAX else xxh3_128_hexdigest(raw)
+
+
+def stored_keys(user_id: str | bytes) -> list[str]:
+    """Returns the keys under which the events of a user may be stored. That is the id itself, if it can be a key."""
+    raw = user_id.encode() if isinstance(user_id, str) else user_id
+    try:
+        text = raw.decode()
+    except UnicodeDecodeError:
+        return [binary_key(raw)]
+    return [text] if is_name(text) else [as_name(text), binary_key(raw)]
+
+
+def where_stored(user_id: str) -> str:
+    """Says which keys to give in place of an id that cannot be one."""
+    return (f"If the id was sent like this, give the keys that it is stored under: its SHA-256 {as_name(user_id)} (Segment's API, "
+            f"webhooks) and {binary_key(user_id.encode())} (Kafka)")

@@ -50,6 +50,11 @@ def kind_of(reason: str) -> str:
     return found[0] if (found := _KIND.match(reason)) else ""
 
 
+def without_answer(reason: str) -> str:
+    """Returns a dispatcher's reason without the receiver's words. Those about a batch may name any of its users."""
+    return reason.partition(": ")[0] if reason.startswith(("HTTP ", "refused in a batch")) else reason
+
+
 def reach_of(reason: str) -> int:
     """Returns how far a failed delivery got. A refused login or proxy may be the operator's fault, so it does not count as ANSWERED."""
     if reason.startswith("HTTP ") and not reason.startswith(("HTTP 401", "HTTP 403", "HTTP 407")):

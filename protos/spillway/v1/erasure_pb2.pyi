@@ -76,6 +76,8 @@ class Erasure(_message.Message):
     KEPT_MESSAGES_FIELD_NUMBER: _builtins.int
     ATTEMPTS_FIELD_NUMBER: _builtins.int
     SETTINGS_FIELD_NUMBER: _builtins.int
+    LINKED_KEYS_FIELD_NUMBER: _builtins.int
+    MORE_LINKED_KEYS_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The user's key, as in the request; empty for the whole tenant."""
     state: Global___ErasureState.ValueType
@@ -92,13 +94,21 @@ class Erasure(_message.Message):
     """Attempts that were removed."""
     settings: _builtins.int
     """For a whole tenant: for how many endpoints and routes its settings were removed."""
+    more_linked_keys: _builtins.bool
+    """Whether there are more of those. The keys of a request share room for 8000. Since 0.6.0."""
     @_builtins.property
     def request_time(self) -> _timestamp_pb2.Timestamp:
         """When it was requested."""
 
     @_builtins.property
     def erase_time(self) -> _timestamp_pb2.Timestamp:
-        """When it became ERASED, or will once the last lease has run out. Not set before that is known."""
+        """When it became ERASED, or is about to. Not set before that is known."""
+
+    @_builtins.property
+    def linked_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """In a dry run: the other keys that the user's `identify` and `alias` events name as `userId`,
+        `anonymousId` or `previousId`. They are erased only if a request names them. Since 0.6.0.
+        """
 
     def __init__(
         self,
@@ -113,10 +123,12 @@ class Erasure(_message.Message):
         kept_messages: _builtins.int = ...,
         attempts: _builtins.int = ...,
         settings: _builtins.int = ...,
+        linked_keys: _abc.Iterable[_builtins.str] | None = ...,
+        more_linked_keys: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["erase_time", b"erase_time", "request_time", b"request_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "dead_letters", b"dead_letters", "erase_time", b"erase_time", "kept_messages", b"kept_messages", "key", b"key", "messages", b"messages", "request_time", b"request_time", "settings", b"settings", "state", b"state", "suppressed", b"suppressed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "dead_letters", b"dead_letters", "erase_time", b"erase_time", "kept_messages", b"kept_messages", "key", b"key", "linked_keys", b"linked_keys", "messages", b"messages", "more_linked_keys", b"more_linked_keys", "request_time", b"request_time", "settings", b"settings", "state", b"state", "suppressed", b"suppressed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

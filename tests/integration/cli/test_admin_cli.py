@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import json
 import re
 from collections.abc import Callable
@@ -354,3 +355,42 @@ def test_users_and_tenants_are_erased(run: Run, node: str) -> None:
     assert run("unsuppress", "acme", "ada")[0] == 0
     send()
     assert done(run("erase", "acme", "--yes", "-o", "json"))[0]["messages"] == 5 and waiting() == 0
+
+
+def test_no_list_of_users_widens_to_the_tenant(run: Run, node: str, tmp_path) -> None:
+    """Only the released form does, and it warns. Ids are found as they were sent, and those that match nothing are named."""
+    long = "u" * 300
+    keys = ["--yes", "ada", "bob", "stays", hashlib.sha256(long.encode()).hexdigest(), b"cr\r".hex()]
+    with sync.Client(node) as client, client.producer() as producer:
+        producer.send_many([Record("crm", b"x", "lists", key) for key in keys])
+
+    def waiting() -> int:
+        return done(run("erase", "lists", "--whole-tenant", "--dry-run", "-o", "json"))[0]["messages"]
+
+    (empty := tmp_path / "empty").write_text("\ufeff\r\n")
+    for name in ("erase", "unsuppress"):
+        assert done(run(name, "lists", "--file", str(empty), "-o", "json", *["--yes", "--suppress"] * (name == "erase"))) == []
+    for wrong in (["--yes"], ["-y"], ["--key="], ["--file="], ["--key=ada", "--whole-tenant"], ["--linked"], ["--column=id"], ["ada\r"]):
+        assert run("erase", "lists", *wrong, "--yes")[0] == 2, wrong
+    assert waiting() == 6
+
+    (users := tmp_path / "users").write_bytes(f"ada\r\nbob\r\n{long}\r\ntypo\r\n".encode("utf-16"))
+    code, out, err = run("erase", "lists", "--key=--yes", "--key=cr\r", "--file", str(users), "--yes")
+    assert code == 0 and "erased 6 keys of tenant 'lists' (5 messages" in out and waiting() == 1
+    assert err == "spillway: warning: 1 key matched nothing in the cluster: 'typo'\n"
+
+    code, _, err = run("erase", "lists", "--yes")
+    assert code == 0 and "--whole-tenant" in err and waiting() == 0
+
+
+def test_linked_ids_are_named_and_erased_on_request(run: Run, node: str) -> None:
+    with sync.Client(node) as client, client.producer() as producer:
+        producer.send_many([Record("crm", json.dumps(event).encode(), "links", key) for key, event in (
+            ("ada", {"type": "alias", "userId": "ada", "previousId": "old"}), ("old", {"type": "identify", "anonymousId": "phone"}),
+            ("phone", {"type": "page"}), ("bob", {"type": "identify", "anonymousId": "laptop"}), ("laptop", {"type": "page"}))])
+
+    assert "link 'ada' to 'old'" in run("erase", "links", "--key=ada", "--dry-run")[2]
+    found = done(run("erase", "links", "--key=ada", "--linked", "--suppress", "--yes", "-o", "json"))
+    assert [(one["key"], one["messages"], one["suppressed"]) for one in found] == [(key, 1, True) for key in ("ada", "old", "phone")]
+    assert "link 'bob' to 'laptop'" in run("erase", "links", "--key=bob", "--yes")[2]
+    assert done(run("erase", "links", "--whole-tenant", "--yes", "-o", "json"))[0]["messages"] == 1

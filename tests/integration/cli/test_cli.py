@@ -489,6 +489,7 @@ def test_a_backup_is_written_verified_and_restored(run: Run, node: str, tmp_path
     assert found["shards"] == 2 and done(run("backup", "--verify", backup, "-o", "json"))["rows"] == found["rows"]
     code, out, err = run("restore", backup, "--data-dir", str(tmp_path / "data"), "--cluster", "other")
     assert code == 0 and "restored: node n1 of cluster 'other'" in out, err
+    assert "erased since then are back" in out and "unsuppress`" in out
     assert run("restore", str(tmp_path / "nothing"), "--data-dir", str(tmp_path / "data2"))[0] == 2
 
 

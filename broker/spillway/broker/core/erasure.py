@@ -1,11 +1,12 @@
-"""Defines the operations and rows with which shards erase a tenant or some of its users (keys). All are of feature level 5. Pure.
+"""Defines the operations and rows with which shards erase a tenant or some of its users (keys). Pure.
 
 The tenant's *home* shard has a record of each erasure, and its leader takes all shards through three steps. Each ends everywhere before
 the next begins, and may be repeated:
 
 1. `Block` puts a mark into the shard. While that blocks, nothing of the user comes in: no message, copy, replay, redrive or attempt.
 2. `Remove` deletes what the shard's leader has found.
-3. `Unblock` lets new messages in again, unless they are suppressed.
+3. `Unblock` lets new messages in again, unless they are suppressed. It waits until the leases that step 2 has ended would have run out,
+   because a consumer may produce what it holds.
 
 An erasure is numbered by the entry that filed it. A step does nothing if the mark has a higher number, or is beyond that step. So a step
 that comes late cannot harm messages that came after the erasure. The erasure of a tenant removes the marks of its users, so its own mark
@@ -162,4 +163,12 @@ class Lapse(_Array, tag=8):
     """Deletes some rows whose time has passed."""
 
 
-Step = File | Lift | Block | Remove | Unblock | Finish | Forget | Lapse
+class Redact(_Array, tag=9):
+    """Comes just before step 3, and replaces attempts of other users whose answers may name the erased ones. Of feature level 6."""
+
+    tenant: bytes
+    order: Order
+    attempts: list[tuple[bytes, bytes, bytes]]  # (subject, attempt, what takes its place)
+
+
+Step = File | Lift | Block | Remove | Unblock | Finish | Forget | Lapse | Redact

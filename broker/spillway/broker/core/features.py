@@ -32,7 +32,7 @@ LEVELS = {
                       "counts and health; refresh tokens and signed JWTs; skipped messages"),
     6: Level("0.6.0", "one storage account for each tenant; refused batches whose other messages are stored; colocated destinations, "
                       "holding queues and shared bodies; destinations in Segment's terms, and counts of opt-outs; the whole language of "
-                      "mappings in filters and batches, and its new variables"),
+                      "mappings in filters and batches, and its new variables; erasures that redact the answers to batches"),
 }
 LEVEL_MIN, LEVEL_MAX = 1, 6  # at which this version can work
 # The level from which on something may be written:
@@ -66,6 +66,7 @@ OVERVIEWS = 5  # DescribeTenant, SummarizeDeadLetters, and ListAttempts of all t
 SKIPS = 5  # settlements with the outcome SKIP
 LOGIN_STATES = 5  # SwapLoginState, its operation and its rows
 PARCELS = 5  # ForwardService
+REDACTIONS = 6  # the operation `erasure.Redact`
 SEARCHES = 5  # older leaders do not know SearchMessages
 
 

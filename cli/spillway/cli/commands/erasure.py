@@ -1,65 +1,103 @@
 """Erases a tenant or some of its users: erase, erasure, unsuppress."""
 from __future__ import annotations
 
-from functools import partial
+import os
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 from spillway.cli.frame.running import confirmed, run_admin
-from spillway.cli.options.shared import HERE, Connection, DryRun, Format, Output, Yes, command
+from spillway.cli.options.shared import HERE, Connection, DryRun, Format, Output, command
 from spillway.cli.output.formatting import plural, when
 from spillway.cli.output.json_values import plain
-from spillway.cli.output.printing import print_json, say
+from spillway.cli.output.printing import print_json, remark, say
 from spillway.cli.output.tables import print_table
 
 if TYPE_CHECKING:
     from spillway.client import Admin, Erasure
 
+LOOK_SECONDS = 20.0  # for a dry run that only warns; it needs every shard, and recording an erasure does not
+
 Tenant = Annotated[str, typer.Argument(help="The tenant.", metavar="TENANT")]
-Keys = Annotated[list[str] | None, typer.Argument(help="The keys of users; without any, the whole tenant.", metavar="[KEY]...")]
+Words = Annotated[list[str] | None, typer.Argument(metavar="[KEY]...", help="Use --key instead: here, an id could be taken for a flag.")]
+Keys = Annotated[list[str] | None, typer.Option("--key", metavar="ID", help="The id of a user; write --key=ID in scripts. Repeatable.")]
+Files = Annotated[list[str] | None, typer.Option("--file", "-f", metavar="FILE", help=(
+    "Ids of users, one on each line or as a JSON array; - is standard input. An empty file means nobody. Repeatable."))]
+Column = Annotated[str | None, typer.Option("--column", metavar="NAME", help="The file is CSV with a header, and this column has the ids.")]
+Whole = Annotated[bool, typer.Option("--whole-tenant", help="The tenant itself, and not some of its users.")]
+Yeses = Annotated[int, typer.Option("--yes", "-y", count=True, show_default=False, metavar="", help="Do not ask for confirmation.")]
+
+Users = dict[str, list[str]]
+"""The keys under which each id may be stored."""
 
 app = typer.Typer()
 
 
-@command(app, examples=("spillway erase acme user-1 --dry-run", "spillway erase acme user-1 user-2 --suppress --yes",
-                        "spillway erase acme --yes"))
+@command(app, examples=("spillway erase acme --key=user-1 --dry-run", "spillway erase acme --key=user-1 --linked --suppress --yes",
+                        "spillway erase acme --whole-tenant --yes"))
 def erase(
     tenant: Tenant,
-    keys: Keys = None,
+    words: Words = None,
+    key: Keys = None,
+    file: Files = None,
+    column: Column = None,
+    whole_tenant: Whole = False,
+    linked: Annotated[bool, typer.Option("--linked", help="Also erase the ids that the users' identify and alias events name.")] = False,
     suppress: Annotated[bool, typer.Option("--suppress", help="Also drop all future messages, until `spillway unsuppress`.")] = False,
     no_wait: Annotated[bool, typer.Option("--no-wait", help="Return once the erasure is recorded.")] = False,
     dry_run: DryRun = False,
-    yes: Yes = False,
+    yes: Yeses = 0,
     output: Format = Output.TABLE,
     connection: Connection = HERE,
 ) -> None:
-    """Removes a tenant or some of its users from all destinations. This cannot be undone. It removes messages, dead letters, kept
+    """Removes some users, or a whole tenant, from all destinations. This cannot be undone. It removes messages, dead letters, kept
     messages and attempts, and for a tenant its settings."""
-    keys = list(dict.fromkeys(keys or ()))
+    named = bool(words or key or file)
+    if not named and not whole_tenant and yes > 1:
+        raise typer.BadParameter("it is given twice, so one may be a user's id; give --key=ID or --whole-tenant", param_hint="--yes")
+    if linked and not named:
+        raise typer.BadParameter("it needs users; give --key=ID or --file", param_hint="--linked")
+    if "-" in (file or ()) and not yes and not dry_run:
+        raise typer.BadParameter("standard input cannot also confirm; add --dry-run or --yes", param_hint="--file")
 
     async def work(admin: Admin) -> int:
         async def call(**options: bool) -> list[Erasure]:
-            return await admin.erase_users(tenant, keys, **options) if keys else [await admin.erase_tenant(tenant, **options)]
+            if users is None:
+                return [await admin.erase_tenant(tenant, **options)]
+            return await admin.erase_users(tenant, _keys(users), **options)
 
-        told = partial(_told, _who(tenant, keys))
+        if users == {}:
+            return _print([], "nothing was erased: the list of users is empty", output)
+        if users and linked:
+            seen = await _with_linked(admin, tenant, users)
+        elif dry_run or not yes:
+            seen = await call(dry_run=True)
+        else:
+            seen = await _look(admin, tenant, users) if users else []
+        _warn(users, seen)
+
+        who = _who(tenant, users)
         if dry_run:
-            found = await call(dry_run=True)
-            return _print(found, f"would be erased: {told(found)}", output)
+            return _print(seen, f"would be erased: {who} ({_counts(seen)})", output)
         if not yes:
-            confirmed(f"erase {told(await call(dry_run=True))} permanently?", False)
+            confirmed(f"erase {who} ({_counts(seen)}) permanently?", False)
         found = await call(suppress=suppress, wait=not no_wait)
+        if not seen and not no_wait:
+            _warn(users, found)
         after = "; future messages are dropped" if all(one.suppressed for one in found) else ""
-        return _print(found, (f"erasing {_who(tenant, keys)}" if no_wait else f"erased {told(found)}") + after, output)
+        return _print(found, (f"erasing {who}" if no_wait else f"erased {who} ({_counts(found)})") + after, output)
 
+    users = _users(words, key, file, column, whole_tenant, warns=True)
     run_admin(connection, work)
 
 
-@command(app, examples=("spillway erasure acme user-1", "spillway erasure acme -o json"))
-def erasure(tenant: Tenant, keys: Keys = None, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+@command(app, examples=("spillway erasure acme --key=user-1", "spillway erasure acme --whole-tenant -o json"))
+def erasure(tenant: Tenant, words: Words = None, key: Keys = None, file: Files = None, column: Column = None, whole_tenant: Whole = False,
+            output: Format = Output.TABLE, connection: Connection = HERE) -> None:
     """Shows how far the erasure of a tenant or of users has come. Also shows whether they are suppressed."""
+    users = _users(words, key, file, column, whole_tenant, warns=False)
 
     async def show(admin: Admin) -> int:
-        found = await admin.erasures(tenant, keys or None)
+        found = await admin.erasures(tenant, None if users is None else _keys(users))
         if output is Output.JSON:
             print_json(plain(found))
         else:
@@ -71,14 +109,99 @@ def erasure(tenant: Tenant, keys: Keys = None, output: Format = Output.TABLE, co
     run_admin(connection, show)
 
 
-@command(app, examples=("spillway unsuppress acme user-1",))
-def unsuppress(tenant: Tenant, keys: Keys = None, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+@command(app, examples=("spillway unsuppress acme --key=user-1",))
+def unsuppress(tenant: Tenant, words: Words = None, key: Keys = None, file: Files = None, column: Column = None,
+               whole_tenant: Whole = False, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
     """Stores messages again after `erase --suppress`. Succeeds if nothing was suppressed."""
+    users = _users(words, key, file, column, whole_tenant, warns=True)
 
     async def work(admin: Admin) -> int:
-        return _print(await admin.lift_suppressions(tenant, keys or None), f"not suppressed: {_who(tenant, keys or [])}", output)
+        found = await admin.lift_suppressions(tenant, None if users is None else _keys(users))
+        return _print(found, f"not suppressed: {_who(tenant, users)}", output)
 
     run_admin(connection, work)
+
+
+def _users(words: list[str] | None, ids: list[str] | None, files: list[str] | None, column: str | None, whole_tenant: bool,
+           warns: bool) -> Users | None:
+    """Returns whom a command means; None for the whole tenant. Raises BadParameter."""
+    from spillway.cli.input.id_lists import read_ids
+    from spillway.client.errors import InvalidArgument
+    from spillway.contract.hashing import stored_keys
+
+    if column is not None and not files:
+        raise typer.BadParameter("it needs --file", param_hint="--column")
+    if not (words or ids or files):
+        if warns and not whole_tenant:
+            remark("spillway: warning: no user is named, so this means the whole tenant. Say so with --whole-tenant, or name users with "
+                   "--key=ID or --file")
+        return None
+    if whole_tenant:
+        raise typer.BadParameter("it cannot be combined with ids of users", param_hint="--whole-tenant")
+    if "" in (ids or ()):
+        raise typer.BadParameter("it is empty; give the id of a user", param_hint="--key")
+
+    users = {word: [word] for word in words or ()} | {one: stored_keys(os.fsencode(one)) for one in ids or ()}
+    try:
+        return users | {one: stored_keys(one.encode(errors="surrogatepass")) for path in files or () for one in read_ids(path, column)}
+    except InvalidArgument as error:
+        raise typer.BadParameter(error.description, param_hint=error.field) from None
+
+
+def _keys(users: Users) -> list[str]:
+    return list(dict.fromkeys(key for keys in users.values() for key in keys))
+
+
+async def _look(admin: Admin, tenant: str, users: Users) -> list[Erasure]:
+    """Makes a dry run if the cluster can. The erasure removes the events that link ids, so later is too late."""
+    import asyncio
+
+    from spillway.client.errors import Unavailable
+
+    try:
+        async with asyncio.timeout(LOOK_SECONDS * (1 + len(users) / 1000)):
+            return await admin.erase_users(tenant, _keys(users), dry_run=True)
+    except (Unavailable, TimeoutError):
+        remark("spillway: warning: the search for linked ids has not finished; going on without it")
+        return []
+
+
+async def _with_linked(admin: Admin, tenant: str, users: Users) -> list[Erasure]:
+    """Adds the keys that are linked to users, also through other keys, and returns a dry run of all. Raises InvalidArgument."""
+    from spillway.client.errors import InvalidArgument
+
+    seen: dict[str | None, Erasure] = {}
+    while keys := [key for key in _keys(users) if key not in seen]:
+        for key, one in zip(keys, await admin.erase_users(tenant, keys, dry_run=True), strict=True):
+            seen[key] = (await admin.erase_users(tenant, key, dry_run=True))[0] if one.more_linked_keys else one
+            if seen[key].more_linked_keys:
+                raise InvalidArgument("--linked", f"{key!r} is linked to more than {len(seen[key].linked_keys)} ids, so it is hardly one "
+                                                  "person; nothing was erased. Erase it without --linked")
+        known = set(_keys(users))
+        for key in keys:
+            if new := [one for one in seen[key].linked_keys if one not in known]:
+                remark(f"linked to {key!r}, and included: {_quoted(new)}")
+                users.update({one: [one] for one in new})
+                known.update(new)
+    return list(seen.values())
+
+
+def _warn(users: Users | None, found: list[Erasure]) -> None:
+    """Says where the erasure may do less than is meant."""
+    if not users or not found:
+        return
+    known = set(_keys(users))
+    matched = {one.key for one in found if one.messages or one.dead_letters or one.kept_messages or one.attempts}
+    if unmatched := [one for one, keys in users.items() if matched.isdisjoint(keys)]:
+        remark(f"spillway: warning: {plural(len(unmatched), 'key')} matched nothing in the cluster: {_quoted(unmatched)}")
+    for one in found:
+        if (left := [key for key in one.linked_keys if key not in known]) or one.more_linked_keys:
+            remark(f"spillway: warning: identify or alias events link {one.key!r} to {_quoted(left)}"
+                   f"{' and more' if one.more_linked_keys else ''}. Their events stay unless they are erased, too, as with --linked")
+
+
+def _quoted(keys: list[str]) -> str:
+    return ", ".join(map(repr, keys))
 
 
 def _print(found: list[Erasure], sentence: str, output: Output) -> int:
@@ -89,14 +212,10 @@ def _print(found: list[Erasure], sentence: str, output: Output) -> int:
     return 0
 
 
-def _who(tenant: str, keys: list[str]) -> str:
-    if not keys:
+def _who(tenant: str, users: Users | None) -> str:
+    if users is None:
         return f"the whole tenant {tenant!r}"
-    return f"{f'key {keys[0]!r}' if len(keys) == 1 else plural(len(keys), 'key')} of tenant {tenant!r}"
-
-
-def _told(who: str, found: list[Erasure]) -> str:
-    return f"{who} ({_counts(found)})"
+    return f"{f'key {next(iter(users))!r}' if len(users) == 1 else plural(len(users), 'key')} of tenant {tenant!r}"
 
 
 def _counts(found: list[Erasure]) -> str:

@@ -17,7 +17,8 @@ class Command(TyperCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parses a negative number as an argument unless it is the value of an option. See click.Command."""
-        valued = {name for one in self.params if not getattr(one, "is_flag", False) for name in (*one.opts, *one.secondary_opts)}
+        valued = {name for one in self.params if not getattr(one, "is_flag", False) and not getattr(one, "count", False)
+                  for name in (*one.opts, *one.secondary_opts)}
         own = {name for one in self.params for name in one.opts}
         marked, free = [], True
         for argument in args:

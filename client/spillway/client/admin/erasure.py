@@ -11,6 +11,7 @@ from spillway.client.admin.convert import moment
 from spillway.client.errors import InternalError, InvalidArgument, PermissionDenied, Unavailable, is_unknown_call, wrong_type
 from spillway.client.model import Erasure, ErasurePage, ErasureState, ListedErasure
 from spillway.client.net.retry import Backoff
+from spillway.contract.hashing import is_name, where_stored
 from spillway.contract.limits import ERASURES_PER_REQUEST_MAX, NAME_BYTES_MAX
 from spillway.v1 import erasure_pb2 as pb
 
@@ -108,13 +109,15 @@ def _listed(keys: str | Iterable[str]) -> list[str]:
     for i, key in enumerate(listed):
         if not isinstance(key, str):
             raise wrong_type(f"keys[{i}]", key, "a str")
-        if not 0 < len(key.encode(errors="replace")) <= NAME_BYTES_MAX or any(
-                c < " " or "\x7f" <= c <= "\x9f" or "\ud800" <= c <= "\udfff" for c in key):
-            raise InvalidArgument(f"keys[{i}]", f"must have 1 to {NAME_BYTES_MAX} bytes of UTF-8, without control characters")
+        is_text = bool(key) and not any("\ud800" <= c <= "\udfff" for c in key)
+        if not is_text or not is_name(key):  # not mapped here: the end of a line that was left on would erase nobody, in silence
+            raise InvalidArgument(f"keys[{i}]", f"must have 1 to {NAME_BYTES_MAX} bytes of UTF-8, without control characters"
+                                                + (f". {where_stored(key)}" if is_text else ""))
     return listed
 
 
 def _erasure(tenant: str, told: pb.Erasure) -> Erasure:
     times = [moment(getattr(told, name)) if told.HasField(name) else None for name in ("request_time", "erase_time")]
     return Erasure(tenant, told.key or None, _STATES.get(told.state, ErasureState.ERASING), told.suppressed, times[0], times[1],
-                   told.messages, told.dead_letters, told.kept_messages, told.attempts, told.settings)
+                   told.messages, told.dead_letters, told.kept_messages, told.attempts, told.settings, tuple(told.linked_keys),
+                   told.more_linked_keys)

@@ -144,7 +144,7 @@ class TakeStepResponse(_message.Message):
     RESULTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___StepResult]:
-        """For STEP_UNBLOCK and STEP_COUNT, one for each order."""
+        """For STEP_REMOVE, STEP_UNBLOCK and STEP_COUNT, one for each order."""
 
     def __init__(
         self,
@@ -167,21 +167,27 @@ class StepResult(_message.Message):
 
     COUNTS_FIELD_NUMBER: _builtins.int
     WAIT_MS_FIELD_NUMBER: _builtins.int
+    LINKED_KEYS_FIELD_NUMBER: _builtins.int
     wait_ms: _builtins.int
     """For how long leases that it has ended would still last."""
     @_builtins.property
     def counts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """In the order of `Counts`."""
 
+    @_builtins.property
+    def linked_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For STEP_COUNT, as in spillway.v1.Erasure. It has one more than its share if there are more."""
+
     def __init__(
         self,
         *,
         counts: _abc.Iterable[_builtins.int] | None = ...,
         wait_ms: _builtins.int = ...,
+        linked_keys: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "wait_ms", b"wait_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "linked_keys", b"linked_keys", "wait_ms", b"wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

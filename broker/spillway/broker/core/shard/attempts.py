@@ -37,8 +37,8 @@ class Attempts:
         unsaved, self._unsaved = self._unsaved, []
         return unsaved
 
-    def remove(self, subject: bytes, attempt: bytes, now: int) -> bool:
-        """Removes one of a tenant's attempts, also if it is too old to be shown. Returns whether it was shown."""
+    def remove(self, subject: bytes, attempt: bytes, now: int, instead: bytes = b"") -> bool:
+        """Removes or replaces one of a tenant's attempts, also if it is too old to be shown. Returns whether it was shown."""
         value = self._rows.get(rows.ATTEMPTS + subject)
         if not value:
             return False
@@ -46,7 +46,8 @@ class Attempts:
         having = next((attempts for attempts in (row.succeeded, row.failed) if attempt in attempts), None)
         if having is None:
             return False
-        having.remove(attempt)
+        place = having.index(attempt)
+        having[place:place + 1] = [instead] if instead else []
         self._rows.put(rows.ATTEMPTS + subject, rows.encode_row(row) if row.succeeded or row.failed else b"")
         return row.at_ms + KEPT_MS > now
 

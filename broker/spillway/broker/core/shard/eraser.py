@@ -17,7 +17,8 @@ from spillway.broker.core.shard.kept import Kept
 from spillway.broker.core.shard.logins import StoredLogins
 from spillway.broker.core.shard.queues import Queues
 from spillway.broker.core.shard.usage import Usage
-from spillway.contract.hashing import PART, digest_of
+from spillway.broker.core.subjects import key_of
+from spillway.contract.hashing import digest_of
 
 
 class Eraser:
@@ -52,6 +53,9 @@ class Eraser:
                 erasures.block(step)
             case x.Remove():
                 self._remove(step, effects)
+            case x.Redact():
+                for subject, attempt, redacted in step.attempts if erasures.erasing(step.tenant, step.order) else ():
+                    self._attempts.remove(subject, attempt, now, redacted)
             case x.Unblock():
                 ended = set(erasures.unblock(step, index, now))
                 self._forget_failures(step.tenant, ended)
@@ -93,13 +97,13 @@ class Eraser:
         self._erasures.put_mark(step.tenant, step.order.digest, mark)
 
     def _forget_failures(self, tenant: bytes, digests: set[bytes]) -> None:
-        def erased(subject: bytes) -> bool:
-            _, name, key = (*subject.partition(PART)[0].split(b"\0"), b"")[:3]
+        def of_tenant(queue: bytes) -> bool:
             # Without the policy, `acme#2` is taken for an endpoint. At worst another tenant's last failure is not shown.
-            return (name == tenant or name.startswith(tenant + b"#")) and (x.WHOLE in digests or digest_of(tenant, key) in digests)
+            return queue.partition(b"\0")[2].startswith((tenant + b"\0", tenant + b"#"))
 
         if digests:
-            self._failures.forget(lambda subject: b"\0" + tenant in subject and erased(subject))
+            self._failures.forget(lambda queue: of_tenant(queue) and (x.WHOLE in digests or digest_of(tenant, key_of(queue)) in digests))
+            self._failures.redact(of_tenant)
 
     def _forget(self, destination: bytes, effects: Effects) -> None:
         counters = self._usage.counters.get(destination)
@@ -112,5 +116,5 @@ class Eraser:
         self._counts.forget(destination)
         self._logins.remove(destination)
         self._health.forget(lambda subject: subject.partition(b"\0")[0] == destination)
-        self._failures.forget(lambda subject: subject.partition(b"\0")[0] == destination)
+        self._failures.forget(lambda queue: queue.partition(b"\0")[0] == destination)
         self._erasures.forget(destination, effects.base, effects.now_ms)

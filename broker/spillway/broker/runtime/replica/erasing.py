@@ -3,7 +3,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from math import inf
 
 from spillway.broker.core import rows
 from spillway.broker.core.entry import Attempted, Enqueue, Entry, Notes, Option
@@ -17,6 +19,7 @@ from spillway.contract.hashing import PART
 from spillway.v1.history_pb2 import Attempt
 
 CLOCKS_MS = 5_000  # by which a dispatcher's clock may be ahead
+REDACTED = "(removed by an erasure: the response to a batch may name any of its users)"
 _NO_OPTION = Option(0, 0, b"", 0)
 
 
@@ -28,6 +31,7 @@ class Erasing:
         self._erasures = state.erasures
         self._policy = policy
         self.waiting: deque[tuple[list[Step], asyncio.Future[None]]] = deque()
+        self._ending: list[bytes] = []  # tenants
 
     def propose(self, steps: list[Step]) -> asyncio.Future[None]:
         """Proposes operations for one entry. The future is done when they are applied."""
@@ -40,6 +44,15 @@ class Erasing:
         futures = [done for _, done in self.waiting]
         self.waiting.clear()
         return futures
+
+    @contextmanager
+    def ending(self, tenant: bytes) -> Iterator[None]:
+        """Redacts the new attempts of a tenant until `Unblock` is applied. From then on, the time in its marks does that."""
+        self._ending.append(tenant)
+        try:
+            yield
+        finally:
+            self._ending.remove(tenant)
 
     def add_to(self, notes: Notes | None, done: list[asyncio.Future[None]]) -> Notes | None:
         """Returns an entry's notes with the operations of one proposal, so that tenants take turns, and without erased attempts."""
@@ -89,8 +102,11 @@ class Erasing:
         subject = attempted.subject
         forgotten = self._erasures.forgotten.get(destination_of(subject))
         tenant = subject.partition(b"\0")[2]
-        if forgotten is None and tenant not in self._erasures.marked and tenant.rpartition(b"#")[0] not in self._erasures.marked:
+        owners = {tenant, owner_of(self._policy(destination_of(subject)), tenant.decode()).encode()}
+        marked = [self._erasures.marked[one] for one in owners if one in self._erasures.marked]
+        if forgotten is None and not marked:
             return attempted
+        redact_ms = inf if owners.intersection(self._ending) else max([one.ended_ms + CLOCKS_MS for one in marked], default=-1)
 
         def stays(data: bytes) -> bool:
             attempt = Attempt.FromString(data)
@@ -98,8 +114,18 @@ class Erasing:
             return not (any(mark.blocks or attempt.start_unix_ms <= mark.ended_ms + CLOCKS_MS for mark in marks)
                         or (forgotten is not None and attempt.start_unix_ms < forgotten.at_ms))
 
-        left = Attempted(subject, list(filter(stays, attempted.succeeded)), list(filter(stays, attempted.failed)))
+        succeeded, failed = ([redacted(one, redact_ms) for one in some if stays(one)] for some in (attempted.succeeded, attempted.failed))
+        left = Attempted(subject, succeeded, failed)
         return left if left.succeeded or left.failed else None
+
+
+def redacted(data: bytes, until_ms: float = inf) -> bytes:
+    """Returns an attempt without the receiver's words, if it is of a batch and began no later than a time."""
+    attempt = Attempt.FromString(data)
+    if attempt.messages < 2 or not attempt.status or attempt.answer in ("", REDACTED) or attempt.start_unix_ms > until_ms:
+        return data
+    attempt.answer = REDACTED
+    return attempt.SerializeToString()
 
 
 def _drop(enqueue: Enqueue, positions: list[int], batch: RecordBatch) -> None:

@@ -59,6 +59,7 @@ class Settling:
         """Forgets what waits."""
         self._settles: list[Settle] = []
         self._asked: list[Asked] = []
+        self._unknown = False  # a settlement of an unknown lease has a reason
         self.due = False  # a settlement is worth an entry; the others ride along
         self.urgent = False  # a settlement cannot wait for a round: it keeps queues from a lease, or its lease is not on demand
 
@@ -85,6 +86,14 @@ class Settling:
         self._settles, self._asked = self._settles[taken:], self._asked[taken:]
         self.urgent = self.due = bool(self._settles)
         return settles, asked
+
+    def for_log(self, entry: e.Entry) -> e.Entry:
+        """Returns an entry without the reasons for unknown leases: an erasure may have ended those. Applying never reads them; they are
+        kept only to be passed on to a new leader."""
+        if not self._unknown:
+            return entry
+        self._unknown = bool(self._settles)
+        return replace(entry, settles=[replace(one, reason="") if one.position == BEYOND else one for one in entry.settles])
 
     def add(self, call: Call, index: int, token: int, sequence: int, outcome: int, delay_ms: int, reason: str) -> None:
         """Takes one settlement; `delay_ms` < 0 means unset. Answers through the call, and at once if the answer is certain already."""
@@ -151,6 +160,7 @@ class Settling:
         else:
             # Another node may lead the shard by now, and have granted this lease. Only the log tells.
             self.urgent = self.due = True
+            self._unknown |= bool(reason)
             call.waiting += 1
             until = self._context.now_ms() + delay_ms if delay_ms >= 0 else 0
             self._settles.append(Settle(token, BEYOND, sequence, outcome, until, reason))

@@ -377,7 +377,7 @@ class ShardRuntime:
         if self.state.erasures.marked:
             self.erasing.screen(made, batches)
         self._proposed_at = self._context.clock.monotonic()
-        return encode_entry(made)
+        return encode_entry(self.settling.for_log(made))
 
     def _notes(self, settles: list[e.Settle]) -> e.Notes | None:
         notes = self.side_rows.take(settles, self._barriers)

@@ -14,14 +14,15 @@ from spillway.broker.core import features
 from spillway.broker.errors import NotFound, RequestError, TooMuch
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.jobs.erasure.feed import Feed
+from spillway.broker.runtime.jobs.erasure.linked_keys import share_of
 from spillway.broker.runtime.jobs.erasure.steps import ORDERS_AT_ONCE, Led, Steps
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.rpc.fields import check_name
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, LONG_CALL_SECONDS, ShardLeaders
-from spillway.contract.hashing import digest_of, shard_of_tenant
-from spillway.contract.limits import ERASURES_PER_REQUEST_MAX
-from spillway.peer.v1.erasure_service_pb2 import STEP_COUNT, FeedCursor, StepOrder
+from spillway.contract.hashing import digest_of, is_name, shard_of_tenant, where_stored
+from spillway.contract.limits import ERASURES_PER_REQUEST_MAX, NAME_BYTES_MAX
+from spillway.peer.v1.erasure_service_pb2 import STEP_COUNT, FeedCursor, StepOrder, StepResult
 from spillway.v1 import erasure_pb2 as pb
 
 PENDING_MAX = 100_000  # erasures of a tenant that wait; a new leader reads their rows
@@ -100,6 +101,8 @@ class Erasure:
         if not request.whole_tenant and not 0 < len(request.keys) <= ERASURES_PER_REQUEST_MAX:
             raise RequestError("keys", f"has {len(request.keys)} entries; give 1 to {ERASURES_PER_REQUEST_MAX}, or set whole_tenant")
         for i, key in enumerate(request.keys):
+            if not is_name(key):
+                raise RequestError(f"keys[{i}]", f"has a control character, or more than {NAME_BYTES_MAX} bytes. {where_stored(key)}")
             check_name(f"keys[{i}]", key)
         self._meta.require(features.ERASURE)
         return [key.encode() for key in request.keys] or [x.WHOLE]
@@ -126,14 +129,18 @@ class Erasure:
 
     async def _count(self, tenant: str, keys: list[bytes]) -> list[pb.Erasure]:
         orders = {key: StepOrder(key=key.decode(), digest=digest_of(tenant.encode(), key)) for key in keys}
-        found: dict[bytes, list[int]] = {}
+        found: dict[bytes, StepResult] = {}
 
         async def once() -> None:
             results = await self._steps.everywhere(STEP_COUNT, tenant, list(orders.values()), LONG_CALL_SECONDS)
-            found.update(zip(orders, (list(one.counts) for one in results), strict=True))
+            found.update(zip(orders, results, strict=True))
 
         await self._shards.insist(once)
-        return [_counted(key, found[key]) for key in keys]
+        counted, share = [_counted(key, list(found[key].counts)) for key in keys], share_of(len(keys))
+        for key, one in zip(keys, counted, strict=True):
+            one.linked_keys.extend(sorted(found[key].linked_keys)[:share])
+            one.more_linked_keys = len(found[key].linked_keys) > share
+        return counted
 
     async def _described(self, home: Led, tenant: bytes, keys: list[bytes]) -> list[pb.Erasure]:
         found: list[pb.Erasure] = []

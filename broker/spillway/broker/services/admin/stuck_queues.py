@@ -12,6 +12,7 @@ from typing import Any
 
 from spillway.broker.core import features
 from spillway.broker.core.entry import DEAD, KEEP, Head
+from spillway.broker.core.outcomes import OUTCOMES
 from spillway.broker.core.queue import Queue
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.membership.feature_levels import Levels
@@ -29,6 +30,7 @@ from spillway.broker.services.rpc.subjects import gate_of, prefixes_of, subject_
 from spillway.broker.services.rpc.visible_tenants import Seen, seen_in
 from spillway.contract.hashing import PART, queue_key
 from spillway.contract.limits import REASON_BYTES_MAX
+from spillway.contract.reasons import is_for_key, without_answer
 from spillway.contract.text import cut
 from spillway.v1 import admin_service_pb2 as pb
 
@@ -221,7 +223,10 @@ def _is_head(runtime: ShardRuntime, name: bytes, sequence: int) -> bool:
 
 def _why(runtime: ShardRuntime, name: bytes, reason: str) -> str:
     """Returns the reason that the dead letter gets."""
-    failure = told(runtime.state.failures.of(name))
+    last = runtime.state.failures.of(name)
+    failure = told(last)
+    if last is not None and (OUTCOMES[last.outcome].closes is not None or is_for_key(failure)):
+        failure = without_answer(failure)  # it may be about a whole batch, and the erasure of another user would not find it here
     return cut(f"{reason or NO_REASON}: {failure}" if failure else reason or NO_REASON, REASON_BYTES_MAX)
 
 

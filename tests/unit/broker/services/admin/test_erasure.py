@@ -2,16 +2,20 @@
 from __future__ import annotations
 
 import asyncio
+import json
+from hashlib import sha256
 from types import SimpleNamespace
 
 import pytest
 from spillway.broker.core import erasure as x
+from spillway.broker.core.diagnosis.last_failures import QUEUES_MAX, Failures
 from spillway.broker.core.outbox import OUTBOX
 from spillway.broker.core.shard.attempts import KEPT_MS
 from spillway.broker.core.shard.erasures import MARK_MS, RECORD_MS
 from spillway.broker.errors import Unavailable
-from spillway.broker.runtime.jobs.erasure import driver
+from spillway.broker.runtime.jobs.erasure import driver, linked_keys
 from spillway.broker.runtime.jobs.erasure.finder import Finder
+from spillway.broker.runtime.replica.erasing import REDACTED
 from spillway.broker.services.admin import erasure, replay
 from spillway.broker.serving import admin_service
 from spillway.contract.hashing import digest_of
@@ -165,15 +169,175 @@ async def test_a_tenant_goes_with_its_settings_endpoints_gates_and_suppressions(
     assert not any(shard.state.kept.destinations() for shard in world.node.shards.values())
 
 
-async def test_the_state_is_erased_only_when_a_held_lease_has_run_out(world):
+async def turns(world):
+    """Gives erasures more turns than they need, while no time passes."""
+    for _ in range(1000):
+        world.host.turn()
+        await asyncio.sleep(0)
+
+
+async def begin(world, key):
+    await world.admin("Erase", pb.EraseRequest(**who(key)))
+    await turns(world)
+
+
+@pytest.mark.parametrize("key", [ADA, ""])
+async def test_a_consumer_cannot_produce_what_it_holds_until_its_lease_has_run_out(world, key):
+    world.route("plain", "u")
+    await world.put("d", b"held", key=ADA)
+    run, = await world.take(consumer := world.consumer(10))
+    world.node.scheduler.unsubscribe(consumer)
+    await begin(world, key)
+    assert world.settle(run).errors and b"held" not in stored(world)  # the ACK would have kept it
+    for ms in (0, 30_000):
+        world.tick(ms)
+        await turns(world)
+        for name in ("u", "plain"):
+            await world.put(name, b"held", key=ADA)
+        assert (await state_of(world, key)).state == pb.ERASURE_STATE_ERASING
+
+    world.tick(1000)
+    await rest(world)
+    found = await state_of(world, key)
+    assert (found.state, found.messages) == (pb.ERASURE_STATE_ERASED, 1)
+    await world.put("u", b"new", key=ADA)
+    assert await deliver(world) == [b"new"]
+
+
+async def test_an_erasure_that_waits_for_a_lease_holds_up_no_other(world):
+    await world.put("d", b"held", key=ADA)
+    await world.take(world.consumer(10))
+    await world.admin("Erase", pb.EraseRequest(tenant="t", keys=[ADA, "bob"]))
+    await begin(world, "eve")
+    assert [(await state_of(world, key)).state for key in (ADA, "bob", "eve")] == [
+        pb.ERASURE_STATE_ERASING, pb.ERASURE_STATE_ERASED, pb.ERASURE_STATE_ERASED]
+
+
+@pytest.mark.interpreted
+async def test_the_reason_of_a_late_settlement_is_not_logged(world, monkeypatch):
     await world.put("d", b"held", key=ADA)
     run, = await world.take(world.consumer(10))
-    found = await erase(world, ADA)
-    assert (found.state, found.messages) == (pb.ERASURE_STATE_ERASING, 1)
-    assert found.erase_time.ToMilliseconds() == world.now + 30_000
-    assert world.settle(run).errors and b"held" not in stored(world)  # the ACK would have kept it
-    world.tick(30_000)
-    assert (await state_of(world, ADA)).state == pb.ERASURE_STATE_ERASED
+    await begin(world, ADA)
+    logged = []
+    for shard in world.node.shards.values():
+        monkeypatch.setattr(shard, "apply", lambda *entry, apply=shard.apply: (logged.append(entry[2]), apply(*entry)))
+    for outcome in (OUTCOME_REJECT, OUTCOME_RETRY, OUTCOME_THROTTLED):
+        assert world.settle(run, outcome, reason=f"no such {ADA}").errors
+    assert logged and not any(ADA.encode() in entry for entry in logged)
+
+
+async def answered(world, messages, tenant="t", start_ms=0):
+    await world.admin("RecordAttempts", history.RecordAttemptsRequest(tenants=[{"destination": "d", "tenant": tenant, "attempts": [{
+        "key": "bob", "start_unix_ms": start_ms or world.now, "status": 400, "messages": messages, "answer": f"bad: {ADA}"}]}]))
+    world.host.turn()
+
+
+async def answers(world, tenant="t"):
+    found = await world.admin("ListAttempts", history.ListAttemptsRequest(destination="d", tenant=tenant))
+    return sorted((one.messages, one.answer) for one in found.attempts)
+
+
+async def test_answers_to_batches_are_redacted_also_if_they_are_reported_late(world):
+    begun, said = world.now, f"bad: {ADA}"
+    for messages, tenant in ((1, "t"), (2, "t"), (2, "t#2"), (2, "other")):
+        await answered(world, messages, tenant)
+    assert counts(await erase(world, ADA)) == (0, 0, 0, 0, 0)
+    world.tick(10_000)
+    await answered(world, 3, start_ms=begun)
+    await answered(world, 4)
+    assert await answers(world) == [(1, said), (2, REDACTED), (3, REDACTED), (4, said)]
+    assert (await answers(world, "t#2"), await answers(world, "other")) == ([(2, REDACTED)], [(2, said)])
+
+
+async def test_no_answer_slips_in_between_the_steps(world):
+    await world.admin("Erase", pb.EraseRequest(**who(ADA)))
+    while any(shard.state.erasures.pending for shard in world.node.shards.values()):
+        await answered(world, 2)
+        shard = world.node.shards[world.node.context.shard_of(b"d\0t\0")]
+        if (mark := shard.state.erasures.mark(b"t", digest_of(b"t", ADA.encode()))) and not mark.erasing:
+            assert set(await answers(world)) == {(2, REDACTED)}
+    assert set(await answers(world)) == {(2, REDACTED)}
+
+
+async def test_older_replicas_lose_the_attempts_of_batches(world):
+    world.node.meta.directory.level = world.node.meta.level_min = 5
+    for messages in (1, 2):
+        await answered(world, messages)
+    await erase(world, ADA)
+    assert [messages for messages, _ in await answers(world)] == [1]
+
+
+async def fail_all(world, outcome, reason):
+    for run in await world.take(consumer := world.consumer(10)):
+        world.settle(run, outcome, 0, reason=reason, delay={"seconds": 600})
+    world.node.scheduler.unsubscribe(consumer)
+
+
+async def test_the_last_failures_of_other_users_lose_the_receivers_words(world):
+    for tenant in ("t", "t#2", "tt"):
+        await world.put("d", b"x", tenant=tenant, key="bob")
+    await fail_all(world, OUTCOME_THROTTLED, f"HTTP 429: too many for {ADA}")
+    await erase(world, ADA)
+    assert [world.node.shards.last_failure(b"d\0" + subject).reason for subject in (b"t", b"t\0bob", b"t#2", b"tt")] == [
+        "HTTP 429", "HTTP 429", "HTTP 429", f"HTTP 429: too many for {ADA}"]
+
+
+def test_a_failure_is_forgotten_also_after_that_of_its_queue_was_displaced():
+    failures = Failures()
+    for queue in (b"d\0t\0ada", *(b"e\0other\0%d" % i for i in range(QUEUES_MAX))):
+        failures.note(queue, 1, 1, OUTCOME_RETRY, "no such ada")
+    assert failures.of(b"d\0t") and not failures.of(b"d\0t\0ada")
+    failures.forget(lambda queue: queue == b"d\0t\0ada")
+    assert not failures.of(b"d\0t") and not failures.of(b"d") and failures.of(b"e")
+
+
+async def test_a_dead_letter_does_not_inherit_the_answer_to_a_batch(world):
+    await world.put("d", b"x", key="bob")
+    await fail_all(world, OUTCOME_RETRY, f"HTTP 429, only its key waits: too many for {ADA}")
+    await world.admin("DeadLetterStuckQueues", admin.DeadLetterStuckQueuesRequest(destination="d", tenant="t"))
+    assert world.totals("d").dead == 1 and b"HTTP 429" in stored(world) and ADA.encode() not in stored(world)
+
+
+async def test_records_from_kafka_without_a_tenant_go_with_the_user_of_their_key(world):
+    for outcome in (OUTCOME_REJECT, None):
+        for name, key, id in (("d", ADA, "unnamed:topic/0/1"), ("d", "bob", "unnamed:topic/0/2"), ("u", ADA, "of-the-nameless-tenant")):
+            await finish(world, world.ingest(ProduceRecord(destination=name, key=key, message=Message(id=id, payload=id.encode()))).done)
+        if outcome:
+            await deliver(world, outcome)
+    assert counts(await erase(world, ADA, validate_only=True)) == counts(await erase(world, ADA)) == (1, 1, 0, 0, 0)
+    await erase(world, "")
+    assert b"topic/0/1" not in stored(world) and world.totals("d").dead == world.totals("u").dead == 1
+    assert await deliver(world) == [b"of-the-nameless-tenant", b"unnamed:topic/0/2"]
+
+
+def event(kind, **ids):
+    return json.dumps({"type": kind, **ids}).encode()
+
+
+@pytest.mark.parametrize("saved", [False, True])
+async def test_a_dry_run_names_the_ids_that_are_linked_to_a_user(world, saved):
+    for outcome, device in ((None, "kept"), (OUTCOME_REJECT, "dead")):
+        await world.put("d", event("identify", userId=ADA, anonymousId=device), key=ADA)
+        await deliver(world, outcome)
+    await world.put("d", *[b'"identify"', b'{"type": "alias", "previousId": ["x"], "userId": null}', b'\xff"alias"'] * 20,
+                    event("alias", previousId=42), event("track", event="identify", anonymousId="no link"), key=ADA)
+    await world.put("all", event("identify", anonymousId="a\r", padding="x" * 300), key=ADA, lane=LANE_BULK)
+    await world.put("d", event("identify", anonymousId="of bob"), key="bob")
+    await world.put("d", event("identify", anonymousId="of another tenant"), key=ADA, tenant="other")
+    if saved:
+        stored(world)
+        for shard in world.node.shards.values():
+            shard.state.reload()
+    found = await erase(world, ADA, validate_only=True)
+    assert set(found.linked_keys) == {"kept", "dead", "42", "610d", sha256(b"a\r").hexdigest()} and not found.more_linked_keys
+
+
+async def test_a_dry_run_says_if_it_has_no_room_for_all_linked_ids(world, monkeypatch):
+    monkeypatch.setattr(linked_keys, "LINKED_MAX", 4)
+    for key, devices in ((ADA, "abc"), ("bob", "de")):
+        await world.put("d", *(event("identify", anonymousId=one) for one in devices), key=key)
+    found = await world.admin("Erase", pb.EraseRequest(tenant="t", keys=[ADA, "bob"], validate_only=True))
+    assert [(len(one.linked_keys), one.more_linked_keys) for one in found.erasures] == [(2, True), (2, False)]
 
 
 @pytest.mark.interpreted
@@ -214,6 +378,26 @@ async def test_attempts_that_are_reported_late_are_dropped(world):
     assert await attempts(world) == ["bob"]
     await attempt(world, ADA)
     assert await attempts(world) == [ADA, "bob"]
+
+
+async def test_a_replay_that_is_killed_leaves_nothing_that_outlasts_an_erasure(world, monkeypatch):
+    await world.put("d", b"kept", key=ADA)
+    await deliver(world)
+    shard, waiting = world.node.shards[world.node.context.shard_of(f"d\0t\0{ADA}".encode())], []
+
+    async def stalled(self, number, batch):
+        waiting.append(batch)
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(replay.Replay, "_store", stalled)
+    call = asyncio.ensure_future(admin_service(world.node).ReplayMessages(history.ReplayMessagesRequest(destination="d"), Context()))
+    await turns(world)
+    call.cancel()
+    await erase(world, ADA)
+    batch, = waiting
+    shard.enqueue(replay.STREAM, batch)  # as if it had waited in the inbox
+    await finish(world, batch.call.done)
+    assert await deliver(world) == []
 
 
 async def test_a_replay_that_has_read_a_message_before_its_erasure_does_not_queue_it(world, monkeypatch):
@@ -282,7 +466,8 @@ async def test_many_users_share_a_round_and_their_rows_lapse(world):
 
 @pytest.mark.parametrize(("fields", "why"), [
     ({}, "keys: has 0 entries"), ({"keys": ["a"], "whole_tenant": True}, "keys: cannot be combined"), ({"keys": ["a", ""]}, r"keys\[1\]"),
-    ({"keys": ["a\0"]}, "control character"), ({"keys": ["a"] * 1001}, "1001 entries"), ({"keys": ["a", "b", "c"]}, "RESOURCE_EXHAUSTED")])
+    ({"keys": ["a\0"]}, "control character.*SHA-256 ffe9aaea.* and 6100 "), ({"keys": ["a" * 256]}, sha256(b"a" * 256).hexdigest()),
+    ({"keys": ["a"] * 1001}, "1001 entries"), ({"keys": ["a", "b", "c"]}, "RESOURCE_EXHAUSTED")])
 async def test_a_bad_request_erases_nothing(world, fields, why, monkeypatch):
     monkeypatch.setattr(erasure, "PENDING_MAX", 2)
     with pytest.raises(Refused, match=why):
@@ -361,10 +546,11 @@ async def test_erasures_of_a_user_and_its_tenant_both_wait_for_a_lease(world, ke
     await world.put("d", b"held", key=ADA)
     await world.take(world.consumer(10))
     for key in keys:
-        await erase(world, key)
+        await begin(world, key)
         world.tick(1)
     assert [(await state_of(world, key)).state for key in keys] == [pb.ERASURE_STATE_ERASING] * 2
-    world.tick(30_000)
+    world.tick(31_000)
+    await rest(world)
     assert [(await state_of(world, key)).state for key in keys] == [pb.ERASURE_STATE_ERASED] * 2
 
 

@@ -41,6 +41,21 @@ function erased(tenant, { keys, whole_tenant: whole }) {
   return { tenant, keys: linesOf(keys), whole_tenant: whole === "true" };
 }
 
+const COUNTS = ["messages", "dead_letters", "kept_messages", "attempts"];
+const listed = (keys) => keys.map((key) => `“${visible(key)}”`).join(", ");
+
+/** Says where a dry run shows that the erasure may do less than is meant. */
+function doubts(keys, erasures) {
+  const unmatched = erasures.filter((one) => one.key && COUNTS.every((field) => !Number(one[field]))).map((one) => one.key);
+  const linked = [...new Set(erasures.flatMap((one) => one.linked_keys ?? []))].filter((key) => !keys.includes(key));
+  const more = erasures.some((one) => one.more_linked_keys) ? " and more" : "";
+  return [
+    unmatched.length && `Nothing in the cluster has the ${unmatched.length === 1 ? "key" : "keys"} ${listed(unmatched)}.`,
+    (linked.length || more) && `Events of the type identify or alias link further ids: ${listed(linked)}${more}. `
+      + "Add them to the list, or their events stay.",
+  ].filter(Boolean);
+}
+
 function removed(erasures) {
   const sum = (field) => erasures.reduce((total, one) => total + Number(one[field]), 0);
   return `${plural(sum("messages"), "waiting message")}, ${plural(sum("dead_letters"), "dead letter")}, `
@@ -59,11 +74,19 @@ export const erase = (tenant) => ({
     { key: "suppress", label: "Suppress", kind: "switch", help: "Also drop all their future messages" }],
   request: ({ values }) => ({ ...erased(tenant, values), suppress: values.suppress === "true" }),
   check: dryRun,
-  command: ({ values }) => command("erase", [tenant, ...erased(tenant, values).keys], { "--suppress": values.suppress === "true" }),
+  command({ values }) {
+    const { keys, whole_tenant: whole } = erased(tenant, values);
+    // Without a key, the command would mean the whole customer.
+    return command("erase", [tenant], {
+      "--key": whole || keys.length ? keys : [""], "--whole-tenant": whole, "--suppress": values.suppress === "true",
+    });
+  },
   says({ values }, { erasures }) {
     const { keys } = erased(tenant, values);
     const who = keys.length === 1 ? `the user “${visible(keys[0])}” of` : keys.length ? `${plural(keys.length, "user")} of` : "all of";
-    const warnings = keys.filter((key) => key !== key.trim()).map((key) => `The key “${key}” begins or ends with a space.`);
+    const warnings = [
+      ...keys.filter((key) => key !== key.trim()).map((key) => `The key “${key}” begins or ends with a space.`),
+      ...doubts(keys, erasures)];
     const lead = `This erases ${who} “${name(tenant)}” in all destinations: ${removed(erasures)}. It cannot be undone.`;
     return differences(lead, { warnings });
   },

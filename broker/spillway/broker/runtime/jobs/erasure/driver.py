@@ -1,6 +1,7 @@
 """Completes the erasures that are recorded in the shards which this process leads. A new leader simply begins them again.
 
-A round takes the waiting erasures of one tenant through all steps. Tenants take turns.
+A round takes the waiting erasures of one tenant through all steps. Tenants take turns. An erasure that has ended a lease leaves
+the round before the last step, and takes that step in a later one. So it holds up no other.
 """
 from __future__ import annotations
 
@@ -26,6 +27,7 @@ LOOK_SECONDS = 0.2
 ROUNDS_MAX = 8  # at a time
 STEP_SECONDS, STEP_SECONDS_MAX = 15.0, 1500.0  # doubles whenever it was too short: a leader may hang, or have much to read
 AGAIN_SECONDS = 0.5  # after a failure
+TRANSIT_SECONDS = 1.0  # for what a consumer has sent just before the end of its lease
 
 
 class _Turn:
@@ -36,6 +38,7 @@ class _Turn:
         self.due = 0.0
         self.step_seconds = STEP_SECONDS
         self.after: bytes | None = None  # the digest after which the next round begins, so that no erasure waits for ever
+        self.removed: dict[tuple[bytes, int], float] = {}  # (digest, number) of those with only the last step left -> when that is due
 
 
 class Driver:
@@ -92,7 +95,9 @@ class Driver:
         least = 0 if whole is None else whole.number  # shards skip orders numbered below the last erasure of the tenant
         orders = [pb.StepOrder(key=record.key.decode(), digest=digest, number=max(record.number, least), suppress=record.suppress)
                   for digest, record in records]
-        erasing = [order for order, (_, record) in zip(orders, records, strict=True) if record.erasing]
+        erasing = [order for order, (_, record) in zip(orders, records, strict=True)
+                   if record.erasing and (order.digest, order.number) not in turn.removed]
+        now = self._context.clock.monotonic
 
         async def take(step: pb.Step.ValueType, some: list[pb.StepOrder]) -> list[pb.StepResult]:
             await home.propose()  # proves that nobody else has finished them long ago
@@ -100,14 +105,22 @@ class Driver:
 
         if erasing:
             await take(pb.STEP_BLOCK, erasing)
-            await take(pb.STEP_REMOVE, erasing)
-            if erasing[0].digest == x.WHOLE:
+            for order, result in zip(erasing, await take(pb.STEP_REMOVE, erasing), strict=True):
+                if result.wait_ms:
+                    turn.removed[order.digest, order.number] = now() + result.wait_ms / 1000 + TRANSIT_SECONDS
+
+        due = [(order, record) for order, (_, record) in zip(orders, records, strict=True)
+               if turn.removed.get((order.digest, order.number), 0) <= now()]
+        if due:
+            if due[0][0].digest == x.WHOLE and due[0][1].erasing:
                 await take(pb.STEP_RELEASE, [])
-        results = [(x.Order(digest, record.number, record.suppress), min(result.wait_ms, TIME_MS_MAX // 2), list(result.counts))
-                   for (digest, record), result in zip(records, await take(pb.STEP_UNBLOCK, orders), strict=True)]
-        for i in range(0, len(results), ORDERS_AT_ONCE):
-            await home.propose(x.Finish(tenant, results[i:i + ORDERS_AT_ONCE]))
-        await home.propose()  # a log keeps its last two entries
+            results = [(x.Order(order.digest, record.number, record.suppress), min(result.wait_ms, TIME_MS_MAX // 2), list(result.counts))
+                       for (order, record), result in zip(due, await take(pb.STEP_UNBLOCK, [order for order, _ in due]), strict=True)]
+            for i in range(0, len(results), ORDERS_AT_ONCE):
+                await home.propose(x.Finish(tenant, results[i:i + ORDERS_AT_ONCE]))
+            await home.propose()  # a log keeps its last two entries
+            for order, _ in due:
+                turn.removed.pop((order.digest, order.number), None)
         turn.after = records[-1][0] if len(records) == ERASURES_PER_REQUEST_MAX else None
         turn.step_seconds = STEP_SECONDS
 

@@ -3,23 +3,30 @@
 Dead letters and kept messages are sorted by tenant and sequence, so the tenant's are read to find a user's. An index by user would cost
 every delivery a row. Instead, all users who wait for their erasure share one pass, and only the shard that has a user's queue in a
 destination looks there.
+
+A record from Kafka in which no tenant was found waits under the tenant without a name. It may be the user's, and a redrive could bring
+it back. So it goes with any user who has its key.
 """
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import islice
 from typing import NamedTuple
 
 from spillway.broker.core import erasure as x
 from spillway.broker.core import outbox, rows
+from spillway.broker.core.message import Message, count_before
 from spillway.broker.core.policy import endpoints_of
 from spillway.broker.core.shard import Shard
+from spillway.broker.core.subjects import key_of
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.spare_time import SCAN_PAGE
-from spillway.contract.hashing import PART, shard_of_tenant
+from spillway.broker.runtime.replica.erasing import redacted
+from spillway.contract.hashing import PART, UNNAMED, shard_of_tenant
+from spillway.v1 import message_pb2
 from spillway.v1.history_pb2 import Attempt
 
-DEAD_PAGE = 16  # each may be as large as a message
+DEAD_PAGE = QUEUE_PAGE = 16  # each may be as large as a message
 KEPT_PAGE, KEPT_PAGE_BYTES = 128, 256 << 10
 LOOKS = 16  # at destinations or users, in one page
 
@@ -36,7 +43,10 @@ class Found(NamedTuple):
 class Finder:
     """Each method yields pages, which may be empty. The shard may change between two of them."""
 
-    def __init__(self, context: Context, number: int, state: Shard, tenant: str, keys: Collection[bytes]) -> None:
+    def __init__(self, context: Context, number: int, state: Shard, tenant: str, keys: Collection[bytes],
+                 read: Callable[[bytes, bytes], None] | None = None) -> None:
+        """`read` gets the key and the body of each message that is found."""
+        self._read = read
         self._context = context
         self._number = number
         self._state = state
@@ -47,7 +57,8 @@ class Finder:
     def messages(self) -> Iterator[list[Found]]:
         """Finds queues, dead letters, kept messages and attempts. A message leaves its queue for the others, so it is found in one."""
         for i, destination in enumerate([name for name in self._state.counters if not name.startswith(outbox.DESTINATION)], 1):
-            for subject in self.subjects(destination):
+            unnamed = [destination + b"\0"] if self._tenant and not self._whole else []
+            for subject in self.subjects(destination) + unnamed:
                 if self._whole or self._context.colocation.moves_of(destination) or any(
                         self._context.shard_of(subject + b"\0" + key) == self._number for key in self._keys):
                     yield from self._queues(subject)
@@ -58,6 +69,14 @@ class Finder:
         for subjects in self.subjects_with(rows.ATTEMPTS):
             yield [Found(key, x.ATTEMPTS, subject, attempt) for subject in subjects for attempt in self._state.attempts.stored(subject)
                    if (key := self._meant(Attempt.FromString(attempt).key.encode())) is not None]
+
+    def batch_answers(self) -> Iterator[list[tuple[bytes, bytes, bytes]]]:
+        """Finds (subject, attempt, the same redacted). The attempt of a batch has one of its keys, but the answer may name any."""
+        for subjects in self.subjects_with(rows.ATTEMPTS):
+            for subject in subjects:
+                if stored := self._state.attempts.stored(subject):
+                    yield [(subject, attempt, new) for attempt in stored if (new := redacted(attempt)) != attempt]
+            yield []
 
     def settings(self) -> Iterator[list[Found]]:
         """Finds the settings of a whole tenant, in destinations and on routes."""
@@ -90,39 +109,81 @@ class Finder:
                 if self._context.shard_of(prefix) != self._number:
                     continue
                 if state.open(prefix) is not None:
-                    yield [Found(key, x.MESSAGES, prefix)]
+                    yield from self._in_queues(subject, key, [prefix])
                 prefix += PART
             start = b""
             while names := state.queue_names(prefix, start, SCAN_PAGE):
-                yield [Found(key, x.MESSAGES, name) for name in names]
+                yield from self._in_queues(subject, key, names)
                 start = names[-1] + b"\0"
             yield []
+
+    def _in_queues(self, subject: bytes, key: bytes, names: list[bytes]) -> Iterator[list[Found]]:
+        if self._is_foreign(subject):
+            names = [name for name in names if any(_is_unnamed(one.body) for one in self._queue_page(name, -1, 1))]
+        yield [Found(key, x.MESSAGES, name) for name in names]
+        if self._read is None:
+            return
+        for name in names:
+            after = -1
+            while page := self._queue_page(name, after, QUEUE_PAGE):
+                for message in page:
+                    self._read(key, message.body)
+                after = page[-1].sequence
+                yield []
+
+    def _queue_page(self, name: bytes, after: int, limit: int) -> list[Message]:
+        """Returns the next messages after a sequence, and leaves them out of memory."""
+        def among(messages: list[Message]) -> list[Message]:
+            start = count_before(messages, after + 1)
+            return messages[start:start + limit]
+
+        state = self._state
+        if (queue := state.open(name)) is None:
+            return []
+        page = among(queue.front)
+        if not page and queue.cold:
+            start = rows.message_key(name, max(queue.first_cold, after + 1))
+            page = [state.read(*row) for row in state.view.scan(start, rows.message_end(name), limit)]
+        return page or among(queue.tail)
 
     def _dead_letters(self, subject: bytes) -> Iterator[list[Found]]:
         destination, _, tenant = subject.partition(b"\0")
         after = b""
         while self._state.counters[destination].dead and (page := self._state.dead_letters(destination, tenant, after, DEAD_PAGE)):
-            yield [Found(key, x.DEAD_LETTERS, name) for name, row in page if (key := self._meant(_key_of(row.queue))) is not None]
+            yield self._among(subject, x.DEAD_LETTERS, page)
             after = page[-1][0]
 
     def _kept(self, subject: bytes) -> Iterator[list[Found]]:
         after = b""
         while page := self._kept_page(subject, after):
-            yield [Found(key, x.KEPT, name) for name, queue in page if (key := self._meant(_key_of(queue))) is not None]
+            yield self._among(subject, x.KEPT, page)
             after = page[-1][0]
 
-    def _kept_page(self, subject: bytes, after: bytes) -> list[tuple[bytes, bytes]]:
+    def _kept_page(self, subject: bytes, after: bytes) -> list[tuple[bytes, rows.KeptRow]]:
         page, size = [], 0
         for name, row in self._state.kept.after(subject, after):
-            page.append((name, row.queue))
+            page.append((name, row))
             size += len(row.body)
             if len(page) == KEPT_PAGE or size >= KEPT_PAGE_BYTES:
                 break
         return page
 
+    def _among(self, subject: bytes, kind: int, page: Iterable[tuple[bytes, rows.DeadRow | rows.KeptRow]]) -> list[Found]:
+        found, foreign = [], self._is_foreign(subject)
+        for name, row in page:
+            if (key := self._meant(key_of(row.queue))) is not None and (not foreign or _is_unnamed(row.body)):
+                found.append(Found(key, kind, name))
+                if self._read is not None:
+                    self._read(key, row.body)
+        return found
+
+    def _is_foreign(self, subject: bytes) -> bool:
+        """Returns whether a subject is searched only for records without a tenant."""
+        return bool(self._tenant) and subject.endswith(b"\0")
+
     def _meant(self, key: bytes) -> bytes | None:
         return x.WHOLE if self._whole else key if key in self._keys else None
 
 
-def _key_of(queue: bytes) -> bytes:
-    return queue.partition(PART)[0].rpartition(b"\0")[2]
+def _is_unnamed(body: bytes) -> bool:
+    return message_pb2.Message.FromString(body).id.startswith(UNNAMED)

@@ -16,6 +16,7 @@ from spillway.broker.runtime.replica.checkpoints import Checkpoints
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.cluster.raft.host import RaftHost
 from spillway.cluster.state_store import StateStore
+from spillway.contract.backup import META_GROUP
 from xxhash import xxh3_64_intdigest
 
 log = logging.getLogger(__name__)
@@ -88,7 +89,10 @@ class Scrubber:
                 await asyncio.sleep(self._checkpoints.rest)
         await self._store.sync()
 
-        while late := [number for number, index in erased.items() if not self._host.shed(number, index)]:
+        floors = dict(erased)
+        if (meta := self._host.status().get(META_GROUP)) is not None:  # its log has why an erased tenant was paused
+            floors[META_GROUP] = min(meta.durable_index, meta.applied_index - 1)  # a log keeps its last two entries
+        while late := [number for number, index in floors.items() if not self._host.shed(number, index)]:
             if self._context.clock.monotonic() - begun > LOGS_SECONDS:
                 break
             await asyncio.sleep(LOOK_SECONDS / 5)
@@ -96,7 +100,7 @@ class Scrubber:
         await self._store.scrub()
 
         if late:
-            log.warning("erasure: the logs of shards %s may still have erased data, as a replica is behind; trying again later", late)
+            log.warning("erasure: the logs of groups %s may still have erased data, as a replica is behind; trying again later", late)
         elif any(erased.values()):
             log.info("erasure: erased data has left the disk; rewriting the stores took %.1f s", self._context.clock.monotonic() - begun)
-        return {number: index for number, index in erased.items() if number not in late}
+        return {number: index for number, index in erased.items() if number not in late and META_GROUP not in late}

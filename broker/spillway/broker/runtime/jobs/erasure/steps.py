@@ -5,13 +5,13 @@ All reading happens in spare time, and each entry gets a small part of the work.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from itertools import islice
 from typing import TypeVar
 
 from msgspec.structs import replace
 from spillway.broker.core import erasure as x
-from spillway.broker.core import rows
+from spillway.broker.core import features, rows
 from spillway.broker.core.admission import prices
 from spillway.broker.core.entry import PutSettings
 from spillway.broker.core.policy import owner_of
@@ -21,6 +21,7 @@ from spillway.broker.runtime.base.admission import ERASURES
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.jobs.erasure.finder import LOOKS, Finder, Found
+from spillway.broker.runtime.jobs.erasure.linked_keys import add_linked, keys_in, share_of
 from spillway.broker.runtime.peers.leaders import Leaders
 from spillway.broker.runtime.peers.links import Links, raise_own_cancellation
 from spillway.broker.runtime.peers.subscription_cache import SubscriptionCache
@@ -114,6 +115,7 @@ class Steps:
             for total, part in zip(results, answer.results, strict=False):
                 total.counts[:] = [a + b for a, b in zip(total.counts, part.counts, strict=True)]
                 total.wait_ms = max(total.wait_ms, part.wait_ms)
+                add_linked(total.linked_keys, part.linked_keys, len(orders))
         return results
 
     async def _at(self, leader: str, request: pb.TakeStepRequest, seconds: float) -> pb.TakeStepResponse:
@@ -149,6 +151,9 @@ class Steps:
                     await led.propose(x.Block(name.encode(), some))
             elif request.step == pb.STEP_REMOVE:
                 await self._remove(led, name, by_key)
+                for order, result in zip(orders, response.results, strict=True):
+                    if (mark := led.state.erasures.erasing(name.encode(), order)) is not None:
+                        self._add_wait(led, mark, result)
             elif request.step == pb.STEP_UNBLOCK:
                 await self._unblock(led, name, orders, response)
             elif request.step == pb.STEP_COUNT:
@@ -158,8 +163,11 @@ class Steps:
         await asyncio.gather(*map(self._subscribed.outlast, unsubscribed))
         return response
 
-    def _finder(self, led: Led, tenant: str, keys: list[bytes]) -> Finder:
-        return Finder(self._context, led.shard.number, led.state, tenant, dict.fromkeys(keys))
+    def _finder(self, led: Led, tenant: str, keys: list[bytes], read: Callable[[bytes, bytes], None] | None = None) -> Finder:
+        return Finder(self._context, led.shard.number, led.state, tenant, dict.fromkeys(keys), read)
+
+    def _add_wait(self, led: Led, mark: x.Mark, result: pb.StepResult) -> None:
+        result.wait_ms = max(result.wait_ms, mark.ended_ms - max(led.state.now_ms, self._context.now_ms()))
 
     async def _remove(self, led: Led, tenant: str, orders: dict[bytes, x.Order]) -> None:
         await led.propose()  # a leader that was deposed would find too little
@@ -195,13 +203,27 @@ class Steps:
         if orders and orders[0].digest == x.WHOLE:
             await self._remove_tenant(led, tenant, orders[0])
         results = iter(response.results)
-        for some in _in_entries(orders):
-            await led.propose(x.Unblock(name, some))
-            for order, result in zip(some, results, strict=False):
-                if (mark := erasures.mark(name, order.digest)) is not None:
-                    result.counts[:] = [a + b for a, b in zip(result.counts, mark.counts, strict=True)]
-                    result.wait_ms = max(result.wait_ms, mark.ended_ms - max(led.state.now_ms, self._context.now_ms()))
+        with led.shard.erasing.ending(name):
+            await self._redact(led, tenant, orders)
+            for some in _in_entries(orders):
+                await led.propose(x.Unblock(name, some))
+                for order, result in zip(some, results, strict=False):
+                    if (mark := erasures.mark(name, order.digest)) is not None:
+                        result.counts[:] = [a + b for a, b in zip(result.counts, mark.counts, strict=True)]
+                        self._add_wait(led, mark, result)
         await led.propose()  # a log keeps its last two entries
+
+    async def _redact(self, led: Led, tenant: str, orders: list[x.Order]) -> None:
+        """Takes the receivers' words out of the tenant's attempts of batches. Older replicas can only remove such attempts."""
+        name = tenant.encode()
+        order = next((one for one in orders if one.digest != x.WHOLE and led.state.erasures.erasing(name, one)), None)
+        if order is None:
+            return
+        await led.propose()  # the entry in flight may have attempts
+        async for page in led.pages(self._finder(led, tenant, []).batch_answers()):
+            if page:
+                await led.propose(x.Redact(name, order, page) if self._meta.feature(features.REDACTIONS) else
+                                  x.Remove(name, order, attempts=[(subject, attempt) for subject, attempt, _ in page]))
 
     async def _remove_tenant(self, led: Led, tenant: str, order: x.Order) -> None:
         """Removes settings and gates last: without them, a remaining message would go to the shared URL."""
@@ -236,8 +258,12 @@ class Steps:
 
     async def _count(self, led: Led, tenant: str, keys: list[bytes], response: pb.TakeStepResponse) -> None:
         await self._flush(led, tenant, keys)
-        finder, state = self._finder(led, tenant, keys), led.state
-        results = dict(zip(keys, response.results, strict=False))
+        results, state = dict(zip(keys, response.results, strict=False)), led.state
+        linked: dict[bytes, dict[str, None]] = {key: {} for key in keys}
+
+        def read(key: bytes, body: bytes) -> None:
+            if len(linked[key]) <= share_of(len(keys)):
+                linked[key].update(dict.fromkeys([one for one in keys_in(body) if one.encode() != key]))
 
         def counted(page: list[Found]) -> list[Found]:
             for one in page:
@@ -247,9 +273,12 @@ class Steps:
                     results[one.key].counts[one.kind] += one.kind != x.ATTEMPTS or any(state.attempts.of(one.name, state.now_ms))
             return page
 
+        finder = self._finder(led, tenant, keys, None if x.WHOLE in keys else read)
         for pages in (finder.messages(), finder.settings()):
             async for _ in led.pages(map(counted, pages)):
                 pass
+        for key, found in linked.items():
+            add_linked(results[key].linked_keys, found, len(keys))
 
     async def _forget(self, led: Led, destination: str) -> bool:
         """Returns whether subscriptions have changed."""
