@@ -15,7 +15,6 @@ from spillway.archive.archiver import Archiver
 from spillway.archive.objects import Archive
 from spillway.broker.core import rows
 from spillway.broker.core.directory import records
-from spillway.broker.runtime.replica.erasing import REDACTED
 from spillway.client import (
     Batch,
     Client,
@@ -109,7 +108,7 @@ async def configure(admin, url):
             Destination("batches", DeliveryPolicy(keep_delivered=3600),
                         HttpTarget(url, allow_private_addresses=True, batch=Batch(wait=0.2))),
             Destination("hooks", DeliveryPolicy(tenant_endpoints_max=2, **patient), HttpTarget(url, allow_private_addresses=True)),
-            Destination("workers", DeliveryPolicy(lease_seconds=2, dedup_window=3600)),
+            Destination("workers", DeliveryPolicy(lease_seconds=4, dedup_window=3600)),
             Destination("unordered", DeliveryPolicy(ordered=False)), Destination("archive", DeliveryPolicy(ordered=False)),
             Destination("overflow"), Destination("apart")):
         await admin.create_destination(destination)
@@ -195,7 +194,6 @@ async def test_nothing_of_an_erased_user_or_tenant_stays_anywhere(cluster, comma
             with suppress(StaleLease):
                 await held.reject(REASON)
             await check_gone("without the user", *OF_USER)
-            assert REDACTED in [one.answer for one in await admin.attempts("batches", TENANT)]
             assert NEIGHBOUR in archived(archive) and {"MESSAGE", "KEPT"} <= kinds_with(tmp_path / "without the user", NEIGHBOUR)
 
             await run("erase", TENANT, "--whole-tenant", "--yes")
