@@ -15,8 +15,9 @@ import msgspec
 from spillway.archive.errors import Damaged
 from spillway.archive.events import ms_of
 from spillway.archive.objects import Archive, packed
-from spillway.client import Admin
+from spillway.client import Admin, DestinationNotFound
 from spillway.contract.hashing import digest_of
+from spillway.contract.limits import ENDPOINT_SUFFIXES
 from spillway.contract.stores import Cold, Missing
 
 NEW, DONE = "erasures/new", "erasures/done"
@@ -38,12 +39,15 @@ class File(msgspec.Struct):
 
     cursor: str  # with which the cluster lists the later erasures
     erasures: list[Entry]
+    endpoints: bool | None = None  # in DONE: what the scrub had from `has_endpoints`
 
 
 class Erased:
     """Tells whether an event is erased. A running erasure covers all events for good, which is right for a span that ends before it."""
 
-    def __init__(self, entries: Iterable[Entry] = ()) -> None:
+    def __init__(self, entries: Iterable[Entry] = (), endpoints: bool = False) -> None:
+        """`endpoints`: whether the erasures of `acme` cover `acme#2`."""
+        self._endpoints = endpoints
         self._until: dict[str, dict[str, int]] = {}  # by tenant and digest
         self.add(entries)
 
@@ -56,13 +60,25 @@ class Erased:
     @property
     def tenants(self) -> list[str]:
         """Those with any erasure, sorted."""
-        return sorted(self._until)
+        return sorted({tenant + suffix for tenant in self._until for suffix in ("", *ENDPOINT_SUFFIXES * self._endpoints)})
 
     def covers(self, tenant: str, key: str, unix_ms: int) -> bool:
         """Returns whether an event that was accepted at this time is erased."""
+        return self._covers(tenant, key, unix_ms) or (
+            self._endpoints and tenant.endswith(ENDPOINT_SUFFIXES) and self._covers(tenant.rpartition("#")[0], key, unix_ms))
+
+    def _covers(self, tenant: str, key: str, unix_ms: int) -> bool:
         if (users := self._until.get(tenant)) is None:
             return False
         return unix_ms <= max(users.get("", -1), users.get(digest_of(tenant.encode(), key.encode()).hex(), -1))
+
+
+async def has_endpoints(admin: Admin, source: str) -> bool | None:
+    """Returns whether the archived destination takes `acme#2` for an endpoint of `acme`; None if it no longer exists."""
+    try:
+        return bool((await admin.get_destination(source)).policy.tenant_endpoints_max)
+    except DestinationNotFound:
+        return None
 
 
 async def listed(admin: Admin, cursor: str) -> tuple[list[Entry], str]:

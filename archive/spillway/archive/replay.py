@@ -107,6 +107,7 @@ class Replay:
             stats = await self._patiently(lambda: self._admin.destination_stats(self._source))
             if lost := stats.dead_letters + stats.overflowed_total + stats.discarded_total:
                 log.warning("the archive may lack events: %r has dead-lettered, discarded or had no room for %d", self._source, lost)
+        self._erased = Erased(endpoints=bool(await self._patiently(lambda: erasures.has_endpoints(self._admin, self._source))))
         await self._look()  # from the beginning, as the stored list lacks erasures that were running when it was copied
         for file in (await erasures.stored(self._archive)).values():
             self._erased.add(file.erasures)

@@ -29,6 +29,7 @@ class Report:
     damaged: list[str] = field(default_factory=list)
     unread: list[str] = field(default_factory=list)  # objects that the store did not give, such as cold ones
     expired: int = 0  # events
+    doubtful: int = 0  # events that stay, as nothing says whether their tenant was a further endpoint of an erased one
 
     def add(self, error: Damaged | StoreError) -> None:
         """Notes an object that is damaged, or could not be read."""
@@ -53,24 +54,29 @@ async def scrub(admin: Admin, archive: Archive, report: Report, dry_run: bool = 
 
     A new object is written before the old one is deleted, so readers see repeats at worst. It goes on past what it cannot read.
     `since_ms`: what is older has expired. Raises SpillwayError, StoreError."""
-    await archive.label()
+    endpoints = await erasures.has_endpoints(admin, (await archive.label()).destination)
     final_ms = time.time_ns() // 1_000_000 - LATE_MS
     known, _ = await erasures.listed(admin, "")
     if not dry_run:
         await erasures.copy(admin, archive)
-    files = await _read_erasures(archive, NEW, report)
+    files = {path: file for path, file in (await _read_erasures(archive, "" if endpoints else NEW, report)).items()
+             if path.startswith(NEW) or file.endpoints is None}  # the scrub that has finished those left further endpoints out
     unlisted = dry_run or report.damaged or report.unread  # so the cluster may know more than the files
     entries = [one for file in files.values() for one in file.erasures] + [one for one in known if unlisted and one.until_ms != RUNNING]
     report.unfinished = len({one[:2] for one in (*known, *entries) if one.until_ms > final_ms})
     if not entries:
         return
-    erased, chosen = Erased(entries), Selection(since_ms, max(one.until_ms for one in entries) + 1)
+    erased, suspected = Erased(entries, bool(endpoints)), Erased(entries, endpoints is not False)
+    tenants, chosen = suspected.tenants, Selection(since_ms, max(one.until_ms for one in entries) + 1)
     async for hour in archive.hours(since_ms, chosen.until_ms, report.add):
-        async with aclosing(fetched(archive, hour, chosen, report.add, report.add, erased.tenants)) as objects:
+        async with aclosing(fetched(archive, hour, chosen, report.add, report.add, tenants)) as objects:
             async for one, data, count in objects:
                 report.objects += 1
                 try:
-                    if not any(erased.covers(event.tenant, event.key, ms) for event, ms, _ in archive.events(one, data, count)):
+                    sure = [erased.covers(event.tenant, event.key, ms) for event, ms, _ in archive.events(one, data, count)
+                            if suspected.covers(event.tenant, event.key, ms)]
+                    report.doubtful += sure.count(False)
+                    if not any(sure):
                         continue
                     if count != one.lines:
                         data, count = await archive.fetch(one)
@@ -89,7 +95,7 @@ async def scrub(admin: Admin, archive: Archive, report: Report, dry_run: bool = 
     final = {path: file for path, file in files.items() if all(one.until_ms <= final_ms for one in file.erasures)}
     if final and not dry_run and not report.damaged and not report.unread:
         cursor = list(final.values())[-1].cursor
-        await erasures.put(archive, DONE, File(cursor, sorted({one for file in final.values() for one in file.erasures})))
+        await erasures.put(archive, DONE, File(cursor, sorted({one for file in final.values() for one in file.erasures}), endpoints))
         for path in final:
             await archive.store.delete(path)
 

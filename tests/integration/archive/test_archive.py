@@ -17,7 +17,7 @@ from spillway.archive.archiver import Archiver
 from spillway.archive.events import Event, line_of, time_text
 from spillway.archive.objects import Archive
 from spillway.archive.replay import Replay
-from spillway.archive.scrub import Report, verify
+from spillway.archive.scrub import Report, scrub, verify
 from spillway.client import (
     Client,
     DeliveryPolicy,
@@ -305,6 +305,31 @@ async def test_an_erased_user_stays_away_when_the_cluster_has_forgotten(scene, c
         assert (replay.mark.erased, await scene.queued(), await scene.taken(20)) == (10, 20, by_key(30, ["k1"]))
 
 
+@pytest.mark.parametrize("endpoints", [2, None])
+@pytest.mark.parametrize("whole", [False, True])
+async def test_an_erasure_covers_further_endpoints_only_if_the_source_has_them(scene, endpoints, whole):
+    await scene.apply(scene.source, tenant_endpoints_max=endpoints)
+    await scene.history(3, [scene.tenant + "#2"])
+    await scene.history(3, [scene.tenant + "#other"])
+    await (scene.admin.erase_tenant(scene.tenant) if whole else scene.admin.erase_users(scene.tenant, "k1"))
+    erased = (3 if whole else 1) if endpoints else 0
+    await (replay := await scene.replay(tenant=scene.tenant + "#2")).count()
+    await scrub(scene.admin, scene.archive, report := Report())
+    assert (report.events, replay.mark.erased) == (erased, erased)
+
+
+async def test_further_endpoints_are_scrubbed_once_it_is_known_that_they_are_such(scene):
+    await scene.history(3, [scene.tenant + "#2"])
+    await erasures.put(scene.archive, erasures.NEW, erasures.File("", [erasures.Entry(scene.tenant, "", PAST_MS + 9)]))
+    await scene.admin.delete_destination(scene.source)
+    await scrub(scene.admin, scene.archive, report := Report())
+    assert (report.events, report.doubtful) == (0, 3)
+    await scene.apply(scene.source, tenant_endpoints_max=2)
+    await scrub(scene.admin, scene.archive, report := Report())
+    assert (report.events, report.doubtful) == (3, 0)
+    assert [file.endpoints for path, file in (await erasures.stored(scene.archive)).items() if path.startswith(erasures.DONE)] == [True]
+
+
 async def test_a_replay_knows_of_an_erasure_that_the_stored_list_has_passed(scene):
     await scene.history(30)
     await scene.admin.erase_users(scene.tenant, "k1")
@@ -416,7 +441,8 @@ async def test_kept_messages_fill_a_further_endpoint_only_when_asked(scene, comm
             await (await consumer.next_message(LONG)).ack()
     code, said = await command(scene.tool, "acme#2", "--yes")
     assert code == 1 and "--to-endpoint 2" in said
-    assert (await command(scene.tool, "acme", "--to-endpoint", "2", "--yes"))[0] == 0
+    code, said = await command(scene.tool, "acme", "--to-endpoint", "2", "--yes")
+    assert code == 0 and "whatever the filter of its subscription" in said
     assert [one.tenant async for one in scene.admin.list_queues(scene.tool)] == ["acme#2"] * 8
 
 

@@ -18,7 +18,7 @@ from spillway.archive.events import Event, line_of, parse, time_text
 from spillway.archive.merging import START, Selection, merged
 from spillway.archive.objects import HOUR_MS, Archive
 from spillway.archive.scrub import END_MS, Report, expire, scrub, verify
-from spillway.client import ErasurePage
+from spillway.client import Destination, ErasurePage
 from spillway.contract.hashing import digest_of
 from spillway.contract.stores import Cold, StoreError, open_store
 
@@ -51,6 +51,9 @@ async def read(archive, chosen=ALL, after=START, on_damage=raising):
 class NoErasures:
     async def list_erasures(self, cursor):
         return ErasurePage([], cursor, False)
+
+    async def get_destination(self, name):
+        return Destination(name)
 
 
 @pytest.fixture

@@ -74,6 +74,10 @@ def scrub(
         if report.rewritten and not expire_after and isinstance(archive.store, Bucket):
             remark("warning: a bucket's rules count the age of a rewritten object anew; if they expire events, give every scrub the same "
                    "time with --expire-after")
+        if report.doubtful:
+            source = (await archive.label()).destination
+            remark(f"warning: kept {plural(report.doubtful, 'event')} of tenants that are named like further endpoints of erased ones, "
+                   f"as {source!r} no longer exists. If it had tenant_endpoints_max, create it again with that, and run this again")
         if report.unfinished:
             remark(f"warning: {plural(report.unfinished, 'erasure')} did not end {scrub.LATE_MS // 1000} s ago yet, so an archiver may "
                    "still write such events; run this again later")
