@@ -471,7 +471,11 @@ type ReplayMessagesRequest struct {
 	// With a tenant: queues the copies for its further endpoint of this number, such as 2 for
 	// "acme#2". The destination must be colocated. Nodes before 0.6.0 ignore it, so first check the
 	// response to `validate_only`.
-	ToEndpoint    uint32 `protobuf:"varint,9,opt,name=to_endpoint,json=toEndpoint,proto3" json:"to_endpoint,omitempty"`
+	ToEndpoint uint32 `protobuf:"varint,9,opt,name=to_endpoint,json=toEndpoint,proto3" json:"to_endpoint,omitempty"`
+	// Only between nodes: asks for `full_tenants` in the response, instead of RESOURCE_EXHAUSTED.
+	NameFullTenants bool `protobuf:"varint,10,opt,name=name_full_tenants,json=nameFullTenants,proto3" json:"name_full_tenants,omitempty"`
+	// Only between nodes: leaves out these tenants, as earlier messages of theirs did not fit.
+	FullTenants   []string `protobuf:"bytes,11,rep,name=full_tenants,json=fullTenants,proto3" json:"full_tenants,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -569,6 +573,20 @@ func (x *ReplayMessagesRequest) GetToEndpoint() uint32 {
 	return 0
 }
 
+func (x *ReplayMessagesRequest) GetNameFullTenants() bool {
+	if x != nil {
+		return x.NameFullTenants
+	}
+	return false
+}
+
+func (x *ReplayMessagesRequest) GetFullTenants() []string {
+	if x != nil {
+		return x.FullTenants
+	}
+	return nil
+}
+
 // Response of ReplayMessages.
 type ReplayMessagesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -581,7 +599,11 @@ type ReplayMessagesResponse struct {
 	// before `keep_delivered` had passed, as `keep_delivered_bytes_max` was reached.
 	EvictedTime *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=evicted_time,json=evictedTime,proto3" json:"evicted_time,omitempty"`
 	// As in the request, from nodes that know that field.
-	ToEndpoint    uint32 `protobuf:"varint,4,opt,name=to_endpoint,json=toEndpoint,proto3" json:"to_endpoint,omitempty"`
+	ToEndpoint uint32 `protobuf:"varint,4,opt,name=to_endpoint,json=toEndpoint,proto3" json:"to_endpoint,omitempty"`
+	// Only between nodes: the tenants of which some messages did not fit.
+	FullTenants []string `protobuf:"bytes,5,rep,name=full_tenants,json=fullTenants,proto3" json:"full_tenants,omitempty"`
+	// Only between nodes: why the first of those did not fit.
+	Refusal       string `protobuf:"bytes,6,opt,name=refusal,proto3" json:"refusal,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -644,6 +666,20 @@ func (x *ReplayMessagesResponse) GetToEndpoint() uint32 {
 	return 0
 }
 
+func (x *ReplayMessagesResponse) GetFullTenants() []string {
+	if x != nil {
+		return x.FullTenants
+	}
+	return nil
+}
+
+func (x *ReplayMessagesResponse) GetRefusal() string {
+	if x != nil {
+		return x.Refusal
+	}
+	return ""
+}
+
 var File_spillway_v1_history_proto protoreflect.FileDescriptor
 
 const file_spillway_v1_history_proto_rawDesc = "" +
@@ -681,7 +717,7 @@ const file_spillway_v1_history_proto_rawDesc = "" +
 	"\battempts\x18\x01 \x03(\v2\x14.spillway.v1.AttemptR\battempts\x12\x1f\n" +
 	"\vall_tenants\x18\x02 \x01(\bR\n" +
 	"allTenants\x12%\n" +
-	"\x0eshards_missing\x18\x03 \x03(\rR\rshardsMissing\"\xf6\x02\n" +
+	"\x0eshards_missing\x18\x03 \x03(\rR\rshardsMissing\"\xc5\x03\n" +
 	"\x15ReplayMessagesRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x1b\n" +
 	"\x06tenant\x18\x02 \x01(\tH\x00R\x06tenant\x88\x01\x01\x12\x15\n" +
@@ -695,16 +731,21 @@ const file_spillway_v1_history_proto_rawDesc = "" +
 	"\n" +
 	"request_id\x18\b \x01(\tR\trequestId\x12\x1f\n" +
 	"\vto_endpoint\x18\t \x01(\rR\n" +
-	"toEndpointB\t\n" +
+	"toEndpoint\x12*\n" +
+	"\x11name_full_tenants\x18\n" +
+	" \x01(\bR\x0fnameFullTenants\x12!\n" +
+	"\ffull_tenants\x18\v \x03(\tR\vfullTenantsB\t\n" +
 	"\a_tenantB\x06\n" +
-	"\x04_key\"\xd1\x01\n" +
+	"\x04_key\"\x8e\x02\n" +
 	"\x16ReplayMessagesResponse\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\x04R\bmessages\x12;\n" +
 	"\voldest_time\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
 	"oldestTime\x12=\n" +
 	"\fevicted_time\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\vevictedTime\x12\x1f\n" +
 	"\vto_endpoint\x18\x04 \x01(\rR\n" +
-	"toEndpointB\x18Z\x16spillway/v1;spillwayv1b\x06proto3"
+	"toEndpoint\x12!\n" +
+	"\ffull_tenants\x18\x05 \x03(\tR\vfullTenants\x12\x18\n" +
+	"\arefusal\x18\x06 \x01(\tR\arefusalB\x18Z\x16spillway/v1;spillwayv1b\x06proto3"
 
 var (
 	file_spillway_v1_history_proto_rawDescOnce sync.Once

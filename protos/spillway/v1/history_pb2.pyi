@@ -245,6 +245,8 @@ class ReplayMessagesRequest(_message.Message):
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     TO_ENDPOINT_FIELD_NUMBER: _builtins.int
+    NAME_FULL_TENANTS_FIELD_NUMBER: _builtins.int
+    FULL_TENANTS_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The destination's name."""
     tenant: _builtins.str
@@ -264,6 +266,8 @@ class ReplayMessagesRequest(_message.Message):
     "acme#2". The destination must be colocated. Nodes before 0.6.0 ignore it, so first check the
     response to `validate_only`.
     """
+    name_full_tenants: _builtins.bool
+    """Only between nodes: asks for `full_tenants` in the response, instead of RESOURCE_EXHAUSTED."""
     @_builtins.property
     def start_time(self) -> _timestamp_pb2.Timestamp:
         """Selects only messages that the broker accepted at this time or later."""
@@ -271,6 +275,10 @@ class ReplayMessagesRequest(_message.Message):
     @_builtins.property
     def end_time(self) -> _timestamp_pb2.Timestamp:
         """Selects only messages that the broker accepted before this time."""
+
+    @_builtins.property
+    def full_tenants(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Only between nodes: leaves out these tenants, as earlier messages of theirs did not fit."""
 
     def __init__(
         self,
@@ -284,10 +292,12 @@ class ReplayMessagesRequest(_message.Message):
         validate_only: _builtins.bool = ...,
         request_id: _builtins.str = ...,
         to_endpoint: _builtins.int = ...,
+        name_full_tenants: _builtins.bool = ...,
+        full_tenants: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_tenant", b"_tenant", "end_time", b"end_time", "key", b"key", "start_time", b"start_time", "tenant", b"tenant"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_tenant", b"_tenant", "destination", b"destination", "end_time", b"end_time", "key", b"key", "message_id", b"message_id", "request_id", b"request_id", "start_time", b"start_time", "tenant", b"tenant", "to_endpoint", b"to_endpoint", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_tenant", b"_tenant", "destination", b"destination", "end_time", b"end_time", "full_tenants", b"full_tenants", "key", b"key", "message_id", b"message_id", "name_full_tenants", b"name_full_tenants", "request_id", b"request_id", "start_time", b"start_time", "tenant", b"tenant", "to_endpoint", b"to_endpoint", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__key: _TypeAlias = _typing.Literal["key"]  # noqa: Y015
     _WhichOneofArgType__key: _TypeAlias = _typing.Literal["_key", b"_key"]  # noqa: Y015
@@ -310,10 +320,14 @@ class ReplayMessagesResponse(_message.Message):
     OLDEST_TIME_FIELD_NUMBER: _builtins.int
     EVICTED_TIME_FIELD_NUMBER: _builtins.int
     TO_ENDPOINT_FIELD_NUMBER: _builtins.int
+    FULL_TENANTS_FIELD_NUMBER: _builtins.int
+    REFUSAL_FIELD_NUMBER: _builtins.int
     messages: _builtins.int
     """Number of messages queued again. With `validate_only`, the number that would be."""
     to_endpoint: _builtins.int
     """As in the request, from nodes that know that field."""
+    refusal: _builtins.str
+    """Only between nodes: why the first of those did not fit."""
     @_builtins.property
     def oldest_time(self) -> _timestamp_pb2.Timestamp:
         """How far back a replay reaches: when the broker accepted the oldest kept message of the
@@ -326,6 +340,10 @@ class ReplayMessagesResponse(_message.Message):
         before `keep_delivered` had passed, as `keep_delivered_bytes_max` was reached.
         """
 
+    @_builtins.property
+    def full_tenants(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Only between nodes: the tenants of which some messages did not fit."""
+
     def __init__(
         self,
         *,
@@ -333,10 +351,12 @@ class ReplayMessagesResponse(_message.Message):
         oldest_time: _timestamp_pb2.Timestamp | None = ...,
         evicted_time: _timestamp_pb2.Timestamp | None = ...,
         to_endpoint: _builtins.int = ...,
+        full_tenants: _abc.Iterable[_builtins.str] | None = ...,
+        refusal: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["evicted_time", b"evicted_time", "oldest_time", b"oldest_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicted_time", b"evicted_time", "messages", b"messages", "oldest_time", b"oldest_time", "to_endpoint", b"to_endpoint"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicted_time", b"evicted_time", "full_tenants", b"full_tenants", "messages", b"messages", "oldest_time", b"oldest_time", "refusal", b"refusal", "to_endpoint", b"to_endpoint"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from copy import deepcopy
-from itertools import product
 from typing import Any
 
 import grpc
@@ -41,6 +40,7 @@ from spillway.v1.message_pb2 import Message
 
 PAGE, PAGE_BYTES = 256, 64 << 10  # that are read and queued at a time
 PILE_BYTES_MAX = 32 << 20  # of a tenant's backlog and dead letters in one shard, to which a customer's replay adds nothing
+FULL_TENANTS_MAX = 4096  # that a replay goes on without after a move; their names must fit into a request
 REMEMBER_MS = 3_600_000
 EARLY_SECONDS, EARLY_PART = 1.0, 0.1  # by the less of which a replay ends before the caller's deadline, to say how to go on
 STREAM = -1 << 32  # replays take turns with producers as one more stream
@@ -59,6 +59,9 @@ class Replay:
     async def ReplayMessages(self, request: pb.ReplayMessagesRequest, context: Any) -> pb.ReplayMessagesResponse:
         """See admin_service.proto."""
         await self._check(request)
+        if not self._shards.peer:
+            request.name_full_tenants = True
+            request.ClearField("full_tenants")
         request.request_id = request.request_id or str(self._context.random())
         if not request.HasField("end_time"):  # or it would chase new deliveries
             request.end_time.FromMilliseconds(self._context.now_ms() + 1)
@@ -69,21 +72,22 @@ class Replay:
         async def once() -> None:
             total.Clear()
             refused: Exception | None = None
-            refused_in = request
             plan = await self._shards.plan(context)
-            for span, (node, numbers) in product(self._spans(request), plan.items()):
-                if refused is not None and span is not refused_in:  # later messages must not overtake
-                    break
-                refused_in = span
-                for number in numbers:
+            for span in self._spans(request):
+                span.full_tenants.extend(total.full_tenants)  # their later messages must not overtake
+                for node, number in [(node, number) for node, numbers in plan.items() for number in numbers]:
                     try:
                         _add(total, await (self._replay(number, span) if node == self._shards.own else self._ask(node, number, span)))
                     except (TooMuch, grpc.aio.AioRpcError) as error:
                         if not is_exhausted(error):
                             raise
                         refused = refused or error  # other shards have other tenants
-            if refused is not None:
-                raise refused
+                if refused is not None:  # it does not say whose messages are missing
+                    raise refused
+                if len(total.full_tenants) > FULL_TENANTS_MAX:
+                    raise _incomplete(request, total.refusal)
+            if total.refusal and not (self._shards.peer and request.name_full_tenants):
+                raise _incomplete(request, total.refusal)
 
         left = None if self._shards.peer or request.validate_only else context.time_remaining()
         try:
@@ -140,16 +144,18 @@ class Replay:
         return await call(request)
 
     async def _replay(self, number: int, request: pb.ReplayMessagesRequest) -> pb.ReplayMessagesResponse:
-        """Queues the chosen messages of a shard, each page after the one before is stored. Raises Unavailable. Raises TooMuch at the end if
-        some did not fit."""
-        part, after, refusal = pb.ReplayMessagesResponse(), b"", None
+        """Queues the chosen messages of a shard, each page after the one before is stored. The response names the tenants of
+        which some did not fit. Raises Unavailable, TooMuch."""
+        part, after = pb.ReplayMessagesResponse(), b""
+        left_out = {f"{request.destination}\0{tenant}".encode() for tenant in request.full_tenants}
         unchecked = UNHURRIED.get() and not request.validate_only
         while True:
             async with self._shards.page():
                 page = self._page(number, gate_of(request), after)
                 tags = self._shards.led_here(number).state.uid_tags
                 chosen = [(key, place, row) for key, row in page
-                          if _fits(request, place := uid(number, sequence := sequence_of(key), tags.of(sequence)), row)]
+                          if _fits(request, place := uid(number, sequence := sequence_of(key), tags.of(sequence)), row)
+                          and not (left_out and tenant_subject_of(row.queue) in left_out)]
             if not page:
                 break
             if request.to_endpoint and any(self._shards.shard_of(_queue_of_copy(request, row)) != number for _, _, row in chosen):
@@ -163,13 +169,13 @@ class Replay:
             found.oldest_time.FromMilliseconds(min(row.enqueue_ms for _, row in page))
             _add(part, found)
             if chosen and not request.validate_only and (full := await self._queue(number, request, chosen)):
-                refusal = refusal or next(iter(full.values()))
-                if (last := tenant_subject_of(page[-1][1].queue)) + _suffix(request) in full:  # rows are sorted by tenant
-                    after = numbered_key(KEPT, last, (1 << 64) - 1)
+                subjects = [one.removesuffix(_suffix(request)) for one in full]
+                left_out.update(subjects)
+                _add(part, pb.ReplayMessagesResponse(full_tenants=[one.partition(b"\0")[2].decode() for one in subjects],
+                                                     refusal=next(iter(full.values()))))
+            if (last := tenant_subject_of(page[-1][1].queue)) in left_out:  # rows are sorted by tenant
+                after = numbered_key(KEPT, last, (1 << 64) - 1)
 
-        if refusal:
-            raise TooMuch(f"the replay is incomplete: {refusal}. The copies that fit stay queued. When they are delivered, repeat it "
-                          f"{_how_to_go_on(request)}")
         evicted_ms = self._shards.led_here(number).state.kept.dropped_ms(gate_of(request))
         expired_ms = self._context.now_ms() - self._context.policy(request.destination.encode()).keep_delivered_ms
         if evicted_ms > max(0, expired_ms, _ms(request.start_time) - 1):  # what was accepted later was also delivered later
@@ -262,12 +268,20 @@ def _queue_of_copy(request: pb.ReplayMessagesRequest, row: KeptRow) -> bytes:
     return b"%b%b\0%b" % (subject, _suffix(request), key)
 
 
+def _incomplete(request: pb.ReplayMessagesRequest, refusal: str) -> TooMuch:
+    return TooMuch(f"the replay is incomplete: {refusal}. The copies that fit stay queued. When they are delivered, repeat it "
+                   f"{_how_to_go_on(request)}")
+
+
 def _how_to_go_on(request: pb.ReplayMessagesRequest) -> str:
     return f"within an hour of its start with request_id (--request-id) {request.request_id!r} to queue only the rest"
 
 
 def _add(total: pb.ReplayMessagesResponse, part: pb.ReplayMessagesResponse) -> None:
     total.messages += part.messages
+    if part.refusal:
+        total.refusal = total.refusal or part.refusal
+        total.full_tenants[:] = sorted({*total.full_tenants, *part.full_tenants})[:FULL_TENANTS_MAX + 1]
     if part.HasField("oldest_time") and (not total.HasField("oldest_time") or _ms(part.oldest_time) < _ms(total.oldest_time)):
         total.oldest_time.CopyFrom(part.oldest_time)
     if _ms(part.evicted_time) > _ms(total.evicted_time):

@@ -7,13 +7,16 @@ import pytest
 from spillway.broker.core import rows
 from spillway.broker.core.directory import Colocated
 from spillway.broker.core.shard import Shard, queues
+from spillway.broker.errors import TooMuch
 from spillway.broker.runtime.jobs.moves.restored import fit
+from spillway.broker.services.rpc.shard_leaders import ShardLeaders, parse_shards
+from spillway.broker.serving import admin_service
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.history_pb2 import ReplayMessagesRequest
 from spillway.v1.queue_service_pb2 import OUTCOME_REJECT, ProduceRecord
 
 from tests.unit.broker.hub import HOME, KEY, stored
-from tests.unit.broker.node_world import Refused, payloads
+from tests.unit.broker.node_world import Context, Refused, payloads
 
 BODY = b"x" * 1000
 
@@ -71,6 +74,44 @@ async def test_sequences_tokens_and_replays_keep_their_order_across_moves(hub, d
     assert runs == sorted(runs, key=lambda run: run.fencing_token) == sorted(runs, key=lambda run: run.messages[0].sequence)
     await hub.ask("ReplayMessages", ReplayMessagesRequest(destination="a"))
     assert payloads(await drain("a")) == [b"0", b"1", b"2", b"3"]
+
+
+@pytest.mark.parametrize("elsewhere", [False, True])
+@pytest.mark.parametrize("full_max", [1, 0])
+async def test_a_full_budget_before_a_move_holds_up_only_its_own_tenants_replay(hub, drain, monkeypatch, elsewhere, full_max):
+    """If too many tenants are full, all wait, and still none is overtaken."""
+    monkeypatch.setattr("spillway.broker.services.admin.replay.FULL_TENANTS_MAX", full_max)
+    for tenant, payload in ("full", BODY * 2), ("full", BODY * 2), ("t", b"0"), (None, None), ("full", b"last"), ("t", b"1"):
+        await (hub.put("s", payload, tenant=tenant, key=KEY) if tenant else move(hub, destinations=["a"], undo=True))
+        await drain("a")
+        hub.tick(1)
+    await hub.ask("UpdateDestination", pb.UpdateDestinationRequest(destination={
+        "name": "a", "policy": {"keep_delivered": {"seconds": 3600}, "tenant_endpoints_max": 2, "tenant_retention": {"bytes_max": 3500}}}))
+
+    async def plan(self, context):
+        return {self.own: context.numbers} if self.peer else {"n2": [1, 2]}
+
+    async def at(self, node, method, request, timeout, metadata):
+        context = Context()
+        context.numbers = parse_shards(metadata[0][1])
+        try:
+            return await admin_service(hub.node, peer=True).ReplayMessages(request, context)
+        except Refused as error:
+            raise TooMuch(str(error)) from None
+
+    async def replayed():
+        runs = await drain("a")
+        return [payloads([run for run in runs if run.tenant == tenant]) for tenant in ("full", "t")]
+
+    if elsewhere:
+        monkeypatch.setattr(ShardLeaders, "plan", plan)
+        monkeypatch.setattr(ShardLeaders, "at", at)
+    with pytest.raises(Refused, match=r"RESOURCE_EXHAUSTED.*tenant 'full'.*'once'"):
+        await hub.ask("ReplayMessages", ReplayMessagesRequest(destination="a", request_id="once"))
+    assert await replayed() == [[BODY * 2], [b"0", b"1"][:1 + full_max]]
+    hub.tick(1000)
+    await hub.ask("ReplayMessages", ReplayMessagesRequest(destination="a", request_id="once"))
+    assert await replayed() == [[BODY * 2, b"last"], [b"1"][full_max:]]
 
 
 async def test_a_replay_fills_a_further_endpoint_only_with_what_lies_in_its_shards(hub, drain):
