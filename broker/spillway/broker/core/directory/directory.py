@@ -144,6 +144,15 @@ class Directory:
         route = self.routes.get(EVENTS)
         return set() if route is None else {target.destination for one in self.routes_from(route) for target in one.targets}
 
+    def has_only_events(self, subject: bytes) -> bool:
+        """Returns whether `destination NUL tenant` has the events about a destination, and no route brings a customer's there."""
+        destination, _, tenant = subject.decode().partition("\0")
+        if tenant not in self.destinations or not (destination == EVENTS or self._has_events(destination, tenant)):
+            return False
+        own = {EVENTS, *self.event_targets()}
+        return not any(target.destination == destination for route in self.routes.values() if route.source not in own
+                       for one in self.routes_from(route) for target in one.targets)
+
     def _has_events(self, destination: str, tenant: str) -> bool:
         return tenant in self.destinations and destination in self.event_targets()
 

@@ -53,6 +53,8 @@ class Context:
     feature: Callable[[int], bool] = lambda level: True
     """Returns whether the cluster is at a feature level."""
     colocation: Colocation = field(default_factory=Colocation)
+    has_only_events: Callable[[bytes], bool] = lambda subject: False
+    """See `Directory`. Those events have no key, and stay when a customer of their tenant's name is erased."""
 
     def now_ms(self) -> int:
         """Returns milliseconds since 1970: the time that goes into log entries."""

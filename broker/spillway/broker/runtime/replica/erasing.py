@@ -27,10 +27,11 @@ _NO_OPTION = Option(0, 0, b"", 0)
 class Erasing:
     """Works for one shard while this node leads it."""
 
-    def __init__(self, state: Shard, policy: Callable[[bytes], Policy]) -> None:
+    def __init__(self, state: Shard, policy: Callable[[bytes], Policy], has_only_events: Callable[[bytes], bool]) -> None:
         self._state = state
         self._erasures = state.erasures
         self._policy = policy
+        self._has_only_events = has_only_events
         self.waiting: deque[tuple[list[Step], asyncio.Future[None]]] = deque()
         self._ending: list[bytes] = []  # tenants
 
@@ -97,7 +98,7 @@ class Erasing:
         marks = self._erasures.marks_on(tenant, key)
         if b"#" in tenant and (owner := owner_of(self._policy(destination), tenant.decode()).encode()) != tenant:
             marks += self._erasures.marks_on(owner, key)
-        return marks
+        return [] if marks and not key and self._has_only_events(destination + b"\0" + tenant) else marks
 
     def _without_erased(self, attempted: Attempted) -> Attempted | None:
         """Dispatchers report attempts seconds later, so some come after their erasure."""

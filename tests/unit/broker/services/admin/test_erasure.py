@@ -653,3 +653,25 @@ async def test_an_id_of_a_deleted_destination_is_forgotten_by_budgets_and_rows(w
     digests = [shard.state.digest() for shard in world.node.shards.values()]
     stored(world)
     assert [shard.state.digest() for shard in world.node.shards.values()] == digests
+
+
+@pytest.mark.parametrize("routed", [False, True])
+async def test_a_tenant_that_is_named_like_a_destination_leaves_the_events_about_that(world, routed):
+    """A target that also gets a customer's events cannot tell them from those, so there the erasure wins."""
+    events = "spillway.events"
+    name = "alerts" if routed else events
+    await world.admin("CreateDestination", admin.CreateDestinationRequest(destination={"name": name, "policy": KEEP}))
+    if routed:
+        await world.admin("CreateRoute", admin.CreateRouteRequest(route={"source": events, "targets": [
+            {"destination": name}, {"destination": "u"}]}))
+    consumer = world.consumer(100, 1 << 20, name)
+    await world.put(events, b"kept", tenant="d", key="")
+    assert payloads(await world.drain(consumer)) == [b"kept"]
+    world.node.scheduler.unsubscribe(consumer)
+    await world.put(events, b"before", tenant="d", key="")
+    await world.put(name, b"a user's", tenant="d", key=ADA)
+    await erase(world, "", "d", suppress=True)
+    await world.put(events, b"after", tenant="d", key="")
+    await world.put(name, b"a user's", tenant="d", key=ADA)
+    await world.admin("ReplayMessages", history.ReplayMessagesRequest(destination=name))
+    assert sorted(payloads(await world.drain(world.consumer(100, 1 << 20, name, "u")))) == [b"after", b"before", b"kept"]

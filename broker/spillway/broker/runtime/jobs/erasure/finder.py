@@ -68,7 +68,7 @@ class Finder:
                 yield []
         for subjects in self.subjects_with(rows.ATTEMPTS):
             yield [Found(key, x.ATTEMPTS, subject, attempt) for subject in subjects for attempt in self._state.attempts.stored(subject)
-                   if (key := self._meant(Attempt.FromString(attempt).key.encode())) is not None]
+                   if (key := self._meant(subject, Attempt.FromString(attempt).key.encode())) is not None]
 
     def batch_answers(self) -> Iterator[list[tuple[bytes, bytes, bytes]]]:
         """Finds (subject, attempt, the same redacted). The attempt of a batch has one of its keys, but the answer may name any."""
@@ -81,7 +81,8 @@ class Finder:
     def settings(self) -> Iterator[list[Found]]:
         """Finds the settings of a whole tenant, in destinations and on routes."""
         for subjects in self.subjects_with(rows.SETTINGS) if self._whole else ():
-            yield [Found(x.WHOLE, x.SETTINGS, subject) for subject in subjects if self._state.settings.get(subject)]
+            yield [Found(x.WHOLE, x.SETTINGS, subject) for subject in subjects
+                   if self._state.settings.get(subject) and not self._context.has_only_events(subject)]
 
     def subjects(self, destination: bytes) -> list[bytes]:
         """Returns the subjects of the tenant and its further endpoints."""
@@ -120,6 +121,8 @@ class Finder:
     def _in_queues(self, subject: bytes, key: bytes, names: list[bytes]) -> Iterator[list[Found]]:
         if self._is_foreign(subject):
             names = [name for name in names if any(_is_unnamed(one.body) for one in self._queue_page(name, -1, 1))]
+        elif self._whole:
+            names = [name for name in names if self._meant(subject, key_of(name)) is not None]
         yield [Found(key, x.MESSAGES, name) for name in names]
         if self._read is None:
             return
@@ -171,7 +174,7 @@ class Finder:
     def _among(self, subject: bytes, kind: int, page: Iterable[tuple[bytes, rows.DeadRow | rows.KeptRow]]) -> list[Found]:
         found, foreign = [], self._is_foreign(subject)
         for name, row in page:
-            if (key := self._meant(key_of(row.queue))) is not None and (not foreign or _is_unnamed(row.body)):
+            if (key := self._meant(subject, key_of(row.queue))) is not None and (not foreign or _is_unnamed(row.body)):
                 found.append(Found(key, kind, name))
                 if self._read is not None:
                     self._read(key, row.body)
@@ -181,7 +184,9 @@ class Finder:
         """Returns whether a subject is searched only for records without a tenant."""
         return bool(self._tenant) and subject.endswith(b"\0")
 
-    def _meant(self, key: bytes) -> bytes | None:
+    def _meant(self, subject: bytes, key: bytes) -> bytes | None:
+        if not key and self._context.has_only_events(subject):
+            return None
         return x.WHOLE if self._whole else key if key in self._keys else None
 
 

@@ -236,7 +236,8 @@ class Steps:
 
         keeping = state.kept.destinations()
         async for subjects in led.pages([subject for one in keeping[i:i + LOOKS] for subject in finder.subjects(one)
-                                         if state.kept.has_list(subject)] for i in range(0, len(keeping), LOOKS)):
+                                         if state.kept.has_list(subject) and self._is_of(subject, tenant)]
+                                        for i in range(0, len(keeping), LOOKS)):
             if subjects:
                 await led.propose(x.Remove(name, order, subjects=subjects))
 
@@ -254,7 +255,8 @@ class Steps:
 
     def _is_of(self, subject: bytes, tenant: str) -> bool:
         destination, has_tenant, name = subject.partition(b"\0")
-        return bool(has_tenant) and tenant in (name.decode(), owner_of(self._context.policy(destination), name.decode()))
+        return (bool(has_tenant) and tenant in (name.decode(), owner_of(self._context.policy(destination), name.decode()))
+                and not self._context.has_only_events(subject))
 
     async def _count(self, led: Led, tenant: str, keys: list[bytes], response: pb.TakeStepResponse) -> None:
         await self._flush(led, tenant, keys)
