@@ -184,7 +184,7 @@ class Demo:
         await run("erase", company.customer, f"--key={company.user}", "--yes")
         self.progress.phase = "filling the new tool"
         await run("subscribe", SOURCE, company.customer, NEW_TOOL)
-        await run("replay", NEW_TOOL, company.customer, "--from", self.store, "--since", "90d", "--yes")
+        await run("replay", NEW_TOOL, company.customer, "--whole-tenant", "--from", self.store, "--since", "90d", "--yes")
         self.progress.phase = "scrubbing"  # only now, to show that the replay itself leaves the user out
         await run("scrub", self.store)
 

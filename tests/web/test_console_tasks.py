@@ -161,7 +161,7 @@ def test_send_these_again(page, server):
         until(lambda: copies("hooks", "hooli") == 10)
 
     page.visit("event", id="hooli-0", tenant="hooli")
-    change(page, "Send again", "adds 1 message", "Queued 1 message")
+    change(page, "Send again", "adds 1 message", "Queued 1 message again. A filter may still skip it.")
     until(lambda: copies("analytics", "hooli") == 7)
 
 

@@ -197,7 +197,7 @@ def test_a_customer_sends_failed_and_delivered_events_again(page, server):
     follow(page, "analytics")
     change(page, "Send all again", "sends 1 failed event again", "1 event will be sent again")
     until(lambda: requests() == 5)
-    change(page, "Replay", "sends 3 delivered events again", "3 events will be sent again")
+    change(page, "Replay", "sends 3 delivered events again", "3 events will be sent again. A filter may still skip them.")
     until(lambda: requests() == 8)
 
     enter(page, server, "hooli", read_only=True)

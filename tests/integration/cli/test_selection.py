@@ -1,9 +1,11 @@
 """Commands select what they say, whatever the ids are and whichever argument is missing."""
 import json
 import re
+from functools import partial
 
 import pytest
-from spillway.client import sync
+from spillway.client import DeliveryPolicy, Destination, sync
+from spillway.client.endpoints import HttpTarget
 
 from tests.integration.cluster_process import ClusterProcesses
 from tests.shells import passed
@@ -42,7 +44,7 @@ def test_what_a_purge_removes(run, n, words, removed, warning):
     assert warning in err if warning else not err
 
 
-@pytest.mark.parametrize("command", ["purge", "retry", "dead-letter add", "dead-letter purge", "dead-letter redrive"])
+@pytest.mark.parametrize("command", ["purge", "retry", "dead-letter add", "dead-letter purge", "dead-letter redrive", "replay"])
 @pytest.mark.parametrize(("words", "says"), [(["--whole-tenant"], "needs TENANT"), (["acme", "--whole-destination"], "cannot be combined")])
 def test_options_that_disagree_with_the_arguments_are_refused(run, command, words, says):
     code, _, err = run(*command.split(), "d", *words)
@@ -79,3 +81,57 @@ def test_a_pasted_remedy_concerns_its_own_queue(run, node, tmp_path, destination
     assert run(*words)[0] == 0
     letters = json.loads(run("dead-letter", "list", destination, "-o", "json")[1])
     assert [(one["tenant"], one["key"]) for one in letters] == [("acme", key)]
+
+
+@pytest.mark.parametrize("words", ["pause", "park", "resume", "unpark", "retry", "replay --yes", "purge --yes", "dead-letter add --yes",
+                                   "dead-letter purge --yes", "dead-letter redrive", "secret rotate"])
+def test_an_empty_argument_never_selects_everything(run, node, words):
+    """An empty tenant is the one without a name."""
+    name = "empty-" + words.replace(" ", "")
+    with sync.Client(node) as client:
+        admin = client.admin
+        admin.create_destination(Destination(name, DeliveryPolicy(keep_delivered=600)))
+        fill(run, name, "kept", "dead", "stuck")
+        with client.consumer(name) as consumer:
+            for message in [consumer.next_message(30) for _ in range(6)]:
+                {"kept": message.ack, "dead": message.reject, "stuck": partial(message.retry, 3600)}[message.key]()
+        if words in ("resume", "unpark"):
+            admin.pause(name) if words == "resume" else admin.park(name, seconds=600)
+        admin.update_destination(Destination(name, DeliveryPolicy(keep_delivered=600), http=HttpTarget("https://a.example/")))
+
+        def state():
+            stats = admin.destination_stats(name)
+            return (stats.messages, stats.dead_letters, admin.get_destination(name).http, admin.explain(name, "acme", "stuck").cause,
+                    admin.explain(name, "acme", "none").cause)
+
+        before = state()
+        assert run(*words.split(), "")[0] != 0
+        assert run(*words.split(), name, "")[0] != 2
+        run(*words.split(), name, "acme", "")
+        assert state() == before
+
+
+@pytest.mark.parametrize(("words", "warning"), [
+    ("replay --yes", "--whole-destination"), ("replay acme --yes", "--whole-tenant"), ("secret rotate", "--whole-destination"),
+    ("replay --whole-destination --yes", ""), ("replay acme --whole-tenant --yes", ""), ("replay acme --key=k --yes", ""),
+    ("replay --id 1 --yes", ""), ("replay --dry-run", ""), ("secret rotate --whole-destination --overlap 0", ""),
+    ("secret rotate acme", "")])
+def test_replays_and_rotations_warn_if_only_a_missing_argument_selects_all(run, node, words, warning):
+    with sync.Client(node) as client:
+        client.admin.update_destination(Destination("warned", DeliveryPolicy(keep_delivered=600), http=HttpTarget("https://a.example/")),
+                                        create=True)
+    code, _, err = run(*re.sub("^replay|^secret rotate", r"\g<0> warned", words).split())
+    assert code == 0 and (warning in err if warning else "warning" not in err)
+
+
+@pytest.mark.parametrize("words", [
+    "erase acme _ --yes", "erase acme --key _ --yes", "erase acme --file _ --yes", "unsuppress acme _",
+    "replay intact --id _ --yes", "replay intact --since _ --yes", "replay intact --until _ --yes", "replay intact --from _ --yes",
+    "dead-letter purge intact --receipt _ --yes", "dead-letter redrive intact --receipt _", "destination delete _ --yes",
+    "route delete _", "token revoke _", "token create t --read _", "token link acme --destination _", "token link _",
+    "secret rotate intact acme --whole-destination"])
+def test_other_empty_arguments_are_refused(run, words):
+    """`_` stands for an empty one."""
+    fill(run, "intact", "k")
+    code, _, err = run(*("" if word == "_" else word for word in words.split()))
+    assert code != 0 and "No such" not in err

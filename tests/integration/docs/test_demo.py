@@ -15,4 +15,4 @@ def test_demo() -> None:
     assert done.returncode == 0, done.stdout + done.stderr
     assert "SIGKILL to" in done.stdout and "started again" in done.stdout and done.stdout.rstrip().endswith("PASSED"), done.stdout
     assert ": 0 in new-tool, 0 in the archive" in done.stdout and "of erased users left out" in done.stdout, done.stdout
-    assert "$ spillway replay new-tool tenant-000 --from spillway-archive --since 90d --yes" in done.stdout, done.stdout
+    assert "$ spillway replay new-tool tenant-000 --whole-tenant --from spillway-archive --since 90d --yes" in done.stdout, done.stdout

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from spillway.cli.commands.archive import MAY_SKIP, Typed, may_be_skipped, replay_from, typed_time
 from spillway.cli.frame.running import confirmed, run_admin
+from spillway.cli.frame.selection import KeyOption, WholeDestination, WholeTenant, selected_key
 from spillway.cli.options.shared import (
     HERE,
     Connection,
@@ -109,11 +110,14 @@ def counts(
 
 
 @command(app, examples=("spillway replay billing acme --id evt-17 --yes", "spillway replay billing acme --since 2h --until 30m --dry-run",
-                        "spillway replay billing acme --from ./spillway-archive --since 90d --yes"))
+                        "spillway replay billing acme --whole-tenant --from ./spillway-archive --since 90d --yes"))
 def replay(
     destination: DestinationName,
     tenant: TenantName = None,
     key: KeyName = None,
+    key_option: KeyOption = None,
+    whole_tenant: WholeTenant = False,
+    whole_destination: WholeDestination = False,
     message_id: Annotated[str | None, typer.Option("--id", help="Only the message with this id, as `spillway attempts` shows it.")] = None,
     since: Annotated[Typed | None, typer.Option(parser=typed_time, metavar="TIME", help=(
         "Only those produced since: 2030-01-31T08:00:00Z, @1896076800 (Unix time), or 2h (ago)."))] = None,
@@ -121,7 +125,8 @@ def replay(
         "Only those produced before this time."))] = None,
     request_id: Annotated[str, typer.Option(metavar="ID", help="Continue a replay that stopped within the last hour.")] = "",
     to_endpoint: Annotated[int | None, typer.Option(min=2, max=TENANT_ENDPOINTS_MAX, metavar="N", help=(
-        "Send the tenant's messages to its further endpoint TENANT#N."))] = None,
+        "Send the tenant's messages to its further endpoint TENANT#N. Without --from, that ignores the filter of the endpoint's "
+        "subscription, and needs a colocated destination."))] = None,
     store: Annotated[str | None, typer.Option("--from", metavar="STORE", help=(
         "Send the events of this archive, in the bulk lane. The same command continues a replay that stopped."))] = None,
     queued_max: Annotated[int | None, typer.Option(min=1, metavar="N", help=(
@@ -144,6 +149,7 @@ def replay(
         raise typer.BadParameter(f"it works only {'with' if store is None else 'without'} --from", param_hint=flag)
     if to_endpoint and (tenant is None or tenant.endswith(ENDPOINT_SUFFIXES)):
         raise typer.BadParameter("it needs the tenant that owns the endpoint, without '#'", param_hint="--to-endpoint")
+    key = selected_key(tenant, key, key_option, whole_tenant, whole_destination, warns=yes and not dry_run and message_id is None)
     target = f"{tenant}#{to_endpoint}" if to_endpoint else tenant
     if store is not None:
         replay_from(store, destination, target, key, since, until, queued_max=queued_max, restart=restart, skip_damaged=skip_damaged,
@@ -155,6 +161,9 @@ def replay(
         call = partial(admin.replay, destination, tenant, key, since=since.moment if since else None, until=until.moment if until else None,
                        message_id=message_id or "", request_id=request_id, to_endpoint=to_endpoint or 0)
         what = subject(destination, target, key)
+        if to_endpoint:
+            remark(f"warning: {target!r} gets the kept messages of {tenant!r} whatever the filter of its subscription; only a replay "
+                   "from an archive (--from) obeys that filter")
         count = await call(dry_run=dry_run or not yes)
         if count.oldest_time is None and tenant and await _owner_has_kept(admin, destination, tenant):
             remark(f"spillway: nothing is kept for {what}; to fill it with what its owner got, name the owner and add --to-endpoint "

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 from spillway.cli.frame.running import connect, run_admin, run_async
+from spillway.cli.frame.selection import selected_key
 from spillway.cli.options.shared import HERE, Connection, DestinationName, DryRun, Format, Output, command, seconds
 from spillway.cli.output.formatting import subject, when
 from spillway.cli.output.json_values import plain
@@ -20,11 +21,13 @@ app = typer.Typer(no_args_is_help=True, help="Rotates signing secrets, and seals
 KeyFile = Annotated[Path, typer.Argument(help="The file of private keys, which dispatchers get as --seal-keys.", metavar="FILE")]
 
 
-@command(app, examples=("spillway secret rotate billing", "spillway secret rotate hooks acme --overlap 7d",
+@command(app, examples=("spillway secret rotate billing --whole-destination", "spillway secret rotate hooks acme --overlap 7d",
                         "spillway secret rotate hooks acme --overlap 0"))
 def rotate(
     destination: DestinationName,
     tenant: Annotated[str | None, typer.Argument(help="The tenant; without it, the destination's own secret.", metavar="TENANT")] = None,
+    whole_destination: Annotated[bool, typer.Option("--whole-destination", help=(
+        "The destination's own secret, which its tenants share."))] = False,
     overlap: Annotated[float | None, typer.Option(parser=seconds, metavar="DURATION", show_default="24h", help=(
         "How long the present secrets go on signing; 0 ends them at once."))] = None,
     output: Format = Output.TABLE,
@@ -33,6 +36,7 @@ def rotate(
     """Makes a new signing secret and prints it. The present ones sign beside it for the overlap, and then stop by themselves.
 
     Standard output has only the secret. If nodes seal secrets, it is not shown again."""
+    selected_key(tenant, None, None, False, whole_destination, warns=tenant is None)
 
     async def work(admin: Admin) -> int:
         made = await admin.rotate_signing_secret(destination, tenant, overlap=overlap)

@@ -92,13 +92,17 @@ export const remove = (subject, only) => ({
   did: (answer) => `Removed ${plural(answer.dead_letters, "dead letter")}.`,
 });
 
+/** Returns what follows the count of a replay. Filters judge messages only when they are delivered. */
+export const maySkip = (count) => (Number(count) ? ` A filter may still skip ${Number(count) === 1 ? "it" : "them"}.` : "");
+const queuedAgain = (answer) => `Queued ${plural(answer.messages, "message")} again.${maySkip(answer.messages)}`;
+
 export const sendAgain = (subject, id) => ({
   ...change("resend", subject, "Send again", "ReplayMessages"),
   ...counting("messages", "This message is no longer kept.", (count) =>
     `This adds ${plural(count, "message")} with the id “${name(id)}” to the bulk lane of ${subjectName(subject)}.`),
   request: () => ({ ...subject, message_id: id }),
   command: () => command("replay", wordsOf(subject), { "--id": id }),
-  did: (answer) => `Queued ${plural(answer.messages, "message")} again.`,
+  did: queuedAgain,
 });
 
 function span({ start_time: start, end_time: end }) {
@@ -117,5 +121,5 @@ export const replay = (subject) => ({
     { key: "end_time", label: "Accepted before (UTC)", kind: "time", help: "If empty, until now" }],
   request: ({ values }) => ({ ...subject, ...span(values) }),
   command: ({ values }) => command("replay", wordsOf(subject), { "--since": span(values).start_time, "--until": span(values).end_time }),
-  did: (answer) => `Queued ${plural(answer.messages, "message")} again.`,
+  did: queuedAgain,
 });

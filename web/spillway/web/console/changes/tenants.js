@@ -68,7 +68,8 @@ export const rotate = (subject) => ({
     help: "How long the present secrets go on signing beside the new one; 0 ends them at once" }],
   request: ({ values }) => ({ ...subject, overlap: /^\d+$/.test(values.overlap.trim()) ? Number(values.overlap) : values.overlap.trim() }),
   check: dryRun,
-  command: ({ values }) => command("secret rotate", wordsOf(subject), { "--overlap": values.overlap.trim() }),
+  command: ({ values }) => command("secret rotate", wordsOf(subject), {
+    "--whole-destination": subject.tenant === undefined, "--overlap": values.overlap.trim() }),
   says: () => `Requests for ${subjectName(subject)} are signed with a new secret, too. Give it to the receiver within the overlap.`,
   did: (answer) => html`
     <${Copyable} label="The new secret" text=${answer.signing_secret} />

@@ -79,7 +79,7 @@ export const putBack = (subject, only) => ({
 
 const replaying = {
   ...deliveries.counting("messages", "No such event is kept.", (count) => `This sends ${plural(count, "delivered event")} again.`),
-  did: (answer) => SENT_AGAIN(answer.messages),
+  did: (answer) => SENT_AGAIN(answer.messages) + deliveries.maySkip(answer.messages),
 };
 
 export const sendAgain = (subject, id) => ({ ...deliveries.sendAgain(subject, id), ...replaying });
