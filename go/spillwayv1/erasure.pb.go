@@ -110,8 +110,11 @@ type Erasure struct {
 	LinkedKeys []string `protobuf:"bytes,11,rep,name=linked_keys,json=linkedKeys,proto3" json:"linked_keys,omitempty"`
 	// Whether there are more of those. The keys of a request share room for 8000. Since 0.6.0.
 	MoreLinkedKeys bool `protobuf:"varint,12,opt,name=more_linked_keys,json=moreLinkedKeys,proto3" json:"more_linked_keys,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// In a dry run: whether an event has this key as its `userId`. If another user's events link to such
+	// a key, it may well be another person. Since 0.6.0.
+	Identified    bool `protobuf:"varint,13,opt,name=identified,proto3" json:"identified,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Erasure) Reset() {
@@ -224,6 +227,13 @@ func (x *Erasure) GetLinkedKeys() []string {
 func (x *Erasure) GetMoreLinkedKeys() bool {
 	if x != nil {
 		return x.MoreLinkedKeys
+	}
+	return false
+}
+
+func (x *Erasure) GetIdentified() bool {
+	if x != nil {
+		return x.Identified
 	}
 	return false
 }
@@ -771,7 +781,7 @@ var File_spillway_v1_erasure_proto protoreflect.FileDescriptor
 
 const file_spillway_v1_erasure_proto_rawDesc = "" +
 	"\n" +
-	"\x19spillway/v1/erasure.proto\x12\vspillway.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\xcd\x03\n" +
+	"\x19spillway/v1/erasure.proto\x12\vspillway.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\xed\x03\n" +
 	"\aErasure\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12/\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x19.spillway.v1.ErasureStateR\x05state\x12\x1e\n" +
@@ -789,7 +799,10 @@ const file_spillway_v1_erasure_proto_rawDesc = "" +
 	" \x01(\x04R\bsettings\x12\x1f\n" +
 	"\vlinked_keys\x18\v \x03(\tR\n" +
 	"linkedKeys\x12(\n" +
-	"\x10more_linked_keys\x18\f \x01(\bR\x0emoreLinkedKeys\"\x9e\x01\n" +
+	"\x10more_linked_keys\x18\f \x01(\bR\x0emoreLinkedKeys\x12\x1e\n" +
+	"\n" +
+	"identified\x18\r \x01(\bR\n" +
+	"identified\"\x9e\x01\n" +
 	"\fEraseRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x12\n" +
 	"\x04keys\x18\x02 \x03(\tR\x04keys\x12!\n" +

@@ -132,9 +132,9 @@ class Archive:
         await self.store.delete(one.index_path)
         await self.store.delete(one.path)
 
-    async def expire(self, hour: str, dry_run: bool) -> list[Object]:
+    async def expire(self, hour: str, dry_run: bool, on_damage: OnDamage) -> list[Object]:
         """Removes the objects of an hour without reading them, and the indexes of those that a rule has removed. Returns the objects."""
-        found = await self.objects(hour, lambda _: None)
+        found = await self.objects(hour, on_damage)
         if not dry_run:
             for path in [*await self.store.list(f"index/{hour}"), *(one.path for one in found)]:
                 await self.store.delete(path)

@@ -38,14 +38,19 @@ class Report:
 
 
 async def expire(archive: Archive, before_ms: int, report: Report, dry_run: bool = False) -> int:
-    """Removes the hours that have ended before a time, and returns where the rest begins. A bucket's rules cannot do that for a
-    rewritten object: they count from its creation. Raises ArchiveError, StoreError."""
+    """Removes the hours that have ended before a time, and returns from when on events may be left. A bucket's rules cannot do that
+    for a rewritten object: they count from its creation. Raises ArchiveError, StoreError."""
     await archive.label()
     end_ms = max(before_ms - before_ms % HOUR_MS, 0)
+    stayed = False
     if end_ms:
         async for hour in archive.hours(0, end_ms, report.add):
-            report.expired += sum(one.lines for one in await archive.expire(hour, dry_run))
-    return end_ms
+            try:
+                report.expired += sum(one.lines for one in await archive.expire(hour, dry_run, report.add))
+            except StoreError as error:  # such as a legal hold, which must not keep erased users in other objects
+                report.add(error)
+                stayed = True
+    return 0 if stayed else end_ms
 
 
 async def scrub(admin: Admin, archive: Archive, report: Report, dry_run: bool = False, since_ms: int = 0) -> None:
@@ -81,7 +86,11 @@ async def scrub(admin: Admin, archive: Archive, report: Report, dry_run: bool = 
                     continue
                 if not dry_run:
                     await archive.write(kept)
-                    await archive.delete(one)
+                    try:
+                        await archive.delete(one)
+                    except StoreError as error:
+                        report.add(error)
+                        continue
                 report.rewritten += 1
                 report.events += one.lines - len(kept)
 

@@ -229,6 +229,7 @@ class Erasure:
     settings: int  # for how many endpoints and routes the tenant had some
     linked_keys: tuple[str, ...] = ()  # in a dry run: other ids in the user's `identify` and `alias` events; they are not erased with it
     more_linked_keys: bool = False  # there are more of those than the call had room for; ask for fewer users at once
+    identified: bool = False  # in a dry run: an event has the key as its `userId`
 
 
 @dataclass(frozen=True, slots=True)

@@ -35,7 +35,7 @@ volumes:
 # A new pod on another machine could not mount a ReadWriteOnce volume while the old pod runs.
 strategy: Recreate
 {{- end }}
-# It finishes one write and makes another, and a slow store takes up to 30 s for each call.
+# It finishes one write and makes another, and a slow store takes up to 80 s for each call. If it is killed sooner, the next one repeats that.
 stopSeconds: 90
 tokenSecret: {{ include "spillway.programTokenSecret" (list . "archiver" $a.tokenSecret) | toJson }}
 {{- end }}

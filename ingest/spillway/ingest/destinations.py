@@ -5,6 +5,7 @@ from spillway.client.admin.admin import Admin
 from spillway.client.errors import AlreadyExists, DestinationNotFound, InvalidArgument, NotFound, PermissionDenied
 from spillway.client.model import Destination
 from spillway.client.policy import DeliveryPolicy, NackPolicy
+from spillway.contract.hashing import OVERFLOW_PREFIX
 from spillway.contract.text import arguments
 
 DEDUP_SECONDS = 600.0  # the default of `dedup_window`
@@ -14,7 +15,7 @@ OVERFLOW = DeliveryPolicy(backoff_cap=10.0, dedup_window=24 * 3600.0)
 
 def overflow_of(group: str, target: str) -> str:
     """Returns the name of the overflow. Only processes with the same rules may share one."""
-    return f"kafka.{group}.{target}"
+    return f"{OVERFLOW_PREFIX}{group}.{target}"
 
 
 async def prepare(admin: Admin, target: str, overflow: str) -> None:

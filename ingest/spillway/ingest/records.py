@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, Protocol
 import msgspec
 from spillway.client.model import Record
 from spillway.contract.hashing import UNNAMED as UNNAMED
-from spillway.contract.hashing import binary_key
+from spillway.contract.hashing import binary_key, is_name
 from spillway.contract.limits import HEADERS_BYTES_MAX, HTTP_HEADERS_BYTES_MAX, NAME_BYTES_MAX, PAYLOAD_BYTES_CEILING
 from xxhash import xxh3_64_hexdigest
 
@@ -28,8 +28,7 @@ BINARY = "-bin"  # as in gRPC, a header with this ending has base64
 TOPIC_CHARACTERS_MAX = 160  # in an id, which must also have room for the rest
 SOURCES = "key, header:NAME, field:PATH, key-field:PATH or const:TEXT"
 REGISTRY_PREFIX_BYTES = 5  # a schema registry's serializers begin with a zero byte and the schema's id
-_CONTROL = re.compile("[\x00-\x1f\x7f-\x9f]")
-_NOT_IN_TEXT = re.compile(f"(?![\t\n\r]){_CONTROL.pattern}")
+_NOT_IN_TEXT = re.compile("(?![\t\n\r])[\x00-\x1f\x7f-\x9f]")
 # For a name that is not UTF-8, confluent-kafka returns a list with a hole and also sets an exception. Python turns that into a SystemError,
 # but skips this check in a direct call once it has optimised it, and then crashes on the hole.
 _read_headers = methodcaller("headers")
@@ -244,7 +243,7 @@ def _name(found: bytes) -> str | None:
         text = found.decode()
     except UnicodeDecodeError:
         return None
-    return text if len(found) <= NAME_BYTES_MAX and (text.isprintable() or not _CONTROL.search(text)) else None
+    return text if is_name(text) else None
 
 
 def _headers_of(record: KafkaRecord) -> Headers:

@@ -12,6 +12,7 @@ SEPARATOR = b"\0"
 PART: Final = b"\1"  # an unordered destination has a queue for each message, named by the queue's name, this byte and the message's number
 BULK: Final = b"\1L"  # follows the name of a queue in the bulk lane, which makes that a part of the live one
 DIGEST_BYTES: Final = 16
+OVERFLOW_PREFIX: Final = "kafka."  # begins the name of a destination in which records from Kafka wait
 UNNAMED: Final = "unnamed:"  # begins the id of a record from Kafka that lacks a tenant or a key
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 

@@ -78,6 +78,7 @@ class Erasure(_message.Message):
     SETTINGS_FIELD_NUMBER: _builtins.int
     LINKED_KEYS_FIELD_NUMBER: _builtins.int
     MORE_LINKED_KEYS_FIELD_NUMBER: _builtins.int
+    IDENTIFIED_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The user's key, as in the request; empty for the whole tenant."""
     state: Global___ErasureState.ValueType
@@ -96,6 +97,10 @@ class Erasure(_message.Message):
     """For a whole tenant: for how many endpoints and routes its settings were removed."""
     more_linked_keys: _builtins.bool
     """Whether there are more of those. The keys of a request share room for 8000. Since 0.6.0."""
+    identified: _builtins.bool
+    """In a dry run: whether an event has this key as its `userId`. If another user's events link to such
+    a key, it may well be another person. Since 0.6.0.
+    """
     @_builtins.property
     def request_time(self) -> _timestamp_pb2.Timestamp:
         """When it was requested."""
@@ -125,10 +130,11 @@ class Erasure(_message.Message):
         settings: _builtins.int = ...,
         linked_keys: _abc.Iterable[_builtins.str] | None = ...,
         more_linked_keys: _builtins.bool = ...,
+        identified: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["erase_time", b"erase_time", "request_time", b"request_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "dead_letters", b"dead_letters", "erase_time", b"erase_time", "kept_messages", b"kept_messages", "key", b"key", "linked_keys", b"linked_keys", "messages", b"messages", "more_linked_keys", b"more_linked_keys", "request_time", b"request_time", "settings", b"settings", "state", b"state", "suppressed", b"suppressed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "dead_letters", b"dead_letters", "erase_time", b"erase_time", "identified", b"identified", "kept_messages", b"kept_messages", "key", b"key", "linked_keys", b"linked_keys", "messages", b"messages", "more_linked_keys", b"more_linked_keys", "request_time", b"request_time", "settings", b"settings", "state", b"state", "suppressed", b"suppressed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -110,7 +110,7 @@ async def configure(admin, url):
             Destination("hooks", DeliveryPolicy(tenant_endpoints_max=2, **patient), HttpTarget(url, allow_private_addresses=True)),
             Destination("workers", DeliveryPolicy(lease_seconds=4, dedup_window=3600)),
             Destination("unordered", DeliveryPolicy(ordered=False)), Destination("archive", DeliveryPolicy(ordered=False)),
-            Destination("overflow"), Destination("apart")):
+            Destination("kafka.overflow"), Destination("apart")):
         await admin.create_destination(destination)
     await admin.create_route(Route("track", (*map(RouteTarget, ("batches", "unordered", "archive", "apart")),
                                              RouteTarget("hooks", by_subscription=True))))
@@ -139,7 +139,7 @@ async def plant(client, session, workers):
 
     async with client.producer() as producer:
         await producer.send_many([record("workers", id=ID, dedup_id=ID), record("workers"), record("track", delay=3600),
-                                  record("unordered", ttl=0.001), record("overflow", tenant="", id=f"unnamed:{ID}")])
+                                  record("unordered", ttl=0.001), record("kafka.overflow", tenant="", id=f"unnamed:{ID}")])
         for name, copies in (("track", 1), ("apart", 1000)):  # large values lie in files of their own
             await producer.send(name, json.dumps(PAYLOAD * copies).encode(), tenant=TENANT, key=KEY, lane="bulk")
 

@@ -387,10 +387,17 @@ def test_linked_ids_are_named_and_erased_on_request(run: Run, node: str) -> None
     with sync.Client(node) as client, client.producer() as producer:
         producer.send_many([Record("crm", json.dumps(event).encode(), "links", key) for key, event in (
             ("ada", {"type": "alias", "userId": "ada", "previousId": "old"}), ("old", {"type": "identify", "anonymousId": "phone"}),
-            ("phone", {"type": "page"}), ("bob", {"type": "identify", "anonymousId": "laptop"}), ("laptop", {"type": "page"}))])
+            ("phone", {"type": "page"}), ("bob", {"type": "identify", "anonymousId": "laptop"}), ("laptop", {"type": "page"}),
+            ("mallory", {"type": "alias", "userId": "mallory", "previousId": "eve"}), ("eve", {"type": "track", "userId": "eve"}),
+            *[("robot", {"type": "identify", "anonymousId": f"device-{n}"}) for n in range(101)])])
+
+    code, out, said = run("erase", "links", "--key=mallory", "--linked", "--yes", "-o", "json")
+    assert not code and [one["key"] for one in json.loads(out)] == ["mallory"] and "left out, as it is a userId itself: 'eve'" in said
+    code, _, said = run("erase", "links", "--key=robot", "--linked", "--yes")
+    assert code and "more than 100 ids" in said
 
     assert "link 'ada' to 'old'" in run("erase", "links", "--key=ada", "--dry-run")[2]
     found = done(run("erase", "links", "--key=ada", "--linked", "--suppress", "--yes", "-o", "json"))
     assert [(one["key"], one["messages"], one["suppressed"]) for one in found] == [(key, 1, True) for key in ("ada", "old", "phone")]
     assert "link 'bob' to 'laptop'" in run("erase", "links", "--key=bob", "--yes")[2]
-    assert done(run("erase", "links", "--whole-tenant", "--yes", "-o", "json"))[0]["messages"] == 1
+    assert done(run("erase", "links", "--whole-tenant", "--yes", "-o", "json"))[0]["messages"] == 1 + 1 + 101

@@ -294,6 +294,23 @@ async def test_events_expire_by_their_own_time_though_a_scrub_has_rewritten_them
     assert await erasures.stored(archive)
 
 
+async def test_an_object_under_a_hold_stops_neither_expiry_nor_erasure(archive, monkeypatch):
+    await archive.write([line(T0 + hour * HOUR_MS, i, key=key) for hour in range(3) for i, key in enumerate(("ada", "bob"), 2)])
+    await erasures.put(archive, erasures.NEW, erasures.File("", [erasure("acme", "ada", T0 + 3 * HOUR_MS)]))
+    delete = archive.store.delete
+
+    async def held(path):
+        if "hour=08" in path:
+            raise StoreError(f"{path}: is under a hold")
+        await delete(path)
+
+    monkeypatch.setattr(archive.store, "delete", held)
+    report = Report()
+    await scrub(NoErasures(), archive, report, since_ms=await expire(archive, T0 + 2 * HOUR_MS, report))
+    assert report.expired == 2 and report.unread and await erasures.stored(archive)
+    assert [one.key for (ms, *_), one in await read(archive, ALL._replace(until_ms=T0 + 3 * HOUR_MS)) if ms > T0] == ["bob"]
+
+
 @pytest.mark.parametrize("words", [["6m"], ["0"], ["90d", "--verify"]])
 def test_an_expiry_that_is_not_meant_is_refused(command_line, tmp_path, words):
     code, _, err = command_line("scrub", str(tmp_path), "--expire-after", *words)

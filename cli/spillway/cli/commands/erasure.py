@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import os
+from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -15,6 +16,7 @@ from spillway.cli.output.tables import print_table
 if TYPE_CHECKING:
     from spillway.client import Admin, Erasure
 
+LINKED_MAX = 100  # ids for each user; more are hardly one person's
 LOOK_SECONDS = 20.0  # for a dry run that only warns; it needs every shard, and recording an erasure does not
 
 Tenant = Annotated[str, typer.Argument(help="The tenant.", metavar="TENANT")]
@@ -31,7 +33,7 @@ Users = dict[str, list[str]]
 app = typer.Typer()
 
 
-@command(app, examples=("spillway erase acme --key=user-1 --dry-run", "spillway erase acme --key=user-1 --linked --suppress --yes",
+@command(app, examples=("spillway erase acme --key=user-1 --dry-run", "spillway erase acme --key=user-1 --linked --suppress",
                         "spillway erase acme --whole-tenant --yes"))
 def erase(
     tenant: Tenant,
@@ -68,7 +70,7 @@ def erase(
         elif dry_run or not yes:
             seen = await call(dry_run=True)
         else:
-            seen = await _look(admin, tenant, users) if users else []
+            seen = await _look(admin, tenant, users) if users and not no_wait else []
         _warn(users, seen)
 
         who = _who(tenant, users)
@@ -163,23 +165,31 @@ async def _look(admin: Admin, tenant: str, users: Users) -> list[Erasure]:
 
 
 async def _with_linked(admin: Admin, tenant: str, users: Users) -> list[Erasure]:
-    """Adds the keys that are linked to users, also through other keys, and returns a dry run of all. Raises InvalidArgument."""
+    """Adds the keys that are linked to users, also through other keys, and returns a dry run of all. Raises InvalidArgument.
+
+    Anybody can send an `alias` that names another person. So a key that is some event's `userId` is left out."""
     from spillway.client.errors import InvalidArgument
 
-    seen: dict[str | None, Erasure] = {}
-    while keys := [key for key in _keys(users) if key not in seen]:
-        for key, one in zip(keys, await admin.erase_users(tenant, keys, dry_run=True), strict=True):
-            seen[key] = (await admin.erase_users(tenant, key, dry_run=True))[0] if one.more_linked_keys else one
-            if seen[key].more_linked_keys:
-                raise InvalidArgument("--linked", f"{key!r} is linked to more than {len(seen[key].linked_keys)} ids, so it is hardly one "
-                                                  "person; nothing was erased. Erase it without --linked")
-        known = set(_keys(users))
-        for key in keys:
-            if new := [one for one in seen[key].linked_keys if one not in known]:
-                remark(f"linked to {key!r}, and included: {_quoted(new)}")
-                users.update({one: [one] for one in new})
-                known.update(new)
-    return list(seen.values())
+    found, most = [], LINKED_MAX * len(users)
+    links: dict[str, str | None] = dict.fromkeys(_keys(users))  # each key, and the one that links to it
+    keys = list(links)
+    while keys:
+        looked, keys = zip(keys, await admin.erase_users(tenant, keys, dry_run=True), strict=True), []
+        for key, one in looked:
+            if links[key] is not None:
+                if one.identified:
+                    remark(f"linked to {links[key]!r}, but left out, as it is a userId itself: {key!r}. To erase it, add --key")
+                    continue
+                remark(f"linked to {links[key]!r}, and included: {key!r}")
+                users[key] = [key]
+            found.append((await admin.erase_users(tenant, key, dry_run=True))[0] if one.more_linked_keys else one)
+            new = [linked for linked in found[-1].linked_keys if linked not in links]
+            if (most := most - len(new)) < 0 or found[-1].more_linked_keys:
+                raise InvalidArgument("--linked", f"{key!r} leads to more than {LINKED_MAX} ids for each user, which are hardly one "
+                                                  "person's; nothing was erased. Erase it without --linked")
+            links.update(dict.fromkeys(new, key))
+            keys += new
+    return [replace(one, linked_keys=()) for one in found]  # all were named
 
 
 def _warn(users: Users | None, found: list[Erasure]) -> None:

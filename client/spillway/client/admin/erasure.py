@@ -120,4 +120,4 @@ def _erasure(tenant: str, told: pb.Erasure) -> Erasure:
     times = [moment(getattr(told, name)) if told.HasField(name) else None for name in ("request_time", "erase_time")]
     return Erasure(tenant, told.key or None, _STATES.get(told.state, ErasureState.ERASING), told.suppressed, times[0], times[1],
                    told.messages, told.dead_letters, told.kept_messages, told.attempts, told.settings, tuple(told.linked_keys),
-                   told.more_linked_keys)
+                   told.more_linked_keys, told.identified)

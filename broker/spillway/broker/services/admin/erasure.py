@@ -139,6 +139,7 @@ class Erasure:
         counted, share = [_counted(key, list(found[key].counts)) for key in keys], share_of(len(keys))
         for key, one in zip(keys, counted, strict=True):
             one.linked_keys.extend(sorted(found[key].linked_keys)[:share])
+            one.identified = found[key].identified
             one.more_linked_keys = len(found[key].linked_keys) > share
         return counted
 

@@ -76,7 +76,7 @@ def counts(one):
 
 async def deliver(world, outcome=None):
     """Settles all that can be leased, and returns its payloads."""
-    consumer, found = world.consumer(100_000, 1 << 30, "d", "u"), []
+    consumer, found = world.consumer(100_000, 1 << 30, "d", "u", "kafka.*"), []
     while runs := await world.take(consumer):
         for run in runs:
             found += payloads([run])[:1 if outcome else None]
@@ -299,14 +299,16 @@ async def test_a_dead_letter_does_not_inherit_the_answer_to_a_batch(world):
 
 
 async def test_records_from_kafka_without_a_tenant_go_with_the_user_of_their_key(world):
+    await world.admin("CreateDestination", admin.CreateDestinationRequest(destination={"name": (overflow := "kafka.g.d")}))
     for outcome in (OUTCOME_REJECT, None):
-        for name, key, id in (("d", ADA, "unnamed:topic/0/1"), ("d", "bob", "unnamed:topic/0/2"), ("u", ADA, "of-the-nameless-tenant")):
+        for name, key, id in ((overflow, ADA, "unnamed:topic/0/1"), (overflow, "bob", "unnamed:topic/0/2"),
+                              ("u", ADA, "of-the-nameless-tenant")):
             await finish(world, world.ingest(ProduceRecord(destination=name, key=key, message=Message(id=id, payload=id.encode()))).done)
         if outcome:
             await deliver(world, outcome)
     assert counts(await erase(world, ADA, validate_only=True)) == counts(await erase(world, ADA)) == (1, 1, 0, 0, 0)
     await erase(world, "")
-    assert b"topic/0/1" not in stored(world) and world.totals("d").dead == world.totals("u").dead == 1
+    assert b"topic/0/1" not in stored(world) and world.totals(overflow).dead == world.totals("u").dead == 1
     assert await deliver(world) == [b"of-the-nameless-tenant", b"unnamed:topic/0/2"]
 
 

@@ -4,8 +4,8 @@ Dead letters and kept messages are sorted by tenant and sequence, so the tenant'
 every delivery a row. Instead, all users who wait for their erasure share one pass, and only the shard that has a user's queue in a
 destination looks there.
 
-A record from Kafka in which no tenant was found waits under the tenant without a name. It may be the user's, and a redrive could bring
-it back. So it goes with any user who has its key.
+A record from Kafka in which no tenant was found waits in an overflow, under the tenant without a name. It may be the user's, and a redrive
+could bring it back. So it goes with any user who has its key. It may be another tenant's, so its ids link nobody.
 """
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from spillway.broker.core.subjects import key_of
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.spare_time import SCAN_PAGE
 from spillway.broker.runtime.replica.erasing import redacted
-from spillway.contract.hashing import PART, UNNAMED, shard_of_tenant
+from spillway.contract.hashing import OVERFLOW_PREFIX, PART, UNNAMED, shard_of_tenant
 from spillway.v1 import message_pb2
 from spillway.v1.history_pb2 import Attempt
 
@@ -57,7 +57,7 @@ class Finder:
     def messages(self) -> Iterator[list[Found]]:
         """Finds queues, dead letters, kept messages and attempts. A message leaves its queue for the others, so it is found in one."""
         for i, destination in enumerate([name for name in self._state.counters if not name.startswith(outbox.DESTINATION)], 1):
-            unnamed = [destination + b"\0"] if self._tenant and not self._whole else []
+            unnamed = [destination + b"\0"] if self._tenant and not self._whole and destination.startswith(OVERFLOW_PREFIX.encode()) else []
             for subject in self.subjects(destination) + unnamed:
                 if self._whole or self._context.colocation.moves_of(destination) or any(
                         self._context.shard_of(subject + b"\0" + key) == self._number for key in self._keys):
@@ -121,7 +121,7 @@ class Finder:
         if self._is_foreign(subject):
             names = [name for name in names if any(_is_unnamed(one.body) for one in self._queue_page(name, -1, 1))]
         yield [Found(key, x.MESSAGES, name) for name in names]
-        if self._read is None:
+        if self._read is None or self._is_foreign(subject):
             return
         for name in names:
             after = -1
@@ -173,7 +173,7 @@ class Finder:
         for name, row in page:
             if (key := self._meant(key_of(row.queue))) is not None and (not foreign or _is_unnamed(row.body)):
                 found.append(Found(key, kind, name))
-                if self._read is not None:
+                if self._read is not None and not foreign:
                     self._read(key, row.body)
         return found
 

@@ -12,7 +12,7 @@ _NULL = msgspec.Raw(b"null")
 
 
 class _Event(msgspec.Struct, rename="camel"):
-    type: str
+    type: str = ""
     user_id: msgspec.Raw = _NULL
     anonymous_id: msgspec.Raw = _NULL
     previous_id: msgspec.Raw = _NULL
@@ -27,11 +27,22 @@ def keys_in(body: bytes) -> list[str]:
         return []
     try:
         event = _event(Message.FromString(body).payload)
-        written = [bytes(one) for one in (event.user_id, event.anonymous_id, event.previous_id)]
-        ids = [_string(one) if one.startswith(b'"') else one.decode() for one in written if not one.startswith((b"n", b"[", b"{"))]
+        return _keys_of(event.user_id, event.anonymous_id, event.previous_id) if event.type in ("identify", "alias") else []
     except (ValueError, RecursionError):
         return []
-    return [key for one in ids if one for key in stored_keys(one)] if event.type in ("identify", "alias") else []
+
+
+def identifies(body: bytes, key: str) -> bool:
+    """Returns whether a message has a key as its `userId`."""
+    try:
+        return b'"userId"' in body and key in _keys_of(_event(Message.FromString(body).payload).user_id)
+    except (ValueError, RecursionError):
+        return False
+
+
+def _keys_of(*written: msgspec.Raw) -> list[str]:
+    ids = [_string(one) if one.startswith(b'"') else one.decode() for one in map(bytes, written) if not one.startswith((b"n", b"[", b"{"))]
+    return [key for one in ids if one for key in stored_keys(one)]
 
 
 def share_of(users: int) -> int:

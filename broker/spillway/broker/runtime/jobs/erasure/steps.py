@@ -21,7 +21,7 @@ from spillway.broker.runtime.base.admission import ERASURES
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.jobs.erasure.finder import LOOKS, Finder, Found
-from spillway.broker.runtime.jobs.erasure.linked_keys import add_linked, keys_in, share_of
+from spillway.broker.runtime.jobs.erasure.linked_keys import add_linked, identifies, keys_in, share_of
 from spillway.broker.runtime.peers.leaders import Leaders
 from spillway.broker.runtime.peers.links import Links, raise_own_cancellation
 from spillway.broker.runtime.peers.subscription_cache import SubscriptionCache
@@ -115,6 +115,7 @@ class Steps:
             for total, part in zip(results, answer.results, strict=False):
                 total.counts[:] = [a + b for a, b in zip(total.counts, part.counts, strict=True)]
                 total.wait_ms = max(total.wait_ms, part.wait_ms)
+                total.identified |= part.identified
                 add_linked(total.linked_keys, part.linked_keys, len(orders))
         return results
 
@@ -262,6 +263,7 @@ class Steps:
         linked: dict[bytes, dict[str, None]] = {key: {} for key in keys}
 
         def read(key: bytes, body: bytes) -> None:
+            results[key].identified = results[key].identified or identifies(body, key.decode())
             if len(linked[key]) <= share_of(len(keys)):
                 linked[key].update(dict.fromkeys([one for one in keys_in(body) if one.encode() != key]))
 
