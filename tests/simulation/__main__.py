@@ -18,13 +18,14 @@ from collections.abc import Iterable
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 
+from tests.simulation.archive.world import has_archive
 from tests.simulation.cluster.notices import has_notices
 from tests.simulation.dispatcher.world import DispatcherWorld, has_dispatcher, is_paired, world_of
 
 PIECE = 10  # seeds that a process takes at a time
 FIRST_MAX = 1_000_000_000  # so two runs hardly ever share a seed
 REPLAY = "python -m tests.simulation --seed {}"
-ONLY = {"dispatcher": has_dispatcher, "paired": is_paired, "notices": has_notices}
+ONLY = {"dispatcher": has_dispatcher, "paired": is_paired, "notices": has_notices, "archive": has_archive}
 
 
 def commit() -> str:
@@ -105,7 +106,7 @@ def main() -> int:
     parser.add_argument("--trace", action="store_true", help="with --seed: print every event")
     parser.add_argument("--seeds", type=int, default=2000, help="how many (default: 2000)")
     parser.add_argument("--nodes", type=int, default=0, help="size of every cluster, such as 100 (default: each seed draws 1, 3 or 5)")
-    parser.add_argument("--only", choices=ONLY, help="of these seeds, those with dispatchers, the paired ones, or those with notices")
+    parser.add_argument("--only", choices=ONLY, help="of these seeds, only those of one kind")
     parser.add_argument("--first", type=int, default=random.randrange(FIRST_MAX), help="the first seed (default: a random one)")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="processes (default: one for each core)")
     args = parser.parse_args()

@@ -85,9 +85,7 @@ class Eraser(Operator):
         world = self.world
         who = {"tenant": tenant, "keys": [key] if key else [], "whole_tenant": not key}
         self._asked[tenant.encode(), digest_of(tenant.encode(), key.encode())] = tenant, key
-        before = {_payload(*stored) for observer in world.observers.values()
-                  for stored in (*observer.bodies.values(), *(one[:2] for one in observer.fanned.values()))
-                  if _user(*stored)[0] == tenant and key in ("", _user(*stored)[1])}
+        before = self._stored_of(tenant, key)
         if (filed := await self._call("Erase", pb.EraseRequest(**who, suppress=suppress))) is None:
             return
         number = self._filed[tenant, key]
@@ -103,6 +101,12 @@ class Eraser(Operator):
         if suppress:
             await asyncio.sleep(self.rnd.uniform(0, 2))
             await self._call("LiftSuppressions", pb.LiftSuppressionsRequest(**who))
+
+    def _stored_of(self, tenant: str, key: str) -> set[bytes]:
+        """Returns the payloads that an erasure which begins now must remove for ever."""
+        return {_payload(*stored) for observer in self.world.observers.values()
+                for stored in (*observer.bodies.values(), *(one[:2] for one in observer.fanned.values()))
+                if _user(*stored)[0] == tenant and key in ("", _user(*stored)[1])}
 
     async def _follow_feed(self, pause: float) -> None:
         """Follows one cursor, until it has reached the end after the last erasure."""

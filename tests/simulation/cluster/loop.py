@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import asyncio.events
 import heapq
+import inspect
 from collections.abc import Callable
 from contextvars import Context, ContextVar, copy_context
 from typing import Any
@@ -280,6 +281,8 @@ class SimLoop(asyncio.BaseEventLoop):
 def _end(coroutine: Any) -> None:
     """Closes a coroutine, even if it waits again while it ends."""
     while True:
+        if inspect.iscoroutine(inner := getattr(coroutine, "cr_await", None)):
+            _end(inner)  # `close` would try that only once, and leave the rest to the garbage collector
         try:
             coroutine.close()
             return

@@ -28,6 +28,7 @@ from spillway.dispatcher.ports import Clocks
 from spillway.v1 import admin_service_pb2 as admin
 from spillway.v1.message_pb2 import Message
 
+from tests.simulation.archive.world import ArchiveWorld, has_archive
 from tests.simulation.cluster.applications import ConsumingApplication, OperatingApplication, _Application, _Errors
 from tests.simulation.cluster.clients import Drainer, Source
 from tests.simulation.cluster.erasures import Eraser
@@ -70,6 +71,8 @@ def world_of(seed: int, show: Callable[[str], None] | None = None, nodes: int = 
         from tests.simulation.dispatcher.logins import LoginWorld  # which imports this module
 
         return LoginWorld(seed, show=show, nodes=nodes)
+    if has_archive(seed) and not nodes:
+        return ArchiveWorld(seed, show=show)
     return (DispatcherWorld if has_dispatcher(seed) else NoticeWorld if has_notices(seed) and not nodes else World)(
         seed, show=show, nodes=nodes)
 

@@ -1,0 +1,116 @@
+"""Erases users and tenants while ingest, the archiver and replays work on their events, and knows what must be gone."""
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from typing import TYPE_CHECKING
+
+from spillway.broker.core import erasure as x
+from spillway.broker.core.entry import Entry
+from spillway.contract.hashing import digest_of
+
+from tests.simulation.archive.kafka import USERS
+from tests.simulation.archive.programs import ARCHIVED, REPLAYS
+from tests.simulation.cluster.erasures import Eraser, User
+from tests.simulation.cluster.observer import Observer
+from tests.simulation.cluster.violation import Violation
+
+if TYPE_CHECKING:
+    from tests.simulation.archive.world import ArchiveWorld, Copy
+
+AIMED_MAX = 3  # erasures, so that most users keep their events
+
+
+class PipelineEraser(Eraser):
+    """Also follows the erasures that replays repeat. What was stored when one was filed is banned once its home shard has its end: nothing
+    removes it from then on, so only a quick consumer could hide it at the state ERASED."""
+
+    FOLLOWERS = (3.0,)
+    world: ArchiveWorld
+
+    def __init__(self, world: ArchiveWorld, name: str) -> None:
+        super().__init__(world, name)
+        self._asked = {(tenant.encode(), digest_of(tenant.encode(), key.encode())): (tenant, key)
+                       for tenant, own in USERS for key in (own, "")}
+        self.banned: dict[bytes, float] = {}  # payloads that the archive may have had -> since when they must not leave it
+        self.strays: dict[bytes, Copy] = {}  # banned payloads that a replay has stored, until it repeats their erasure
+        self._until_ms: defaultdict[User, int] = defaultdict(int)  # the latest `erase_time`
+        self._doomed: dict[User, tuple[set[bytes], list[Copy]]] = {}  # of running erasures: for `_erased`, and for `banned`
+        self._aimed: list[asyncio.Task[None]] = []
+        self._now_ms = 0  # of the entry that is followed
+
+    def aim(self, user: User) -> bool:
+        """Erases a user or its tenant at once. Returns False if it has done that often enough."""
+        if len(self._aimed) >= AIMED_MAX:
+            return False
+        self._aimed.append(self.world.loop.spawn(self.process, self._erase(user[0], self.rnd.choice((user[1], user[1], "")), False)))
+        self._aimed[-1].add_done_callback(self._ended)
+        return True
+
+    async def _loops(self) -> None:
+        await self._loop()
+        await asyncio.gather(*self._aimed)
+        self._erasing = False
+
+    def _stored_of(self, tenant: str, key: str) -> set[bytes]:
+        """Leaves out what Kafka has still to be told of: such a record counts as unread."""
+        return {payload for payload in super()._stored_of(tenant, key) if not self.world.kafka.may_come(payload)}
+
+    def for_model(self, observer: Observer, index: int, entry: Entry) -> Entry:
+        """See Eraser."""
+        self._now_ms = max(observer.naive.now, entry.now_ms)
+        return super().for_model(observer, index, entry)
+
+    def _follow_home(self, index: int, step: x.Step) -> None:
+        running = set(self._running)
+        super()._follow_home(index, step)
+        if isinstance(step, x.File):
+            for key in step.keys:
+                self._doom((step.tenant.decode(), key.decode()))
+        elif isinstance(step, x.Finish):
+            for order, wait_ms, _ in step.results:
+                if (user := self._asked[step.tenant, order.digest]) in running - self._running:
+                    self._ban(user, self._now_ms + wait_ms)
+
+    def _doom(self, user: User) -> None:
+        self._doomed[user] = self._stored_of(*user), [copy for copy in self.world.copies[ARCHIVED] if _covers(user, copy.user)]
+        self.strays = {payload: copy for payload, copy in self.strays.items() if not _covers(user, copy.user)}
+
+    def _ban(self, user: User, until_ms: int) -> None:
+        stored, archived = self._doomed.pop(user)
+        self._until_ms[user] = max(until_ms, self._until_ms[user])
+        self._erased |= stored
+        for copy in archived:
+            self.banned.setdefault(copy.payload, self.world.loop.now)
+
+    # Checks
+
+    def may_lack(self, payload: bytes) -> bool:
+        """Returns whether a record may have been dropped or removed: it was read before an erasure or suppression of its user ended."""
+        kafka = self.world.kafka
+        return self.was_open(kafka.written[payload].user, kafka.read_at[payload])
+
+    def was_open(self, user: User, since: float) -> bool:
+        """Returns whether a user was being erased or suppressed at any time since then."""
+        return any(since <= end for key in (user[1], "") for _, end in self._spans.get((user[0], key), ()))
+
+    def may_leave_out(self, copy: Copy) -> bool:
+        """Returns whether a replay or a scrub may take an archived event for erased."""
+        return copy.unix_ms <= max(self._until_ms[copy.user], self._until_ms[copy.user[0], ""])
+
+    def check_stored(self, queue: bytes, body: bytes) -> None:
+        """See Eraser. `check_replayed` judges the copies of replays."""
+        if queue.partition(b"\0")[0].decode() not in REPLAYS:
+            super().check_stored(queue, body)
+
+    def check_replayed(self, copy: Copy, began: float) -> None:
+        """Checks a copy that a replay has stored. Its batch may have been overtaken by an erasure, which it then has to repeat."""
+        if copy.payload in self.banned:
+            if self.banned[copy.payload] < began:
+                raise Violation("erased replayed", f"{copy} is replayed, though it was erased before the replay began")
+            self.strays[copy.payload] = copy
+            self.world.counts["replayed copies overtaken by an erasure"] += 1
+
+
+def _covers(erased: User, user: User) -> bool:
+    return erased in (user, (user[0], ""))
