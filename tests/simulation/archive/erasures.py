@@ -11,20 +11,21 @@ from spillway.contract.hashing import digest_of
 
 from tests.simulation.archive.kafka import USERS
 from tests.simulation.archive.programs import ARCHIVED, REPLAYS
-from tests.simulation.cluster.erasures import Eraser, User
+from tests.simulation.cluster.erasures import Eraser, User, _payload
 from tests.simulation.cluster.observer import Observer
 from tests.simulation.cluster.violation import Violation
 
 if TYPE_CHECKING:
     from tests.simulation.archive.world import ArchiveWorld, Copy
 
-AIMED_MAX = 3  # erasures, so that most users keep their events
+AIMED_MAX = 2  # erasures for each destination, so that most users keep their events
 
 
 class PipelineEraser(Eraser):
     """Also follows the erasures that replays repeat. What was stored when one was filed is banned once its home shard has its end: nothing
     removes it from then on, so only a quick consumer could hide it at the state ERASED."""
 
+    RATE = 0.3
     FOLLOWERS = (3.0,)
     world: ArchiveWorld
 
@@ -32,24 +33,23 @@ class PipelineEraser(Eraser):
         super().__init__(world, name)
         self._asked = {(tenant.encode(), digest_of(tenant.encode(), key.encode())): (tenant, key)
                        for tenant, own in USERS for key in (own, "")}
-        self.banned: dict[bytes, float] = {}  # payloads that the archive may have had -> since when they must not leave it
-        self.strays: dict[bytes, Copy] = {}  # banned payloads that a replay has stored, until it repeats their erasure
+        self.banned: set[bytes] = set()  # payloads that must not leave the archive, nor stay there after a scrub
         self._until_ms: defaultdict[User, int] = defaultdict(int)  # the latest `erase_time`
-        self._doomed: dict[User, tuple[set[bytes], list[Copy]]] = {}  # of running erasures: for `_erased`, and for `banned`
-        self._aimed: list[asyncio.Task[None]] = []
+        self._doomed: dict[User, tuple[set[bytes], set[bytes]]] = {}  # of running erasures: for `_erased`, and for `banned`
+        self._aimed: defaultdict[str, list[asyncio.Task[None]]] = defaultdict(list)
         self._now_ms = 0  # of the entry that is followed
 
-    def aim(self, user: User) -> bool:
-        """Erases a user or its tenant at once. Returns False if it has done that often enough."""
-        if len(self._aimed) >= AIMED_MAX:
+    def aim(self, user: User, destination: str) -> bool:
+        """Erases a user or its tenant at once, because of a batch for a destination. Returns False if it has done that often enough."""
+        if len(aimed := self._aimed[destination]) >= AIMED_MAX:
             return False
-        self._aimed.append(self.world.loop.spawn(self.process, self._erase(user[0], self.rnd.choice((user[1], user[1], "")), False)))
-        self._aimed[-1].add_done_callback(self._ended)
+        aimed.append(self.world.loop.spawn(self.process, self._erase(user[0], self.rnd.choice((user[1], user[1], "")), False)))
+        aimed[-1].add_done_callback(self._ended)
         return True
 
     async def _loops(self) -> None:
         await self._loop()
-        await asyncio.gather(*self._aimed)
+        await asyncio.gather(*(task for tasks in self._aimed.values() for task in tasks))
         self._erasing = False
 
     def _stored_of(self, tenant: str, key: str) -> set[bytes]:
@@ -73,15 +73,14 @@ class PipelineEraser(Eraser):
                     self._ban(user, self._now_ms + wait_ms)
 
     def _doom(self, user: User) -> None:
-        self._doomed[user] = self._stored_of(*user), [copy for copy in self.world.copies[ARCHIVED] if _covers(user, copy.user)]
-        self.strays = {payload: copy for payload, copy in self.strays.items() if not _covers(user, copy.user)}
+        self._doomed[user] = self._stored_of(*user), {
+            copy.payload for copy in self.world.copies[ARCHIVED] if user in (copy.user, (copy.user[0], ""))}
 
     def _ban(self, user: User, until_ms: int) -> None:
         stored, archived = self._doomed.pop(user)
         self._until_ms[user] = max(until_ms, self._until_ms[user])
         self._erased |= stored
-        for copy in archived:
-            self.banned.setdefault(copy.payload, self.world.loop.now)
+        self.banned |= archived
 
     # Checks
 
@@ -99,18 +98,8 @@ class PipelineEraser(Eraser):
         return copy.unix_ms <= max(self._until_ms[copy.user], self._until_ms[copy.user[0], ""])
 
     def check_stored(self, queue: bytes, body: bytes) -> None:
-        """See Eraser. `check_replayed` judges the copies of replays."""
+        """See Eraser. The copies of replays have a rule of their own."""
         if queue.partition(b"\0")[0].decode() not in REPLAYS:
             super().check_stored(queue, body)
-
-    def check_replayed(self, copy: Copy, began: float) -> None:
-        """Checks a copy that a replay has stored. Its batch may have been overtaken by an erasure, which it then has to repeat."""
-        if copy.payload in self.banned:
-            if self.banned[copy.payload] < began:
-                raise Violation("erased replayed", f"{copy} is replayed, though it was erased before the replay began")
-            self.strays[copy.payload] = copy
-            self.world.counts["replayed copies overtaken by an erasure"] += 1
-
-
-def _covers(erased: User, user: User) -> bool:
-    return erased in (user, (user[0], ""))
+        elif (payload := _payload(queue, body)) in self.banned:
+            raise Violation("erased replayed", f"{payload[:20]!r} is in {queue!r} after it was erased")

@@ -93,8 +93,6 @@ class Kafka(Client):
 class Member:
     """See `Reader`. A batch is handed out only after all before it is committed."""
 
-    reachable = True
-
     def __init__(self, kafka: Kafka, *_: object, **__: object) -> None:
         process = PROCESS.get()
         assert process is not None

@@ -11,14 +11,14 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from types import SimpleNamespace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
 from spillway.archive import archiver, bookmark, merging, objects, scrub
 from spillway.archive.archiver import Archiver
 from spillway.archive.objects import Archive
 from spillway.archive.replay import Replay
-from spillway.client import Client, Unavailable
+from spillway.client import Client, Producer, Record, Unavailable
 from spillway.contract.stores import StoreError
 from spillway.ingest import ingester
 from spillway.ingest.ingester import Ingester
@@ -206,7 +206,14 @@ def underneath(world: ArchiveWorld) -> Iterator[None]:
     """Replaces clocks, chance and Kafka in both packages, and shrinks constants so that a few events make many blocks and batches."""
     clock = SimpleNamespace(time=partial(wall, world), time_ns=lambda: int(wall(world) * 1e9), monotonic=world.loop.time)
     twins = {"time": (time, clock), "secrets": (secrets, Secrets(random.Random(f"archive {world.seed}")))}
+    send_many = Producer.send_many
+
+    async def announced(self: Producer, records: list[Record], **options: Any) -> Any:
+        world.sending(records)
+        return await send_many(self, records, **options)
+
     with ExitStack() as stack:
+        stack.enter_context(patch.object(Producer, "send_many", announced))
         for module in [module for name, module in sys.modules.items() if name.startswith(("spillway.archive.", "spillway.ingest."))]:
             for name, (real, twin) in twins.items():
                 if getattr(module, name, None) is real:

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from spillway.broker.core.entry import Entry
 from spillway.broker.core.features import LEVEL_MAX
 from spillway.broker.core.outbox import OUTBOX
+from spillway.client import Record
 from spillway.v1 import admin_service_pb2 as admin
 from spillway.v1.message_pb2 import Message
 
@@ -24,6 +25,7 @@ from tests.simulation.archive.programs import ARCHIVED, LIVE, OVERFLOW, REPLAYS,
 from tests.simulation.archive.store import SimStore
 from tests.simulation.cluster.clients import Consumer, Operator
 from tests.simulation.cluster.erasures import User, _user
+from tests.simulation.cluster.loop import PROCESS
 from tests.simulation.cluster.observer import Observer
 from tests.simulation.cluster.violation import Violation
 from tests.simulation.cluster.world import REST_SECONDS, World, _ms
@@ -69,7 +71,8 @@ class ArchiveWorld(World):
         self.destinations = [
             admin.Destination(name=LIVE, policy={"tenant_retention": {"bytes_max": rnd.choice((1000, 3000))}}),
             admin.Destination(name=ARCHIVED, policy={"ordering": admin.ORDERING_UNORDERED, "backoff": backoff}),
-            *(admin.Destination(name=name) for name in REPLAYS)]
+            admin.Destination(name=REPLAYS[0], policy=rnd.choice(({}, {"tenant_retention": {"bytes_max": 1000}}))),
+            admin.Destination(name=REPLAYS[1])]
         self.overflow = admin.Destination(name=OVERFLOW, policy={"lease_duration": _ms(rnd.choice((2000, 4000))), "backoff": backoff})
         self.routes = [admin.Route(source=SOURCE, targets=[{"destination": LIVE}, {"destination": ARCHIVED}])]
 
@@ -88,16 +91,17 @@ class ArchiveWorld(World):
         self.copies[destination].append(copy)
         self.trace("stored", destination, f"{copy.user} {copy.payload[:16]!r}")
         self.counts["records in the overflow"] += destination == OVERFLOW
-        if destination in REPLAYS:
-            self.eraser.check_replayed(copy, self.replays[REPLAYS.index(destination)].asked.began)
-        if destination == REPLAYS[0] and self.rnd.random() < 0.02:  # it is too short for a kill at a random time
-            self.replays[0].kill()
 
-    def leased_out(self, destination: str, user: User) -> None:
-        """Now and then erases a user just when a program has that user's events in its hands, and slows the program down."""
-        if destination in (OVERFLOW, REPLAYS[0]) and not self.calm and self.rnd.random() < 0.1 and self.eraser.aim(user):
-            for program in self.ingests if destination == OVERFLOW else self.replays:
-                program.slow_down()
+    def sending(self, records: list[Record]) -> None:
+        """Now and then strikes just when a program passes on what the cluster has stored before: that is too brief to leave to chance."""
+        rnd, process = self.rnd, PROCESS.get()
+        program = next(one for one in (*self.ingests, *self.replays) if one.process is process)
+        waited = {copy.payload for copy in self.copies[OVERFLOW]}
+        users = [(one.tenant, one.key) for one in records if one.destination == REPLAYS[0] or one.payload in waited]
+        if users and not self.calm and rnd.random() < 0.2 and self.eraser.aim(rnd.choice(users), records[0].destination):
+            program.slow_down()
+        if program is self.replays[0] and rnd.random() < 0.1:
+            self.later(rnd.uniform(0, 0.5), program.kill)
 
     def run(self) -> Counter[str]:
         """See World."""
@@ -124,8 +128,6 @@ class ArchiveWorld(World):
         checkers.scrubbed(self)
         for replay in self.replays:
             checkers.replayed(self, replay)
-        if self.eraser.strays:
-            raise Violation("erased replayed", f"an erasure has overtaken {list(self.eraser.strays.values())[:3]}, and is not repeated")
         self.counts["runs with an archive"] += 1
 
 
@@ -146,10 +148,8 @@ class _Observer(Observer):
                     self._world.loop.now))
 
     def _observe(self, index: int, entry: Entry) -> None:
-        before, leases = len(self.acked_by), set(self.live)
+        before = len(self.acked_by)
         super()._observe(index, entry)
-        for queue in [lease.queue for token, lease in self.live.items() if token not in leases]:
-            self._world.leased_out(queue.partition(b"\0")[0].decode(), _user(queue, b""))
         for sequence in list(self.acked_by)[before:]:
             if self.bodies[sequence][0].startswith(f"{ARCHIVED}\0".encode()) and (self.shard, sequence) not in self._world.store.ever:
                 raise Violation("acknowledged", f"message {sequence} of shard {self.shard} is acknowledged, and not in the archive")

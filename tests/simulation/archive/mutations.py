@@ -1,0 +1,96 @@
+"""Breaks one rule of ingest, the archiver, replays or scrubs at a time, in test code only. Its own checker must notice."""
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple
+from unittest.mock import patch
+
+from spillway.archive.erasures import Erased
+from spillway.archive.objects import Archive
+from spillway.client import LeasedRun, Producer, Record, SpillwayError
+from spillway.contract.stores import StoreError
+from spillway.ingest.forwarder import Forwarder
+from spillway.ingest.intake import Intake
+
+from tests.simulation.archive import programs
+from tests.simulation.archive.programs import OVERFLOW, REPLAYS, SOURCE
+
+LATE_SECONDS = 13.0  # longer than any lease
+
+
+class Mutation(NamedTuple):
+    """Says which checker must notice a patch. The seed is tried first."""
+
+    checker: str
+    seed: int
+    patch: Callable[[], Any]
+
+
+def _sending(to: Sequence[str], change: Callable[[list[Record]], list[Record]]) -> Callable[[], Any]:
+    """Changes the batches for some destinations."""
+    send_many = Producer.send_many
+
+    async def changed(self: Producer, records: list[Record], **options: Any) -> Any:
+        return await send_many(self, change(records) if records and records[0].destination in to else records, **options)
+    return partial(patch.object, Producer, "send_many", changed)
+
+
+def _without_ids(records: list[Record]) -> list[Record]:
+    return [record._replace(dedup_id="") for record in records]
+
+
+def _forward_late() -> Any:
+    """The records of the overflow go once more, long after their leases, as if they had waited for a rate limit."""
+    forward = Forwarder.forward
+
+    async def again(self: Forwarder, records: list[Record]) -> None:
+        await asyncio.sleep(LATE_SECONDS)
+        with suppress(SpillwayError):
+            await self._sender.to_target(records)
+
+    async def twice(self: Forwarder, runs: Sequence[LeasedRun]) -> None:
+        asyncio.ensure_future(again(self, [record for run in runs for record in self._restored(run)[0]]))  # noqa: RUF006
+        await forward(self, runs)
+    return patch.object(Forwarder, "forward", twice)
+
+
+def _ignore_failures() -> Any:
+    write = Archive.write
+
+    async def careless(*args: Any, **options: Any) -> None:
+        with suppress(StoreError):
+            await write(*args, **options)
+    return patch.object(Archive, "write", careless)
+
+
+def _cover_tenants() -> Any:
+    """A user's erasure covers all its neighbours, for ever."""
+    return patch.object(Erased, "covers", lambda self, tenant, *_: tenant in self.tenants)
+
+
+def _replays(**changes: Any) -> Callable[[], Any]:
+    """Replaces methods of the replays."""
+    return partial(patch.object, programs, "Replay", type("Broken", (programs.Replay,), changes))
+
+
+async def _nothing(*_: object) -> None:
+    pass
+
+
+SEEN = {
+    "records have no dedup ids": Mutation("ingested once", 0, _sending([SOURCE], _without_ids)),
+    "the overflow loses records": Mutation("ingested", 0, _sending([OVERFLOW], lambda records: records[1:])),
+    "records overtake the overflow": Mutation("ingested in order", 0, partial(patch.object, Intake, "_divert", lambda *_: None)),
+    "records outlast their leases": Mutation("erasure", 0, _forward_late),
+    "a failed write is acknowledged": Mutation("acknowledged", 0, _ignore_failures),
+    "a scrub takes too much": Mutation("archived", 0, _cover_tenants),
+    "a scrub leaves the old objects": Mutation("scrubbed", 0, partial(patch.object, Archive, "delete", _nothing)),
+    "a replay has no dedup ids": Mutation("replayed once", 0, _sending(REPLAYS, _without_ids)),
+    "a replay loses events": Mutation("replayed", 0, _sending(REPLAYS, lambda records: records[1:])),
+    "a replay sends batches backwards": Mutation("replayed in order", 0, _sending(REPLAYS, lambda records: records[::-1])),
+    "a replay sends erased events": Mutation("erased replayed", 0, _replays(_without_erased=lambda self, batch: batch)),
+    "a replay repeats no erasure": Mutation("erasure repeated", 0, _replays(_erase_again=_nothing)),
+}
