@@ -29,9 +29,9 @@ def ingested(world: ArchiveWorld) -> None:
 def archived(world: ArchiveWorld) -> None:
     """After the last scrub, the archive has each event that was acknowledged, as it was stored, unless it is erased."""
     found = {(one["shard"], one["sequence"]): ((one["tenant"], one["key"]), one["json"]) for one in world.store.events()}
-    for copy in world.copies[ARCHIVED]:
-        if not world.eraser.may_leave_out(copy) and found.get((copy.shard, copy.sequence)) != (copy.user, json.loads(copy.payload)):
-            raise Violation("archived", f"the archive has {found.get((copy.shard, copy.sequence))} in place of {copy}")
+    for copy in _kept(world):
+        if (line := found.get((copy.shard, copy.sequence))) != (copy.user, json.loads(copy.payload)):
+            raise Violation("archived", f"the archive has {line} in place of {copy}")
     world.counts["events archived"] += len(found)
 
 
@@ -47,20 +47,30 @@ def replayed(world: ArchiveWorld, replay: Replaying) -> None:
     """A replay has stored only events that it was asked for, and all that were there when it began: once, and in order for each key."""
     asked, copies = replay.asked, world.copies[replay.process.name]
     assert asked is not None
-    chosen = {one.payload: one for one in world.copies[ARCHIVED]
-              if asked.tenant in (None, one.user[0]) and asked.key in (None, one.user[1]) and asked.since_ms <= one.unix_ms < asked.until_ms}
+    chosen = {one.payload: one for one in world.copies[ARCHIVED] if asked.tenant in (None, one.user[0])
+              and asked.key in (None, one.user[1]) and asked.since_ms <= one.unix_ms < asked.until_ms}
     _once("replayed once", copies)
     for copy in copies:
         if copy.payload not in chosen or chosen[copy.payload].user != copy.user:
             raise Violation("replayed", f"{copy} is not of {asked}")
     _in_order("replayed in order", copies, {payload: place for place, payload in enumerate(chosen)})
 
-    delivered = {copy.payload for copy in copies if world.observers[copy.shard].gone.get(copy.sequence) == "acked"}
-    for payload, one in chosen.items():
-        if one.at < asked.began and payload not in delivered and not world.eraser.may_leave_out(one) and not world.eraser.was_open(
+    delivered = {copy.payload for copy in _acknowledged(world, copies)}
+    for one in _kept(world):
+        # A replay leaves a user out wholly while that user's erasure runs.
+        if one.payload in chosen and one.at < asked.began and one.payload not in delivered and not world.eraser.was_open(
                 one.user, asked.began):
             raise Violation("replayed", f"{one} is not delivered for {asked}")
     world.counts["events replayed"] += len(copies)
+
+
+def _acknowledged(world: ArchiveWorld, copies: list[Copy]) -> list[Copy]:
+    return [copy for copy in copies if world.observers[copy.shard].gone.get(copy.sequence) == "acked"]
+
+
+def _kept(world: ArchiveWorld) -> list[Copy]:
+    """Returns the events that an archiver has acknowledged, and no erasure covers."""
+    return [copy for copy in _acknowledged(world, world.copies[ARCHIVED]) if not world.eraser.may_leave_out(copy)]
 
 
 def _once(rule: str, copies: list[Copy]) -> None:
