@@ -21,7 +21,7 @@ class Record(NamedTuple):
     key: str = ""
     headers: Mapping[str, str] | None = None
     id: str = ""
-    delay: float | None = None  # seconds until it may be delivered, from when the broker gets it; 0 to 7 days
+    delay: float | None = None  # seconds until it may be delivered, from when the broker gets it; up to 7 days, and below 0 means now
     deliver_at: datetime | None = None  # when it may be delivered; an aware datetime; give either this or `delay`
     ttl: float | None = None  # seconds for which it may be delivered, from when the broker gets it; 1 ms to 366 days
     dedup_id: str = ""  # within the destination's dedup window, no second record with this id is stored in the queue
@@ -221,12 +221,15 @@ class Erasure:
     state: ErasureState
     suppressed: bool  # new messages are accepted and dropped
     request_time: datetime | None
-    erase_time: datetime | None  # when it became ERASED, or will once the last lease has run out
+    erase_time: datetime | None  # when it became ERASED, or is about to
     messages: int  # waiting or leased
     dead_letters: int
     kept_messages: int
     attempts: int
     settings: int  # for how many endpoints and routes the tenant had some
+    linked_keys: tuple[str, ...] = ()  # in a dry run: other ids in the user's `identify` and `alias` events; they are not erased with it
+    more_linked_keys: bool = False  # there are more of those than the call had room for; ask for fewer users at once
+    identified: bool = False  # in a dry run: an event has the key as its `userId`
 
 
 @dataclass(frozen=True, slots=True)
