@@ -118,7 +118,8 @@ def _described(runtime: ShardRuntime, name: bytes, since: int) -> pb.WaitingQueu
     _, tenant, key = name.decode().split("\0")
     one = pb.WaitingQueue(tenant=tenant, key=key, messages=held.messages + sum(part.count for part in parts),
                           message_bytes=held.size + sum(part.size for part in parts))
-    one.enqueue_time.FromMilliseconds(since or (state.head_ms(parts[0].key) if parts else held.since_ms))
+    # The names of parts do not sort by age.
+    one.enqueue_time.FromMilliseconds(since or min(filter(None, [held.since_ms, *(state.head_ms(part.key) for part in parts)]), default=0))
     return one
 
 

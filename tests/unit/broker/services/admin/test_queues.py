@@ -66,6 +66,19 @@ async def test_what_a_queue_holds(world: World) -> None:
     assert one.enqueue_time.ToMilliseconds() == first and one.messages == 2 and one.message_bytes >= 10
 
 
+async def test_an_unordered_queue_waits_since_its_oldest_message(world: World) -> None:
+    """Its parts are named by their sequences in hexadecimal, so those with more digits may sort first. A replay relies on this time."""
+    world.know("d", policy=Policy(ordered=False))
+    for _ in range(4):
+        await world.put("other", b"x", tenant="t", key="k")
+    first = world.now + 1000
+    for _ in range(16):
+        world.now += 1000
+        await world.put("d", b"x", tenant="t", key="k")
+    one, = (await world.admin("ListQueues", pb.ListQueuesRequest(destination="d"))).queues
+    assert one.enqueue_time.ToMilliseconds() == first
+
+
 @pytest.mark.parametrize("longest", [False, True])
 async def test_an_unordered_queue_is_one(world: World, longest: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """An unordered queue is listed as one, although each of its messages is stored as a queue of its own."""
