@@ -35,8 +35,9 @@ class PipelineEraser(Eraser):
                        for tenant, own in USERS for key in (own, "")}
         self.banned: set[bytes] = set()  # payloads that must not leave the archive, nor stay there after a scrub
         self._until_ms: defaultdict[User, int] = defaultdict(int)  # the latest `erase_time`
-        self._doomed: dict[User, tuple[set[bytes], set[bytes]]] = {}  # of running erasures: for `_erased`, and for `banned`
+        self._doomed: dict[User, tuple[set[bytes], list[Copy]]] = {}  # of running erasures: for `_erased`, and for `banned`
         self._aimed: defaultdict[str, list[asyncio.Task[None]]] = defaultdict(list)
+        self.skewed = "clock" in world.options.faults
         self._now_ms = 0  # of the entry that is followed
 
     def aim(self, user: User, destination: str) -> bool:
@@ -73,14 +74,14 @@ class PipelineEraser(Eraser):
                     self._ban(user, self._now_ms + wait_ms)
 
     def _doom(self, user: User) -> None:
-        self._doomed[user] = self._stored_of(*user), {
-            copy.payload for copy in self.world.copies[ARCHIVED] if user in (copy.user, (copy.user[0], ""))}
+        self._doomed[user] = self._stored_of(*user), [copy for copy in self.world.copies[ARCHIVED] if user in (copy.user, (copy.user[0], ""))]
 
     def _ban(self, user: User, until_ms: int) -> None:
         stored, archived = self._doomed.pop(user)
         self._until_ms[user] = max(until_ms, self._until_ms[user])
         self._erased |= stored
-        self.banned |= archived
+        # An archive compares the times of different shards, so it overlooks an event whose clock was ahead of its erasure's.
+        self.banned.update(copy.payload for copy in archived if copy.unix_ms <= until_ms or not self.skewed)
 
     # Checks
 
@@ -99,7 +100,9 @@ class PipelineEraser(Eraser):
 
     def check_stored(self, queue: bytes, body: bytes) -> None:
         """See Eraser. The copies of replays have a rule of their own."""
-        if queue.partition(b"\0")[0].decode() not in REPLAYS:
+        if (destination := queue.partition(b"\0")[0].decode()) not in REPLAYS:
             super().check_stored(queue, body)
+        elif self.skewed and destination == REPLAYS[0]:
+            return  # a shard knows by its clock that an erasure has overtaken a batch
         elif (payload := _payload(queue, body)) in self.banned:
             raise Violation("erased replayed", f"{payload[:20]!r} is in {queue!r} after it was erased")

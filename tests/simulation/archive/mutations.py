@@ -8,14 +8,14 @@ from functools import partial
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
+from spillway.archive import replay
 from spillway.archive.erasures import Erased
 from spillway.archive.objects import Archive
+from spillway.archive.replay import Replay
 from spillway.client import LeasedRun, Producer, Record, SpillwayError
 from spillway.contract.stores import StoreError
 from spillway.ingest.forwarder import Forwarder
-from spillway.ingest.intake import Intake
 
-from tests.simulation.archive import programs
 from tests.simulation.archive.programs import OVERFLOW, REPLAYS, SOURCE
 
 LATE_SECONDS = 13.0  # longer than any lease
@@ -71,26 +71,21 @@ def _cover_tenants() -> Any:
     return patch.object(Erased, "covers", lambda self, tenant, *_: tenant in self.tenants)
 
 
-def _replays(**changes: Any) -> Callable[[], Any]:
-    """Replaces methods of the replays."""
-    return partial(patch.object, programs, "Replay", type("Broken", (programs.Replay,), changes))
-
-
 async def _nothing(*_: object) -> None:
     pass
 
 
 SEEN = {
-    "records have no dedup ids": Mutation("ingested once", 0, _sending([SOURCE], _without_ids)),
+    "records have no dedup ids": Mutation("ingested once", 11, _sending([SOURCE], _without_ids)),
     "the overflow loses records": Mutation("ingested", 0, _sending([OVERFLOW], lambda records: records[1:])),
-    "records overtake the overflow": Mutation("ingested in order", 0, partial(patch.object, Intake, "_divert", lambda *_: None)),
-    "records outlast their leases": Mutation("erasure", 0, _forward_late),
-    "a failed write is acknowledged": Mutation("acknowledged", 0, _ignore_failures),
+    "ingest sends batches backwards": Mutation("ingested in order", 0, _sending([SOURCE], lambda records: records[::-1])),
+    "records outlast their leases": Mutation("erasure", 1, _forward_late),
+    "a failed write is acknowledged": Mutation("acknowledged", 4, _ignore_failures),
     "a scrub takes too much": Mutation("archived", 0, _cover_tenants),
     "a scrub leaves the old objects": Mutation("scrubbed", 0, partial(patch.object, Archive, "delete", _nothing)),
-    "a replay has no dedup ids": Mutation("replayed once", 0, _sending(REPLAYS, _without_ids)),
+    "a replay has no dedup ids": Mutation("replayed once", 7, _sending(REPLAYS, _without_ids)),
     "a replay loses events": Mutation("replayed", 0, _sending(REPLAYS, lambda records: records[1:])),
     "a replay sends batches backwards": Mutation("replayed in order", 0, _sending(REPLAYS, lambda records: records[::-1])),
-    "a replay sends erased events": Mutation("erased replayed", 0, _replays(_without_erased=lambda self, batch: batch)),
-    "a replay repeats no erasure": Mutation("erasure repeated", 0, _replays(_erase_again=_nothing)),
+    "a replay sends erased events": Mutation("erased replayed", 2, partial(patch.object, Replay, "_without_erased", lambda _, batch: batch)),
+    "nodes do not know a replay": Mutation("erased replayed", 1, partial(patch.object, replay, "replay_name", lambda _: "replay")),
 }

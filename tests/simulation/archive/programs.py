@@ -18,7 +18,7 @@ from spillway.archive import archiver, bookmark, merging, objects, scrub
 from spillway.archive.archiver import Archiver
 from spillway.archive.objects import Archive
 from spillway.archive.replay import Replay
-from spillway.client import Client, Producer, Record, Unavailable
+from spillway.client import Client, Producer, Record, ResourceExhausted, Unavailable
 from spillway.contract.stores import StoreError
 from spillway.ingest import ingester
 from spillway.ingest.ingester import Ingester
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 
 SOURCE, OVERFLOW, LIVE, ARCHIVED = "track", "kafka.group.track", "live", "archive"
 REPLAYS = "replay-early", "replay-late"  # destinations: filled during the faults, and when all else is at rest
+PASSING = StoreError, Unavailable, ResourceExhausted  # errors that end a command, which is then run again
 
 
 class Program(ConsumingApplication):
@@ -161,7 +162,7 @@ class Replaying(Program):
                 replay = Replay(client, archive, destination, asked.tenant, asked.key, mark, queued_max=self.rnd.choice((10, 10_000)))
                 await replay.check()
                 await replay.run(path)
-        except (StoreError, Unavailable):
+        except PASSING:
             return
         self.finished = True
 
@@ -180,7 +181,7 @@ class Scrubbing(Program):
             while last and not all(one.erase_time for one in await _erasures(client)):  # a replay may have repeated one
                 await asyncio.sleep(0.5)
             await scrub.scrub(client.admin, Archive(world.store), report)
-        except (StoreError, Unavailable):
+        except PASSING:
             return
         finally:
             world.counts["events scrubbed"] += report.events
@@ -189,7 +190,7 @@ class Scrubbing(Program):
         self.finished = last
 
 
-async def _erasures(client: Client) -> list:
+async def _erasures(client: Client) -> list[Any]:
     pages = [await client.admin.list_erasures("")]
     while pages[-1].more:
         pages.append(await client.admin.list_erasures(pages[-1].cursor))

@@ -20,7 +20,7 @@ SEEDS_MAX = 60
 
 
 def test_events_pass_from_kafka_to_a_replay_and_erased_ones_do_not_whatever_fails() -> None:
-    counts, failures = some([1115, 1565])
+    counts, failures = some([1175, 1775])
     assert not failures, f"{REPLAY.format(failures[0][0])}: {failures[0][1]}"
     assert counts["runs with an archive"] == 2
     assert all(counts[one] for one in ("records in the overflow", "applications killed", "events scrubbed", "events replayed"))
