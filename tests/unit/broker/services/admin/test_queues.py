@@ -69,12 +69,13 @@ async def test_what_a_queue_holds(world: World) -> None:
 async def test_an_unordered_queue_waits_since_its_oldest_message(world: World) -> None:
     """Its parts are named by their sequences in hexadecimal, so those with more digits may sort first. A replay relies on this time."""
     world.know("d", policy=Policy(ordered=False))
-    for _ in range(4):
-        await world.put("other", b"x", tenant="t", key="k")
-    first = world.now + 1000
+    await world.put("d", b"x")
+    await world.admin("PurgeMessages", pb.PurgeMessagesRequest(destination="d"))
+    first, names = world.now + 1000, []
     for _ in range(16):
         world.now += 1000
-        await world.put("d", b"x", tenant="t", key="k")
+        names += [f"{sequence:x}" for sequence in await world.put("d", b"x")]
+    assert min(names) != names[0]
     one, = (await world.admin("ListQueues", pb.ListQueuesRequest(destination="d"))).queues
     assert one.enqueue_time.ToMilliseconds() == first
 
