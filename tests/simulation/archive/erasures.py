@@ -74,7 +74,8 @@ class PipelineEraser(Eraser):
                     self._ban(user, self._now_ms + wait_ms)
 
     def _doom(self, user: User) -> None:
-        self._doomed[user] = self._stored_of(*user), [copy for copy in self.world.copies[ARCHIVED] if user in (copy.user, (copy.user[0], ""))]
+        archived = [copy for copy in self.world.copies[ARCHIVED] if user in (copy.user, (copy.user[0], ""))]
+        self._doomed[user] = self._stored_of(*user), archived
 
     def _ban(self, user: User, until_ms: int) -> None:
         stored, archived = self._doomed.pop(user)

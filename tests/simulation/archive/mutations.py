@@ -78,7 +78,7 @@ async def _nothing(*_: object) -> None:
 SEEN = {
     "records have no dedup ids": Mutation("ingested once", 11, _sending([SOURCE], _without_ids)),
     "the overflow loses records": Mutation("ingested", 0, _sending([OVERFLOW], lambda records: records[1:])),
-    "ingest sends batches backwards": Mutation("ingested in order", 0, _sending([SOURCE], lambda records: records[::-1])),
+    "ingest sends batches backwards": Mutation("ingested in order", 2, _sending([SOURCE], lambda records: records[::-1])),
     "records outlast their leases": Mutation("erasure", 1, _forward_late),
     "a failed write is acknowledged": Mutation("acknowledged", 4, _ignore_failures),
     "a scrub takes too much": Mutation("archived", 0, _cover_tenants),
@@ -86,6 +86,6 @@ SEEN = {
     "a replay has no dedup ids": Mutation("replayed once", 7, _sending(REPLAYS, _without_ids)),
     "a replay loses events": Mutation("replayed", 0, _sending(REPLAYS, lambda records: records[1:])),
     "a replay sends batches backwards": Mutation("replayed in order", 0, _sending(REPLAYS, lambda records: records[::-1])),
-    "a replay sends erased events": Mutation("erased replayed", 2, partial(patch.object, Replay, "_without_erased", lambda _, batch: batch)),
+    "a replay sends erased events": Mutation("erased replayed", 2, partial(patch.object, Replay, "_without_erased", lambda _, some: some)),
     "nodes do not know a replay": Mutation("erased replayed", 1, partial(patch.object, replay, "replay_name", lambda _: "replay")),
 }
