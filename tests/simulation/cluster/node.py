@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -48,7 +49,7 @@ from spillway.cluster.state_store import StateStore
 from spillway.cluster.transport.base import Handlers
 from spillway.cluster.transport.grpc import SILENCE_SECONDS
 from spillway.cluster.transport.memory import MemoryTransport
-from spillway.contract import processes
+from spillway.contract import filters, processes
 from spillway.peer.v1.erasure_service_pb2_grpc import add_ErasureServiceServicer_to_server
 from spillway.peer.v1.incident_service_pb2_grpc import add_IncidentServiceServicer_to_server
 from spillway.peer.v1.member_service_pb2_grpc import add_MemberServiceServicer_to_server
@@ -596,6 +597,8 @@ def underneath(world: World) -> Iterator[None]:
                                                RATE_START=200 * price))
         if not options.shared_names:  # so many faults can make a name look shared, and its leases would then last beyond the run
             stack.enter_context(patch.object(workers, "CLASHES_MIN", 1 << 30))
+        # Compiling a filter counts as work once in a process, so an earlier seed would change this one's times.
+        stack.enter_context(patch.multiple(filters.compile_filter.__self__, _filters=OrderedDict(), _room=filters.COMPILED_BYTES_MAX))
         stack.enter_context(patch.object(host_module, "INLINE_SYNC_BYTES", 0))
         stack.enter_context(patch.object(upkeep, "TICK_SECONDS", 0.04))
         stack.enter_context(patch.object(upkeep, "CHECKPOINT_SECONDS", options.checkpoint_seconds))

@@ -7,10 +7,12 @@ import pytest
 from spillway.broker.core.diagnosis import tenant_health
 from spillway.broker.runtime.jobs import tenant_watch
 from spillway.broker.services.admin.counts import DeliveryCounts
+from spillway.contract.filters import compile_filter
 
 from tests.simulation.cluster.notices import DEAD, NoticeWorld
 from tests.simulation.cluster.violation import Violation
 from tests.simulation.cluster.world import Options
+from tests.simulation.dispatcher.world import world_of
 
 QUIET = Options(nodes=1, seconds=4.0)
 
@@ -36,3 +38,12 @@ def test_an_outage_that_is_overlooked(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_endpoints_keep_up_on_a_slow_network() -> None:
     """If their leases expired before they are settled, nothing would fail or be delivered, and the world would never come to rest."""
     assert NoticeWorld(8, replace(QUIET, delay=0.2)).run()["tenants disabled"] >= len(DEAD)
+
+
+def test_a_seed_does_not_depend_on_those_before_it():
+    """Its tenants have filters, which a process compiles once."""
+    worlds = [world_of(39983093), world_of(39983093)]
+    compile_filter.__self__._filters.clear()
+    for world in worlds:
+        world.run()
+    assert worlds[0].digest == worlds[1].digest

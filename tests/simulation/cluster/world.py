@@ -630,8 +630,10 @@ class World:
         self.calm = True
         left = self.faults.end()
         self.operator.start(self.operator.finish())
-        if not self._run_until(REST_SECONDS, self._at_rest):
-            raise Violation("progress", f"not at rest {REST_SECONDS:.0f} s after the faults: {self._restless()}")
+        skews = [node.skew_ms / 1000 for node in self.nodes.values()]
+        seconds = REST_SECONDS + max(skews) - min(skews)  # what one clock has timed waits until another has come as far
+        if not self._run_until(seconds, self._at_rest):
+            raise Violation("progress", f"not at rest {seconds:.0f} s after the faults: {self._restless()}")
         for node in left:
             node.recover()
         if not self._run_until(REST_SECONDS, self._same):
