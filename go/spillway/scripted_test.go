@@ -164,7 +164,7 @@ func TestAReplayIsRepeatedOnlyWithAnID(t *testing.T) {
 }
 
 func TestADestinationTooManyHoldsUpNobodyElse(t *testing.T) {
-	full := result{refusal: &pb.ItemError{Code: pb.ErrorCode_ERROR_CODE_RESOURCE_EXHAUSTED}}
+	full := result{refusal: &pb.ItemError{Code: pb.ErrorCode_ERROR_CODE_RESOURCE_EXHAUSTED, Field: "records[0]"}}
 	tooMany := result{refusal: &pb.ItemError{Code: pb.ErrorCode_ERROR_CODE_RESOURCE_EXHAUSTED, Field: "records[0].destination"}}
 	s := &shard{}
 	for _, name := range []string{"new", "known", "new"} {

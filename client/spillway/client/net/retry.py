@@ -60,7 +60,7 @@ VERDICTS = {
 def verdict_of(code: int, field: str = "") -> Verdict:
     """Returns the verdict on a record refused with this ErrorCode, which blames `field`. Unknown codes, of later versions, count as final
     failures."""
-    if field and code == message_pb2.ERROR_CODE_RESOURCE_EXHAUSTED:  # one destination too many; a full disk blames no field
+    if code == message_pb2.ERROR_CODE_RESOURCE_EXHAUSTED and field.endswith(".destination"):  # one too many, and not a full disk
         return Verdict.REFUSED
     return VERDICTS.get(code, Verdict.REFUSED_UNKNOWN)  # type: ignore[call-overload,no-any-return]
 

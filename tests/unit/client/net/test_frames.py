@@ -78,7 +78,7 @@ def test_varints_are_protobufs(value: int) -> None:
 
 
 @pytest.mark.parametrize(("options", "field"), [
-    ((-1.0, None, None, ""), "delay"),
+    ((float("nan"), None, None, ""), "delay"),
     ((None, None, 0.0, ""), "ttl"),
     ((None, None, 367 * 86400.0, ""), "ttl"),
     ((None, None, float("nan"), ""), "ttl"),

@@ -335,7 +335,7 @@ async def test_a_forgotten_producer_starts_over() -> None:
 async def test_a_full_disk_is_waited_for() -> None:
     """RESOURCE_EXHAUSTED is retried; a timeout ends the wait."""
     async with serving() as (cluster, client), client.producer() as producer:
-        full = m.ItemError(code=m.ERROR_CODE_RESOURCE_EXHAUSTED, description="the disk is nearly full")
+        full = m.ItemError(code=m.ERROR_CODE_RESOURCE_EXHAUSTED, field="records[0]", description="the disk is nearly full")
         cluster.refuse = lambda r: full
         with pytest.raises(SendTimeout) as timeout:
             await producer.send("d", b"0", timeout=0.05)
@@ -347,7 +347,7 @@ async def test_a_full_disk_is_waited_for() -> None:
 
 
 async def test_a_destination_too_many_holds_up_nobody_else() -> None:
-    """Unlike a full disk, it blames a field, and is not waited for."""
+    """Unlike a full disk, it blames the destination, and is not waited for."""
     async with serving() as (cluster, client), client.producer() as producer:
         too_many = m.ItemError(code=m.ERROR_CODE_RESOURCE_EXHAUSTED, field="records[0].destination", description="too many destinations")
         cluster.refuse = lambda r: too_many if r.destination == "new" else None
