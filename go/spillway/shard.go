@@ -113,7 +113,7 @@ func isDefinite(refusal *pb.ItemError) bool {
 func isPermanent(refusal *pb.ItemError) bool {
 	switch refusal.Code {
 	case pb.ErrorCode_ERROR_CODE_RESOURCE_EXHAUSTED:
-		return strings.HasSuffix(refusal.Field, ".destination") // a full disk blames the whole record
+		return strings.HasSuffix(refusal.Field, ".destination") // and not a full disk
 	case pb.ErrorCode_ERROR_CODE_INVALID_ARGUMENT, pb.ErrorCode_ERROR_CODE_DESTINATION_NOT_FOUND,
 		pb.ErrorCode_ERROR_CODE_PERMISSION_DENIED, pb.ErrorCode_ERROR_CODE_OVER_BUDGET:
 		return true

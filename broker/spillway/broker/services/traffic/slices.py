@@ -30,7 +30,8 @@ async def take_in_slices(request: Request, whole: Call, elastic: list[Part], pri
         for i, result in zip(places, call.results, strict=True):
             whole.results[i] = result
         for i, code, field, why in call.errors:
-            whole.fail(places[i], code, moved(field, "records", places[i]), why)
+            # Go's client of 0.5.0 waits for a full disk only if the refusal blames no field.
+            whole.fail(places[i], code, field and moved(field, "records", places[i]), why)
             if code in PASSING and not request.producer:
                 held.setdefault(queue_of(request.views[places[i]]), (code, behind(why)))
         whole.duplicates += [places[i] for i in call.duplicates]
@@ -39,7 +40,7 @@ async def take_in_slices(request: Request, whole: Call, elastic: list[Part], pri
 
     def is_held(i: int) -> bool:
         if (refusal := held.get(queue_of(request.views[i]))) is not None:
-            whole.fail(i, refusal[0], f"records[{i}]", refusal[1])
+            whole.fail(i, refusal[0], "", refusal[1])
         return refusal is not None
 
     held: dict[QueueName, tuple[int, str]] = {}  # the first refusal that may pass
