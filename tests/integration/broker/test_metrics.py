@@ -18,6 +18,7 @@ from aiohttp.test_utils import TestServer
 from spillway.client import Client, DeliveryPolicy, Destination, HttpTarget, Record
 
 from demo.ports import free_ports
+from tests.integration.ingest.mock_kafka import mock_kafka
 
 Cluster = Callable[..., Any]
 ROOT = Path(__file__).resolve().parents[3]
@@ -106,15 +107,14 @@ async def of_web(nodes: Any) -> dict[str, float]:
         await program.communicate()
 
 
-async def of_archiver(nodes: Any) -> dict[str, float]:
-    """Returns the series of `spillway archive`."""
+async def of_program(nodes: Any, *words: str) -> dict[str, float]:
+    """Returns the series of a command that keeps running."""
     metrics = f"127.0.0.1:{free_ports(1)[0]}"
-    program = await asyncio.create_subprocess_exec(sys.executable, "-m", "spillway.cli.main", "archive", "archive",
-                                                   str(nodes.directory / "archive"), "--address", nodes.addresses[0],
+    program = await asyncio.create_subprocess_exec(sys.executable, "-m", "spillway.cli.main", *words, "--address", nodes.addresses[0],
                                                    "--metrics-listen", metrics, stderr=subprocess.PIPE)
     try:
         while b"metrics on" not in (line := await program.stderr.readline()):
-            assert line, "spillway archive has ended"
+            assert line, f"spillway {words[0]} has ended"
         return await scraped(metrics)
     finally:
         program.kill()
@@ -122,8 +122,8 @@ async def of_archiver(nodes: Any) -> dict[str, float]:
 
 
 async def test_rules_and_dashboards_find_what_they_name(cluster: Cluster, target: TestServer) -> None:
-    """A node, a dispatcher, `spillway web` and an archiver provide every metric that a rule or a dashboard names. The counts match the
-    traffic, and do not change while nothing happens."""
+    """A node, a dispatcher, `spillway web`, an archiver and ingest provide every metric that a rule or a dashboard names. The counts
+    match the traffic, and do not change while nothing happens."""
     address, of_dispatcher = (f"127.0.0.1:{port}" for port in free_ports(2))
     nodes = cluster(flags=["--metrics-listen", address])
     dispatcher = await asyncio.create_subprocess_exec(
@@ -151,7 +151,10 @@ async def test_rules_and_dashboards_find_what_they_name(cluster: Cluster, target
             again = await scraped(address)
             assert again['spillway_messages_acked_total{destination="web"}'] == 20
             assert {k for k in again if "tenant" not in k} == {k for k in node if "tenant" not in k}
-            others = (*await of_web(nodes), *await of_archiver(nodes))
+            others = [*await of_web(nodes), *await of_program(nodes, "archive", "archive", str(nodes.directory / "archive"))]
+            with mock_kafka() as kafka:
+                (settings := nodes.directory / "kafka.properties").write_text(f"bootstrap.servers={kafka.brokers}\n")
+                others += await of_program(nodes, "ingest", "kafka", "--topic=t", "--group=g", "--to=waits", f"--kafka-config={settings}")
             there = OF_PROMETHEUS | WITH_TLS | {series.partition("{")[0] for series in (*node, *told, *others)}
             missing = {name: where for name, where in named().items() if name not in there}
             assert not missing

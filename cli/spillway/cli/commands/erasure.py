@@ -33,7 +33,7 @@ Users = dict[str, list[str]]
 app = typer.Typer()
 
 
-@command(app, examples=("spillway erase acme --key=user-1 --dry-run", "spillway erase acme --key=user-1 --linked --suppress",
+@command(app, examples=("spillway erase acme --key=user-1 --linked --dry-run", "spillway erase acme --key=user-1 --suppress --yes",
                         "spillway erase acme --whole-tenant --yes"))
 def erase(
     tenant: Tenant,

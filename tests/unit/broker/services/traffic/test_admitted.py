@@ -212,7 +212,7 @@ async def test_a_request_without_a_producer_is_sliced_and_nothing_overtakes_a_re
     leader.node.disk.full = False
     call = await time.finish(task)
     await time.finish(call.done)
-    assert [error[:2] for error in sorted(call.errors)] == [(i, codes.ERROR_CODE_RESOURCE_EXHAUSTED) for i in range(3 * SLICE)]
+    assert [error[:3] for error in sorted(call.errors)] == [(i, codes.ERROR_CODE_RESOURCE_EXHAUSTED, "") for i in range(3 * SLICE)]
     assert all(call.results[3 * SLICE:]) and leader.totals("d").messages == 3 * SLICE
 
 
