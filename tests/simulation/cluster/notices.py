@@ -55,6 +55,7 @@ class NoticeWorld(World):
                                events_after_seconds=AFTER_SECONDS)
         super()._plan()
         self.mended = False
+        self.told_in_outage: dict[str, str] = {}
         self.acked_at: defaultdict[bytes, list[float]] = defaultdict(list)
         self.disabled: Counter[str] = Counter()
         self.observers = {number: _Observer(number, self) for number in self.observers}
@@ -98,7 +99,9 @@ class NoticeWorld(World):
             story = stories[tenant]
             if not STORY.fullmatch(story) or re.search(r"failing failing ", story) or story.count("disabled") != self.disabled[tenant]:
                 raise Violation("notices", f"{tenant} was disabled {self.disabled[tenant]} times, and its events are: {story}")
-        if len(named := self.stories("tool")) > 3:
+        # A leader whose clock is behind keeps tenants parked for that much longer, and is right to tell so after the outage.
+        skewed = self.skew_seconds >= AFTER_SECONDS
+        if len(named := self.told_in_outage if skewed else self.stories("tool")) > 3:
             raise Violation("notices", f"the outage of a shared URL is told for each tenant: {named}")
         self.counts["events"] += len(ids)
 
@@ -157,6 +160,7 @@ class _Customers(Operator):
             (one["destination"], one["type"], one["tenant"]) == ("tool", "failing", None) for one in world.events()))
         await self._until(lambda: all("disabled" in world.stories("hooks")[name] for name in world.disabled))
         world.mended = self.has_url = True
+        world.told_in_outage = world.stories("tool")
         await self._call("ResumeDelivery", admin.ResumeDeliveryRequest(destination="hooks", tenant="paused"))
         while True:  # one may be disabled just now
             await self._update(admin.Tenant(name="later", filter='key != "k0"', http={"url": "https://later.example/"}))

@@ -625,13 +625,18 @@ class World:
     def _empty(self) -> bool:
         return not any(o.naive.held or any(queue.left for queue in o.naive.queues.values()) for o in self.observers.values())
 
+    @property
+    def skew_seconds(self) -> float:
+        """How far the nodes' clocks are apart."""
+        skews = [node.skew_ms for node in self.nodes.values()]
+        return (max(skews) - min(skews)) / 1000
+
     def _heal(self) -> None:
         """Ends the faults; a minority of nodes may stay away. Everything must be delivered, and then be the same on all nodes."""
         self.calm = True
         left = self.faults.end()
         self.operator.start(self.operator.finish())
-        skews = [node.skew_ms / 1000 for node in self.nodes.values()]
-        seconds = REST_SECONDS + max(skews) - min(skews)  # what one clock has timed waits until another has come as far
+        seconds = REST_SECONDS + self.skew_seconds  # what one clock has timed waits until another has come as far
         if not self._run_until(seconds, self._at_rest):
             raise Violation("progress", f"not at rest {seconds:.0f} s after the faults: {self._restless()}")
         for node in left:

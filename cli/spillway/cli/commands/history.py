@@ -110,7 +110,7 @@ def counts(
 
 
 @command(app, examples=("spillway replay billing acme --id evt-17 --yes", "spillway replay billing acme --since 2h --until 30m --dry-run",
-                        "spillway replay billing acme --whole-tenant --from ./archive --since 90d"))
+                        "spillway replay billing --whole-destination --from spillway-archive -y"))
 def replay(
     destination: DestinationName,
     tenant: TenantName = None,
