@@ -370,7 +370,7 @@ def _lines(data: bytes) -> None:
     """Reads a file as `produce --json` does, in any form."""
     for some in files.values(files.Text(io.BytesIO(data))):
         for number, value in some:
-            record = records.record(Record("d", b"", headers={"a": "b"}), number, value)
+            record = records.record(Record("d", b"", headers={"a": "b"}), lambda: None, number, value)
             expect(isinstance(record.payload, bytes), record)
 
 

@@ -26,6 +26,7 @@ from spillway.broker.runtime.base.lease_buffers import LeaseBuffer
 from spillway.broker.runtime.leasing.pacing import TURN_BYTES
 from spillway.broker.runtime.peers.lease_proxy import LeaseProxy
 from spillway.broker.runtime.peers.reroute import _Acks, _Records
+from spillway.broker.runtime.replica.settling import BEYOND
 from spillway.broker.services.admin import gates
 from spillway.broker.services.admin.convert.destination import destination_proto, parse_destination
 from spillway.broker.services.admin.routes import parse_route, route_proto
@@ -104,7 +105,8 @@ class Node:
             command = runtime.collect()
             if command is not None:
                 made = runtime._in_flight.pop().entry
-                expect(decode_entry(command) == made, made)
+                logged = [replace(one, reason="") if one.position == BEYOND else one for one in made.settles]  # see Settling.for_log
+                expect(decode_entry(command) == replace(made, settles=logged), made)
             runtime._clear_pending()
             runtime.chores.clear()
         self.world.node.load.ingress_bytes = 0
