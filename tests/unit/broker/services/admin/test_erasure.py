@@ -204,6 +204,17 @@ async def test_a_consumer_cannot_produce_what_it_holds_until_its_lease_has_run_o
     assert await deliver(world) == [b"new"]
 
 
+async def test_an_erasure_waits_for_a_lease_that_began_after_the_clock_went_back(world):
+    await world.put("d", b"held", key=ADA)
+    world.now -= 60_000
+    await world.take(world.consumer(10))
+    await begin(world, ADA)
+    await turns(world)
+    assert (await state_of(world, ADA)).state == pb.ERASURE_STATE_ERASING
+    await world.put("u", b"held", key=ADA)
+    assert not world.totals("u").messages
+
+
 async def test_an_erasure_that_waits_for_a_lease_holds_up_no_other(world):
     await world.put("d", b"held", key=ADA)
     await world.take(world.consumer(10))

@@ -154,7 +154,8 @@ class Steps:
                 await self._remove(led, name, by_key)
                 for order, result in zip(orders, response.results, strict=True):
                     if (mark := led.state.erasures.erasing(name.encode(), order)) is not None:
-                        self._add_wait(led, mark, result)
+                        # Leases run out by the leader's clock, which may have gone back behind the shard's time.
+                        _add_wait(mark, self._context.now_ms(), result)
             elif request.step == pb.STEP_UNBLOCK:
                 await self._unblock(led, name, orders, response)
             elif request.step == pb.STEP_COUNT:
@@ -166,9 +167,6 @@ class Steps:
 
     def _finder(self, led: Led, tenant: str, keys: list[bytes], read: Callable[[bytes, bytes], None] | None = None) -> Finder:
         return Finder(self._context, led.shard.number, led.state, tenant, dict.fromkeys(keys), read)
-
-    def _add_wait(self, led: Led, mark: x.Mark, result: pb.StepResult) -> None:
-        result.wait_ms = max(result.wait_ms, mark.ended_ms - max(led.state.now_ms, self._context.now_ms()))
 
     async def _remove(self, led: Led, tenant: str, orders: dict[bytes, x.Order]) -> None:
         await led.propose()  # a leader that was deposed would find too little
@@ -211,7 +209,7 @@ class Steps:
                 for order, result in zip(some, results, strict=False):
                     if (mark := erasures.mark(name, order.digest)) is not None:
                         result.counts[:] = [a + b for a, b in zip(result.counts, mark.counts, strict=True)]
-                        self._add_wait(led, mark, result)
+                        _add_wait(mark, max(led.state.now_ms, self._context.now_ms()), result)
         await led.propose()  # a log keeps its last two entries
 
     async def _redact(self, led: Led, tenant: str, orders: list[x.Order]) -> None:
@@ -339,3 +337,7 @@ def _removals(tenant: bytes, orders: dict[bytes, x.Order], found: list[Found]) -
         else:
             {x.MESSAGES: step.queues, x.DEAD_LETTERS: step.dead, x.KEPT: step.kept}[one.kind].append(one.name)
     return list(steps.values())
+
+
+def _add_wait(mark: x.Mark, now_ms: int, result: pb.StepResult) -> None:
+    result.wait_ms = max(result.wait_ms, mark.ended_ms - now_ms)
