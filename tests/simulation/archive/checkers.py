@@ -57,8 +57,6 @@ def replayed(world: ArchiveWorld, replay: Replaying) -> None:
 
     delivered = {copy.payload for copy in _acknowledged(world, copies)}
     for one in _kept(world):
-        if world.eraser.skewed and world.eraser.was_open(one.user, 0.0):
-            continue  # a shard whose clock is ahead takes an old erasure for one that has overtaken the replay
         if one.payload in chosen and one.at < asked.began and one.payload not in delivered:
             raise Violation("replayed", f"{one} is not delivered for {asked}")
     world.counts["events replayed"] += len(copies)

@@ -81,8 +81,7 @@ class PipelineEraser(Eraser):
         stored, archived = self._doomed.pop(user)
         self._until_ms[user] = max(until_ms, self._until_ms[user])
         self._erased |= stored
-        # An archive compares the times of different shards, so it overlooks an event whose clock was ahead of its erasure's.
-        self.banned.update(copy.payload for copy in archived if copy.unix_ms <= until_ms or not self.skewed)
+        self.banned.update(copy.payload for copy in archived)
 
     # Checks
 

@@ -169,10 +169,13 @@ class StepResult(_message.Message):
     WAIT_MS_FIELD_NUMBER: _builtins.int
     LINKED_KEYS_FIELD_NUMBER: _builtins.int
     IDENTIFIED_FIELD_NUMBER: _builtins.int
+    ENDED_UNIX_MS_FIELD_NUMBER: _builtins.int
     wait_ms: _builtins.int
     """For how long leases that it has ended would still last."""
     identified: _builtins.bool
     """For STEP_COUNT, as in spillway.v1.Erasure."""
+    ended_unix_ms: _builtins.int
+    """For STEP_UNBLOCK, the latest time in the marks. No shard has dated an erased message later."""
     @_builtins.property
     def counts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """In the order of `Counts`."""
@@ -188,10 +191,11 @@ class StepResult(_message.Message):
         wait_ms: _builtins.int = ...,
         linked_keys: _abc.Iterable[_builtins.str] | None = ...,
         identified: _builtins.bool = ...,
+        ended_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "identified", b"identified", "linked_keys", b"linked_keys", "wait_ms", b"wait_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "ended_unix_ms", b"ended_unix_ms", "identified", b"identified", "linked_keys", b"linked_keys", "wait_ms", b"wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -114,7 +114,7 @@ class Driver:
         if due:
             if due[0][0].digest == x.WHOLE and due[0][1].erasing:
                 await take(pb.STEP_RELEASE, [])
-            results = [(x.Order(order.digest, record.number, record.suppress), min(result.wait_ms, TIME_MS_MAX // 2), list(result.counts))
+            results = [(x.Order(order.digest, record.number, record.suppress), _wait_ms(home, result), list(result.counts))
                        for (order, record), result in zip(due, await take(pb.STEP_UNBLOCK, [order for order, _ in due]), strict=True)]
             for i in range(0, len(results), ORDERS_AT_ONCE):
                 await home.propose(x.Finish(tenant, results[i:i + ORDERS_AT_ONCE]))
@@ -137,3 +137,8 @@ class Driver:
         with suppress(BrokerError):
             await Led(self._context, self._shards, number).propose(x.Lapse())
         self._lapsing.discard(number)
+
+
+def _wait_ms(home: Led, result: pb.StepResult) -> int:
+    """Archives compare an erasure's time with those of events. So it must not lie before any shard's, even if that clock is ahead."""
+    return min(max(result.wait_ms, result.ended_unix_ms - home.state.now_ms), TIME_MS_MAX // 2)

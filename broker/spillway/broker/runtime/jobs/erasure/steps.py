@@ -115,6 +115,7 @@ class Steps:
             for total, part in zip(results, answer.results, strict=False):
                 total.counts[:] = [a + b for a, b in zip(total.counts, part.counts, strict=True)]
                 total.wait_ms = max(total.wait_ms, part.wait_ms)
+                total.ended_unix_ms = max(total.ended_unix_ms, part.ended_unix_ms)
                 total.identified |= part.identified
                 add_linked(total.linked_keys, part.linked_keys, len(orders))
         return results
@@ -210,6 +211,7 @@ class Steps:
                     if (mark := erasures.mark(name, order.digest)) is not None:
                         result.counts[:] = [a + b for a, b in zip(result.counts, mark.counts, strict=True)]
                         _add_wait(mark, max(led.state.now_ms, self._context.now_ms()), result)
+                        result.ended_unix_ms = max(result.ended_unix_ms, mark.ended_ms)
         await led.propose()  # a log keeps its last two entries
 
     async def _redact(self, led: Led, tenant: str, orders: list[x.Order]) -> None:
