@@ -469,13 +469,15 @@ type ReplayMessagesRequest struct {
 	// queues only what the first one has left out. If empty, every call queues everything.
 	RequestId string `protobuf:"bytes,8,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	// With a tenant: queues the copies for its further endpoint of this number, such as 2 for
-	// "acme#2". The destination must be colocated. Nodes before 0.6.0 ignore it, so first check the
-	// response to `validate_only`.
+	// "acme#2", if they pass the filter of its subscription. The destination must be colocated. Nodes
+	// before 0.6.0 ignore it, so first check the response to `validate_only`.
 	ToEndpoint uint32 `protobuf:"varint,9,opt,name=to_endpoint,json=toEndpoint,proto3" json:"to_endpoint,omitempty"`
 	// Only between nodes: asks for `full_tenants` in the response, instead of RESOURCE_EXHAUSTED.
 	NameFullTenants bool `protobuf:"varint,10,opt,name=name_full_tenants,json=nameFullTenants,proto3" json:"name_full_tenants,omitempty"`
 	// Only between nodes: leaves out these tenants, as earlier messages of theirs did not fit.
-	FullTenants   []string `protobuf:"bytes,11,rep,name=full_tenants,json=fullTenants,proto3" json:"full_tenants,omitempty"`
+	FullTenants []string `protobuf:"bytes,11,rep,name=full_tenants,json=fullTenants,proto3" json:"full_tenants,omitempty"`
+	// With `to_endpoint`: also queues what the filter of that subscription would leave out.
+	IgnoreFilter  bool `protobuf:"varint,12,opt,name=ignore_filter,json=ignoreFilter,proto3" json:"ignore_filter,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -585,6 +587,13 @@ func (x *ReplayMessagesRequest) GetFullTenants() []string {
 		return x.FullTenants
 	}
 	return nil
+}
+
+func (x *ReplayMessagesRequest) GetIgnoreFilter() bool {
+	if x != nil {
+		return x.IgnoreFilter
+	}
+	return false
 }
 
 // Response of ReplayMessages.
@@ -717,7 +726,7 @@ const file_spillway_v1_history_proto_rawDesc = "" +
 	"\battempts\x18\x01 \x03(\v2\x14.spillway.v1.AttemptR\battempts\x12\x1f\n" +
 	"\vall_tenants\x18\x02 \x01(\bR\n" +
 	"allTenants\x12%\n" +
-	"\x0eshards_missing\x18\x03 \x03(\rR\rshardsMissing\"\xc5\x03\n" +
+	"\x0eshards_missing\x18\x03 \x03(\rR\rshardsMissing\"\xea\x03\n" +
 	"\x15ReplayMessagesRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x1b\n" +
 	"\x06tenant\x18\x02 \x01(\tH\x00R\x06tenant\x88\x01\x01\x12\x15\n" +
@@ -734,7 +743,8 @@ const file_spillway_v1_history_proto_rawDesc = "" +
 	"toEndpoint\x12*\n" +
 	"\x11name_full_tenants\x18\n" +
 	" \x01(\bR\x0fnameFullTenants\x12!\n" +
-	"\ffull_tenants\x18\v \x03(\tR\vfullTenantsB\t\n" +
+	"\ffull_tenants\x18\v \x03(\tR\vfullTenants\x12#\n" +
+	"\rignore_filter\x18\f \x01(\bR\fignoreFilterB\t\n" +
 	"\a_tenantB\x06\n" +
 	"\x04_key\"\x8e\x02\n" +
 	"\x16ReplayMessagesResponse\x12\x1a\n" +

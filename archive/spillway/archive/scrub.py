@@ -64,8 +64,9 @@ async def scrub(admin: Admin, archive: Archive, report: Report, dry_run: bool = 
     known, _ = await erasures.listed(admin, "")
     if not dry_run:
         await erasures.copy(admin, archive)
+    # A scrub that found the destination deleted left `acme#2` out. If it is back and has such endpoints, those erasures are repeated.
     files = {path: file for path, file in (await _read_erasures(archive, "" if endpoints else NEW, report)).items()
-             if path.startswith(NEW) or file.endpoints is None}  # the scrub that has finished those left further endpoints out
+             if path.startswith(NEW) or file.endpoints is None}
     unlisted = dry_run or report.damaged or report.unread  # so the cluster may know more than the files
     entries = [one for file in files.values() for one in file.erasures] + [one for one in known if unlisted and one.until_ms != RUNNING]
     report.unfinished = len({one[:2] for one in (*known, *entries) if one.until_ms > final_ms})

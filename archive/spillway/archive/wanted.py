@@ -7,7 +7,7 @@ from spillway.archive.events import Event
 from spillway.client import Destination, Route
 from spillway.client.admin.admin import Admin
 from spillway.contract import opt_outs
-from spillway.contract.filters import FilterError, compile_filter
+from spillway.contract.filters import passes
 
 
 class Wanted:
@@ -28,7 +28,7 @@ class Wanted:
 
     def passes(self, event: Event) -> bool:
         """Returns whether the subscription takes an event."""
-        return not self._filters or any(_matches(one, event) for one in self._filters)
+        return not self._filters or passes(self._filters, event.headers, event.tenant, event.key, event.id)
 
 
 async def subscribed_filters(admin: Admin, routes: Sequence[Route], archived: str, target: str, tenant: str) -> list[str]:
@@ -41,10 +41,3 @@ async def subscribed_filters(admin: Admin, routes: Sequence[Route], archived: st
         if settings is not None and target in settings.subscriptions:
             filters.append(settings.subscriptions[target].filter)
     return filters if all(filters) else []
-
-
-def _matches(text: str, event: Event) -> bool:
-    try:
-        return compile_filter(text).matches(event.headers, event.tenant, event.key, event.id)
-    except FilterError:  # a route makes no copy then
-        return False

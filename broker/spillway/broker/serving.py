@@ -114,7 +114,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         OperatedGates(leader, shards, gates, now_ms), Routes(leader, tenants.exist, node.mover), Tokens(leader, now_ms), tenants,
         TenantChanges(leader, shards, store, sealer, node.mapping_checks), Attempts(leader, shards, now_ms), LoginStates(leader, shards),
         Histories(node.context, leader, node.shards, node.history_upkeep, node.members, node.links),
-        Replay(node.context, leader, shards, node.disk, node.budgets), Search(node.context, leader, shards, explain),
+        Replay(node.context, leader, shards, node.disk, node.budgets, node.subscribed), Search(node.context, leader, shards, explain),
         TenantOverview(node.meta, shards, explain, gates, now_ms), DeadLetterSummary(leader, shards),
         Trial(leader, Sending(intake_of(node), node.context.config.shards), tenants.GetTenant, now_ms),
         DryRun(leader, sealer, node.context.config.payload_bytes_max, node.mapping_checks))

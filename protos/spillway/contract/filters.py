@@ -14,7 +14,8 @@ from __future__ import annotations
 
 import re
 from collections import OrderedDict
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import Any, NamedTuple, NoReturn
 
 from spillway.contract.mapping.basic_engine import compile_expression
@@ -519,3 +520,12 @@ def _kind(result: object) -> str:
     names = {"str": "a string", "dict": "a map", "NoneType": "null", "float": "a double"}
     kind = type(result).__name__
     return names.get(kind, f"a value of type {kind}")
+
+
+def passes(texts: Iterable[str], headers: Mapping[str, str], tenant: str, key: str, id: str) -> bool:
+    """Returns whether one of some filters takes a message. As on a route, "" takes all, and a filter that fails takes nothing."""
+    for text in texts:
+        with suppress(FilterError):
+            if not text or compile_filter(text).matches(headers, tenant, key, id):
+                return True
+    return False

@@ -247,6 +247,7 @@ class ReplayMessagesRequest(_message.Message):
     TO_ENDPOINT_FIELD_NUMBER: _builtins.int
     NAME_FULL_TENANTS_FIELD_NUMBER: _builtins.int
     FULL_TENANTS_FIELD_NUMBER: _builtins.int
+    IGNORE_FILTER_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The destination's name."""
     tenant: _builtins.str
@@ -263,11 +264,13 @@ class ReplayMessagesRequest(_message.Message):
     """
     to_endpoint: _builtins.int
     """With a tenant: queues the copies for its further endpoint of this number, such as 2 for
-    "acme#2". The destination must be colocated. Nodes before 0.6.0 ignore it, so first check the
-    response to `validate_only`.
+    "acme#2", if they pass the filter of its subscription. The destination must be colocated. Nodes
+    before 0.6.0 ignore it, so first check the response to `validate_only`.
     """
     name_full_tenants: _builtins.bool
     """Only between nodes: asks for `full_tenants` in the response, instead of RESOURCE_EXHAUSTED."""
+    ignore_filter: _builtins.bool
+    """With `to_endpoint`: also queues what the filter of that subscription would leave out."""
     @_builtins.property
     def start_time(self) -> _timestamp_pb2.Timestamp:
         """Selects only messages that the broker accepted at this time or later."""
@@ -294,10 +297,11 @@ class ReplayMessagesRequest(_message.Message):
         to_endpoint: _builtins.int = ...,
         name_full_tenants: _builtins.bool = ...,
         full_tenants: _abc.Iterable[_builtins.str] | None = ...,
+        ignore_filter: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_tenant", b"_tenant", "end_time", b"end_time", "key", b"key", "start_time", b"start_time", "tenant", b"tenant"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_tenant", b"_tenant", "destination", b"destination", "end_time", b"end_time", "full_tenants", b"full_tenants", "key", b"key", "message_id", b"message_id", "name_full_tenants", b"name_full_tenants", "request_id", b"request_id", "start_time", b"start_time", "tenant", b"tenant", "to_endpoint", b"to_endpoint", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_tenant", b"_tenant", "destination", b"destination", "end_time", b"end_time", "full_tenants", b"full_tenants", "ignore_filter", b"ignore_filter", "key", b"key", "message_id", b"message_id", "name_full_tenants", b"name_full_tenants", "request_id", b"request_id", "start_time", b"start_time", "tenant", b"tenant", "to_endpoint", b"to_endpoint", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__key: _TypeAlias = _typing.Literal["key"]  # noqa: Y015
     _WhichOneofArgType__key: _TypeAlias = _typing.Literal["_key", b"_key"]  # noqa: Y015

@@ -433,7 +433,8 @@ async def test_a_further_endpoint_gets_its_owners_events_by_its_own_filter(scene
 
 async def test_kept_messages_fill_a_further_endpoint_only_when_asked(scene, command):
     await scene.apply(scene.tool, tenant_endpoints_max=2, keep_delivered=600)
-    await scene.admin.create_route(Route(scene.tenant, (RouteTarget(scene.tool),)))
+    await scene.admin.create_route(Route(scene.tenant, (RouteTarget(scene.tool, by_subscription=True),)))
+    await scene.admin.subscribe(scene.tenant, "acme", scene.tool)
     async with scene.client.producer() as producer:
         await producer.send_many([Record(scene.tenant, b"[0]", "acme", str(n)) for n in range(8)])
     async with scene.client.consumer(scene.tool) as consumer:
@@ -441,9 +442,11 @@ async def test_kept_messages_fill_a_further_endpoint_only_when_asked(scene, comm
             await (await consumer.next_message(LONG)).ack()
     code, said = await command(scene.tool, "acme#2", "--yes")
     assert code == 1 and "--to-endpoint 2" in said
-    code, said = await command(scene.tool, "acme", "--to-endpoint", "2", "--yes")
-    assert code == 0 and "whatever the filter of its subscription" in said
-    assert [one.tenant async for one in scene.admin.list_queues(scene.tool)] == ["acme#2"] * 8
+    await scene.admin.subscribe(scene.tenant, "acme", scene.tool + "#2", filter="tenant == 'acme' && key in ['2', '5']")
+    for flags, keys in (((), "25"), (("--no-filter",), "01234567")):
+        code, said = await command(scene.tool, "acme", "--to-endpoint", "2", "--yes", *flags)
+        assert code == 0 and f"{len(keys)} messages queued" in said
+        assert [(one.tenant, one.key) async for one in scene.admin.list_queues(scene.tool)] == [("acme#2", key) for key in keys]
 
 
 async def test_nodes_that_would_ignore_the_endpoint_are_only_asked_to_count(scene, monkeypatch):

@@ -125,8 +125,7 @@ def replay(
         "Only those produced before this time."))] = None,
     request_id: Annotated[str, typer.Option(metavar="ID", help="Continue a replay that stopped within the last hour.")] = "",
     to_endpoint: Annotated[int | None, typer.Option(min=2, max=TENANT_ENDPOINTS_MAX, metavar="N", help=(
-        "Send the tenant's messages to its further endpoint TENANT#N. Without --from, that ignores the filter of the endpoint's "
-        "subscription, and needs a colocated destination."))] = None,
+        "Send the tenant's messages to its further endpoint TENANT#N. Without --from, that needs a colocated destination."))] = None,
     store: Annotated[str | None, typer.Option("--from", metavar="STORE", help=(
         "Send the events of this archive, in the bulk lane. The same command continues a replay that stopped."))] = None,
     queued_max: Annotated[int | None, typer.Option(min=1, metavar="N", help=(
@@ -134,7 +133,7 @@ def replay(
     restart: Annotated[bool, typer.Option("--restart", help="With --from: begin anew, and send everything again.")] = False,
     skip_damaged: Annotated[bool, typer.Option("--skip-damaged", help="With --from: name damaged objects and go on.")] = False,
     no_wait: Annotated[bool, typer.Option("--no-wait", help="With --from: leave out what is not archived yet.")] = False,
-    no_filter: Annotated[bool, typer.Option("--no-filter", help="With --from: ignore the filter of the tenant's subscription.")] = False,
+    no_filter: Annotated[bool, typer.Option("--no-filter", help="With --from or --to-endpoint: ignore the subscription's filter.")] = False,
     dry_run: DryRun = False,
     yes: Yes = False,
     output: Format = Output.TABLE,
@@ -144,7 +143,7 @@ def replay(
     (--keep-delivered)."""
     others = ({"--id": message_id is not None, "--request-id": request_id} if store is not None else
               {"--queued-max": queued_max, "--restart": restart, "--skip-damaged": skip_damaged, "--no-wait": no_wait,
-               "--no-filter": no_filter})
+               "--no-filter": no_filter and not to_endpoint})
     for flag in filter(others.get, others):
         raise typer.BadParameter(f"it works only {'with' if store is None else 'without'} --from", param_hint=flag)
     if to_endpoint and (tenant is None or tenant.endswith(ENDPOINT_SUFFIXES)):
@@ -159,11 +158,8 @@ def replay(
 
     async def work(admin: Admin) -> int:
         call = partial(admin.replay, destination, tenant, key, since=since.moment if since else None, until=until.moment if until else None,
-                       message_id=message_id or "", request_id=request_id, to_endpoint=to_endpoint or 0)
+                       message_id=message_id or "", request_id=request_id, to_endpoint=to_endpoint or 0, ignore_filter=no_filter)
         what = subject(destination, target, key)
-        if to_endpoint:
-            remark(f"warning: {target!r} gets the kept messages of {tenant!r} whatever the filter of its subscription; only a replay "
-                   "from an archive (--from) obeys that filter")
         count = await call(dry_run=dry_run or not yes)
         if count.oldest_time is None and tenant and await _owner_has_kept(admin, destination, tenant):
             remark(f"spillway: nothing is kept for {what}; to fill it with what its owner got, name the owner and add --to-endpoint "

@@ -195,15 +195,17 @@ class TenantCalls(Calls):
 
     async def replay(self, destination: str, tenant: str | None = None, key: str | None = None, *, since: datetime | None = None,
                      until: datetime | None = None, message_id: str = "", dry_run: bool = False,
-                     request_id: str = "", to_endpoint: int = 0, timeout: float = REPLAY_TIMEOUT_SECONDS) -> Replayed:
+                     request_id: str = "", to_endpoint: int = 0, ignore_filter: bool = False,
+                     timeout: float = REPLAY_TIMEOUT_SECONDS) -> Replayed:
         """Queues delivered messages again, in their original order, and returns how many. `dry_run` only counts.
 
         Takes those that the broker accepted from `since` and before `until`, or those with a `message_id`. Raises InvalidArgument unless
         the destination's policy has `keep_delivered`. Raises ResourceExhausted if it stops at a budget or at `timeout`: a call with the
-        same `request_id` within an hour queues only the rest. With `to_endpoint=2`, the tenant's second endpoint gets the copies."""
+        same `request_id` within an hour queues only the rest. With `to_endpoint=2`, the tenant's second endpoint gets the copies
+        that pass the filter of its subscription, or with `ignore_filter` all."""
         request = history_pb2.ReplayMessagesRequest(destination=destination, tenant=tenant, key=key, message_id=message_id,
                                                     validate_only=dry_run or bool(to_endpoint), request_id=request_id or unique_id(),
-                                                    to_endpoint=count("to_endpoint", to_endpoint))
+                                                    to_endpoint=count("to_endpoint", to_endpoint), ignore_filter=ignore_filter)
         _set_times(request, since, until)
         await self.attempts(destination, tenant or "", timeout=min(timeout, TIMEOUT_SECONDS))  # fails soon if no node can serve it
 

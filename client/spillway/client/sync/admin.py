@@ -438,14 +438,16 @@ class Admin:
 
     def replay(self, destination: str, tenant: str | None = None, key: str | None = None, *, since: datetime | None = None,
                until: datetime | None = None, message_id: str = "", dry_run: bool = False, request_id: str = "", to_endpoint: int = 0,
-               timeout: float = REPLAY_TIMEOUT_SECONDS) -> Replayed:
+               ignore_filter: bool = False, timeout: float = REPLAY_TIMEOUT_SECONDS) -> Replayed:
         """Queues delivered messages again, in their original order, and returns how many. `dry_run` only counts.
 
         Takes those that the broker accepted from `since` and before `until`, or those with a `message_id`. Raises InvalidArgument unless
         the destination's policy has `keep_delivered`. Raises ResourceExhausted if it stops at a budget or at `timeout`: a call with the
-        same `request_id` within an hour queues only the rest. With `to_endpoint=2`, the tenant's second endpoint gets the copies."""
+        same `request_id` within an hour queues only the rest. With `to_endpoint=2`, the tenant's second endpoint gets the copies that pass
+        the filter of its subscription, or with `ignore_filter` all."""
         return self._loop.run(self._admin.replay(destination, tenant, key, since=since, until=until, message_id=message_id, dry_run=dry_run,
-                                                 request_id=request_id, to_endpoint=to_endpoint, timeout=timeout))
+                                                 request_id=request_id, to_endpoint=to_endpoint, ignore_filter=ignore_filter,
+                                                 timeout=timeout))
 
 
 class Cluster:

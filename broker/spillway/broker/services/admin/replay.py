@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+from collections.abc import Iterator
 from copy import deepcopy
 from typing import Any
 
@@ -24,6 +25,8 @@ from spillway.broker.runtime.base.calls import Call, RecordBatch
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.disk import Disk
 from spillway.broker.runtime.limits.budgets import Budgets
+from spillway.broker.runtime.peers.leaders import WAIT_SECONDS
+from spillway.broker.runtime.peers.subscription_cache import SubscriptionCache
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.auth.quotas import current_quota
 from spillway.broker.services.diagnosis.tenant_search import STEP_BYTES, count_rows
@@ -33,6 +36,7 @@ from spillway.broker.services.rpc.shard_leaders import LONG_CALL_SECONDS, ShardL
 from spillway.broker.services.rpc.subjects import gate_of, subject_of_request
 from spillway.broker.services.rpc.unhurried import UNHURRIED
 from spillway.broker.services.traffic.record_checks import DIGEST_BYTES
+from spillway.contract.filters import passes
 from spillway.contract.hashing import BULK, PART
 from spillway.contract.uids import uid
 from spillway.v1 import history_pb2 as pb
@@ -49,12 +53,14 @@ STREAM = -1 << 32  # replays take turns with producers as one more stream
 class Replay:
     """Handles the call."""
 
-    def __init__(self, context: Context, leader: MetaLeader, shards: ShardLeaders, disk: Disk, budgets: Budgets) -> None:
+    def __init__(self, context: Context, leader: MetaLeader, shards: ShardLeaders, disk: Disk, budgets: Budgets,
+                 subscribed: SubscriptionCache) -> None:
         self._context = context
         self._leader = leader
         self._shards = shards
         self._disk = disk
         self._budgets = budgets
+        self._subscribed = subscribed
 
     async def ReplayMessages(self, request: pb.ReplayMessagesRequest, context: Any) -> pb.ReplayMessagesResponse:
         """See admin_service.proto."""
@@ -149,6 +155,7 @@ class Replay:
         part, after = pb.ReplayMessagesResponse(), b""
         left_out = {f"{request.destination}\0{tenant}".encode() for tenant in request.full_tenants}
         unchecked = UNHURRIED.get() and not request.validate_only
+        filters = await self._filters(request) if request.to_endpoint and not request.ignore_filter else []
         while True:
             async with self._shards.page():
                 page = self._page(number, gate_of(request), after)
@@ -158,6 +165,8 @@ class Replay:
                           and not (left_out and tenant_subject_of(row.queue) in left_out)]
             if not page:
                 break
+            if filters:
+                await self._context.searches.finish(_keep_passing(filters, chosen), request.tenant.encode())
             if request.to_endpoint and any(self._shards.shard_of(_queue_of_copy(request, row)) != number for _, _, row in chosen):
                 raise RequestError("to_endpoint", "works only for messages that were delivered while the destination was colocated "
                                                   "(spillway route colocate); choose a later start, or replay from an archive (--from)")
@@ -181,6 +190,17 @@ class Replay:
         if evicted_ms > max(0, expired_ms, _ms(request.start_time) - 1):  # what was accepted later was also delivered later
             part.evicted_time.FromMilliseconds(evicted_ms)
         return part
+
+    async def _filters(self, request: pb.ReplayMessagesRequest) -> list[str]:
+        """Returns the filters of the further endpoint's subscriptions; "" takes everything. Raises Unavailable."""
+        subjects = {f"{route.source}\0{request.tenant}".encode() for route in self._leader.meta.directory.routes.values()
+                    if any(one.destination == request.destination and one.by_subscription for one in route.targets)}
+        await (reading := self._subscribed.read(subjects)).wait(WAIT_SECONDS)
+        found = [settings for subject in sorted(subjects) if (settings := reading.settings(subject)) is not None]
+        if len(found) < len(subjects):
+            raise Unavailable("the tenant's subscriptions cannot be read now; retry")
+        target = request.destination + _suffix(request).decode()
+        return [one.filter for settings in found for one in settings.subscriptions if one.target == target]
 
     async def _check_pile(self, number: int, subject: bytes) -> None:
         """Raises TooMuch if a tenant has too much in a shard. A customer could otherwise take half of the disk with a loop of replays,
@@ -266,6 +286,15 @@ def _suffix(request: pb.ReplayMessagesRequest) -> bytes:
 def _queue_of_copy(request: pb.ReplayMessagesRequest, row: KeptRow) -> bytes:
     subject, _, key = row.queue.partition(PART)[0].rpartition(b"\0")
     return b"%b%b\0%b" % (subject, _suffix(request), key)
+
+
+def _keep_passing(filters: list[str], chosen: list[tuple[bytes, str, KeptRow]]) -> Iterator[None]:
+    """Removes from `chosen` what passes no filter. Yields after each message."""
+    for i in reversed(range(len(chosen))):
+        _, tenant, key = (row := chosen[i][2]).queue.partition(PART)[0].decode().split("\0")
+        if not passes(filters, (message := Message.FromString(row.body)).headers, tenant, key, message.id):
+            del chosen[i]
+        yield
 
 
 def _incomplete(request: pb.ReplayMessagesRequest, refusal: str) -> TooMuch:

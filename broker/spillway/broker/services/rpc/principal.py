@@ -221,7 +221,8 @@ class Authenticator:
         digest = bytes.fromhex(name)
         if self._admin is not None and self._admin.digest == digest:
             return link.scopes
-        maker = None if self._declared is None else self._declared.principal(digest)  # only such a token's scopes can change
+        # A token from the file of tokens may have lost scopes since it made the link.
+        maker = None if self._declared is None else self._declared.principal(digest)
         return () if maker is None or maker.grants is None else link.scopes_within(maker.grants)
 
     async def _stored(self, token: str) -> Principal:
