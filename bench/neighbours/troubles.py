@@ -253,8 +253,9 @@ class Erasures(Trouble):
 
     async def _erase(self, tenant: str) -> None:
         for first in itertools.count(0, self.AT_A_TIME):
-            with self.scene.call():
-                await self.scene.client.admin.erase_users(tenant, [f"u{first + n}" for n in range(self.AT_A_TIME)])
+            for dry_run in (True, False):  # as `spillway erase` does
+                with self.scene.call():
+                    await self.scene.client.admin.erase_users(tenant, [f"u{first + n}" for n in range(self.AT_A_TIME)], dry_run=dry_run)
             self._erased += self.AT_A_TIME
 
     async def done(self) -> int:
