@@ -13,7 +13,7 @@ from spillway.broker.runtime.base.spare_time import SpareTime
 from spillway.broker.runtime.peers.leaders import WAIT_SECONDS
 from spillway.broker.runtime.peers.subscription_cache import SubscriptionCache
 from spillway.broker.services.traffic.fanout import Fanout
-from spillway.broker.services.traffic.rules import Rules
+from spillway.broker.services.traffic.rules import UNKNOWN, Rules
 from spillway.broker.services.traffic.sorting import Request
 from spillway.contract import opt_outs
 from spillway.contract.limits import NAME_BYTES_MAX
@@ -30,6 +30,7 @@ class Choosing:
         self._marked = marked
         self._rules = rules
         self._spare_time = spare_time
+        self.unknown: set[str] = set()  # names that were no destination, so that nothing is decided for their records
         self._groups: dict[tuple[Fanout | None, str], list[int]] = {}  # records, by route, if any, and tenant
         grants = request.grants
         for i, record in enumerate(request.views):
@@ -84,7 +85,9 @@ class Choosing:
         request = self._request
         for i in positions:
             destination = request.views[i].destination
-            if (said := opt_outs.read(request.records[i].message.payload)) is not None and said.refuses(self._rules.tool(destination)):
+            if (rule := self._rules.of(destination)) is UNKNOWN or rule.fanout is not None:
+                self.unknown.add(destination)  # it may be a route's source, and no event can refuse that
+            elif (said := opt_outs.read(request.records[i].message.payload)) is not None and said.refuses(self._rules.tool(destination)):
                 request.choices[i] = [], [], [destination]
             yield
 

@@ -36,7 +36,7 @@ from spillway.broker.services.traffic.choosing import Choosing, marked_in
 from spillway.broker.services.traffic.pricing import Bill, Part, charge_plain
 from spillway.broker.services.traffic.record_checks import check_message, headers_bytes
 from spillway.broker.services.traffic.route_copies import COPIES, Pieces, batch_of_copies, shard_of_copies
-from spillway.broker.services.traffic.rules import Rules
+from spillway.broker.services.traffic.rules import UNKNOWN, Rules
 from spillway.broker.services.traffic.slices import take_in_slices
 from spillway.broker.services.traffic.sorting import Request, Sorter
 from spillway.contract.ids import is_unique
@@ -210,7 +210,8 @@ class Intake:
     async def _finish_choosing_then_sort(self, choosing: Choosing, stream: int, request: Request) -> Call:
         await choosing.finish(self.peer)
         self._rules.refresh()
-        return await call_of(self._sort(stream, request))
+        learnt = any(self._rules.of(name) is not UNKNOWN for name in choosing.unknown)
+        return await call_of(self.take(stream, request) if learnt else self._sort(stream, request))
 
     def _sort(self, stream: int, request: Request) -> Taken:
         if request.origins is not None:

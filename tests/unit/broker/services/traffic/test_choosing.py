@@ -5,6 +5,7 @@ import asyncio
 
 import pytest
 from spillway.broker.core import features
+from spillway.broker.services.traffic.choosing import Choosing
 from spillway.broker.services.traffic.produce import call_of
 from spillway.broker.telemetry.meters import Meters
 from spillway.v1 import admin_service_pb2 as pb
@@ -242,6 +243,31 @@ async def test_a_node_that_learns_of_a_tool_late_keeps_an_event_from_it(hub, mon
     await finish(hub, send())
     runs = await hub.drain(hub.consumer(10, 1 << 20, "late"))
     assert [one.message.payload for run in runs for one in run.messages] == [b"usual"]
+
+
+@pytest.mark.parametrize("while_choosing", [False, True])
+async def test_a_node_that_learns_of_a_route_late_does_not_take_it_for_a_tool(hub, monkeypatch, while_choosing):
+    async def created_elsewhere(*_):
+        await route(hub, "late", *({"destination": name, "by_subscription": False} for name in "ab"))
+        return {}
+
+    async def finish_slowly(choosing, peer):
+        monkeypatch.undo()
+        await choosing.finish(peer)
+        await created_elsewhere()
+
+    if while_choosing:
+        monkeypatch.setattr(Choosing, "begin", lambda _: False)
+        monkeypatch.setattr(Choosing, "finish", finish_slowly)
+    else:
+        monkeypatch.setattr("spillway.broker.services.traffic.produce.create", created_elsewhere)
+    payload = b'{"type": "track", "integrations": {"late": false, "a": false}}'
+    request = ProduceRequest(records=[{"destination": "late", "message": {"payload": payload}}])
+
+    async def send():
+        await (await call_of(hub.service._intake.ingest(1, request.SerializeToString()))).done
+    await finish(hub, send())
+    assert [run.destination for run in await hub.drain(hub.consumer(10, 1 << 20, "*"))] == ["b"]
 
 
 async def test_below_their_feature_level_the_fields_are_refused_and_opt_outs_hold(leader):
