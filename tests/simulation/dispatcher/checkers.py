@@ -130,6 +130,16 @@ def _probes(site: Site, seconds: float) -> float:
     return math.log2(cap / base) + 2 * max(0.0, seconds) / cap
 
 
+def _doubted_at(requests: list[Request]) -> float:
+    """Returns when more events have failed than may be taken for bad ones. Until then each is retried with a backoff of its own."""
+    failed: set[int] = set()
+    for one in requests:
+        failed.update(map(id, one.events))
+        if len(failed) > LOST_AT_ONCE:
+            return one.ended
+    return 0.0
+
+
 def only_probed(world: DispatcherWorld) -> None:
     """A tenant or destination for which nothing succeeds gets few requests, however many keys wait."""
     failed: defaultdict[tuple[Site, str], list[Request]] = defaultdict(list)
@@ -139,7 +149,8 @@ def only_probed(world: DispatcherWorld) -> None:
             failed[site, "" if site.outage and not site.own_urls else request.tenant.name].append(request)
     for (site, name), requests in failed.items():
         known = min(one.ended for one in requests) + PATIENCE_SECONDS
-        late = sum(one.began > known for one in requests)
+        doubted = max(known, _doubted_at(requests))
+        late = sum(one.began > doubted for one in requests)
         seconds = max(0.0, requests[-1].began - known)
         allowed = world.options.shards * _probes(site, seconds) + SUSPECTS_MAX * len({one.tenant.name for one in requests})
         if late > allowed:
