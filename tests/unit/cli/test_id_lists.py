@@ -18,7 +18,7 @@ def read(tmp_path):
 
 @pytest.mark.parametrize("content", [
     b"ada\nbob", b"\xef\xbb\xbfada\r\nbob\r\n", b"ada\rbob\r", b"\n ada \n\n\tbob\t\n\n", b'"ada"\n"bob"\n', b"ada,,\nbob;\n,,\n",
-    b"ada\n\xef\xbb\xbfbob\n", "ada\r\nbob".encode("utf-16"), gzip.compress(b"ada\nbob\n"), b'[\n "ada",\n "bob"\n]\n'])
+    b"ada\n\xef\xbb\xbfbob\n", "ada\r\nbob".encode("utf-16"), gzip.compress(b"ada\nbob\n", mtime=0), b'[\n "ada",\n "bob"\n]\n'])
 def test_the_usual_forms_give_the_same_ids(read, content):
     assert read(content) == ["ada", "bob"]
 
@@ -44,7 +44,7 @@ def test_a_column_is_chosen_by_its_name(read):
 @pytest.mark.parametrize(("content", "why"), [
     (b"ada\n7,bob\n", "line 2.*--column"), (b"ada\t7\n", "--column"), (b'"ada\n', "not one value"), (b"\xe5\n", "not UTF-8"),
     ("ada".encode("utf-16-le"), "control character"), (b'{"id": "ada"}\n', "array of ids"), (b'["ada", null]', "array of ids"),
-    (b'["ada", "b', "array of ids"), (gzip.compress(b"ada\nbob\n")[:-6], "ends too early")])
+    (b'["ada", "b', "array of ids"), (gzip.compress(b"ada\nbob\n", mtime=0)[:-6], "ends too early")])
 def test_what_is_unclear_is_refused(read, content, why):
     with pytest.raises(InvalidArgument, match=why):
         read(content)
