@@ -15,7 +15,7 @@ INTERNAL = {"Portable"}  # except these
 SINGLE = {
     "client.admin.admin": "Admin", "client.admin.backup": "verify_backup", "client.admin.cluster": "Cluster", "client.client": "Client",
     "client.consumer.consumer": "Consumer ConsumerState", "client.leases": "LeasedMessage LeasedRun Settlement",
-    "client.net.topology": "Topology", "client.producer.producer": "Producer", "contract.backup": "GroupFile Manifest"}
+    "client.net.topology": "Topology", "client.producer.producer": "Producer", "system.backup": "GroupFile Manifest"}
 
 
 def homes() -> dict[str, str]:

@@ -26,7 +26,7 @@ ROOTS = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]["b
 WORK = Path("build/native")
 
 sys.path[:0] = [str(ROOT / root) for root in ROOTS]
-from spillway.contract import native  # noqa: E402
+from spillway.system import native  # noqa: E402
 
 LIBRARIES: dict[str, native.Library] = {name: importlib.import_module(f"spillway.{name}.native").LIBRARY
                                         for name in ("broker", "dispatcher", "web")}

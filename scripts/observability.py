@@ -10,10 +10,10 @@ from pathlib import Path
 import dashboards
 from spillway.archive import metrics as archive_metrics
 from spillway.broker.telemetry import registry
-from spillway.contract.telemetry import process
-from spillway.contract.telemetry.metrics import table
 from spillway.dispatcher.monitor import metrics
 from spillway.ingest import metrics as ingest_metrics
+from spillway.system.telemetry import process
+from spillway.system.telemetry.metrics import table
 from spillway.web.monitor import metrics as web_metrics
 
 ROOT = Path(__file__).resolve().parents[1]

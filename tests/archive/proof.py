@@ -11,7 +11,7 @@ from pathlib import Path
 
 import duckdb
 from spillway.client import Client, DeliveryPolicy, Destination, Record, Route, RouteTarget, Unavailable
-from spillway.contract.stores import open_store
+from spillway.system.stores import open_store
 
 from bench.harness.checkout import TODAY
 from bench.harness.children import Child, Children

@@ -35,11 +35,11 @@ from spillway.client.net.connection import Health
 from spillway.client.net.topology import Router, Topology, TopologyWatch, merged
 from spillway.client.producer import producer
 from spillway.client.producer.sequencing import Entry
-from spillway.contract import backup, snapshot
-from spillway.contract.backup import Manifest
 from spillway.contract.http import addresses
 from spillway.dispatcher.http import excerpt, headers, result, retry_after, signing, statuses
 from spillway.dispatcher.http1 import response, url
+from spillway.system import backup, snapshot
+from spillway.system.backup import Manifest
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.cluster_service_pb2 import GetClusterStatusResponse, Node, Shard
 from spillway.v1.cluster_service_pb2 import Topology as TopologyProto
@@ -517,9 +517,9 @@ def decoders() -> list[Decoder]:
             b"HTTP/1.0 500\nConnection: keep-alive\n\n<title>Out of order</title>"),
                 (dispatcher + "http1.response", dispatcher + "http.excerpt")),
         Decoder("backup-manifest", plain(_manifest), (backup.BackupInvalid,), (backup.encode_manifest(_BACKUP).encode(),),
-                ("spillway.contract.backup",)),
+                ("spillway.system.backup",)),
         Decoder("backup-group", _group, (backup.BackupInvalid,), (_GROUP_FILE,),
-                ("spillway.contract.backup", "spillway.contract.snapshot")),
+                ("spillway.system.backup", "spillway.contract.snapshot")),
         Decoder("receiver-address", plain(_address), (), (
             b"93.184.216.34", b"2606:2800:220:1:248:1893:25c8:1946", b"fe80::1%eth0", b"::ffff:10.0.0.1"),
                 ("spillway.contract.http.addresses",)),

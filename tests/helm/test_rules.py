@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from spillway.archive import metrics as archive
 from spillway.broker.telemetry import registry
-from spillway.contract.telemetry.metrics import Metric
 from spillway.dispatcher.monitor import metrics as dispatcher
 from spillway.ingest import metrics as ingest
+from spillway.system.telemetry.metrics import Metric
 from spillway.web.monitor import metrics as web
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import helm_python
 import pytest
-from spillway.contract.telemetry.otlp import SHUTDOWN_SECONDS
+from spillway.system.telemetry.otlp import SHUTDOWN_SECONDS
 from spillway.web.incoming.hook_file import Hook, load_hooks
 from spillway.web.incoming.signatures import SENDERS
 from spillway.web.program import CLOSE_SECONDS, GRACE_SECONDS, parser

@@ -27,7 +27,8 @@ from spillway.v1 import simple_service_pb2
 from tests.checkout import ROOT, SOURCES
 
 TYPED = ("spillway/v1", "spillway/peer", "spillway/contract", "spillway/client", "spillway/broker", "spillway/cluster",
-         "spillway/dispatcher", "spillway/web", "spillway/archive", "spillway/ingest", "spillway/cli")
+         "spillway/dispatcher", "spillway/web", "spillway/archive", "spillway/ingest", "spillway/cli", "spillway/primitives",
+         "spillway/system")
 
 
 def run(*argv: str) -> subprocess.CompletedProcess[str]:

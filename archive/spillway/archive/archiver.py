@@ -13,8 +13,8 @@ from spillway.archive.events import Line, lines_of
 from spillway.archive.objects import Archive
 from spillway.client import Client, Consumer, LeasedRun, PermissionDenied, Settlement, SpillwayError, StaleLease
 from spillway.contract.limits import CREDIT_MESSAGES_MAX, RUN_MESSAGES_MAX
-from spillway.contract.stores import StoreError
 from spillway.contract.text import arguments
+from spillway.system.stores import StoreError
 
 log = logging.getLogger("spillway.archive")
 

@@ -10,7 +10,7 @@ from spillway.archive.errors import Damaged
 from spillway.archive.events import Place
 from spillway.archive.merging import START, Batch
 from spillway.archive.objects import Archive, packed
-from spillway.contract.stores import Cold, Missing
+from spillway.system.stores import Cold, Missing
 
 
 class Behind(msgspec.Struct):

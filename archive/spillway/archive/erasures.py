@@ -18,7 +18,7 @@ from spillway.archive.objects import Archive, packed
 from spillway.client import Admin, DestinationNotFound
 from spillway.contract.hashing import digest_of
 from spillway.contract.limits import ENDPOINT_SUFFIXES
-from spillway.contract.stores import Cold, Missing
+from spillway.system.stores import Cold, Missing
 
 NEW, DONE = "erasures/new", "erasures/done"
 RUNNING = 1 << 62  # in place of the end of an erasure that has none yet

@@ -1,4 +1,4 @@
-"""Defines the errors of archives. Those of their stores are `spillway.contract.stores.StoreError`."""
+"""Defines the errors of archives. Those of their stores are `spillway.system.stores.StoreError`."""
 from __future__ import annotations
 
 from spillway.client.errors import SpillwayError

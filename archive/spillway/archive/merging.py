@@ -15,7 +15,7 @@ from typing import NamedTuple
 from spillway.archive.errors import ArchiveError, Damaged
 from spillway.archive.events import Event, Place, parse
 from spillway.archive.objects import Archive, Object, OnDamage
-from spillway.contract.stores import Cold, Missing, StoreError
+from spillway.system.stores import Cold, Missing, StoreError
 
 BATCH_EVENTS, BATCH_BYTES = 200, 512 << 10  # a node takes a batch in one turn, during which live events wait
 AHEAD_OBJECTS, AHEAD_BYTES = 32, 128 << 20

@@ -2,8 +2,8 @@
 from __future__ import annotations
 
 from spillway.archive.archiver import Archiver
-from spillway.contract.telemetry import process
-from spillway.contract.telemetry.metrics import Family, Metric, Value
+from spillway.system.telemetry import process
+from spillway.system.telemetry.metrics import Family, Metric, Value
 
 _LABELS = ("destination",)
 EVENTS = Metric("spillway_archive_events_total", "counter", "{event}", "Events written, including repeats.", _LABELS)

@@ -19,7 +19,7 @@ import msgspec
 from isal import igzip, isal_zlib
 from spillway.archive.errors import ArchiveError, Damaged
 from spillway.archive.events import Event, Line, parse, time_text
-from spillway.contract.stores import Cold, Missing, Store
+from spillway.system.stores import Cold, Missing, Store
 
 log = logging.getLogger("spillway.archive")
 

@@ -20,7 +20,7 @@ from spillway.client.programs.contexts import ContextError
 from spillway.client.programs.exit_codes import EXIT_USAGE, exit_code_of
 from spillway.client.programs.monitoring import add_log_arguments, add_monitor_arguments, configure_logs, publish
 from spillway.client.programs.servers import event_loop
-from spillway.contract.stores import Store, open_store
+from spillway.system.stores import Store, open_store
 
 log = logging.getLogger("spillway.archive")
 

@@ -37,8 +37,8 @@ from spillway.client import (
 from spillway.client.net.retry import Backoff
 from spillway.contract.ids import replay_name
 from spillway.contract.limits import ENDPOINT_SUFFIXES, HEADERS_BYTES_MAX
-from spillway.contract.stores import StoreError
 from spillway.contract.uids import uid
+from spillway.system.stores import StoreError
 
 log = logging.getLogger("spillway.archive")
 

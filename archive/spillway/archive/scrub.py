@@ -12,7 +12,7 @@ from spillway.archive.errors import Damaged
 from spillway.archive.merging import Selection, fetched
 from spillway.archive.objects import HOUR_MS, Archive
 from spillway.client import Admin
-from spillway.contract.stores import Missing, StoreError
+from spillway.system.stores import Missing, StoreError
 
 LATE_MS = 90_000  # after an erasure, for which an archiver's write that began before it may still arrive
 END_MS = 253_402_300_800_000  # the year 10000

@@ -49,7 +49,6 @@ from spillway.cluster.snapshots import Position
 from spillway.cluster.state_store import StateStore
 from spillway.cluster.transport.grpc import PROTOCOL, GrpcTransport
 from spillway.cluster.transport.tls import POLL_SECONDS, TlsFiles
-from spillway.contract.backup import META_GROUP
 from spillway.contract.limits import FRAME_BYTES_MAX
 from spillway.contract.processes import ONLY, Process, address_of
 from spillway.peer.v1.erasure_service_pb2_grpc import add_ErasureServiceServicer_to_server
@@ -61,6 +60,7 @@ from spillway.peer.v1.peer_service_pb2 import Hello
 from spillway.peer.v1.process_service_pb2_grpc import add_ProcessServiceServicer_to_server
 from spillway.peer.v1.settings_service_pb2_grpc import add_SettingsServiceServicer_to_server
 from spillway.peer.v1.share_service_pb2_grpc import add_ShareServiceServicer_to_server
+from spillway.system.backup import META_GROUP
 from spillway.v1 import admin_service_pb2, cluster_service_pb2, queue_service_pb2, simple_service_pb2
 from spillway.v1.cluster_service_pb2_grpc import add_ClusterServiceServicer_to_server
 

@@ -6,8 +6,8 @@ import sys
 
 from spillway.broker.companions import HELLO, Plan
 from spillway.broker.config import NodeConfig, local_address
-from spillway.contract.program import program
 from spillway.contract.text import arguments
+from spillway.system.program import program
 
 
 def greet(config: NodeConfig, processes: int, beside: Plan | None) -> None:

@@ -22,7 +22,7 @@ from spillway.broker.config import NodeConfig, local_address, split_address
 from spillway.broker.errors import ConfigError
 from spillway.broker.exit_codes import EXIT_CONFIG
 from spillway.broker.ports import check_free
-from spillway.contract.program import MODULE, how_to_install
+from spillway.system.program import MODULE, how_to_install
 
 WEB_LISTEN = "127.0.0.1:8070"
 HELLO = "hello"  # the destination of --url and of the greeting

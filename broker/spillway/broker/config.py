@@ -19,8 +19,8 @@ from spillway.cluster.raft.configuration import VOTERS_MAX
 from spillway.contract.files.text import parse_toml, text_of
 from spillway.contract.limits import PAYLOAD_BYTES_CEILING, PAYLOAD_BYTES_MAX, SHARDS_MAX
 from spillway.contract.processes import PORT_STEP, PROCESSES_MAX
-from spillway.contract.telemetry.endpoint import is_http
-from spillway.contract.telemetry.logs import FORMATS
+from spillway.system.telemetry.endpoint import is_http
+from spillway.system.telemetry.logs import FORMATS
 
 
 class NodeConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

@@ -30,8 +30,8 @@ from spillway.broker.shard_count import with_shards
 from spillway.broker.supervisor import STOPS, Job, Supervisor
 from spillway.cluster.errors import StorageFailed, StoreRefused
 from spillway.cluster.raft.host import end_process
-from spillway.contract.cancelling import cancel_all
 from spillway.contract.processes import ONLY, Process, address_of, process_id
+from spillway.primitives.cancelling import cancel_all
 
 try:
     from uvloop import run as run_loop

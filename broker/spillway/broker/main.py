@@ -21,11 +21,11 @@ from spillway.broker.native import LIBRARY
 from spillway.broker.restore import check, restore_into
 from spillway.broker.runtime.base.allocator import reuse_large_blocks
 from spillway.cluster.errors import ClusterError
-from spillway.contract.backup import BackupInvalid, read_manifest
-from spillway.contract.program import program
-from spillway.contract.stores import locate
-from spillway.contract.telemetry import logs
 from spillway.contract.text import arguments
+from spillway.system.backup import BackupInvalid, read_manifest
+from spillway.system.program import program
+from spillway.system.stores import locate
+from spillway.system.telemetry import logs
 
 log = logging.getLogger(__name__)
 DEV_SHARDS = 4  # enough to see that there are several

@@ -1,7 +1,7 @@
-"""Lists the modules of a node that are compiled; see `spillway.contract.native`."""
+"""Lists the modules of a node that are compiled; see `spillway.system.native`."""
 from pathlib import Path
 
-from spillway.contract.native import Library
+from spillway.system.native import Library
 
 _PACKAGES = {
     "broker.core": "gates outbox producers queue rows subjects uid_tags",
@@ -19,4 +19,4 @@ _PACKAGES = {
     "broker.services.traffic": "acks fast_parse pricing record_checks route_copies rules sorting",
     "cluster.raft": "group guard journal outgoing progress wire",
 }
-LIBRARY = Library(Path(__file__).parent, _PACKAGES, sources=("broker", "cluster", "contract"))
+LIBRARY = Library(Path(__file__).parent, _PACKAGES, sources=("broker", "cluster", "system", "contract", "primitives"))

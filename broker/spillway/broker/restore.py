@@ -27,8 +27,8 @@ from spillway.cluster.errors import SnapshotInvalid
 from spillway.cluster.raft import restored
 from spillway.cluster.raft.journal import JournalStore
 from spillway.cluster.state_store import GroupRows, StateStore
-from spillway.contract.backup import META_GROUP, BackupInvalid, GroupFile, Manifest, file_name, read_chunks, where
-from spillway.contract.stores import Bucket
+from spillway.system.backup import META_GROUP, BackupInvalid, GroupFile, Manifest, file_name, read_chunks, where
+from spillway.system.stores import Bucket
 
 
 def check(config: NodeConfig, manifest: Manifest) -> None:

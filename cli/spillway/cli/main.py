@@ -66,7 +66,7 @@ def run_command(arguments: list[str]) -> int:
     except ModuleNotFoundError as error:
         if (error.name or "").partition(".")[0] not in ("typer", "rich", "click", "tomli_w"):
             raise
-        from spillway.contract.program import program
+        from spillway.system.program import program
 
         return missing("the command line", "cli", error, overview(program()) if asks_for_help(arguments or ["--help"]) else "")
 

@@ -76,7 +76,7 @@ def _lacking(name: str, argv: list[str], error: ModuleNotFoundError | None = Non
 
 def missing(what: str, extra: str, error: ModuleNotFoundError | None = None, help_text: str = "") -> int:
     """Says which extra to install, and returns the exit code. With `help_text`, help was asked for: that is printed first, and succeeds."""
-    from spillway.contract.program import how_to_install
+    from spillway.system.program import how_to_install
 
     if help_text:
         print(help_text, end="\n\n", flush=True)

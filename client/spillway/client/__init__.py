@@ -16,9 +16,9 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from spillway.client.moved import FormerPaths
+from spillway.client.moved import FORMER_PATHS
 
-sys.meta_path.insert(0, FormerPaths())
+sys.meta_path.insert(0, FORMER_PATHS)
 
 
 def __getattr__(name: str) -> Any:
@@ -135,7 +135,7 @@ if TYPE_CHECKING:
     from spillway.client.outcomes import Down, Outcome, Reject, Release, Retry, Throttled
     from spillway.client.policy import AdaptiveLimit, DeliveryPolicy, Limit, NackPolicy, Retention, TenantPolicy
     from spillway.client.producer.producer import Producer
-    from spillway.contract.backup import GroupFile, Manifest
+    from spillway.system.backup import GroupFile, Manifest
 
 _HOME_OF = {
     "AdaptiveLimit": "spillway.client.policy",
@@ -182,7 +182,7 @@ _HOME_OF = {
     "Gate": "spillway.client.model",
     "GateCause": "spillway.client.model",
     "GivenUp": "spillway.client.model",
-    "GroupFile": "spillway.contract.backup",
+    "GroupFile": "spillway.system.backup",
     "GroupReport": "spillway.client.model",
     "History": "spillway.client.model",
     "HistoryPoint": "spillway.client.model",
@@ -194,7 +194,7 @@ _HOME_OF = {
     "LeasedRun": "spillway.client.leases",
     "Limit": "spillway.client.policy",
     "ListedErasure": "spillway.client.model",
-    "Manifest": "spillway.contract.backup",
+    "Manifest": "spillway.system.backup",
     "MessageCopy": "spillway.client.model",
     "MessageFate": "spillway.client.model",
     "MessageSearch": "spillway.client.model",

@@ -2,15 +2,8 @@
 
 Paths that the manual and the examples used are files of their own, so type checkers find them, too.
 """
-from __future__ import annotations
+from spillway.primitives.former_paths import FormerPaths
 
-import sys
-from collections.abc import Sequence
-from importlib import import_module
-from importlib.machinery import ModuleSpec
-from types import ModuleType
-
-# Former package, present package, modules. "a>b": module a is now called b.
 _MOVES = (
     ("client", "cli", "plugins"),
     ("client", "client", "clocks>held_leases holdings>held_leases"),
@@ -47,20 +40,4 @@ _MOVES = (
     ("client.web", "web.guards", "bodies requests"),
     ("client.web", "web.incoming", "hook_file hooks segment>segment_api senders>signatures"),
 )
-_PRESENT = {f"spillway.{former}.{name.partition('>')[0]}": f"spillway.{present}.{name.rpartition('>')[2]}"
-            for former, present, names in _MOVES for name in names.split()}
-
-
-class FormerPaths:
-    """Finds and loads modules for Python's import system. A former path gives the very module of the present one."""
-
-    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        """See importlib.abc.MetaPathFinder."""
-        return ModuleSpec(name, self) if name in _PRESENT else None  # type: ignore[arg-type]  # importlib.abc is slow to import
-
-    def create_module(self, spec: ModuleSpec) -> None:
-        """See importlib.abc.Loader."""
-
-    def exec_module(self, module: ModuleType) -> None:
-        """See importlib.abc.Loader."""
-        sys.modules[module.__name__] = import_module(_PRESENT[module.__name__])
+FORMER_PATHS = FormerPaths(_MOVES)

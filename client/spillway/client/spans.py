@@ -27,10 +27,10 @@ from opentelemetry import trace
 from opentelemetry.trace import Link, SpanContext, SpanKind, StatusCode, TraceFlags, TraceState
 from spillway.client.model import Receipt, Record
 from spillway.client.outcomes import ACK, EXTEND, SKIP
-from spillway.contract.telemetry import names
-from spillway.contract.telemetry.context import LENGTH, TRACEPARENT, TRACESTATE, is_sampled, of_headers, state_of_headers
-from spillway.contract.telemetry.names import LINKS_MAX
 from spillway.contract.version import VERSION
+from spillway.system.telemetry import names
+from spillway.system.telemetry.context import LENGTH, TRACEPARENT, TRACESTATE, is_sampled, of_headers, state_of_headers
+from spillway.system.telemetry.names import LINKS_MAX
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Span, TracerProvider

@@ -5,7 +5,7 @@ import logging
 import time
 from typing import Protocol
 
-from spillway.contract.telemetry.busy import BusyTime
+from spillway.system.telemetry.busy import BusyTime
 
 log = logging.getLogger(__name__)
 

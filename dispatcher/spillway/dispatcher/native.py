@@ -1,10 +1,10 @@
-"""Lists the modules of a dispatcher that are compiled; see `spillway.contract.native`.
+"""Lists the modules of a dispatcher that are compiled; see `spillway.system.native`.
 
 Only `spillway dispatch` loads them. Compiled classes check types and cannot be subclassed, which other users of the client must not notice.
 """
 from pathlib import Path
 
-from spillway.contract.native import Library
+from spillway.system.native import Library
 
 _PACKAGES = {
     "client": "held_leases leases",
@@ -16,4 +16,4 @@ _PACKAGES = {
     "dispatcher.mapping": "body_memory mapper runner writing",
     "dispatcher.http1": "connection pool response timeouts",
 }
-LIBRARY = Library(Path(__file__).parent, _PACKAGES, sources=("dispatcher", "client", "contract"))
+LIBRARY = Library(Path(__file__).parent, _PACKAGES, sources=("dispatcher", "client", "system", "contract", "primitives"))

@@ -19,9 +19,6 @@ from spillway.client.programs.contexts import ContextError
 from spillway.client.programs.monitoring import add_log_arguments, add_monitor_arguments, configure_logs
 from spillway.client.programs.servers import READY, event_loop, serve_pages
 from spillway.client.tracing import tracing
-from spillway.contract.telemetry.endpoint import is_http
-from spillway.contract.telemetry.metrics import Family
-from spillway.contract.telemetry.scrape import PATH, ScrapeServer
 from spillway.dispatcher.broker import ClientBroker
 from spillway.dispatcher.dispatcher import GRACE_SECONDS, Dispatcher
 from spillway.dispatcher.http.logins.aws_keys import ACCESS, NONE
@@ -29,10 +26,13 @@ from spillway.dispatcher.http1.proxy import Proxy
 from spillway.dispatcher.monitor.metrics import collect
 from spillway.dispatcher.monitor.probes import HOST, ProbeServer, status_server
 from spillway.dispatcher.native import LIBRARY
+from spillway.system.telemetry.endpoint import is_http
+from spillway.system.telemetry.metrics import Family
+from spillway.system.telemetry.scrape import PATH, ScrapeServer
 
 if TYPE_CHECKING:
     from opentelemetry.sdk.trace import TracerProvider
-    from spillway.contract.telemetry.otlp import MetricsPush
+    from spillway.system.telemetry.otlp import MetricsPush
 
 log = logging.getLogger("spillway.dispatcher")
 
@@ -91,7 +91,7 @@ async def dispatch(connection: Connection, patterns: Sequence[str], name: str, g
     if otlp_endpoint:
         if not is_http(otlp_endpoint):
             raise InvalidArgument("otlp_endpoint", f"{otlp_endpoint!r} is not http://host:port or https://host:port")
-        from spillway.contract.telemetry import otlp
+        from spillway.system.telemetry import otlp
 
         who = otlp.resource("spillway-dispatcher", name or f"{socket.gethostname()}-{os.getpid()}")
         provider = otlp.tracer_provider(otlp_endpoint, who)
@@ -128,7 +128,7 @@ async def dispatch(connection: Connection, patterns: Sequence[str], name: str, g
 
 async def _send_rest(provider: TracerProvider, push: MetricsPush, pushing: asyncio.Task[None]) -> None:
     """Sends the last metrics and spans, if that does not take long."""
-    from spillway.contract.telemetry import otlp
+    from spillway.system.telemetry import otlp
 
     pushing.cancel()
     await asyncio.gather(push.stop(), otlp.within(otlp.SHUTDOWN_SECONDS, provider.shutdown))

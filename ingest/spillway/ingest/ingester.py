@@ -9,8 +9,6 @@ from contextlib import AsyncExitStack
 
 from spillway.client.client import Client
 from spillway.client.errors import SpillwayError, Unavailable
-from spillway.contract.telemetry import process
-from spillway.contract.telemetry.metrics import Family, Metric, Sample
 from spillway.ingest import metrics
 from spillway.ingest.destinations import DEDUP_SECONDS, dedup_seconds, prepare
 from spillway.ingest.forwarder import MESSAGES_MAX, Forwarder
@@ -19,6 +17,8 @@ from spillway.ingest.kafka import Reader, Unfinished, fetch
 from spillway.ingest.kafka_settings import KafkaSettings
 from spillway.ingest.records import Rules
 from spillway.ingest.sender import RETRY_SECONDS, Sender
+from spillway.system.telemetry import process
+from spillway.system.telemetry.metrics import Family, Metric, Sample
 
 log = logging.getLogger("spillway.ingest")
 

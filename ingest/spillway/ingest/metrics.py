@@ -1,7 +1,7 @@
 """Defines the metrics of `spillway ingest`."""
 from __future__ import annotations
 
-from spillway.contract.telemetry.metrics import Metric
+from spillway.system.telemetry.metrics import Metric
 
 RECORDS = Metric("spillway_ingest_records_total", "counter", "{record}",
                  "Records sent to the target (direct) or the overflow, and from there forwarded or rejected; repeats count.", ("outcome",))

@@ -32,7 +32,7 @@ from spillway.client import (
 )
 from spillway.client.endpoints import HttpMapping, HttpTarget
 from spillway.contract.limits import HEADERS_BYTES_MAX
-from spillway.contract.stores import StoreError, open_store
+from spillway.system.stores import StoreError, open_store
 from spillway.v1.history_pb2 import ReplayMessagesResponse
 
 from tests.integration.cluster_process import ClusterProcesses

@@ -13,7 +13,7 @@ import pytest
 from spillway.archive.archiver import Archiver
 from spillway.archive.objects import Archive
 from spillway.client import Client, DeliveryPolicy, Destination, Record
-from spillway.contract.stores import open_store
+from spillway.system.stores import open_store
 
 from demo.ports import free_ports
 from tests.integration.cluster_process import ClusterProcesses

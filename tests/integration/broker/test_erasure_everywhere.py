@@ -30,8 +30,8 @@ from spillway.client import (
     Tenant,
 )
 from spillway.contract import snapshot
-from spillway.contract.backup import META_GROUP, read_chunks, read_manifest
-from spillway.contract.stores import open_store
+from spillway.system.backup import META_GROUP, read_chunks, read_manifest
+from spillway.system.stores import open_store
 
 from tests.integration.http_receiver import Receiver
 from tests.integration.traffic import until

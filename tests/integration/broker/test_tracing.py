@@ -14,7 +14,7 @@ from aiohttp.test_utils import TestServer
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 from spillway.client import Client, DeliveryPolicy, Destination, HttpTarget, Record, Retry, sync
-from spillway.contract.telemetry import otlp
+from spillway.system.telemetry import otlp
 
 from tests.integration.otlp_receiver import SECONDS_MAX, Receiver, Span
 

@@ -7,7 +7,7 @@ import pytest
 from spillway.broker import main
 from spillway.client import BackupError, InvalidArgument, Unavailable, verify_backup
 from spillway.client.admin import cluster
-from spillway.contract.stores import open_store
+from spillway.system.stores import open_store
 
 from tests.integration.s3_server import failing_s3
 from tests.unit.client.serving import serving

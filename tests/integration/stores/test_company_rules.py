@@ -7,7 +7,7 @@ from contextlib import ExitStack
 
 import pytest
 from spillway.client import BackupError, verify_backup
-from spillway.contract.stores import Cold, Interrupted, StoreError, bucket, clouds, open_store
+from spillway.system.stores import Cold, Interrupted, StoreError, bucket, clouds, open_store
 
 from tests.integration.s3_server import strict_s3
 from tests.unit.client.serving import serving

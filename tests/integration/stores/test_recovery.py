@@ -7,7 +7,7 @@ import pytest
 from spillway.archive.archiver import Archiver
 from spillway.archive.objects import Archive
 from spillway.client import Client, DeliveryPolicy, Destination, Route, RouteTarget
-from spillway.contract.stores import open_store
+from spillway.system.stores import open_store
 
 from tests.integration.doc_page import ROOT, Page
 from tests.integration.docs.test_documentation import ENVIRONMENT

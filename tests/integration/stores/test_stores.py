@@ -10,8 +10,8 @@ import sys
 import urllib.request
 
 import pytest
-from spillway.contract.stores import Bucket, Missing, Store, StoreError, bucket, clouds, open_store
-from spillway.contract.stores.directory import ABANDONED_SECONDS, UNFINISHED
+from spillway.system.stores import Bucket, Missing, Store, StoreError, bucket, clouds, open_store
+from spillway.system.stores.directory import ABANDONED_SECONDS, UNFINISHED
 
 from tests.integration.s3_server import SECRET, failing_s3
 
@@ -90,7 +90,7 @@ def test_a_bad_url_is_refused_without_its_secret(url):
 
 
 def test_opening_a_store_loads_no_library(tmp_path):
-    subprocess.run([sys.executable, "-c", "import sys; from spillway.contract.stores import open_store\n"
+    subprocess.run([sys.executable, "-c", "import sys; from spillway.system.stores import open_store\n"
                     "assert all(open_store(url + '/').url == url for url in ('s3://b/a', 'gs://b', 'az://b/a', 'a'))\n"
                     "assert not {'obstore', 'botocore'} & set(sys.modules)"], check=True, cwd=tmp_path)
     assert not list(tmp_path.iterdir())
@@ -110,7 +110,7 @@ async def test_a_write_is_synced_before_it_is_named_and_its_folders_after(tmp_pa
 
 
 async def test_what_a_killed_writer_left_is_not_listed_and_is_removed_later(tmp_path):
-    killed = subprocess.run([sys.executable, "-c", "import asyncio, os; from spillway.contract.stores import open_store\n"
+    killed = subprocess.run([sys.executable, "-c", "import asyncio, os; from spillway.system.stores import open_store\n"
                              "os.replace = lambda *_: os._exit(9); asyncio.run(open_store('.').put('a/b', b'x'))"], cwd=tmp_path)
     (left,) = (tmp_path / UNFINISHED).iterdir()
     store = open_store(str(tmp_path))

@@ -13,8 +13,8 @@ from spillway.archive.erasures import Erased
 from spillway.archive.objects import Archive
 from spillway.archive.replay import Replay
 from spillway.client import LeasedRun, Producer, Record, SpillwayError
-from spillway.contract.stores import StoreError
 from spillway.ingest.forwarder import Forwarder
+from spillway.system.stores import StoreError
 
 from tests.simulation.archive.programs import OVERFLOW, REPLAYS, SOURCE
 

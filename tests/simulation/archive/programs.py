@@ -19,10 +19,10 @@ from spillway.archive.archiver import Archiver
 from spillway.archive.objects import Archive
 from spillway.archive.replay import Replay
 from spillway.client import Client, Producer, Record, ResourceExhausted, Unavailable
-from spillway.contract.stores import StoreError
 from spillway.ingest import ingester
 from spillway.ingest.ingester import Ingester
 from spillway.ingest.records import Rules, source_of
+from spillway.system.stores import StoreError
 
 from tests.simulation.archive.kafka import USERS, Member
 from tests.simulation.cluster.applications import ConsumingApplication

@@ -9,7 +9,7 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from spillway.contract.stores import Missing, Store, StoreError
+from spillway.system.stores import Missing, Store, StoreError
 
 if TYPE_CHECKING:
     from tests.simulation.cluster.world import World

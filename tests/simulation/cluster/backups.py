@@ -5,8 +5,8 @@ from pathlib import Path
 
 from spillway.broker.core.shard import Shard
 from spillway.broker.core.view import Checkpoint, MemoryView
-from spillway.contract.backup import GroupFile, read_chunks
 from spillway.contract.snapshot import ROW, unseal
+from spillway.system.backup import GroupFile, read_chunks
 
 
 def shard_in(directory: Path, group: GroupFile) -> Shard:

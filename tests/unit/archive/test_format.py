@@ -20,7 +20,7 @@ from spillway.archive.objects import HOUR_MS, Archive
 from spillway.archive.scrub import END_MS, Report, expire, scrub, verify
 from spillway.client import Destination, ErasurePage
 from spillway.contract.hashing import digest_of
-from spillway.contract.stores import Cold, StoreError, open_store
+from spillway.system.stores import Cold, StoreError, open_store
 
 from tests.checkout import ROOT
 from tests.integration.doc_page import blocks

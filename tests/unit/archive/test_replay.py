@@ -13,7 +13,7 @@ from spillway.archive.events import EPOCH, Event, time_text
 from spillway.archive.objects import Archive
 from spillway.archive.replay import Replay
 from spillway.contract.hashing import digest_of
-from spillway.contract.stores import open_store
+from spillway.system.stores import open_store
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ from spillway.cluster.machine import GroupMachine, Role
 from spillway.cluster.raft.outgoing import Sent
 from spillway.cluster.state_store import StateStore
 from spillway.contract.processes import ONLY
-from spillway.contract.telemetry.metrics import Histogram
+from spillway.system.telemetry.metrics import Histogram
 from spillway.v1.admin_service_pb2 import UpdateDestinationRequest, UpdateTenantsRequest
 from spillway.v1.message_pb2 import Message
 from spillway.v1.queue_service_pb2 import (

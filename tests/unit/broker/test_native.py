@@ -8,7 +8,7 @@ import pytest
 import spillway
 from spillway.broker import WHY_INTERPRETED
 from spillway.broker.native import LIBRARY
-from spillway.contract import native
+from spillway.system import native
 
 
 @pytest.fixture

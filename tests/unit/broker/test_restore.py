@@ -25,7 +25,7 @@ from spillway.cluster.raft import restored
 from spillway.cluster.raft.configuration import Configuration, decode_configuration
 from spillway.cluster.raft.journal import JournalStore
 from spillway.cluster.state_store import StateStore
-from spillway.contract import backup as format_
+from spillway.system import backup as format_
 from spillway.v1 import cluster_service_pb2 as pb
 
 from tests.unit.broker.node_world import World

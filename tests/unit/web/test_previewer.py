@@ -11,7 +11,7 @@ from spillway.web.errors import Refusal
 
 PROGRAM = """
 import os, signal, time, msgspec
-from spillway.contract.mapping.child import serve
+from spillway.system.child import serve
 from spillway.contract.mapping.preview import Answer, Question
 
 def respond(job):

@@ -25,7 +25,7 @@ from spillway.client.programs.contexts import ContextError
 from spillway.client.programs.exit_codes import EXIT_USAGE
 from spillway.client.programs.monitoring import add_log_arguments, configure_logs
 from spillway.client.programs.servers import event_loop, host_and_port
-from spillway.contract.listening import bound_host
+from spillway.system.listening import bound_host
 from spillway.web import portal
 from spillway.web.application import STOP, application
 from spillway.web.guards.connections import accepting, close_late, drain

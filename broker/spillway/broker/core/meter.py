@@ -2,7 +2,7 @@
 from __future__ import annotations
 
 from spillway.broker.core import outcomes
-from spillway.contract.telemetry.metrics import Histogram
+from spillway.system.telemetry.metrics import Histogram
 
 OUTCOMES = ("", *(outcomes.OUTCOMES[number].name for number in sorted(outcomes.OUTCOMES)))
 """Names of outcomes by their number in `entry`."""

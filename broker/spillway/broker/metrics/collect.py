@@ -29,9 +29,9 @@ from spillway.broker.telemetry import registry as r
 from spillway.broker.telemetry.meters import FIELDS, Meters
 from spillway.cluster.machine import Role
 from spillway.cluster.raft.host import RaftHost
-from spillway.contract.telemetry import process
-from spillway.contract.telemetry.metrics import Family, Metric, Sample, Value
 from spillway.contract.version import VERSION
+from spillway.system.telemetry import process
+from spillway.system.telemetry.metrics import Family, Metric, Sample, Value
 from spillway.v1.message_pb2 import ErrorCode
 
 SLICE = 128  # counters of destinations looked at before others have a turn

@@ -13,10 +13,10 @@ from spillway.broker.metrics.collect import Collector
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.peers.links import Links
 from spillway.broker.runtime.peers.members import Members
-from spillway.contract.cancelling import cancel_all
-from spillway.contract.telemetry.metrics import sample_lines
-from spillway.contract.telemetry.scrape import PATH, Fields, ScrapeServer, Seen
 from spillway.peer.v1.process_service_pb2 import ScrapeRequest
+from spillway.primitives.cancelling import cancel_all
+from spillway.system.telemetry.metrics import sample_lines
+from spillway.system.telemetry.scrape import PATH, Fields, ScrapeServer, Seen
 
 log = logging.getLogger(__name__)
 
@@ -38,7 +38,7 @@ class Telemetry:
         self._spans: Any = None
         if config.otlp_endpoint:
             from spillway.broker.runtime.base.tracing import Tracing
-            from spillway.contract.telemetry import otlp
+            from spillway.system.telemetry import otlp
 
             who = otlp.resource("spillway", members.process_id, **{"spillway.cluster": config.cluster})
             self._push = otlp.MetricsPush(config.otlp_endpoint, who, self.collector.collect)
@@ -96,7 +96,7 @@ class Telemetry:
         if self._server is not None:
             await self._server.stop()
         if self._push is not None:
-            from spillway.contract.telemetry import otlp
+            from spillway.system.telemetry import otlp
 
             await asyncio.gather(self._push.stop(), otlp.within(otlp.SHUTDOWN_SECONDS, self._spans.stop))
 

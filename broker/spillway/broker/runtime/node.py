@@ -65,9 +65,9 @@ from spillway.cluster.clock import Clock, SystemClock
 from spillway.cluster.raft.host import RaftHost
 from spillway.cluster.state_store import StateStore
 from spillway.cluster.transport.tls import TlsFiles
-from spillway.contract.backup import META_GROUP
-from spillway.contract.cancelling import cancel_all
 from spillway.contract.processes import node_of
+from spillway.primitives.cancelling import cancel_all
+from spillway.system.backup import META_GROUP
 
 
 class Node:

@@ -17,7 +17,7 @@ from spillway.broker.core.scheduler.flows import INTERNAL
 from spillway.broker.core.shard import Shard
 from spillway.broker.telemetry.registry import DESTINATIONS_MAX, OTHER
 from spillway.cluster.raft.outgoing import Sent
-from spillway.contract.telemetry.metrics import Histogram
+from spillway.system.telemetry.metrics import Histogram
 
 FIELDS = ("enqueued", "acked", "retried", "dead_lettered", "discarded", "ttl_expired", "deduplicated", "overflowed", "purged", "redriven",
           "expired")

@@ -5,8 +5,8 @@ the TENANTS_MAX tenants with the largest backlogs are named. All other labels ha
 """
 from __future__ import annotations
 
-from spillway.contract.telemetry import process
-from spillway.contract.telemetry.metrics import COUNTER, GAUGE, HISTOGRAM, MICROSECOND_POWERS, MILLISECOND_POWERS, Metric
+from spillway.system.telemetry import process
+from spillway.system.telemetry.metrics import COUNTER, GAUGE, HISTOGRAM, MICROSECOND_POWERS, MILLISECOND_POWERS, Metric
 
 DESTINATIONS_MAX = 256  # destinations with series of their own; each has about a hundred
 TENANTS_MAX = 20

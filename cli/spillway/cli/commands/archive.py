@@ -57,7 +57,7 @@ def scrub(
 
     async def work(archive: Archive) -> int:
         from spillway.archive import scrub
-        from spillway.contract.stores import Bucket
+        from spillway.system.stores import Bucket
 
         report = scrub.Report()
         async with _progress(lambda: f"{plural(report.objects, 'object')} read, {report.rewritten} rewritten"):
@@ -157,7 +157,7 @@ async def may_be_skipped(admin: Admin, destination: str, tenant: str | None) -> 
 
 
 def _run(url: str, hint: str, work: Callable[[Archive], Coroutine[Any, Any, int]]) -> NoReturn:
-    from spillway.contract.stores import StoreError, open_store
+    from spillway.system.stores import StoreError, open_store
 
     try:
         from spillway.archive.objects import Archive

@@ -26,7 +26,7 @@ def backup(directory: Directory, verify: Verify = False, output: Format = Output
     """Writes a backup of the whole cluster while it serves. It contains everything acknowledged before it began. `spillway restore`
     makes a new cluster from it."""
     from spillway.client import verify_backup
-    from spillway.contract.stores import locate
+    from spillway.system.stores import locate
 
     async def work() -> int:
         with Bar("checking" if verify else "writing") as bar:

@@ -15,8 +15,8 @@ from spillway.cli.output.tables import print_table, table
 from spillway.cli.output.terminal import Keys, is_terminal, screen
 from spillway.client.errors import Unavailable
 from spillway.client.programs.exit_codes import EXIT_UNAVAILABLE
-from spillway.contract.program import as_called
 from spillway.contract.text import printable
+from spillway.system.program import as_called
 
 if TYPE_CHECKING:
     from rich.console import Group

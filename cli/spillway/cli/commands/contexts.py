@@ -14,7 +14,7 @@ from spillway.cli.output.tables import print_table
 from spillway.client.net.addresses import addresses
 from spillway.client.programs.connecting import OPTIONS
 from spillway.client.programs.contexts import ContextError
-from spillway.contract.program import program
+from spillway.system.program import program
 
 app = typer.Typer(no_args_is_help=True, help=(
     "Manages contexts: named ways to reach a cluster. Flags override them; see docs/reference/cli.md."))

@@ -13,8 +13,8 @@ from spillway.cli.frame.running import run_admin
 from spillway.cli.options.shared import Connection, Output
 from spillway.cli.output.printing import print_json, remark, say
 from spillway.cli.output.progress import Bar
-from spillway.contract.program import program
 from spillway.contract.text import quoted
+from spillway.system.program import program
 
 if TYPE_CHECKING:
     import asyncio

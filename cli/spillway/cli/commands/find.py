@@ -12,7 +12,7 @@ from spillway.cli.output.json_values import plain
 from spillway.cli.output.printing import print_json, remark, say
 from spillway.cli.output.progress import Bar
 from spillway.client.programs.exit_codes import EXIT_NOT_FOUND, EXIT_UNAVAILABLE
-from spillway.contract.program import as_called
+from spillway.system.program import as_called
 
 if TYPE_CHECKING:
     from spillway.client import Admin, FoundMessage, MessageCopy, Receipt

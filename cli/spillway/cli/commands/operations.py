@@ -23,7 +23,7 @@ from spillway.cli.output.formatting import plural, subject, told_failure, when
 from spillway.cli.output.json_values import plain
 from spillway.cli.output.printing import print_done, print_json, say
 from spillway.cli.output.tables import print_table
-from spillway.contract.program import as_called
+from spillway.system.program import as_called
 
 if TYPE_CHECKING:
     from spillway.client import Admin, Purged

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from spillway.client.errors import Unavailable
 from spillway.client.net.addresses import is_near
-from spillway.contract.program import program
+from spillway.system.program import program
 
 ANSWER_SECONDS = 0.9  # a longer silence comes from a firewall or a slow network, and is left to the client
 

@@ -1,4 +1,4 @@
-"""Writes the files of a backup as they arrive, and verifies a backup. `contract.backup` describes the files.
+"""Writes the files of a backup as they arrive, and verifies a backup. `system.backup` describes the files.
 
 `Cluster.back_up` decides which node to ask; this module only reads what it is given.
 """
@@ -15,11 +15,11 @@ from typing import Any, Self
 from spillway.client.admin.backup_files import LocalFile, make_directory, write_last
 from spillway.client.errors import BackupError, InternalError, InvalidArgument, Unavailable
 from spillway.client.model import BackupProgress
-from spillway.contract import backup as format_
-from spillway.contract.backup import LENGTH, META_GROUP, BackupInvalid, Chain, GroupFile, Manifest, encode_manifest, file_name
 from spillway.contract.snapshot import ChunkInvalid
-from spillway.contract.stores import Bucket, Interrupted, StoreError, Upload, locate
-from spillway.contract.stores.bucket import BEGINS_MAX
+from spillway.system import backup as format_
+from spillway.system.backup import LENGTH, META_GROUP, BackupInvalid, Chain, GroupFile, Manifest, encode_manifest, file_name
+from spillway.system.stores import Bucket, Interrupted, StoreError, Upload, locate
+from spillway.system.stores.bucket import BEGINS_MAX
 from spillway.v1 import cluster_service_pb2 as pb
 
 SILENCE_SECONDS = 30.0  # a node may need 10 s to find the leader and to get ready; then chunks follow each other

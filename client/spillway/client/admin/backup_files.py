@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from spillway.client.errors import BackupError
-from spillway.contract.stores.directory import sync_folder
+from spillway.system.stores.directory import sync_folder
 
 
 def make_directory(directory: Path) -> bool:

@@ -14,7 +14,7 @@ from spillway.client.model import BackupProgress, ClusterStatus, GroupReport, No
 from spillway.client.net.connection import Channels
 from spillway.client.net.retry import Backoff
 from spillway.client.net.topology import Router
-from spillway.contract.backup import Manifest
+from spillway.system.backup import Manifest
 from spillway.v1 import cluster_service_pb2 as pb
 from spillway.v1 import cluster_service_pb2_grpc as rpc
 

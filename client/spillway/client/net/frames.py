@@ -24,7 +24,7 @@ from spillway.contract.limits import (
     REASON_BYTES_MAX,
     TTL_MS_MAX,
 )
-from spillway.contract.varint import varint
+from spillway.primitives.varint import varint
 from spillway.v1 import message_pb2
 
 _CONTROL = re.compile("[\x00-\x1f\x7f-\x9f]")

@@ -10,10 +10,10 @@ from contextlib import AsyncExitStack
 
 from spillway.client.errors import InvalidArgument
 from spillway.client.programs.servers import LIVE, READY, Probes, serve_pages
-from spillway.contract.telemetry import logs
-from spillway.contract.telemetry.endpoint import is_http
-from spillway.contract.telemetry.metrics import Family
-from spillway.contract.telemetry.scrape import PATH, ScrapeServer
+from spillway.system.telemetry import logs
+from spillway.system.telemetry.endpoint import is_http
+from spillway.system.telemetry.metrics import Family
+from spillway.system.telemetry.scrape import PATH, ScrapeServer
 
 
 def add_monitor_arguments(parser: argparse.ArgumentParser, pushed: str = "metrics") -> None:
@@ -55,7 +55,7 @@ async def publish(stack: AsyncExitStack, options: argparse.Namespace, service: s
         except OSError as error:
             raise InvalidArgument(flag, f"cannot listen there: {error.strerror or error}") from None
     if options.otlp_endpoint:
-        from spillway.contract.telemetry import otlp
+        from spillway.system.telemetry import otlp
 
         push = otlp.MetricsPush(options.otlp_endpoint, otlp.resource(service, name or f"{socket.gethostname()}-{os.getpid()}"), collect)
         stack.push_async_callback(push.stop)

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 
-from spillway.contract.telemetry.scrape import Answer, Fields, PageServer
+from spillway.system.telemetry.scrape import Answer, Fields, PageServer
 
 log = logging.getLogger("spillway")
 

@@ -56,7 +56,7 @@ from spillway.client.model import (
     WaitingQueue,
 )
 from spillway.client.sync.loop_thread import LoopThread
-from spillway.contract.backup import Manifest
+from spillway.system.backup import Manifest
 
 
 class Admin:

@@ -29,7 +29,7 @@ from spillway.cluster.raft.progress import Limits, Progress
 from spillway.cluster.raft.recovery import Barriers, Recovery
 from spillway.cluster.raft.seam import CANDIDATE, CONFIGURATION, FOLLOWER, LEADER, NO_OP, REGULAR, Timing, source
 from spillway.cluster.snapshots import RESUME_SECONDS
-from spillway.contract.backup import META_GROUP
+from spillway.system.backup import META_GROUP
 
 APPLY_BYTES_PER_TURN = 8 << 20  # keeps a long replay from holding up other groups
 APPLY_SECONDS_PER_TURN = 0.02

@@ -43,9 +43,9 @@ from spillway.cluster.raft.pulse import BUSY_SECONDS, FAR_SECONDS_MAX, Pulse
 from spillway.cluster.raft.seam import Timing, drive
 from spillway.cluster.snapshots import Position, moment_of
 from spillway.cluster.transport.base import Handlers, PeerHello, PeerTransport, process_in
-from spillway.contract.cancelling import cancel_all
 from spillway.contract.processes import ONLY, Process, node_of, process_id
 from spillway.peer.v1.raft_pb2 import RaftFrame
+from spillway.primitives.cancelling import cancel_all
 
 log = logging.getLogger(__name__)
 

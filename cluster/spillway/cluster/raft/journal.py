@@ -33,7 +33,7 @@ from spillway.cluster.raft.guard import LogEntry
 from spillway.cluster.raft.node_row import NodeRow
 from spillway.cluster.raft.seam import CONFIGURATION, NO_OP, REGULAR
 from spillway.cluster.raft.wire import NUMBER_MAX
-from spillway.contract.telemetry.metrics import Histogram
+from spillway.system.telemetry.metrics import Histogram
 
 FORMAT = 3  # 1 had no configurations, 2 no admissions of founders; both are read, and raised when the host starts
 ENTRY_OVERHEAD_BYTES = 64  # roughly what an entry costs beside its command

@@ -15,8 +15,8 @@ from spillway.cluster.machine import ENTRY_BYTES_MAX
 from spillway.cluster.raft.configuration import decode_configuration
 from spillway.cluster.raft.guard import LogEntry, Message
 from spillway.cluster.raft.seam import CONFIGURATION
-from spillway.contract.varint import varint
 from spillway.peer.v1.raft_pb2 import RaftFrame, RaftGroupMessage
+from spillway.primitives.varint import varint
 
 FRAME_BYTES_SOFT_MAX = 4 << 20  # a turn with more for one peer sends several frames
 FRAME_BYTES_MAX = 16 << 20  # has room for FRAME_BYTES_SOFT_MAX and an append of the largest entry

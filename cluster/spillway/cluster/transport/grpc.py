@@ -22,7 +22,6 @@ from spillway.cluster.snapshots import Position
 from spillway.cluster.transport.base import Handlers, process_in
 from spillway.cluster.transport.patience import Patience
 from spillway.cluster.transport.tls import TlsFiles, TlsInvalid, certified_names, speaks_tls
-from spillway.contract.cancelling import cancel_all
 from spillway.contract.processes import ONLY, PROCESSES_MAX, Process, address_of, node_of, process_id
 from spillway.peer.v1 import peer_service_pb2_grpc
 from spillway.peer.v1.peer_service_pb2 import (
@@ -33,6 +32,7 @@ from spillway.peer.v1.peer_service_pb2 import (
     Hello,
     SnapshotPosition,
 )
+from spillway.primitives.cancelling import cancel_all
 
 log = logging.getLogger(__name__)
 

@@ -25,9 +25,9 @@ from dataclasses import replace
 from math import inf, sqrt
 from typing import NamedTuple
 
-from spillway.contract.http.concurrency import WELL_SECONDS
 from spillway.dispatcher.engine.culprits import Patience
 from spillway.dispatcher.ports import Action, Outcome
+from spillway.primitives.concurrency import WELL_SECONDS
 
 # Failures in a row that are taken for the events' own. Each timeout has held a slot for long, so fewer of them are.
 BELIEVED, BELIEVED_TIMEOUTS, BELIEVED_OF_ALL = 4, 2, 16

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, fields
 from operator import attrgetter, sub
 
-from spillway.contract.telemetry.metrics import SLOTS, Histogram
+from spillway.system.telemetry.metrics import SLOTS, Histogram
 
 DESTINATIONS_MAX = 256
 OTHER = "other"

@@ -24,9 +24,7 @@ from enum import Enum
 from typing import TYPE_CHECKING
 
 from spillway.client.errors import SpillwayError
-from spillway.contract.http.concurrency import WELL_SECONDS, Concurrency
 from spillway.contract.limits import CONCURRENCY, CONCURRENCY_MAX
-from spillway.contract.telemetry.metrics import Histogram
 from spillway.dispatcher.engine.attempts import AttemptLog
 from spillway.dispatcher.engine.blame import Blame, Event, Request
 from spillway.dispatcher.engine.counts import Counts
@@ -45,6 +43,8 @@ from spillway.dispatcher.ports import (
     Run,
     Target,
 )
+from spillway.primitives.concurrency import WELL_SECONDS, Concurrency
+from spillway.system.telemetry.metrics import Histogram
 
 if TYPE_CHECKING:
     from spillway.client.spans import Tracing
@@ -413,4 +413,4 @@ def _settle_stretches(run: Run, done: int, skipped: set[int]) -> None:
 
 def _auto_for(target: Target) -> Concurrency | None:
     """Returns what finds the number of requests for a shared endpoint. For tenants' own endpoints, the broker finds it."""
-    return Concurrency(target.concurrency_max) if target.concurrency_auto and not target.per_tenant else None
+    return Concurrency(CONCURRENCY, target.concurrency_max) if target.concurrency_auto and not target.per_tenant else None

@@ -3,7 +3,7 @@ from __future__ import annotations
 
 import time
 
-from spillway.contract.telemetry.busy import BusyTime
+from spillway.system.telemetry.busy import BusyTime
 
 LONG_SECONDS = 0.003  # of a turn, by the clock
 BUSY_SECONDS = 0.1  # over which `Turns.busy` is measured

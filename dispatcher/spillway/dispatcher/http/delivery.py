@@ -8,8 +8,6 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING
 
 from spillway.contract.http.secrets import wrapper_names
-from spillway.contract.telemetry.context import TRACEPARENT, TRACESTATE
-from spillway.contract.telemetry.names import STATUS
 from spillway.dispatcher.http.batch_request import BatchFormat, id_of, uid_of
 from spillway.dispatcher.http.batch_response import Refusal, Unreadable, not_understood, outcome_of, refusals_in, rules_for_events
 from spillway.dispatcher.http.excerpt import without_echo
@@ -22,6 +20,8 @@ from spillway.dispatcher.http.tenant_senders import Shared, TenantSender, Tenant
 from spillway.dispatcher.http1.url import parse
 from spillway.dispatcher.mapping.parts import Mapped
 from spillway.dispatcher.ports import DELIVERED, RELEASED, Action, Gap, Item, Message, Outcome, Report, Run, Target, message_of
+from spillway.system.telemetry.context import TRACEPARENT, TRACESTATE
+from spillway.system.telemetry.names import STATUS
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Span

@@ -4,10 +4,10 @@ from __future__ import annotations
 import time
 
 import msgspec
-from spillway.contract.mapping.child import serve
 from spillway.dispatcher.mapping.mapper import Mapper
 from spillway.dispatcher.mapping.mappers import Mappers
 from spillway.dispatcher.mapping.parts import REQUEST, Step, Variables
+from spillway.system.child import serve
 
 COMPILED_CHARACTERS_MAX = 128 << 10  # of the steps that stay compiled, which count as its memory
 _decode = msgspec.msgpack.Decoder(tuple[Step, bytes, Variables]).decode

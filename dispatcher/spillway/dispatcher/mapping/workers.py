@@ -12,8 +12,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from weakref import WeakValueDictionary
 
 import msgspec
-from spillway.contract.mapping.child import CPU_SECONDS_MAX, MEMORY_BYTES_MAX, Child, fault_of_job
 from spillway.dispatcher.mapping.parts import Evaluated, Failed, Step, Variables
+from spillway.system.child import CPU_SECONDS_MAX, MEMORY_BYTES_MAX, Child, fault_of_job
 
 log = logging.getLogger("spillway.dispatcher")
 

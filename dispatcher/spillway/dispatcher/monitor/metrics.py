@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from spillway.contract.telemetry import process
-from spillway.contract.telemetry.metrics import MILLISECOND_POWERS, Family, Metric, Sample, Value
 from spillway.dispatcher.engine.counts import NAMES, Total, Totals, values
 from spillway.dispatcher.engine.courier import Courier, Gate
+from spillway.system.telemetry import process
+from spillway.system.telemetry.metrics import MILLISECOND_POWERS, Family, Metric, Sample, Value
 
 HTTP = Metric("spillway_dispatcher_http_seconds", "histogram", "s", "HTTP latency, until the response ends or the request fails.",
               ("destination",), MILLISECOND_POWERS, 1000)

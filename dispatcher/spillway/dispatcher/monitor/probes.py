@@ -16,7 +16,7 @@ from typing import Protocol
 from spillway.client.programs.servers import LIVE as LIVE  # programs of 0.4 import both from here
 from spillway.client.programs.servers import READY as READY
 from spillway.client.programs.servers import Probes
-from spillway.contract.telemetry.scrape import Answer, Fields, PageServer
+from spillway.system.telemetry.scrape import Answer, Fields, PageServer
 
 
 class Subject(Protocol):

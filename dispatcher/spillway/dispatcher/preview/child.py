@@ -3,7 +3,7 @@ from __future__ import annotations
 
 import os
 
-from spillway.contract.mapping.child import LACKS_LIBRARY, serve
+from spillway.system.child import LACKS_LIBRARY, serve
 
 
 def main() -> int:

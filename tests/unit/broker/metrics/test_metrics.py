@@ -13,7 +13,7 @@ from spillway.broker.metrics.collect import Collector
 from spillway.broker.metrics.fairness import WINDOW_MS, jain
 from spillway.broker.telemetry import registry
 from spillway.cluster.machine import Role
-from spillway.contract.telemetry.metrics import Histogram, Value
+from spillway.system.telemetry.metrics import Histogram, Value
 from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, OUTCOME_RETRY, OUTCOME_THROTTLED
 
 from tests.unit.broker.node_world import World

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from spillway.client import BackupError, BackupProgress, InternalError, InvalidArgument, Manifest, Unavailable, verify_backup
 from spillway.client.admin import cluster
-from spillway.contract import backup as b
-from spillway.contract.backup import BackupInvalid, GroupFile, decode_manifest, encode_manifest, read_chunks, read_manifest
+from spillway.system import backup as b
+from spillway.system.backup import BackupInvalid, GroupFile, decode_manifest, encode_manifest, read_chunks, read_manifest
 
 from tests.unit.client.fake_broker import chunks
 from tests.unit.client.serving import serving

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from spillway.client.errors import InvalidArgument
 from spillway.client.net import frames
 from spillway.contract.hashing import queue_key, shard_of
-from spillway.contract.varint import varint
+from spillway.primitives.varint import varint
 from spillway.v1 import queue_service_pb2 as q
 
 names = st.text(st.characters(exclude_categories=("Cs", "Cc"), exclude_characters="*"), max_size=60)

@@ -5,11 +5,11 @@ import resource
 from pathlib import Path
 
 import pytest
-from spillway.contract.mapping.child import MEMORY_BYTES_MAX
 from spillway.dispatcher.mapping import workers
 from spillway.dispatcher.mapping.parts import REQUEST, Failed, Mapped, Step
 from spillway.dispatcher.mapping.runner import BUDGET_SECONDS, LOOP_PART, OWN_SECONDS, Runner
 from spillway.dispatcher.ports import Clocks
+from spillway.system.child import MEMORY_BYTES_MAX
 
 A, B = ("d", "a"), ("d", "b")
 LARGE = json.dumps({"a": 1, "text": "x" * 1_000_000}).encode()

@@ -4,10 +4,10 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from spillway.contract.telemetry.metrics import Histogram
 from spillway.dispatcher.engine.counts import DESTINATIONS_MAX, Counts, Totals
 from spillway.dispatcher.engine.courier import Gate
 from spillway.dispatcher.monitor.metrics import collect
+from spillway.system.telemetry.metrics import Histogram
 
 
 def courier(delivered: int = 0) -> Any:

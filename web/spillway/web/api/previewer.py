@@ -8,8 +8,8 @@ import asyncio
 import logging
 
 import msgspec
-from spillway.contract.mapping.child import LACKS_LIBRARY, Child, fault_of_job
 from spillway.contract.mapping.preview import MODULE, Answer, Question
+from spillway.system.child import LACKS_LIBRARY, Child, fault_of_job
 from spillway.web.errors import Refusal, invalid
 
 log = logging.getLogger("spillway.web")

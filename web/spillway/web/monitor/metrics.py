@@ -8,8 +8,8 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from itertools import islice
 
-from spillway.contract.telemetry import process
-from spillway.contract.telemetry.metrics import Family, Histogram, Metric, Sample, Value
+from spillway.system.telemetry import process
+from spillway.system.telemetry.metrics import Family, Histogram, Metric, Sample, Value
 
 HOOKS_MAX = 256  # with series of their own
 OTHER_HOOKS = "(other)"  # no hook can have this name

@@ -13,16 +13,16 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 from spillway.client.errors import InvalidArgument
 from spillway.client.programs.servers import serve_pages
-from spillway.contract.telemetry.endpoint import is_http
-from spillway.contract.telemetry.metrics import Family
-from spillway.contract.telemetry.scrape import PATH, ScrapeServer
+from spillway.system.telemetry.endpoint import is_http
+from spillway.system.telemetry.metrics import Family
+from spillway.system.telemetry.scrape import PATH, ScrapeServer
 from spillway.web.errors import REJECTED_HEADER
 from spillway.web.monitor.metrics import HUNG_UP, Meter
 from spillway.web.monitor.traces import Tracing
 from spillway.web.nodes import Nodes
 
 if TYPE_CHECKING:
-    from spillway.contract.telemetry.otlp import SpanSender
+    from spillway.system.telemetry.otlp import SpanSender
 
 
 class Telemetry:
@@ -72,7 +72,7 @@ class Telemetry:
                 except OSError as error:
                     raise InvalidArgument("--metrics-listen", f"cannot listen there: {error.strerror or error}") from None
             if otlp_endpoint:
-                from spillway.contract.telemetry import otlp
+                from spillway.system.telemetry import otlp
 
                 who = otlp.resource("spillway-web", f"{socket.gethostname()}-{os.getpid()}")
                 sender, push = otlp.SpanSender(otlp_endpoint, who), otlp.MetricsPush(otlp_endpoint, who, collect)

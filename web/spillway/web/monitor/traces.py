@@ -9,9 +9,9 @@ from contextvars import ContextVar
 
 from aiohttp import web
 from spillway.contract.limits import FRAME_BYTES_MAX, HTTP_HEADERS_BYTES_MAX
-from spillway.contract.telemetry import names
-from spillway.contract.telemetry.context import TRACEPARENT, TRACESTATE, of_headers, parse, state_of_headers
-from spillway.contract.telemetry.span_wire import SERVER, Attribute, link, named, span
+from spillway.system.telemetry import names
+from spillway.system.telemetry.context import TRACEPARENT, TRACESTATE, of_headers, parse, state_of_headers
+from spillway.system.telemetry.span_wire import SERVER, Attribute, link, named, span
 from spillway.v1.message_pb2 import Message
 from spillway.v1.simple_service_pb2 import SendRequest
 

@@ -11,9 +11,9 @@ from spillway.broker.core.policy import UNLIMITED, Adaptive, Limit, Policy, Tena
 from spillway.broker.core.scheduler.limits import Bucket, Congestion, lower, slots
 from spillway.broker.core.scheduler.names import NameQueue
 from spillway.broker.core.tenant_settings import UNIFORM, UNSET, SettingsSource, Tenancy, TenantSettings
-from spillway.contract.http.concurrency import Concurrency, Round
 from spillway.contract.patterns import fits
 from spillway.contract.policy import DEAD_LETTER, DISCARD
+from spillway.primitives.concurrency import Concurrency, Round
 
 # A failure counts as much as four successes, so a tenant's count rises if more than a fifth of its leases fail. It is failing from the
 # fourth failure in a row on, and until its count has stayed below that for a while.

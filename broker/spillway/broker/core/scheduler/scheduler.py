@@ -66,8 +66,8 @@ from spillway.broker.core.scheduler.flows import (
     Tenant,
 )
 from spillway.broker.core.tenant_settings import URLS
-from spillway.contract.http.concurrency import Concurrency
 from spillway.contract.limits import CONCURRENCY
+from spillway.primitives.concurrency import Concurrency
 
 COST_PER_MESSAGE_MS: Final = 0.05  # what a message costs a consumer beside its bytes and time
 COST_PER_BYTE_MS: Final = 1 / 65_536  # 64 KiB cost as much as a millisecond of a consumer's time
@@ -347,7 +347,7 @@ class Scheduler(Demands):
             pick.failing = True
             destination.failing_held += 1
         if tenant.concurrency is None and 2 * tenant.held >= CONCURRENCY and destination.tenancy.requests_auto:
-            tenant.concurrency = Concurrency(TENANT_CONCURRENCY_MAX)
+            tenant.concurrency = Concurrency(CONCURRENCY, TENANT_CONCURRENCY_MAX)
         if tenant.concurrency is not None:
             pick.round = tenant.concurrency.began(tenant.held, now_ms / 1000)
 

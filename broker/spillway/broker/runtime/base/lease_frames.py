@@ -13,7 +13,7 @@ from spillway.broker.core.message import Gap, Message
 from spillway.broker.core.queue import Queue
 from spillway.broker.core.uid_tags import UidTags
 from spillway.contract.hashing import BULK, PART
-from spillway.contract.varint import varint
+from spillway.primitives.varint import varint
 
 # LeasedRun: shard = 1 fixed32, fencing_token = 2 fixed64, expire_unix_ms = 3 fixed64, lease_ms = 9 fixed32
 _RUN = struct.Struct("<BIBQBQBI")

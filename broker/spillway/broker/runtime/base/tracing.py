@@ -22,9 +22,9 @@ from spillway.broker.core.meter import OUTCOMES
 from spillway.broker.core.shard import SettleStatus
 from spillway.broker.core.shard.fans import names_of_copies, rest_of
 from spillway.contract.hashing import PART
-from spillway.contract.telemetry import names
-from spillway.contract.telemetry.context import find, ids_of, sampled
-from spillway.contract.telemetry.span_wire import Attribute, named, span
+from spillway.system.telemetry import names
+from spillway.system.telemetry.context import find, ids_of, sampled
+from spillway.system.telemetry.span_wire import Attribute, named, span
 
 if TYPE_CHECKING:
     from spillway.broker.core.entry import Entry

@@ -15,8 +15,8 @@ from spillway.broker.runtime.replica.shards import Shards
 from spillway.cluster.errors import StorageFailed
 from spillway.cluster.snapshots import Exporter
 from spillway.cluster.state_store import StateStore
-from spillway.contract.backup import META_GROUP
 from spillway.contract.version import VERSION
+from spillway.system.backup import META_GROUP
 from spillway.v1.cluster_service_pb2 import BackupCluster, BackupResponse
 
 BARRIER_SECONDS = 5.0

@@ -22,8 +22,8 @@ from spillway.broker.runtime.base.admission import HELD, IMPORTS
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.replica.holding import Release
 from spillway.broker.runtime.replica.shards import Shards
-from spillway.contract.cancelling import cancel_all
 from spillway.contract.hashing import BULK
+from spillway.primitives.cancelling import cancel_all
 
 BACKLOG = 1024  # ready queues with which a destination is behind
 STOCK = 512  # that its tenants share. They last for a round or two; more would be written by a checkpoint before they are leased

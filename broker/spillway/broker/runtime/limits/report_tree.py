@@ -19,8 +19,8 @@ from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.peers.leaders import Leaders
 from spillway.broker.runtime.peers.links import Links
 from spillway.broker.runtime.peers.members import Members
-from spillway.contract.backup import META_GROUP
 from spillway.peer.v1.share_service_pb2 import PoolRequest
+from spillway.system.backup import META_GROUP
 
 log = logging.getLogger(__name__)
 

@@ -26,7 +26,7 @@ from spillway.broker.runtime.membership.feature_levels import Levels
 from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.cluster.raft.host import IDLE_SECONDS, RaftHost
-from spillway.contract.backup import META_GROUP
+from spillway.system.backup import META_GROUP
 
 log = logging.getLogger(__name__)
 

@@ -21,9 +21,9 @@ from spillway.broker.runtime.peers.links import Links
 from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.peers.node_status import CALL_SECONDS, NodeStatus, tells_members
 from spillway.cluster.raft.host import RaftHost
-from spillway.contract.backup import META_GROUP
 from spillway.contract.processes import node_of
 from spillway.peer.v1.member_service_pb2 import ClusterMember, JoinRequest, JoinResponse
+from spillway.system.backup import META_GROUP
 
 log = logging.getLogger(__name__)
 

@@ -28,7 +28,7 @@ from spillway.cluster.placement import Site, place
 from spillway.cluster.raft.configuration import ChangeKind, Configuration
 from spillway.cluster.raft.host import RaftHost
 from spillway.cluster.steps import HandOver, next_step
-from spillway.contract.backup import META_GROUP
+from spillway.system.backup import META_GROUP
 
 log = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.cluster.raft.host import RaftHost
-from spillway.contract.backup import META_GROUP
+from spillway.system.backup import META_GROUP
 
 WAIT_SECONDS = 5.0
 POLL_SECONDS = 0.02

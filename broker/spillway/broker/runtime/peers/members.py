@@ -9,8 +9,8 @@ from spillway.broker.core import directory as d
 from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.base.topology import Topology
 from spillway.cluster.raft.host import RaftHost
-from spillway.contract.backup import META_GROUP
 from spillway.contract.processes import address_of, process_id
+from spillway.system.backup import META_GROUP
 
 log = logging.getLogger(__name__)
 

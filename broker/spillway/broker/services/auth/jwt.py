@@ -16,7 +16,7 @@ from spillway.broker.services.auth.listed_scopes import listed_scopes
 from spillway.broker.services.rpc.principal import Principal, digest_of
 from spillway.contract.files.changes import stamp_of
 from spillway.contract.files.text import text_of
-from spillway.contract.program import how_to_install
+from spillway.system.program import how_to_install
 
 log = logging.getLogger(__name__)
 

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from spillway.broker.core.access import READ, Grants
 from spillway.broker.errors import Unauthenticated
 from spillway.broker.services.rpc.principal import Authenticator
-from spillway.contract.telemetry.metrics import Family
-from spillway.contract.telemetry.scrape import Fields, Seen
+from spillway.system.telemetry.metrics import Family
+from spillway.system.telemetry.scrape import Fields, Seen
 
 
 def seen_with(authenticator: Authenticator) -> Seen:

@@ -46,8 +46,8 @@ from spillway.contract.limits import (
     RECORDS_PER_REQUEST_MAX,
 )
 from spillway.contract.opt_outs import has_integrations
-from spillway.contract.telemetry.context import sampled
 from spillway.peer.v1.queue_view_pb2 import ProduceRecordView, ProduceRequestView
+from spillway.system.telemetry.context import sampled
 from spillway.v1.message_pb2 import (
     ERROR_CODE_OVER_BUDGET,
     ERROR_CODE_RESOURCE_EXHAUSTED,

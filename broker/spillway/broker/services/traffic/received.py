@@ -12,7 +12,7 @@ from spillway.broker.core.message import Message
 from spillway.broker.core.queue import Queue
 from spillway.broker.runtime.base.lease_frames import LENGTHS
 from spillway.contract.hashing import BULK, PART
-from spillway.contract.varint import varint
+from spillway.primitives.varint import varint
 from spillway.v1.queue_service_pb2 import LANE_BULK, LANE_LIVE, Gap, LeasedMessage, LeasedRun
 from spillway.v1.simple_service_pb2 import ReceivedMessage
 

@@ -14,8 +14,8 @@ from spillway.contract.limits import (
     NAME_BYTES_MAX,
     TTL_MS_MAX,
 )
-from spillway.contract.varint import varint
 from spillway.peer.v1.queue_view_pb2 import ProduceRecordView
+from spillway.primitives.varint import varint
 from spillway.v1.message_pb2 import (
     Message,
 )

@@ -13,8 +13,8 @@ from spillway.broker.runtime.base.context import Context
 from spillway.broker.services.traffic.record_checks import check_names
 from spillway.contract.hashing import BULK, PART, queue_key, shard_of
 from spillway.contract.limits import NAME_BYTES_MAX, PRODUCER_ID_BYTES_MAX
-from spillway.contract.telemetry.context import sampled
 from spillway.peer.v1.queue_view_pb2 import Copies, ProduceRequestView
+from spillway.system.telemetry.context import sampled
 from spillway.v1.queue_service_pb2 import LANE_BULK
 
 COPIES: Final = b"\x8a\x01"  # the first bytes of a peer.v1.Copies

@@ -27,8 +27,8 @@ from spillway.contract.hashing import BULK, PART, queue_key, shard_of
 from spillway.contract.limits import (
     HTTP_HEADERS_BYTES_MAX,
 )
-from spillway.contract.telemetry.context import sampled
 from spillway.peer.v1.queue_view_pb2 import ProduceRecordView
+from spillway.system.telemetry.context import sampled
 from spillway.v1.message_pb2 import (
     ERROR_CODE_INVALID_ARGUMENT,
     ERROR_CODE_PERMISSION_DENIED,

@@ -16,8 +16,8 @@ from spillway.cli.output.printing import print_json, remark, say
 from spillway.cli.output.progress import Bar
 from spillway.cli.output.tables import print_table
 from spillway.client.programs.exit_codes import EXIT_FAILED
-from spillway.contract.program import program
 from spillway.contract.text import arguments
+from spillway.system.program import program
 
 if TYPE_CHECKING:
     from spillway.cli.commands.bench.loads import Progress

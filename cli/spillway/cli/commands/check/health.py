@@ -8,8 +8,8 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 
 from spillway.cli.output.formatting import plural, silent_shards, span, told_failure
-from spillway.contract.program import as_called, program
 from spillway.contract.text import arguments
+from spillway.system.program import as_called, program
 
 if TYPE_CHECKING:
     from spillway.client import ClusterStatus, DestinationReport, DestinationStats, Explanation

@@ -17,8 +17,8 @@ from spillway.cli.output.json_values import plain
 from spillway.cli.output.printing import print_done, print_json, remark, say
 from spillway.cli.output.tables import print_table
 from spillway.contract.policy import duration_text
-from spillway.contract.program import program
 from spillway.contract.text import quoted
+from spillway.system.program import program
 
 if TYPE_CHECKING:
     from spillway.client import Admin, Destination, Route, RouteTarget

@@ -11,7 +11,7 @@ from spillway.broker.core.queue import Counters, Queue, Tenant
 from spillway.broker.runtime.base.lease_frames import gap_field, name_fields, run_parts
 from spillway.contract.hashing import PART
 from spillway.contract.limits import NAME_BYTES_MAX
-from spillway.contract.varint import varint
+from spillway.primitives.varint import varint
 from spillway.v1 import message_pb2
 from spillway.v1 import queue_service_pb2 as pb
 from spillway.v1.queue_service_pb2 import LeasedMessage, LeasedRun, LeaseResponse

@@ -12,7 +12,7 @@ from spillway.broker.core.directory import Target
 from spillway.broker.runtime.base import tracing
 from spillway.broker.runtime.base.tracing import Tracing
 from spillway.cluster.machine import Role
-from spillway.contract.telemetry.context import TraceContext, write
+from spillway.system.telemetry.context import TraceContext, write
 from spillway.v1.message_pb2 import Message
 from spillway.v1.queue_service_pb2 import OUTCOME_REJECT, OUTCOME_RETRY, ProduceRecord
 

@@ -14,7 +14,7 @@ from spillway.broker.serving import cluster_service
 from spillway.cluster.errors import StorageFailed
 from spillway.cluster.machine import Role
 from spillway.cluster.state_store import StateStore
-from spillway.contract.backup import Chain
+from spillway.system.backup import Chain
 from spillway.v1 import cluster_service_pb2 as pb
 
 from tests.unit.broker.node_world import Context, Refused, World

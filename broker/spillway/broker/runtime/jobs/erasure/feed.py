@@ -28,8 +28,8 @@ from spillway.broker.runtime.peers.links import Links, raise_own_cancellation
 from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.cluster.raft.host import RaftHost
-from spillway.contract.cancelling import cancel_all
 from spillway.peer.v1 import erasure_service_pb2 as pb
+from spillway.primitives.cancelling import cancel_all
 from spillway.v1.erasure_pb2 import ListErasuresResponse
 
 LISTED_MAX = 2000  # in a page from scans, and as many from recent changes; the leaders share that

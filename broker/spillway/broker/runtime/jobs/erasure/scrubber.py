@@ -16,7 +16,7 @@ from spillway.broker.runtime.replica.checkpoints import Checkpoints
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.cluster.raft.host import RaftHost
 from spillway.cluster.state_store import StateStore
-from spillway.contract.backup import META_GROUP
+from spillway.system.backup import META_GROUP
 from xxhash import xxh3_64_intdigest
 
 log = logging.getLogger(__name__)

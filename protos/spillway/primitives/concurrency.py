@@ -16,8 +16,6 @@ from __future__ import annotations
 
 from math import inf
 
-from spillway.contract.limits import CONCURRENCY
-
 ROUND_MIN = 16  # requests
 SLOW_TIMES, QUICK_TIMES = 1.75, 1.35  # the usual latency
 SLACK_SECONDS = 0.02  # of latency that may be the sender's own, beside its lag
@@ -49,10 +47,10 @@ class Round:
 
 
 class Concurrency:
-    """Adapts the `limit`, between the default and a maximum. Call `began` and `ended` for each request."""
+    """Adapts the `limit`, between a minimum and a maximum. Call `began` and `ended` for each request."""
 
-    def __init__(self, maximum: int) -> None:
-        self.limit = self._minimum = min(CONCURRENCY, maximum)
+    def __init__(self, minimum: int, maximum: int) -> None:
+        self.limit = self._minimum = min(minimum, maximum)
         self.lag = 0.0  # seconds that the sender is late
         self._maximum = maximum
         self._round = Round(ROUND_MIN)

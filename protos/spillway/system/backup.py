@@ -21,7 +21,7 @@ from typing import Any, BinaryIO
 
 from spillway.contract.limits import SHARDS_MAX
 from spillway.contract.snapshot import CHUNK_BYTES_MAX, ChunkInvalid, unpack_header, unpack_trailer, unseal
-from spillway.contract.stores import Bucket, Missing, StoreError
+from spillway.system.stores import Bucket, Missing, StoreError
 
 FORMAT = 1
 FILE = "backup.json"

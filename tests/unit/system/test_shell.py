@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import typer.main
 from spillway.cli.commands import program
-from spillway.contract import program as hints
 from spillway.contract.text import arguments, printable
+from spillway.system import program as hints
 
 from tests.shells import NASTY, NO_NAMES, SHELLS, passed
 

@@ -7,8 +7,8 @@ import os
 import sys
 
 from opentelemetry import trace
-from spillway.contract.telemetry.context import TraceContext, write
-from spillway.contract.telemetry.logs import JsonFormatter, NonBlockingHandler, TextFormatter
+from spillway.system.telemetry.context import TraceContext, write
+from spillway.system.telemetry.logs import JsonFormatter, NonBlockingHandler, TextFormatter
 
 
 def line(formatter: JsonFormatter, message: str, *arguments: object, error: bool = False) -> dict[str, str]:

@@ -6,7 +6,7 @@ import resource
 import time
 from pathlib import Path
 
-from spillway.contract.telemetry.metrics import Metric, Value
+from spillway.system.telemetry.metrics import Metric, Value
 
 CPU = Metric("process_cpu_seconds_total", "counter", "s", "User and system CPU time.")
 RSS = Metric("process_resident_memory_bytes", "gauge", "By", "Resident memory.")

@@ -3,7 +3,7 @@ from __future__ import annotations
 
 from hypothesis import given
 from hypothesis import strategies as st
-from spillway.contract.telemetry.metrics import MILLISECOND_POWERS, Family, Histogram, Metric, render, table
+from spillway.system.telemetry.metrics import MILLISECOND_POWERS, Family, Histogram, Metric, render, table
 
 WAIT = Metric("w_seconds", "histogram", "s", "Waits.", ("d",), MILLISECOND_POWERS, 1000)
 DONE = Metric("done_total", "counter", "1", "Done.", ("d",))

@@ -5,9 +5,9 @@ import asyncio
 from collections.abc import AsyncIterator
 
 import pytest
-from spillway.contract.telemetry import scrape
-from spillway.contract.telemetry.metrics import Family, Metric
-from spillway.contract.telemetry.scrape import Answer, Fields, PageServer, ScrapeServer
+from spillway.system.telemetry import scrape
+from spillway.system.telemetry.metrics import Family, Metric
+from spillway.system.telemetry.scrape import Answer, Fields, PageServer, ScrapeServer
 
 from demo.ports import free_ports
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from spillway.contract import cancelling
+from spillway.primitives import cancelling
 
 
 async def test_a_task_that_goes_on_is_cancelled_again(monkeypatch):

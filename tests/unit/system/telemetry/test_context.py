@@ -3,7 +3,7 @@ from __future__ import annotations
 
 from hypothesis import given
 from hypothesis import strategies as st
-from spillway.contract.telemetry.context import TraceContext, find, ids_of, is_sampled, of_headers, parse, sampled, write
+from spillway.system.telemetry.context import TraceContext, find, ids_of, is_sampled, of_headers, parse, sampled, write
 from spillway.v1.message_pb2 import Message
 
 CONTEXT = TraceContext(0xABC << 100, 0x123, True)

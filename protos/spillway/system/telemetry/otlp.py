@@ -31,11 +31,11 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor
 from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ParentBased
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
-from spillway.contract.telemetry import names, span_wire
-from spillway.contract.telemetry.metrics import COUNTER, Family, Histogram, Metric, Sample
 from spillway.contract.version import VERSION
+from spillway.system.telemetry import names, span_wire
+from spillway.system.telemetry.metrics import COUNTER, Family, Histogram, Metric, Sample
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("spillway.contract.telemetry.otlp")  # as released: filters of logs name it
 
 PUSH_SECONDS = 15.0
 EXPORT_SECONDS = 5.0  # for one request

@@ -8,8 +8,8 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 import trustme
 from opentelemetry.exporter.otlp.proto.common.metrics_encoder import encode_metrics
-from spillway.contract.telemetry import otlp
-from spillway.contract.telemetry.metrics import Family, Histogram, Metric
+from spillway.system.telemetry import otlp
+from spillway.system.telemetry.metrics import Family, Histogram, Metric
 
 WHO = otlp.resource("test", "1")
 

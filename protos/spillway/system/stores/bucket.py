@@ -15,12 +15,12 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-from spillway.contract.stores import clouds
-from spillway.contract.stores.store import Cold, Interrupted, Missing, Store, StoreError, checked_folder, checked_path
+from spillway.system.stores import clouds
+from spillway.system.stores.store import Cold, Interrupted, Missing, Store, StoreError, checked_folder, checked_path
 
 if TYPE_CHECKING:
     from obstore import WritableFile
-    from spillway.contract.stores.clouds import Client
+    from spillway.system.stores.clouds import Client
 
 REQUESTS_MAX = 32  # at once in a process; each has a thread
 PART_BYTES = 16 << 20  # of a large object, in one request. S3 takes 10,000 parts, so an object may have 156 GiB

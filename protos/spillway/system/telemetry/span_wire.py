@@ -8,7 +8,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable, Mapping
 
-from spillway.contract.varint import varint
+from spillway.primitives.varint import varint
 
 INTERNAL, SERVER = 1, 2  # Span.kind
 _TIMES = struct.Struct("<BQBQ")  # start_time_unix_nano = 7, end_time_unix_nano = 8

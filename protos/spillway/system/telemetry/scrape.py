@@ -10,10 +10,10 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping
 from typing import NamedTuple
 
-from spillway.contract.listening import bound_host
-from spillway.contract.telemetry.metrics import OPEN_METRICS, TEXT, Family, render
+from spillway.system.listening import bound_host
+from spillway.system.telemetry.metrics import OPEN_METRICS, TEXT, Family, render
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("spillway.contract.telemetry.scrape")  # as released: filters of logs name it
 
 PATH = "/metrics"
 CONNECTIONS_MAX = 16  # that get an answer at a time

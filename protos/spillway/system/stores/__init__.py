@@ -11,9 +11,9 @@ import os
 import re
 from pathlib import Path
 
-from spillway.contract.stores.bucket import Bucket, Upload
-from spillway.contract.stores.directory import Directory
-from spillway.contract.stores.store import Cold, Interrupted, Missing, Store, StoreError
+from spillway.system.stores.bucket import Bucket, Upload
+from spillway.system.stores.directory import Directory
+from spillway.system.stores.store import Cold, Interrupted, Missing, Store, StoreError
 
 __all__ = ["Bucket", "Cold", "Directory", "Interrupted", "Missing", "Store", "StoreError", "Upload", "locate", "open_store"]
 

@@ -6,13 +6,14 @@ import random
 from itertools import count
 
 import pytest
-from spillway.contract.http.concurrency import Concurrency
+from spillway.contract.limits import CONCURRENCY
+from spillway.primitives.concurrency import Concurrency
 
 
 def limits(answer, seconds=120.0, lag=lambda now: 0.0):
     """Keeps the limit in use. `answer(chance, under way, now)` returns (seconds, pressure, tenant, well). Returns the limits of the last
     half of the time."""
-    auto, chance, now, under_way, order, seen = Concurrency(2048), random.Random(1), 0.0, [], count(), []
+    auto, chance, now, under_way, order, seen = Concurrency(CONCURRENCY, 2048), random.Random(1), 0.0, [], count(), []
     while now < seconds:
         while len(under_way) < auto.limit:
             took, *what = answer(chance, len(under_way) + 1, now)

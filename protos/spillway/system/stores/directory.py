@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TypeVar
 
-from spillway.contract.stores.store import Missing, Store, StoreError, checked_folder, checked_path
+from spillway.system.stores.store import Missing, Store, StoreError, checked_folder, checked_path
 
 UNFINISHED = ".unfinished"  # the folder of files that are being written, where no listing and no warehouse looks
 ABANDONED_SECONDS = 3600  # a file there that has not changed for so long was left by a writer that was killed

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 from opentelemetry.proto.trace.v1.trace_pb2 import Span
-from spillway.contract.telemetry.span_wire import INTERNAL, Attribute, envelope, named, request, span
+from spillway.system.telemetry.span_wire import INTERNAL, Attribute, envelope, named, request, span
 
 TEXT = st.text(max_size=5000)
 NUMBER = st.integers(0, (1 << 63) - 1)
