@@ -190,7 +190,8 @@ class NaiveShard:
         for name in entry.purges:
             out.purged.append(self._purge(name, out))
         back: dict[bytes, set[int]] = {}
-        out.redriven += [self._redrive(key, back) for key in entry.redrives]
+        marked = [entry.redrives[at] for at in entry.notes.marked] if isinstance(entry, HeadsEntry) and entry.notes else []
+        out.redriven += [self._redrive(key, back, key in marked) for key in entry.redrives]
         for name, found in back.items():
             self._narrow(self.queues[name], found)
         for key in entry.dead_purges:
@@ -451,13 +452,15 @@ class NaiveShard:
         self._tidy(queue)
         return count
 
-    def _redrive(self, key: bytes, back: dict[bytes, set[int]]) -> bool:
+    def _redrive(self, key: bytes, back: dict[bytes, set[int]], marked: bool) -> bool:
         found = self.dead.get(key)
         if found is None or self.queues[found[0]].lease:
             return False
         name, message, *_ = self.dead.pop(key)
         queue = self.queues[name]
-        queue.left = sorted([Message(message.sequence, self.now, 0, message.body), *queue.left], key=BY_SEQUENCE)
+        mark = b"\x12\x19\x0a\x11spillway-redriven\x12\x04true"
+        body = message.body + mark if marked and not message.body.endswith((mark, b"spillway-replay\x12\x04true")) else message.body
+        queue.left = sorted([Message(message.sequence, self.now, 0, body), *queue.left], key=BY_SEQUENCE)
         if queue.left[0].sequence == message.sequence:
             queue.attempts = queue.not_before = 0
         if message.sequence in queue.missing:

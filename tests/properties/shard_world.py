@@ -41,6 +41,7 @@ from spillway.broker.core.entry import (
     Grant,
     Head,
     HeadsEntry,
+    Notes,
     Option,
     Settle,
     Trim,
@@ -163,6 +164,8 @@ class World:
         if self.naive.accounts_since or a % 4 == 3:  # the cluster is upgraded at some point
             entry.overflows = [(b"d\0t", copies) for _, copies in entry.overflows]
             entry = HeadsEntry(VERSION_OF_ACCOUNTS, *msgspec.structs.astuple(entry)[1:], self.heads)
+            if self.redrives and b % 2:
+                entry.notes = Notes([], [], [], marked=list(range(c % 2, len(self.redrives))))
         elif self.heads:
             entry = HeadsEntry(VERSION_OF_HEADS, *msgspec.structs.astuple(entry)[1:], self.heads)
         self._clear()

@@ -522,11 +522,11 @@ class ForgetsDeadPurges(DeadLetters):
 class RedrivesIntoLeases(DeadLetters):
     """Puts dead letters back before a leased run."""
 
-    def redrive(self, keys: list[bytes], effects: Effects) -> None:
+    def redrive(self, keys: list[bytes], effects: Effects, marked: list[int]) -> None:
         leased = [(queue, queue.token) for queue in self._queues.memory.values()]
         for queue, _ in leased:
             queue.token = 0
-        super().redrive(keys, effects)
+        super().redrive(keys, effects, marked)
         for queue, token in leased:
             queue.token = token
 

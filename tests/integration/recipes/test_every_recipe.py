@@ -222,6 +222,16 @@ async def test_history_does_no_harm(hub, name, lane, headers):
 
 
 @every_recipe
+async def test_a_redriven_event_replaces_no_newer_value_and_is_not_lost(hub, name):
+    hub.put(event(name, 0), headers={"spillway-redriven": "true"})
+    hub.put(event("hubspot", 1), headers={"spillway-redriven": "true"})
+    await hub.round()
+    assert not hub.broker.left("d")
+    assert (0 in hub.stored, len(hub.broker.dead)) == ((False, 2) if name == "hubspot" else (True, 0))
+    assert name != "amplitude" or list(hub.stored[1]["user_properties"]) == ["$setOnce"]
+
+
+@every_recipe
 def test_attempts_outlast_hours_in_which_a_part_of_the_tool_is_down(name):
     policy = destination(name).policy
     waits = [min(policy.backoff_cap, 0.2 * 2 ** attempt) / 2 for attempt in range(policy.attempts_max - 1)]  # on average

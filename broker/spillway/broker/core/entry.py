@@ -176,6 +176,7 @@ class Notes(Operation):
     releases: list[tuple[bytes, Number]] = []  # (holding queue, the last sequence that becomes copies)
     placed: Placed | None = None
     uid_tag: str = ""  # of this entry's messages and later ones; see `uid_tags`
+    marked: list[int] = []  # positions of the redrives whose messages get the header spillway-redriven
 
 
 class Enqueue(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):

@@ -67,6 +67,7 @@ OVERVIEWS = 5  # DescribeTenant, SummarizeDeadLetters, and ListAttempts of all t
 SKIPS = 5  # settlements with the outcome SKIP
 LOGIN_STATES = 5  # SwapLoginState, its operation and its rows
 PARCELS = 5  # ForwardService
+REDRIVE_MARKS = 6  # in entries of shards
 REDACTIONS = 6  # the operation `erasure.Redact`
 SEARCHES = 5  # older leaders do not know SearchMessages
 

@@ -21,6 +21,7 @@ from spillway.dispatcher.ports import Gap, Message, Run
 JSON, TEXT, BYTES = "application/json", "text/plain; charset=utf-8", "application/octet-stream"
 PREFIX = "spillway-"
 REPLAY = "spillway-replay"  # a header of messages, which the broker adds to copies; so a producer can set it, too
+REDRIVEN = "spillway-redriven"  # likewise, to dead letters that it puts back
 NAME_CHARACTERS_MAX = 256
 NAMES_KNOWN_MAX = 1024
 

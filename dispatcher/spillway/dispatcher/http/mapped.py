@@ -10,7 +10,7 @@ from typing import Final
 
 from spillway.contract.http.customers import alike
 from spillway.dispatcher.http.batch_request import NOT_JSON, BatchFormat, id_of, uid_of
-from spillway.dispatcher.http.headers import REPLAY
+from spillway.dispatcher.http.headers import REDRIVEN, REPLAY
 from spillway.dispatcher.http.result import Failure, Result
 from spillway.dispatcher.http.statuses import ACTIONS, decide, ruled
 from spillway.dispatcher.http.tenant_senders import TenantSender
@@ -70,7 +70,8 @@ class TenantMapping:
                 "sequence": message.sequence, "attempt": message.attempt,
                 "headers": dict(message.headers) if self.steps.see_headers else {}}
             if self.steps.see_replay:
-                variables["message"]["replay"] = REPLAY in message.headers
+                headers = message.headers
+                variables["message"]["replay"] = REPLAY in headers or REDRIVEN in headers
         if self.steps.see_now:
             variables["now"] = datetime.fromtimestamp(self._sender.group.shared.clocks.wall(), UTC)
         return self._request(self.steps.event, message.payload, variables)
@@ -194,6 +195,9 @@ def _headers_of(result: Result) -> dict[str, str]:
 def _outcome(found: Evaluated) -> Outcome:
     if isinstance(found, Filtered):
         return SKIPPED
+    if isinstance(found, Verdict):
+        reason = f"mapping.filter: {found.reason or 'refuses the event'}"
+        return Outcome(Action.REJECT, reason=reason, detail=reason)
     assert isinstance(found, Failed)
     return Outcome(Action.PARK, BUSY_SECONDS, found.reason, detail=found.reason) if found.busy else failed(found.reason)
 

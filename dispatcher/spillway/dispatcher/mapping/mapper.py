@@ -141,7 +141,7 @@ class Mapper:
                 elif value is False:
                     return _FILTERED
                 elif value is not True:
-                    raise MappingError("must give true or false")
+                    return _refusal(value, expression.text)
         except MappingError as error:
             if isinstance(error, MissingVariable) and error.variable in unusable:
                 return Failed(f"mapping: {unusable[error.variable]}")
@@ -224,3 +224,11 @@ def _verdict(value: Any) -> Verdict:
         raise MappingError("must give after as a number of seconds")
     return Verdict(outcome, "" if reason is None else JSON.text(reason)[:REASON_CHARACTERS_MAX],
                    min(float(after), AFTER_SECONDS_MAX) if after and after > 0 else None)
+
+
+def _refusal(value: Any, text: str) -> Verdict:
+    """Reads what a filter gives in place of true or false. Its reason must stand in its `text`, so that it shows no event or secret."""
+    if not isinstance(value, dict) or value.get("outcome") != "dead_letter":
+        raise MappingError('must give true or false, or {"outcome": "dead_letter", "reason": "..."}')
+    reason = _verdict(value).reason
+    return Verdict("dead_letter", reason if reason in text else "", None)

@@ -38,7 +38,7 @@ class Expression:
     def __init__(self, field: str, text: str) -> None:
         """Raises MappingError. The node has checked types, but the batch may have changed since."""
         self.field = field
-        self._text = text
+        self.text = text
         self._places: dict[str, str] | None = None
         try:
             self._parsed = _engine().compile(text, disable_check=True).serialize()
@@ -99,5 +99,5 @@ class Expression:
             tree, self._places = self.tree(), {}
             for node in walk(tree.expr):
                 if (selected := selection(node)) and "?" not in node.call.function and len(self._places) < _PLACES_MAX:
-                    self._places.setdefault(selected[1], place(self._text, tree, node))
+                    self._places.setdefault(selected[1], place(self.text, tree, node))
         return self._places.get(field)

@@ -214,6 +214,13 @@ def test_a_failure_is_a_reason_and_never_a_body(expressions, event, reason):
     assert isinstance(found, Failed) and reason in found.reason and not found.busy
 
 
+@pytest.mark.parametrize(("reason", "shown"), [('"too old"', "too old"), ("values.key", ""), ('"of " + event.email', "")])
+def test_a_filter_can_make_a_dead_letter_whose_reason_shows_no_event_or_secret(reason, shown):
+    found = run('{"email": "ada@example.com"}', filter=f'dyn({{"outcome": "dead_letter", "reason": {reason}}})', body="event")
+    assert found == Verdict("dead_letter", shown, None)
+    assert isinstance(run(filter='dyn({"outcome": "delivered"})'), Failed)
+
+
 @pytest.mark.parametrize("expression", [
     "event[V]", "event[base64.encode(bytes(V))]", '"a".matches(V + "(")', "int(V)", "double(V)", "bool(V)", "timestamp(V)", "duration(V)",
     "timestamp(0).getHours(V)", '("%.q" + V).format([1])', '"%d".format([V])', "V.substring(size(V) + 1)", "json.decode(V)", "{V: 1, V: 2}",

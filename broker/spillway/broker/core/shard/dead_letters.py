@@ -10,10 +10,13 @@ from spillway.broker.core.entry import DEAD
 from spillway.broker.core.message import Gap, Message
 from spillway.broker.core.queue import Queue
 from spillway.broker.core.shard.effects import DEAD_LETTERED, DISCARDED, Effects
+from spillway.broker.core.shard.kept import REPLAYED
 from spillway.broker.core.shard.queues import Queues
 from spillway.broker.core.shard.usage import Usage
 from spillway.broker.core.subjects import destination_of, tenant_subject_of
 from spillway.broker.core.view import Checkpoint, View
+
+REDRIVEN = b"\x12\x19\x0a\x11spillway-redriven\x12\x04true"  # appended to a serialized Message, it adds this header
 
 
 class DeadLetters:
@@ -94,8 +97,10 @@ class DeadLetters:
             queue.gap = Gap(gap.messages + count, min(gap.first, first), max(gap.last, last))
         self._queues.remove_head(queue, count)
 
-    def redrive(self, keys: list[bytes], effects: Effects) -> None:
-        """Puts dead letters back into their queues, before what was behind them. Those of a queue that is leased stay."""
+    def redrive(self, keys: list[bytes], effects: Effects, marked: list[int]) -> None:
+        """Puts dead letters back into their queues, before what was behind them. Those of a queue that is leased stay. Those at the
+        positions `marked` will say that they were redriven: later messages of their key may have been delivered."""
+        to_mark = {keys[at] for at in marked if 0 <= at < len(keys)}
         letters: dict[bytes, dict[bytes, rows.DeadRow]] = {}  # by queue
         for key in keys:
             rows.check_dead(key)
@@ -106,15 +111,16 @@ class DeadLetters:
         for name, found in letters.items():
             queue = self._queues.open(name)
             if queue is None or not queue.token:
-                self._put_back(name, found, effects)
+                self._put_back(name, found, to_mark, effects)
                 done.update(found)
         for key in keys:
             effects.redriven.append(key in done)
             done.discard(key)  # a key that an entry names twice is back only once
 
-    def _put_back(self, name: bytes, found: dict[bytes, rows.DeadRow], effects: Effects) -> None:
+    def _put_back(self, name: bytes, found: dict[bytes, rows.DeadRow], to_mark: set[bytes], effects: Effects) -> None:
         # Their age begins anew: else what limits it would end them again at once.
-        messages = [Message(rows.sequence_of(key), effects.now_ms, 0, found[key].body) for key in sorted(found, key=rows.sequence_of)]
+        messages = [Message(rows.sequence_of(key), effects.now_ms, 0, _marked(found[key].body) if key in to_mark else found[key].body)
+                    for key in sorted(found, key=rows.sequence_of)]
         queue = self._queues.put_back(name, messages, effects)
         if queue.gap is not None:
             queue.gap = _without(queue.gap, [rows.sequence_of(k) for k, row in found.items() if row.dead_at >= queue.gap_since])
@@ -131,6 +137,10 @@ class DeadLetters:
             self._usage.of(destination_of(letter.queue)).dead -= 1
             self._usage.accounts.add_dead(letter.queue, letter.dead_at, -1, -len(letter.body) - len(letter.reason))
         return letter is not None
+
+
+def _marked(body: bytes) -> bytes:
+    return body if body.endswith((REDRIVEN, REPLAYED)) else body + REDRIVEN
 
 
 def _without(gap: Gap, back: list[int]) -> Gap | None:

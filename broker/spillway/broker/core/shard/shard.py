@@ -188,7 +188,7 @@ class Shard:
         for name in entry.purges:
             effects.purged.append(self._chores.purge(name, effects))
         if entry.redrives:
-            self._dead_letters.redrive(entry.redrives, effects)
+            self._dead_letters.redrive(entry.redrives, effects, [] if notes is None else notes.marked)
         for key in entry.dead_purges:
             rows.check_dead(key)
             self._dead_letters.purge(key)

@@ -75,7 +75,7 @@ class Chores:
         self._overflows: list[tuple[bytes, int]] = []
         self._heads: list[tuple[Head, asyncio.Future[bool]]] = []
         self._purges: list[tuple[bytes, asyncio.Future[int]]] = []
-        self._redrives: list[tuple[bytes, asyncio.Future[bool], int]] = []
+        self._redrives: list[tuple[bytes, asyncio.Future[bool], int, bool]] = []
         self._dead_purges: list[tuple[bytes, asyncio.Future[None]]] = []
 
     @property
@@ -144,12 +144,12 @@ class Chores:
             _fail(future)
         return future
 
-    def redrive(self, key: bytes, size: int) -> asyncio.Future[bool]:
+    def redrive(self, key: bytes, size: int, marked: bool = False) -> asyncio.Future[bool]:
         """Puts a dead letter of `size` bytes back into its queue. The result is False if the queue is leased just now, or the dead letter
-        is gone."""
+        is gone. `marked` needs the feature REDRIVE_MARKS."""
         future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         if self._leads():
-            self._redrives.append((key, future, size))
+            self._redrives.append((key, future, size, marked))
         else:
             _fail(future)
         return future
@@ -222,10 +222,13 @@ class Chores:
         del self._purges[:PURGES_PER_ENTRY_MAX]
 
         size = taken = 0
-        for key, redrive, length in self._redrives[:REDRIVES_PER_ENTRY_MAX]:
+        for key, redrive, length, marked in self._redrives[:REDRIVES_PER_ENTRY_MAX]:
             size += length
             if taken and size > REDRIVE_BYTES_MAX:
                 break
+            if marked and isinstance(entry, HeadsEntry):
+                entry.notes = notes = entry.notes or e.Notes([], [], [])
+                notes.marked.append(taken)
             taken += 1
             entry.redrives.append(key)
             flight.redrives.append(redrive)

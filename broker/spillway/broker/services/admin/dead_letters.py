@@ -278,7 +278,8 @@ class DeadLetters:
     async def _redrive(self, led: list[ShardRuntime], request: pb.RedriveDeadLettersRequest, rate: float) -> AsyncIterator[int]:
         """Puts back the dead letters of shards that this node leads, at a rate. Yields how many are back. Raises TooMuch at the end if some
         did not fit."""
-        redrive = Redrive(self._context, self._budgets, request.destination.encode(), rate)
+        known = self._leader.meta.get(request.destination)
+        redrive = Redrive(self._context, self._budgets, request.destination.encode(), rate, known is not None and known.http is not None)
         for runtime in led:
             async for page in self._dead(runtime, request):
                 async for back in redrive.add(runtime, page):

@@ -5,6 +5,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import NamedTuple
 
+from spillway.broker.core import features
 from spillway.broker.core.admission import prices
 from spillway.broker.core.rows import DeadRow
 from spillway.broker.core.subjects import tenant_subject_of
@@ -29,11 +30,13 @@ class _Letter(NamedTuple):
 class Redrive:
     """Runs one redrive on the shards that this node leads. Its methods yield how many dead letters are back so far."""
 
-    def __init__(self, context: Context, budgets: Budgets, destination: bytes, rate: float) -> None:
+    def __init__(self, context: Context, budgets: Budgets, destination: bytes, rate: float, over_http: bool) -> None:
+        """`over_http` says that dispatchers deliver the destination. Their mappings must know which messages are out of order."""
         self._context = context
         self._budgets = budgets
         self._destination = destination
         self._rate = rate
+        self._marked = over_http and context.feature(features.REDRIVE_MARKS)
         self._slice = max(1, min(SLICE_MAX, int(rate * SLICE_SECONDS)))
         self._time = asyncio.get_running_loop().time
         self._due = self._time()
@@ -107,7 +110,7 @@ class Redrive:
         admission = self._context.admission
         price = prices.of_leases(len(letters), sum(letter.size for letter in letters))  # their leases pay as a backlog
         admission.leave(await admission.enter(letters[0].queue.split(b"\0")[1] + IMPORTS, price))
-        results = [runtime.chores.redrive(letter.key, letter.size) for letter in letters]
+        results = [runtime.chores.redrive(letter.key, letter.size, self._marked) for letter in letters]
         self._context.wake(runtime.number)
         for letter, done in zip(letters, await asyncio.gather(*results), strict=True):
             if done:

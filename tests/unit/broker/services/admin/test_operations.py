@@ -5,9 +5,11 @@ import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import msgspec
 import pytest
 from google.protobuf.duration_pb2 import Duration
 from spillway.broker.core.directory import Hold
+from spillway.broker.core.directory.records import HttpTarget
 from spillway.broker.core.policy import Policy, Retention
 from spillway.broker.runtime.replica import chores
 from spillway.broker.services.admin import redrive
@@ -152,6 +154,25 @@ async def test_redrive_puts_dead_letters_ahead_of_later_messages(world: World) -
     assert payloads([run]) == [b"0", b"1", b"2", b"3", b"4"] and not run.HasField("gap")
     totals = world.totals("d")
     assert (totals.dead, totals.redriven) == (0, 3)
+
+
+@pytest.mark.parametrize(("over_http", "level"), [(True, 6), (True, 5), (False, 6)])
+async def test_a_redriven_message_tells_dispatchers_so_and_does_not_grow(world: World, over_http: bool, level: int) -> None:
+    """Other consumers get it as it was, and so do all while a node could not read the mark."""
+    if over_http:
+        destinations = world.node.meta.directory.destinations
+        destinations["d"] = msgspec.structs.replace(destinations["d"], http=HttpTarget(url="https://h/"))
+    object.__setattr__(world.node.context, "feature", lambda needed: needed <= level)
+    await kill(world, "d", b"0")
+    sizes = set()
+    for _ in range(2):
+        await world.admin("RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination="d", messages_per_second=1e5))
+        sizes.add(world.totals("d").size)
+        run, = await world.take(consumer := world.consumer(10))
+        assert dict(run.messages[0].message.headers) == ({"spillway-redriven": "true"} if over_http and level == 6 else {})
+        world.settle(run, OUTCOME_REJECT, 0)
+        world.node.scheduler.unsubscribe(consumer)
+    assert len(sizes) == 1
 
 
 async def test_a_run_ends_before_what_is_still_missing(world: World) -> None:
