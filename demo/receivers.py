@@ -22,6 +22,7 @@ from typing import NamedTuple
 from urllib.parse import unquote_to_bytes
 
 import uvloop
+from spillway.primitives.token_bucket import TokenBucket
 
 from demo.history import ACCEPTED, REFUSED, REJECTED, STALE, History
 from demo.http_server import Request, Server, response
@@ -58,8 +59,7 @@ class Receiver:
         self.server = Server(port, self.handle)
         self._tokens: dict[tuple[str, str], int] = {}
         self._answers: dict[int, bytes] = {}
-        self._room = 0.0  # events that it can take now, by `per_second`
-        self._room_at = 0.0
+        self._room = TokenBucket(0.0, 0.0, 0.0)  # events that it can take now, by `per_second`
 
     async def feel(self, mood: Mood) -> None:
         """Takes on a mood, which applies to requests from now on."""
@@ -104,12 +104,9 @@ class Receiver:
         if number == mood.poisoned:
             return HTTPStatus.UNPROCESSABLE_ENTITY
         if mood.per_second:
-            now = time.monotonic()
-            self._room = min(mood.per_second / 2, self._room + (now - self._room_at) * mood.per_second)
-            self._room_at = now
-            if self._room < 1:
+            self._room.rate, self._room.burst = mood.per_second, mood.per_second / 2
+            if not self._room.admit(1, time.monotonic()):
                 return HTTPStatus.TOO_MANY_REQUESTS
-            self._room -= 1
         return HTTPStatus.NO_CONTENT
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 import pytest
 from spillway.broker.core.policy import Adaptive, Limit
 from spillway.broker.core.scheduler import Consumer, Scheduler
-from spillway.broker.core.scheduler.limits import WINDOW_MIN, Bucket, Congestion
+from spillway.broker.core.scheduler.limits import WINDOW_MIN, Congestion, RateLimit
 
 from tests.properties import limits
 from tests.properties.limits import Endpoint, limited
@@ -83,7 +83,7 @@ def test_probes_take_turns() -> None:
 
 def test_a_debt_is_no_room() -> None:
     """A lease may take more messages than there were tokens. The next one then waits until these are earned."""
-    bucket = Bucket(Limit(per_second=10, burst=1), 0)
+    bucket = RateLimit(Limit(per_second=10, burst=1), 0)
     bucket.take(4)
     assert [bucket.available(now, 1.0) for now in (0, 200, 399, 400)] == [0, 0, 0, 1]
 

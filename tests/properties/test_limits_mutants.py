@@ -9,7 +9,7 @@ from spillway.broker.core.scheduler import Pick, Scheduler, flows
 from spillway.broker.core.scheduler import limits as core_limits
 from spillway.broker.core.scheduler import scheduler as sched
 from spillway.broker.core.scheduler.flows import Destination, Subscription, Tenant
-from spillway.broker.core.scheduler.limits import Bucket, Congestion
+from spillway.broker.core.scheduler.limits import Congestion, RateLimit
 
 from tests.properties import limits
 from tests.properties.scheduler_model import at_random
@@ -111,23 +111,23 @@ def test_a_scheduler_that_keeps_no_limits_is_refused(what: str) -> None:
 
 def bucket_ignores_time(patch: pytest.MonkeyPatch) -> None:
     """Makes tokens that were taken never come back."""
-    patch.setattr(Bucket, "available", lambda self, now_ms, share: max(0, int(self.tokens)))
+    patch.setattr(RateLimit, "available", lambda self, now_ms, share: max(0, int(self.tokens)))
 
 
 def bucket_never_empties(patch: pytest.MonkeyPatch) -> None:
     """Takes no tokens."""
-    patch.setattr(Bucket, "take", lambda self, count: None)
+    patch.setattr(RateLimit, "take", lambda self, count: None)
 
 
 def bucket_saves_without_bound(patch: pytest.MonkeyPatch) -> None:
     """Lets a burst grow without a limit during a rest."""
-    begin = Bucket.__init__
+    begin = RateLimit.__init__
 
-    def init(self: Bucket, *arguments: Any) -> None:
+    def init(self: RateLimit, *arguments: Any) -> None:
         begin(self, *arguments)
-        self.burst = 1e9
+        self.cluster_burst = 1e9
 
-    patch.setattr(Bucket, "__init__", init)
+    patch.setattr(RateLimit, "__init__", init)
 
 
 def one_lease_more(patch: pytest.MonkeyPatch) -> None:

@@ -169,7 +169,7 @@ def test_the_wheel_is_compiled_if_the_checkout_is(wheel: zipfile.ZipFile, tmp_pa
     assert str(wheel.filename).endswith("-py3-none-any.whl") != compiled
     wheel.extractall(tmp_path)
     succeeds(f"import os, sys; sys.path.insert(0, {str(tmp_path)!r}); del os.environ['SPILLWAY_NATIVE']\n"
-             "from spillway.dispatcher.native import LIBRARY; LIBRARY.load()\n"
+             "import spillway.broker; from spillway.dispatcher.native import LIBRARY; LIBRARY.load()\n"
              "import spillway.dispatcher.program, spillway.web.program, spillway.broker.app\n"
              "for one in spillway.broker.runtime.replica.shard, spillway.dispatcher.engine.slots, spillway.web.incoming.keys_and_ids:\n"
              f"    assert one.__file__.startswith(sys.path[0]) and one.__file__.endswith('.so') == {compiled}, one")

@@ -18,5 +18,6 @@ _PACKAGES = {
     "broker.runtime.replica": "arrivals bundle chores fanning holding id_index inbox leases outbox_copier settling shard side_rows",
     "broker.services.traffic": "acks fast_parse pricing record_checks route_copies rules sorting",
     "cluster.raft": "group guard journal outgoing progress wire",
+    "primitives": "token_bucket",
 }
 LIBRARY = Library(Path(__file__).parent, _PACKAGES, sources=("broker", "cluster", "system", "contract", "primitives"))

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from spillway.cluster.errors import SnapshotInvalid
 from spillway.cluster.snapshots import RESUME_SECONDS, Exporter, Position
+from spillway.primitives.token_bucket import TokenBucket
 
 SNAPSHOT_BYTES_PER_SECOND = 64 << 20  # leaves room for other traffic
 RUNNING_MAX = 4  # more at a time would make each slower, and more log would have to be kept for it
@@ -21,20 +22,6 @@ TAKEN_SECONDS = 15.0  # a receiver that takes no chunk for this long is gone, or
 BURST_SECONDS = 0.05  # unused time that may be made up for, because an event loop wakes late
 
 Key = tuple[int, str]  # group, who receives it
-
-
-class Pace:
-    """Keeps all senders together within a rate. They go on in the order in which they ask."""
-
-    def __init__(self, bytes_per_second: int) -> None:
-        self._bytes_per_second = bytes_per_second
-        self._due = 0.0  # when the bytes of all who have asked are sent, at this rate
-
-    async def take(self, size: int) -> None:
-        """Waits until `size` bytes may be sent."""
-        now = asyncio.get_running_loop().time()
-        self._due = max(self._due, now - BURST_SECONDS) + size / self._bytes_per_second
-        await asyncio.sleep(max(0.0, self._due - now))
 
 
 class _Call:
@@ -57,10 +44,16 @@ class Exports:
     def __init__(self, begin: Callable[[int], Exporter], bytes_per_second: int) -> None:
         """`begin(group)` returns an Exporter of the group's present state."""
         self._begin = begin
-        self.pace = Pace(bytes_per_second).take
+        self._rate = TokenBucket(bytes_per_second, bytes_per_second * BURST_SECONDS, 0.0)
         self._slots = asyncio.Semaphore(RUNNING_MAX)
         self._running: dict[Key, _Call] = {}
         self._kept: dict[Key, _Kept] = {}
+
+    async def pace(self, size: int) -> None:
+        """Waits until `size` bytes may be sent. All senders share the rate, and go on in the order in which they ask."""
+        now = asyncio.get_running_loop().time()
+        self._rate.charge(size, now)
+        await asyncio.sleep(self._rate.wait(now))
 
     async def send(self, group: int, peer: str, position: Position | None) -> AsyncGenerator[bytes, None]:
         """Yields the chunks of a group's state for a peer. Goes on from `position` if that snapshot is still kept, and begins a new one

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from spillway.cluster import exports
-from spillway.cluster.exports import KEPT_MAX, RUNNING_MAX, Exports, Pace
+from spillway.cluster.exports import KEPT_MAX, RUNNING_MAX, Exports
 from spillway.cluster.snapshots import Exporter, Installer
 from spillway.cluster.state_store import StateStore
 
@@ -93,15 +93,15 @@ async def test_all_exports_keep_to_one_rate(store: StateStore, monkeypatch: pyte
     assert time.now - 100.0 == pytest.approx(sent / rate - exports.BURST_SECONDS)
 
 
-async def test_a_pause_earns_next_to_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_pause_earns_next_to_nothing(store: StateStore, monkeypatch: pytest.MonkeyPatch) -> None:
     """After an hour without snapshots, the first one does not flood the network."""
     time = Time(monkeypatch)
-    pace = Pace(1_000)
-    await pace.take(1_000)
+    pace = Exports(store.exporter, 1_000).pace
+    await pace(1_000)
     time.now += 3600
     since = time.now
     for _ in range(10):
-        await pace.take(1_000)
+        await pace(1_000)
     assert time.now - since == pytest.approx(10 - exports.BURST_SECONDS)
 
 

@@ -12,6 +12,7 @@ from spillway.dispatcher.mapping.mappers import Mappers
 from spillway.dispatcher.mapping.parts import Evaluated, Step, Variables
 from spillway.dispatcher.mapping.workers import Subject, Workers
 from spillway.dispatcher.ports import Clocks
+from spillway.primitives.token_bucket import TokenBucket
 
 if TYPE_CHECKING:
     from spillway.dispatcher.mapping.mapper import Mapper
@@ -27,35 +28,16 @@ CHARACTERS_MAX, OPERATORS_MAX = 6000, 150  # of a step that is compiled on the e
 COMPILED_CHARACTERS_MAX: Final = 2 << 20  # of the steps that stay compiled; a character takes up to 150 bytes then
 
 
-class Budget:
-    """Counts CPU time of the event loop, like a token bucket."""
-
-    def __init__(self, most: float, clocks: Clocks) -> None:
-        self._most = self._left = most
-        self._monotonic = clocks.monotonic
-        self._at = clocks.monotonic()
-
-    def left(self) -> float:
-        """Returns the seconds that it has; negative if it is overdrawn."""
-        now = self._monotonic()
-        self._left, self._at = min(self._most, self._left + (now - self._at) * LOOP_PART), now
-        return self._left
-
-    def charge(self, seconds: float) -> None:
-        """Takes seconds."""
-        self._left = self.left() - seconds
-
-
 class Runner:
     """Runs the evaluations of a dispatcher."""
 
     def __init__(self, clocks: Clocks, memory_bytes: int | None = None) -> None:
         """`memory_bytes` is the limit of the dispatcher's container."""
         self.workers = Workers(memory_bytes)
-        self._cpu = clocks.cpu
+        self._cpu, self._now = clocks.cpu, clocks.monotonic
         self._mappers = Mappers(COMPILED_CHARACTERS_MAX)
-        self._budget = Budget(BUDGET_SECONDS, clocks)
-        self._compiling = Budget(COMPILING_SECONDS, clocks)
+        self._budget = TokenBucket(LOOP_PART, BUDGET_SECONDS, self._now())  # in seconds of CPU time
+        self._compiling = TokenBucket(LOOP_PART, COMPILING_SECONDS, self._now())
         self._drawing: dict[Subject, float] = {}  # on the budget, since it was last full -> what it must have left for them
 
     async def evaluate(self, subject: Subject, step: Step, content: bytes, variables: Variables) -> Evaluated:
@@ -65,7 +47,7 @@ class Runner:
 
     def _on_loop(self, subject: Subject, step: Step, content: bytes, variables: Variables) -> Evaluated | None:
         if self._drawing:
-            left = self._budget.left()
+            left = self._budget.level(self._now())
             if left >= BUDGET_SECONDS:
                 self._drawing.clear()
             elif left < 0 and left < self._drawing.get(subject, left):
@@ -86,17 +68,17 @@ class Runner:
             if collects:
                 gc.enable()
             if beyond > 0:
-                self._budget.charge(beyond)
+                self._budget.charge(beyond, self._now())
                 self._drawing[subject] = 0.0 if beyond > LITTLE_SECONDS else -BUDGET_SECONDS
 
     def _compiled(self, step: Step) -> Mapper | None:
-        if self._compiling.left() < 0 or not _compiles_soon(step):
+        if self._compiling.level(self._now()) < 0 or not _compiles_soon(step):
             return None
         began = self._cpu()
         mapper = self._mappers.compile(step)
         if mapper.is_short(b"", {}):  # which finds its bound
             mapper.evaluate(b"{}", {})  # the engine plans an expression when it first evaluates it
-        self._compiling.charge(self._cpu() - began)
+        self._compiling.charge(self._cpu() - began, self._now())
         return mapper
 
 

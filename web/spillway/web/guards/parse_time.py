@@ -6,6 +6,7 @@ import math
 import time
 from collections.abc import Callable
 
+from spillway.primitives.token_bucket import TokenBucket
 from spillway.web.errors import Refusal
 from spillway.web.guards.memory_shares import Customer
 
@@ -22,7 +23,7 @@ class ParseTime:
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        self._paid_at: dict[str | Customer, float] = {}  # when its part will have paid for what it has used
+        self._buckets: dict[str | Customer, TokenBucket] = {}
         self._large = asyncio.Lock()
         self._last = STRANGERS
         self._other_token_at = self._other_customer_at = self._swept_at = -math.inf
@@ -35,8 +36,9 @@ class ParseTime:
                     await asyncio.sleep(0)
 
     def owed(self, customer: Customer) -> float:
-        """Returns the seconds until a customer is within its part again; 0 or less if it is."""
-        return max(self._paid_at.get(customer, 0.0), self._paid_at.get(customer[0], 0.0)) - self._clock()
+        """Returns the seconds until a customer is within its part again; 0 if it is."""
+        own, token, now = self._buckets.get(customer), self._buckets.get(customer[0]), self._clock()
+        return max(own.wait(now) if own else 0.0, token.wait(now) if token else 0.0)
 
     def check(self, customer: Customer) -> None:
         """Raises Refusal if a customer has used up its part."""
@@ -53,15 +55,16 @@ class ParseTime:
                     self._other_token_at = now
             self._last = customer
         if customer == STRANGERS or now < self._other_customer_at + COMPANY_SECONDS:
-            self._add(customer, seconds / (TENANT_PART if tenant else TOKEN_PART), now)
+            self._add(customer, TENANT_PART if tenant else TOKEN_PART, seconds, now)
         if token and now < self._other_token_at + COMPANY_SECONDS:
-            self._add(token, seconds / TOKEN_PART, now)
+            self._add(token, TOKEN_PART, seconds, now)
 
-    def _add(self, key: str | Customer, seconds: float, now: float) -> None:
-        full = now - BURST_SECONDS
-        if self._swept_at < full:
-            self._paid_at, self._swept_at = {one: at for one, at in self._paid_at.items() if at > full}, now
-        self._paid_at[key] = max(self._paid_at.get(key, full), full) + seconds
+    def _add(self, key: str | Customer, part: float, seconds: float, now: float) -> None:
+        if self._swept_at < now - BURST_SECONDS:
+            self._buckets, self._swept_at = {known: one for known, one in self._buckets.items() if one.level(now) < one.burst}, now
+        if key not in self._buckets:
+            self._buckets[key] = TokenBucket(part, part * BURST_SECONDS, now)
+        self._buckets[key].charge(seconds, now)
 
 
 class Work:

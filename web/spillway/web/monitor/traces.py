@@ -9,6 +9,7 @@ from contextvars import ContextVar
 
 from aiohttp import web
 from spillway.contract.limits import FRAME_BYTES_MAX, HTTP_HEADERS_BYTES_MAX
+from spillway.primitives.token_bucket import TokenBucket
 from spillway.system.telemetry import names
 from spillway.system.telemetry.context import TRACEPARENT, TRACESTATE, of_headers, parse, state_of_headers
 from spillway.system.telemetry.span_wire import SERVER, Attribute, link, named, span
@@ -40,7 +41,8 @@ class Tracing:
         self._emit = emit
         self._ratio = ratio
         self._clock = clock
-        self._second = self._spans_left = self._links_left = -1
+        self._spans = TokenBucket(SPANS_PER_SECOND_MAX, SPANS_PER_SECOND_MAX, clock())
+        self._links = TokenBucket(LINKS_PER_SECOND_MAX, LINKS_PER_SECOND_MAX, clock())
         self.made = self.dropped = 0
 
     def begin(self, request: web.Request) -> Span | None:
@@ -48,12 +50,9 @@ class Tracing:
         parent = of_headers(request.headers)
         if not (random.random() < self._ratio if parent is None else parent.sampled):  # noqa: S311 (only a sample)
             return None
-        if (second := int(self._clock())) != self._second:
-            self._second, self._spans_left, self._links_left = second, SPANS_PER_SECOND_MAX, LINKS_PER_SECOND_MAX
-        if not self._spans_left:
+        if not self._spans.admit(1, self._clock()):
             self.dropped += 1
             return None
-        self._spans_left -= 1
         made = Span(os.urandom(16), b"") if parent is None else Span(parent.trace_id.to_bytes(16), parent.span_id.to_bytes(8))
         _SPAN.set(made)
         return made
@@ -67,8 +66,7 @@ class Tracing:
             parts.append(_ERROR_TYPE.text(str(status)))
         if made.messages:
             parts.append(_COUNT.number(made.messages))
-        if len(made.others) <= self._links_left:
-            self._links_left -= len(made.others)
+        if self._links.admit(len(made.others), self._clock()):
             parts += [link(one.trace_id.to_bytes(16), one.span_id.to_bytes(8)) for one in map(parse, made.others) if one and one.sampled]
         self.made += 1
         self._emit(span(made.trace_id, made.id, made.parent_id, b"".join(parts), made.begin_ns, time.time_ns(), status >= 500))

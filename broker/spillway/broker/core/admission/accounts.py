@@ -3,6 +3,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from spillway.primitives.token_bucket import TokenBucket
+
 ALLOWANCE_MAX = 0.1  # of work in a second: 400 copies
 ALLOWANCE_MIN = 0.01
 JOB_ALLOWANCE = 0.05
@@ -25,31 +27,38 @@ class Accounts:
         self.quiet: dict[bytes, float] = {}
         """The tenants whose latency is to be protected, and until when."""
         self._heavy: dict[bytes, float] = {}
-        self._debts: dict[bytes, tuple[float, float]] = {}  # what the allowance has not paid yet, and as of when
+        self._buckets: dict[bytes, TokenBucket] = {}
         self._used: dict[bytes, float] = {}  # since the last sweep
         self._swept_at = 0.0
 
     def excess(self, account: bytes, now: float) -> float:
         """Returns by how much an account is beyond its burst; if negative, what it has left."""
-        debt, at = self._debts.get(account, (0.0, now))
-        return max(0.0, debt - (now - at) * (JOB_ALLOWANCE if account.startswith(JOB) else self.allowance)) - BURST
+        return -self._bucket(account, now).level(now) if account in self._buckets else -BURST
 
-    def charge(self, account: bytes, price: float, now: float) -> None:
-        """Adds to a debt. That is bounded, so that a tenant is prompt again soon after its burst."""
-        self._debts[account] = BURST + min(BURST, self.excess(account, now) + price), now
+    def charge(self, account: bytes, price: float, now: float) -> bool:
+        """Returns whether the account had enough. A debt is bounded, so that a tenant is prompt again soon after its burst."""
+        bucket = self._bucket(account, now)
+        if (left := bucket.charge(price, now)) < -BURST:
+            bucket.tokens = -BURST
+        return left >= 0
+
+    def _bucket(self, account: bytes, now: float) -> TokenBucket:
+        if (bucket := self._buckets.get(account)) is None:
+            bucket = self._buckets[account] = TokenBucket(0.0, BURST, now)
+        bucket.rate = JOB_ALLOWANCE if account.startswith(JOB) else self.allowance
+        return bucket
 
     def take(self, tenant: bytes, price: float, now: float) -> bool:
         """Charges a tenant for live work. Returns whether that is within its allowance."""
-        within = self.excess(tenant, now) + price <= 0
-        self.charge(tenant, price, now)
+        within = self.charge(tenant, price, now)
         self._used[tenant] = self._used.get(tenant, 0.0) + price
         self.saw(tenant, within, now)
         return within
 
     def leased(self, tenant: bytes, price: float, now: float) -> None:
         """Notes a tenant's live leases. They are paid for, but a quiet tenant that enters elsewhere shows here only by them."""
-        self.charge(account := tenant + LEASES, 2 * price, now)  # with the half that storing them cost
-        if not (little := self.excess(account, now) <= 0) or self._heavy.get(tenant, 0.0) <= now:
+        little = self.charge(account := tenant + LEASES, 2 * price, now)  # with the half that storing them cost
+        if not little or self._heavy.get(tenant, 0.0) <= now:
             self.saw(account, little, now)
 
     def leases_much(self, tenant: bytes) -> bool:
@@ -73,6 +82,6 @@ class Accounts:
         lightest = min(self._used.values()) / seconds if self._used else ALLOWANCE_MAX
         self.allowance_min = min(ALLOWANCE_MAX, max(ALLOWANCE_MIN, LIGHT_TIMES * lightest))
         self._swept_at, self._used = now, {}
-        self._debts = {account: debt for account, debt in self._debts.items() if self.excess(account, now) > -BURST}
+        self._buckets = {account: bucket for account, bucket in self._buckets.items() if self.excess(account, now) > -BURST}
         self._heavy = {tenant: until for tenant, until in self._heavy.items() if until > now}
         self.quiet = {tenant: until for tenant, until in self.quiet.items() if until > now}

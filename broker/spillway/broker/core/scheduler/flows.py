@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from spillway.broker.core.admission import prices
 from spillway.broker.core.gates import FOR_EVER, OPEN
 from spillway.broker.core.policy import UNLIMITED, Adaptive, Limit, Policy, TenantPolicy, tenant_limit, tenant_policy
-from spillway.broker.core.scheduler.limits import Bucket, Congestion, lower, slots
+from spillway.broker.core.scheduler.limits import Congestion, RateLimit, lower, slots
 from spillway.broker.core.scheduler.names import NameQueue
 from spillway.broker.core.tenant_settings import UNIFORM, UNSET, SettingsSource, Tenancy, TenantSettings
 from spillway.contract.patterns import fits
@@ -75,7 +75,7 @@ class Tenant(FlowAccount):
         self.blocked = False  # a limit or a hold keeps it out of the heap until something wakes it
         self.asleep_until = 0  # ms at which a timer wakes it; 0: none does
         self.weight = 1.0
-        self.bucket: Bucket | None = None
+        self.bucket: RateLimit | None = None
         self.leases_max = 0
         self.slots = 0  # leases that may be out at a time on this node; 0: no limit
         self.limit_fraction = destination.fraction_of(name)  # this node's part of its limits
@@ -168,7 +168,7 @@ class Destination:
         self.blocked = False
         self.asleep_until = 0
         self.slots = 0
-        self.bucket: Bucket | None = None
+        self.bucket: RateLimit | None = None
 
         self.limit_fraction = limit_fraction  # this node's part of the destination's limits
         self.tenant_fractions = WHOLE
@@ -210,15 +210,15 @@ _ORDINARY = TenantPolicy()
 _NEVER = Adaptive(disabled=True)
 
 
-def _bucket(old: Bucket | None, limit: Limit, fraction: float, now_ms: int) -> Bucket | None:
+def _bucket(old: RateLimit | None, limit: Limit, fraction: float, now_ms: int) -> RateLimit | None:
     """Returns the bucket for a new limit. It keeps the tokens of the old one, which come in at the old rate until now."""
     if not limit.per_second:
         return None
-    bucket = Bucket(limit, now_ms)
+    bucket = RateLimit(limit, now_ms)
     if old is not None:
         old.available(now_ms, fraction)
         bucket.tokens = min(bucket.tokens, old.tokens)
-        bucket.at_ms = old.at_ms
+        bucket.at = old.at
     return bucket
 
 

@@ -485,7 +485,7 @@ class Index:
             if tenant.slots:
                 ready = min(ready, float(max(0, tenant.slots - tenant.held)))
             if tenant.bucket is not None:
-                ready = min(ready, max(1.0, tenant.bucket.rate * 1000 * tenant.limit_fraction))
+                ready = min(ready, max(1.0, tenant.bucket.cluster_rate * 1000 * tenant.limit_fraction))
             total += ready
         return destination.held + total
 

@@ -1,9 +1,10 @@
-"""Limits how fast and how much a destination gets: token buckets, lease slots, and a limit that adapts to its failures. Pure."""
+"""Limits how fast and how much a destination gets: rates, lease slots, and a limit that adapts to its failures. Pure."""
 from __future__ import annotations
 
 import math
 
 from spillway.broker.core.policy import Adaptive, Limit
+from spillway.primitives.token_bucket import TokenBucket
 
 # If more than FAILED_FRACTION of the deliveries in a window fail, the destination struggles; bad messages alone rarely make so many. Up to
 # WELL_FRACTION it is well. Between the two the limit stays as it is, or it would swing around what the destination can take.
@@ -17,26 +18,22 @@ FORGET_MS = 60_000  # a destination's limit is forgotten after this time without
 _EPSILON = 1e-9
 
 
-class Bucket:
-    """A token bucket (Turner, "New directions in communications", 1986): `per_second` tokens come each second, and at most a burst of them
-    stays. `fraction` is this node's part of the rate and the burst."""
+class RateLimit(TokenBucket):
+    """Counts messages against a limit of the whole cluster, in milliseconds. `fraction` is this node's part of the rate and the burst."""
 
-    __slots__ = ("at_ms", "burst", "rate", "tokens")
+    __slots__ = ("cluster_burst", "cluster_rate")
 
     def __init__(self, limit: Limit, now_ms: int) -> None:
-        self.rate = limit.per_second / 1000
-        self.burst = float(limit.burst) if limit.burst else max(1.0, limit.per_second)
-        self.tokens = self.burst
-        self.at_ms = now_ms
+        self.cluster_rate = limit.per_second / 1000
+        self.cluster_burst = float(limit.burst) if limit.burst else max(1.0, limit.per_second)
+        super().__init__(self.cluster_rate, self.cluster_burst, float(now_ms))
 
     def available(self, now_ms: int, fraction: float) -> int:
         """Returns how many whole tokens are there now."""
-        if now_ms > self.at_ms:
-            self.tokens += (now_ms - self.at_ms) * self.rate * fraction
-            self.at_ms = now_ms
-        full = self.burst * fraction
-        if self.tokens > full:
-            self.tokens = full if full > 1.0 else min(self.tokens, 1.0)
+        burst = self.cluster_burst * fraction
+        self.rate = self.cluster_rate * fraction
+        self.burst = burst if burst > 1.0 else 1.0  # or no message would ever pass
+        self.charge(0.0, float(now_ms))
         return self.whole()
 
     def whole(self) -> int:
@@ -49,12 +46,12 @@ class Bucket:
 
     def ready_ms(self, fraction: float) -> int:
         """Returns when the next whole token will be there."""
-        return self.at_ms + max(1, math.ceil((1 - self.tokens) / (self.rate * fraction) - _EPSILON))
+        return int(self.at) + max(1, math.ceil((1 - self.tokens) / (self.cluster_rate * fraction) - _EPSILON))
 
     def is_full(self, now_ms: int, fraction: float) -> bool:
         """Returns whether a new bucket would be the same, so that this one may be forgotten."""
         self.available(now_ms, fraction)
-        return self.tokens >= max(1.0, self.burst * fraction) - _EPSILON
+        return self.tokens >= self.burst - _EPSILON
 
 
 def slots(limit: int, fraction: float) -> int:

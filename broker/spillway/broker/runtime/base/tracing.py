@@ -22,6 +22,7 @@ from spillway.broker.core.meter import OUTCOMES
 from spillway.broker.core.shard import SettleStatus
 from spillway.broker.core.shard.fans import names_of_copies, rest_of
 from spillway.contract.hashing import PART
+from spillway.primitives.token_bucket import TokenBucket
 from spillway.system.telemetry import names
 from spillway.system.telemetry.context import find, ids_of, sampled
 from spillway.system.telemetry.span_wire import Attribute, named, span
@@ -79,8 +80,7 @@ class Tracing:
         self._returned: OrderedDict[tuple[int, int], tuple[int, int]] = OrderedDict()  # (shard, sequence) -> when (ns), outcome
         self._known: dict[tuple[str, bytes], bytes] = {}
         self.made = self.dropped = 0
-        self._room = float(SPANS_PER_SECOND_MAX)
-        self._room_at = monotonic()
+        self._room = TokenBucket(SPANS_PER_SECOND_MAX, SPANS_PER_SECOND_MAX, monotonic())
 
     def _own(self, shard: int, sequence: int, body: bytes) -> _Context | None:
         """Returns the context of a trace that the broker begins for a message; None if it is not sampled, or came with a context."""
@@ -198,14 +198,9 @@ class Tracing:
     # Spans
 
     def _allowed(self, spans: int) -> bool:
-        now = self._monotonic()
-        self._room = min(SPANS_PER_SECOND_MAX, self._room + (now - self._room_at) * SPANS_PER_SECOND_MAX)
-        self._room_at = now
-        if self._room < spans:
+        if not (allowed := self._room.admit(spans, self._monotonic())):
             self.dropped += spans
-            return False
-        self._room -= spans
-        return True
+        return allowed
 
     def _make(self, what: str, context: _Context, root: bool, queue: bytes, shard: int, begin: int, end: int, attributes: bytes,
               failed: bool = False) -> None:

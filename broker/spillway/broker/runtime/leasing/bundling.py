@@ -94,7 +94,7 @@ def _messages_max(pick: Pick, demand: BundleDemand) -> int:
     if pick.probe:
         return 1
     tenant = pick.tenant
-    borrowed = min([demand.messages, *[int(bucket.burst) for bucket in (tenant.bucket, tenant.destination.bucket) if bucket is not None]])
+    borrowed = min([demand.messages, *[int(one.cluster_burst) for one in (tenant.bucket, tenant.destination.bucket) if one is not None]])
     return min(demand.messages * (1 if tenant.settings.filter else demand.batches), max(pick.messages_max, borrowed))
 
 

@@ -13,6 +13,7 @@ from spillway.broker.runtime.base.admission import IMPORTS
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.limits.budgets import Budgets
 from spillway.broker.runtime.replica.shard import ShardRuntime
+from spillway.primitives.token_bucket import TokenBucket
 
 SLICE_SECONDS = 0.1
 SLICE_MAX = 1024
@@ -33,10 +34,10 @@ class Redrive:
         self._context = context
         self._budgets = budgets
         self._destination = destination
-        self._rate = rate
         self._slice = max(1, min(SLICE_MAX, int(rate * SLICE_SECONDS)))
         self._time = asyncio.get_running_loop().time
-        self._due = self._time()
+        self._pace = TokenBucket(rate, rate * SLICE_SECONDS, self._time())
+        self._pace.tokens = 0.0
         self._back = 0
         self._blocked: dict[tuple[ShardRuntime, bytes], list[_Letter]] = {}  # while a queue is leased, all its dead letters wait
         self._waiting = 0  # how many those are
@@ -103,7 +104,7 @@ class Redrive:
 
     async def _store(self, runtime: ShardRuntime, letters: list[_Letter]) -> None:
         self._full_since = None
-        self._due = max(self._due, self._time() - SLICE_SECONDS) + len(letters) / self._rate
+        self._pace.charge(len(letters), self._time())
         admission = self._context.admission
         price = prices.of_leases(len(letters), sum(letter.size for letter in letters))  # their leases pay as a backlog
         admission.leave(await admission.enter(letters[0].queue.split(b"\0")[1] + IMPORTS, price))
@@ -114,7 +115,7 @@ class Redrive:
                 self._back += 1
             elif runtime.state.dead_letter(letter.key) is not None:
                 self._block(runtime, letter)
-        await asyncio.sleep(max(0.0, self._due - self._time()))
+        await asyncio.sleep(self._pace.wait(self._time()))
 
     def _block(self, runtime: ShardRuntime, letter: _Letter) -> None:
         self._blocked.setdefault((runtime, letter.queue), []).append(letter)

@@ -10,6 +10,8 @@ import heapq
 import itertools
 from collections.abc import Callable
 
+from spillway.primitives.token_bucket import TokenBucket
+
 
 class Share:
     """A request or a debt that is being paid off."""
@@ -25,7 +27,8 @@ class Shares:
 
     def __init__(self, per_second: float, now: float) -> None:
         self._rate = per_second
-        self._spare = per_second  # saved up
+        self._spare = TokenBucket(per_second, per_second, 0.0)
+        self._unused = 0.0  # seconds in which no share took the rate: the clock of `_spare`
         self._at = now
         self._each = 0.0  # what each waiting share has received since the first of them came
         self._ends: list[tuple[float, int, Share]] = []  # by the value of `_each` at which it is paid
@@ -38,10 +41,9 @@ class Shares:
         """Asks for `cost` at the time passed last. Returns None if it is granted at once."""
         if self._ends:
             return self._add(cost, waits=True)
-        self._spare -= cost
-        if self._spare < 0:
-            owed, self._spare = -self._spare, 0.0
-            self._add(owed, waits=False)
+        if (left := self._spare.charge(cost, self._unused)) < 0:
+            self._spare.tokens = 0.0
+            self._add(-left, waits=False)
         return None
 
     def _add(self, cost: float, waits: bool) -> Share:
@@ -69,7 +71,7 @@ class Shares:
             if share.waits:
                 done.append(share)
         self._each = 0.0
-        self._spare = min(self._rate, self._spare + left * self._rate)
+        self._unused += left
         return done
 
     def next_at(self) -> float | None:

@@ -130,11 +130,10 @@ async def test_copies_of_a_route_are_of_its_trace(world: Traced) -> None:
     assert what == "append" and world.tracing.made == 1
 
 
-async def test_spans_are_limited_by_the_second(world: Traced, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_spans_are_limited_by_the_second(world: Traced) -> None:
     """The number of spans in a second is limited. Those beyond the limit are counted instead, and a second later there is room again. The
     last three spans of a message are made together, or not at all."""
-    monkeypatch.setattr(tracing, "SPANS_PER_SECOND_MAX", 10)
-    world.tracing._room = 10.0
+    world.tracing._room.rate = world.tracing._room.burst = 10.0
     world.send(8)
     assert len(world.told()) == 8
     runs = await world.take(world.consumer(8))
