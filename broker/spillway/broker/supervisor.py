@@ -14,11 +14,12 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NoReturn
 
 from spillway.broker.exit_codes import EXIT_CONFIG, EXIT_DATA, EXIT_REMOVED
 from spillway.cluster.raft.host import EXIT_FATAL
+from spillway.primitives.backoff import Backoff
 
 log = logging.getLogger(__name__)
 
@@ -44,7 +45,7 @@ class Job:
 
     pid: int = 0
     starts_at: float = 0.0
-    pause: float = PAUSE_SECONDS_MIN
+    backoff: Backoff = field(default_factory=lambda: Backoff(PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX))
 
 
 class Supervisor:
@@ -119,9 +120,9 @@ class Supervisor:
     def _again(self, job: Job, why: str) -> None:
         now = time.monotonic()
         if now - job.starts_at >= WELL_SECONDS:
-            job.pause = PAUSE_SECONDS_MIN
-        log.warning("%s %s; starting it again in %.1f s", job.name, why, job.pause)
-        job.starts_at, job.pause = now + job.pause, min(2 * job.pause, PAUSE_SECONDS_MAX)
+            job.backoff.reset()
+        job.starts_at = now + (pause := job.backoff.next())
+        log.warning("%s %s; starting it again in %.1f s", job.name, why, pause)
 
     def _start(self, job: Job) -> None:
         job.starts_at = time.monotonic()

@@ -12,6 +12,7 @@ from spillway.broker.core.bounds import Count, Number, Rate, Time, Weight
 from spillway.broker.core.features import LEVEL_MIN
 from spillway.contract.limits import ENDPOINT_SUFFIXES as ENDPOINT_SUFFIXES
 from spillway.contract.policy import FIELDS, SECONDS, Field
+from spillway.primitives.backoff import exponential
 
 
 class Nack(enum.IntEnum):
@@ -134,10 +135,7 @@ def level_of(policy: Policy) -> int:
 
 def _ceiling(policy: Policy, step: int) -> int:
     """Returns the longest wait after `step` failures."""
-    try:
-        return min(policy.backoff_cap_ms, int(policy.backoff_base_ms * policy.backoff_factor ** min(step, 64)))
-    except OverflowError:
-        return policy.backoff_cap_ms
+    return int(exponential(policy.backoff_base_ms, policy.backoff_cap_ms, step, policy.backoff_factor))
 
 
 def backoff_ms(policy: Policy, step: int, random: float) -> int:

@@ -6,34 +6,17 @@ import random
 from collections.abc import Callable
 
 import grpc
+from spillway.primitives import backoff
 from spillway.v1 import message_pb2
 
 
-class Backoff:
+class Backoff(backoff.Backoff):
     """Gives exponential waiting times with jitter: uniform in [d/2, d], d = min(cap, base * 2^n), in seconds."""
 
-    __slots__ = ("_base", "_cap", "_failures", "_random")
+    __slots__ = ()
 
     def __init__(self, base: float, cap: float, random: Callable[[], float] = random.random) -> None:
-        self._base = base
-        self._cap = cap
-        self._random = random
-        self._failures = 0
-
-    def next(self) -> float:
-        """Counts one more failure; returns how many seconds to wait after it."""
-        limit = min(self._cap, self._base * 2.0 ** min(self._failures, 32))
-        self._failures += 1
-        return limit * (0.5 + 0.5 * self._random())
-
-    def reset(self) -> None:
-        """Makes the next failure start from `base` again. Call it after a success."""
-        self._failures = 0
-
-    @property
-    def failures(self) -> int:
-        """How many failures there were since the last success."""
-        return self._failures
+        super().__init__(base, cap, random)
 
 
 class Verdict(enum.Enum):

@@ -32,6 +32,7 @@ from spillway.peer.v1.peer_service_pb2 import (
     Hello,
     SnapshotPosition,
 )
+from spillway.primitives.backoff import Backoff
 from spillway.primitives.cancelling import cancel_all
 
 log = logging.getLogger(__name__)
@@ -39,7 +40,7 @@ log = logging.getLogger(__name__)
 PROTOCOL = 1
 SEND_BUFFER_BYTES_MAX = 64 << 20  # for one peer; if more waits, the peer is not reading, and the connection is reset
 MESSAGE_BYTES_SOFT = 4 << 20  # of frames in one gRPC message
-RECONNECT_SECONDS_MAX = 0.5
+RECONNECT_SECONDS_MIN, RECONNECT_SECONDS_MAX = 0.02, 0.5
 REFUSED_LOG_SECONDS, REFUSED_LOG_MAX = 60.0, 100
 SNAPSHOT_SILENCE_SECONDS = 15.0  # a sender that is alive sends something every second, be it an empty chunk
 HELLO = "spillway-hello-bin"  # trailing metadata of a refused call; says who refuses it
@@ -355,7 +356,7 @@ class GrpcTransport(peer_service_pb2_grpc.PeerServiceServicer):
 
     async def _dial(self, peer: str) -> None:
         """Keeps calling a peer, and serves the connection while there is one."""
-        wait = 0.02
+        backoff = Backoff(RECONNECT_SECONDS_MIN, RECONNECT_SECONDS_MAX)
         while True:
             if self._node_id > node_of(peer):
                 await self._await_loneliness(peer)
@@ -373,7 +374,7 @@ class GrpcTransport(peer_service_pb2_grpc.PeerServiceServicer):
                 if first is not grpc.aio.EOF:
                     connection = self._open(peer, first.hello)
                     connected = True
-                    wait = 0.02
+                    backoff.reset()
 
                     reader = asyncio.get_running_loop().create_task(self._read(connection, call.read))
                     try:
@@ -409,8 +410,7 @@ class GrpcTransport(peer_service_pb2_grpc.PeerServiceServicer):
                 return  # another task has taken over, with new certificates
             if not connected and peer in self._peers:
                 self._go(self._probe(peer, self._peers[peer]))
-            await asyncio.sleep(wait * (0.5 + random.random()))  # noqa: S311
-            wait = min(wait * 2, RECONNECT_SECONDS_MAX)
+            await asyncio.sleep(backoff.next() * (0.5 + random.random()))  # noqa: S311
 
     def _refused_by(self, peer: str, error: grpc.aio.AioRpcError) -> None:
         """Logs why a peer refuses this node. The peer also says who it is, so this logs what this node would object to in turn."""

@@ -5,6 +5,8 @@ entries, which makes the overload worse. So a peer that timed out lately gets tw
 """
 from __future__ import annotations
 
+from spillway.primitives.backoff import exponential
+
 FACTOR_MAX = 8
 FORGET_SECONDS = 60.0  # after the last timeout
 
@@ -13,13 +15,13 @@ class Patience:
     """Remembers which peers timed out lately. Times are in seconds."""
 
     def __init__(self) -> None:
-        self._late: dict[str, tuple[int, float]] = {}  # peer -> (factor, when it timed out)
+        self._late: dict[str, tuple[float, float]] = {}  # peer -> (factor, when it timed out)
 
-    def factor(self, peer: str, now: float) -> int:
+    def factor(self, peer: str, now: float) -> float:
         """Returns by how much to stretch the time limits for a peer."""
         factor, at = self._late.get(peer, (1, now))
         return factor if now - at < FORGET_SECONDS else 1
 
     def timed_out(self, peer: str, now: float) -> None:
         """Notes that a peer was waited for in vain."""
-        self._late[peer] = min(FACTOR_MAX, 2 * self.factor(peer, now)), now
+        self._late[peer] = exponential(self.factor(peer, now), FACTOR_MAX, steps=1), now

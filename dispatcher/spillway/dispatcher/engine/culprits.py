@@ -11,6 +11,7 @@ from typing import Final
 
 from spillway.contract.reasons import for_key
 from spillway.dispatcher.ports import Action, Outcome
+from spillway.primitives.backoff import Backoff
 
 REFUSALS_MAX: Final = 16  # in a row; the way down to one event of the largest batch takes 11
 KEYS_MAX: Final = 4  # that are made to wait in a row; then it is rather the tenant
@@ -20,11 +21,12 @@ SAT_OUT_MAX: Final = 7
 class Patience:
     """Keeps searches rare for a tenant where they find nothing, as with a limit on its requests."""
 
-    __slots__ = ("_fruitful", "_left", "_sat_out", "_took")
+    __slots__ = ("_backoff", "_fruitful", "_left", "_took")
 
     def __init__(self) -> None:
         self._took = 0  # events in the largest request that succeeded since the last refusal
-        self._left = self._sat_out = 0  # refusals after a success that pass without a search: from now on, and in all
+        self._left = 0  # refusals after a success that pass without a search
+        self._backoff = Backoff(2.0, SAT_OUT_MAX + 1.0)  # one more than those: 1, 3, 7 of them
         self._fruitful = False
 
     def taken(self, events: int) -> None:
@@ -41,9 +43,10 @@ class Patience:
         """Notes the end of a search."""
         self._fruitful = fruitful
         if fruitful:
-            self._left = self._sat_out = 0
+            self._left = 0
+            self._backoff.reset()
         elif self._left <= 0:  # searches that ran side by side count once
-            self._left = self._sat_out = min(2 * self._sat_out + 1, SAT_OUT_MAX)
+            self._left = int(self._backoff.next()) - 1
 
 
 class Search:

@@ -18,6 +18,7 @@ from spillway.dispatcher.engine.counts import Counts, Totals, total
 from spillway.dispatcher.engine.courier import Courier, Gate
 from spillway.dispatcher.engine.line import Line
 from spillway.dispatcher.ports import Broker, Channel, Clocks, Target, Transport
+from spillway.primitives.backoff import Backoff
 
 if TYPE_CHECKING:
     from spillway.client.spans import Tracing
@@ -130,15 +131,14 @@ class Destinations:
 
     async def _read_until_known(self, one: ActiveDestination) -> None:
         """Reads a destination, as often as it takes, and delivers it as it is now."""
-        pause, warned = READ_SECONDS_MIN, False
+        backoff, warned = Backoff(READ_SECONDS_MIN, READ_SECONDS_MAX), False
         try:
             while True:
                 one.read_again = False
                 read = await self._read_once(one, warn=not warned)
                 if read is None:
                     warned = True
-                    await asyncio.sleep(pause)
-                    pause = min(2 * pause, READ_SECONDS_MAX)
+                    await asyncio.sleep(backoff.next())
                     continue
 
                 etag, target = read
@@ -147,8 +147,7 @@ class Destinations:
                     self._use(one, target)
                     self._changed(one)
                 if _is_older(etag, one.told):  # the node that responded is behind, and nobody may tell of the change again
-                    await asyncio.sleep(pause)
-                    pause = min(2 * pause, READ_SECONDS_MAX)
+                    await asyncio.sleep(backoff.next())
                 elif not one.read_again:
                     return
         except Exception:

@@ -15,6 +15,8 @@ from hashlib import blake2b
 from heapq import nsmallest
 from typing import NamedTuple
 
+from spillway.primitives.backoff import exponential
+
 TENANTS_APART_MAX = 3  # if more tenants of a destination fail, and nothing is delivered, it has an outage
 AGAIN = 4  # an incident is told again once it has lasted this many times as long
 PAUSE_MS_MAX = 86_400_000  # between notices of dead letters that keep coming
@@ -200,7 +202,7 @@ class Incidents:
                 known = Losses(subject, standing.dead_lettered - (standing.dead if self.looks else 0))  # older ones are no news
             count = standing.dead_lettered - known.told
             if count > 0:
-                pause = min(self._after_ms * AGAIN ** min(known.steps, STEPS_MAX), PAUSE_MS_MAX) if known.steps else 0
+                pause = exponential(self._after_ms, PAUSE_MS_MAX, known.steps, AGAIN) if known.steps else 0
                 if not known.new_ms:
                     known = known._replace(new_ms=now, steps=known.steps if now - known.told_ms < pause else 0)
                 if now >= max(known.new_ms + self._after_ms, known.told_ms + pause):

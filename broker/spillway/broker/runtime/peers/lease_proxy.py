@@ -19,6 +19,7 @@ from spillway.broker.runtime.peers.reroute import Reroute
 from spillway.cluster.errors import WireInvalid
 from spillway.contract.credits import HINTS_FROM, CreditSplitter
 from spillway.contract.limits import CREDIT_BYTES_MAX, CREDIT_MESSAGES_MAX
+from spillway.primitives.backoff import Backoff
 from spillway.v1.queue_service_pb2 import Credit, LeasedRun, LeaseRequest, LeaseResponse, Subscribe
 
 log = logging.getLogger(__name__)
@@ -266,7 +267,7 @@ class LeaseProxy:
         subscribe.ClearField("credit")
         subscribe.local_only = True
 
-        wait = POLL_SECONDS
+        backoff = Backoff(POLL_SECONDS, 0.5)
         while True:
             try:
                 channel = self._network.links.to(peer).channel
@@ -289,7 +290,7 @@ class LeaseProxy:
                     if frame is grpc.aio.EOF:
                         break
                     self._pass_on(peer, frame)
-                    wait = POLL_SECONDS
+                    backoff.reset()
             except (grpc.aio.AioRpcError, asyncio.InvalidStateError, grpc.aio.UsageError):
                 pass
             except asyncio.CancelledError:
@@ -307,10 +308,9 @@ class LeaseProxy:
             if self._stopped:
                 return
             subscribe.reopened = True  # this node no longer knows which leases the client holds
-            await asyncio.sleep(wait)
+            await asyncio.sleep(backoff.next())
             if self._stopped:
                 return
-            wait = min(wait * 2, 0.5)
 
     def _pass_on(self, peer: str, frame: bytes) -> None:
         response = parsed(LeaseResponse, frame)

@@ -21,6 +21,7 @@ from spillway.broker.runtime.base.calls import Call, RecordBatch, Reroutes
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.replica.chores import Chores
 from spillway.contract.hashing import PART
+from spillway.primitives.backoff import Backoff
 from spillway.v1.message_pb2 import ERROR_CODE_UNAVAILABLE
 
 log = logging.getLogger(__name__)
@@ -104,7 +105,7 @@ class Copier:
         self._trim()
 
     async def _run(self) -> None:
-        wait = RETRY_SECONDS
+        backoff = Backoff(RETRY_SECONDS, RETRY_SECONDS_MAX)
         while True:
             chunk = self._chunk()
             if not chunk:
@@ -112,7 +113,7 @@ class Copier:
                 return
             began = self._context.clock.monotonic()
             if await self._copy(chunk):
-                wait = RETRY_SECONDS
+                backoff.reset()
                 self._trim()
                 self._release(self._done)
                 if self._partial and len(chunk) == 1:
@@ -120,8 +121,7 @@ class Copier:
             else:
                 self._epoch += 1
                 self._chain.clear()
-                await asyncio.sleep(wait)
-                wait = min(wait * 2, RETRY_SECONDS_MAX)
+                await asyncio.sleep(backoff.next())
 
     async def _rest(self, seconds: float) -> None:
         """Spreads the copies of a large message over time, as long as no other message waits behind it."""

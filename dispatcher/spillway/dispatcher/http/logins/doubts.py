@@ -10,6 +10,8 @@ from __future__ import annotations
 
 from math import inf
 
+from spillway.primitives.backoff import exponential
+
 DOUBT_SECONDS_MIN, DOUBT_SECONDS_MAX = 1.0, 60.0
 # The first doubt about a token of this age begins the pace anew. So does a later one at the second age, as a new token may have new rights.
 CALM_SECONDS, STALE_SECONDS = 60.0, 600.0
@@ -49,7 +51,7 @@ class Doubts:
         """Returns whether to renew now. That slows the pace down, even if the renewal fails."""
         if now < self.renew_at:
             return False
-        self._seconds = min(max(2 * self._seconds, DOUBT_SECONDS_MIN), DOUBT_SECONDS_MAX)
+        self._seconds = max(DOUBT_SECONDS_MIN, exponential(self._seconds, DOUBT_SECONDS_MAX, steps=1))
         self.renew_at, self._calm_at, self._stale_at = inf, inf, now + STALE_SECONDS
         return True
 

@@ -31,6 +31,7 @@ from spillway.dispatcher.http.logins.oauth import RENEW_PART, Token
 from spillway.dispatcher.http.logins.token_url import LoginFailed, TokenUrl, access_token_in, refresh_token_in
 from spillway.dispatcher.http.result import Failure, Result
 from spillway.dispatcher.ports import Clocks
+from spillway.primitives.backoff import Backoff
 from spillway.v1.logins_pb2 import SwapLoginStateRequest, SwapLoginStateResponse
 
 log = logging.getLogger("spillway.dispatcher")
@@ -38,7 +39,7 @@ log = logging.getLogger("spillway.dispatcher")
 REFRESH_SECONDS = 30.0  # for the token URL, whatever the target's timeout is: a response that is given up loses the login
 LEASE_SECONDS = 45.0  # the rest is for storing
 BEGIN_SECONDS_MAX = 5.0  # of a lease. A holder that was held up for longer takes a new one before it refreshes
-LOOK_SECONDS_MIN, LOOK_SECONDS_MAX = 0.05, 1.0  # between two calls that wait for a lease, or fail
+LOOK_SECONDS_MIN, LOOK_SECONDS_MAX = 0.1, 1.0  # between two calls that wait for a lease, or fail
 STOP_SECONDS = 10.0  # for which a dispatcher that stops waits for its refreshes
 # How servers say that a refresh token is of no more use: RFC 6749, Zoho, Slack, and GitHub or HubSpot.
 _ENDED = re.compile(rb"invalid_grant|invalid_code|token_(revoked|expired)|(bad|invalid|expired)[_ ]refresh[_ ]token", re.IGNORECASE)
@@ -142,7 +143,7 @@ class RefreshedToken(Token):
     async def _refresh_together(self, url: TokenUrl, key: FamilyKey) -> bool:
         """Takes steps 1 and 2. Raises what `_swap` raises, and LoginFailed."""
         mine, began = b"", -math.inf  # the lease that it has asked for, and a time before anybody can have seen that
-        theirs, seen_at, pause = b"", 0.0, LOOK_SECONDS_MIN
+        theirs, seen_at, backoff = b"", 0.0, Backoff(LOOK_SECONDS_MIN, LOOK_SECONDS_MAX)
         value = await self._swap()
         while True:
             state = decode_state(value)
@@ -161,8 +162,8 @@ class RefreshedToken(Token):
                 if state.holder != theirs:
                     theirs, seen_at = state.holder, self._clock()
                 if self._clock() < seen_at + LEASE_SECONDS:
-                    self._waits_for, pause = "another dispatcher", min(2 * pause, LOOK_SECONDS_MAX)
-                    await asyncio.sleep(pause)
+                    self._waits_for = "another dispatcher"
+                    await asyncio.sleep(backoff.next())
                     value, seen_at = await self._look_again(seen_at)
                     continue
                 log.warning("%s: another dispatcher began to refresh the token, and did not finish", _described(self._owner))
@@ -215,14 +216,14 @@ class RefreshedToken(Token):
 
         If the lease was taken over, they are still stored unless newer ones are, as the server may have refused the other dispatcher."""
         self._waits_for, self._family = "the cluster", new or self._family
-        mine, pause = decode_state(value).holder, LOOK_SECONDS_MIN
+        mine, backoff = decode_state(value).holder, Backoff(LOOK_SECONDS_MIN, LOOK_SECONDS_MAX)
         while (wanted := _after_refresh(decode_state(value), key, mine, new)) is not None:
             try:
                 value = await self._swap(value, wanted)
             except NotFound:
                 raise
             except (SpillwayError, _Unsupported):
-                await asyncio.sleep(pause := min(2 * pause, LOOK_SECONDS_MAX))
+                await asyncio.sleep(backoff.next())
 
     async def _swap(self, expected: bytes = b"", wanted: bytes = b"") -> bytes:
         """Returns the stored value, after replacing it if it is the expected one. Raises SpillwayError, _Unsupported."""

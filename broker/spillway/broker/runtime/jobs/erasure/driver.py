@@ -20,6 +20,7 @@ from spillway.broker.runtime.jobs.erasure.steps import ORDERS_AT_ONCE, Led, Step
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.contract.limits import ERASURES_PER_REQUEST_MAX
 from spillway.peer.v1 import erasure_service_pb2 as pb
+from spillway.primitives.backoff import exponential
 
 log = logging.getLogger(__name__)
 
@@ -83,7 +84,7 @@ class Driver:
         except (BrokerError, grpc.aio.AioRpcError) as error:
             log.info("erasure: retrying for tenant %r: %s", tenant.decode(), error if isinstance(error, BrokerError) else error.details())
             if now() - begun >= turn.step_seconds:
-                turn.step_seconds = min(STEP_SECONDS_MAX, 2 * turn.step_seconds)
+                turn.step_seconds = exponential(turn.step_seconds, STEP_SECONDS_MAX, steps=1)
             turn.due = now() + AGAIN_SECONDS
         finally:
             turn.running = False

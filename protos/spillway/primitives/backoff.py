@@ -1,0 +1,36 @@
+"""Makes waits grow exponentially while something keeps failing. Pure: randomness is an argument."""
+from __future__ import annotations
+
+from collections.abc import Callable
+
+STEPS_MAX = 64  # after which a wait grows no more; it matters only for factors near 1
+
+
+def exponential(base: float, cap: float, steps: int, factor: float = 2.0) -> float:
+    """Returns base * factor^steps, but at most `cap`."""
+    try:
+        return min(cap, base * factor ** min(steps, STEPS_MAX))
+    except OverflowError:
+        return cap
+
+
+class Backoff:
+    """Gives waits that begin at `base` and double up to `cap`. With `random`, each is drawn from its upper half (jitter)."""
+
+    __slots__ = ("_base", "_cap", "_random", "failures")
+
+    def __init__(self, base: float, cap: float, random: Callable[[], float] | None = None) -> None:
+        self._base = base
+        self._cap = cap
+        self._random = random
+        self.failures = 0  # since the last success
+
+    def next(self) -> float:
+        """Counts one more failure; returns how long to wait after it."""
+        wait = exponential(self._base, self._cap, self.failures)
+        self.failures += 1
+        return wait if self._random is None else wait * (0.5 + 0.5 * self._random())
+
+    def reset(self) -> None:
+        """Makes the next failure start from `base` again. Call it after a success."""
+        self.failures = 0
