@@ -167,7 +167,7 @@ class App:
         node.meta.tokens_changed = self._sessions.recheck
 
         self._authenticate = Authenticate(authenticator, self._sessions, quotas, audit)
-        checks = Wrappers([self._authenticate.guarded, with_parse_errors, Authorize(audit).guarded],
+        checks = Wrappers([self._authenticate.guarded, with_parse_errors, Authorize(quotas, audit).guarded],
                           Admission(node.freshness, config.auth == "tokens").guarded)
         self.server = grpc.aio.server(options=[*CLIENT_OPTIONS, at_most(client_connections_max())], interceptors=[checks])
         named = [PeerNames(node.members)] if self.peer_tls else []

@@ -20,14 +20,12 @@ from spillway.broker.core.access import ADMIN, ANY, MANAGE, PRODUCE, READ, RESEN
 from spillway.broker.errors import PermissionDenied, RequestError, TooMuch, Unauthenticated
 from spillway.broker.services.auth.audit import Audit, asked, gather, target_of
 from spillway.broker.services.auth.customer_limits import (
-    CALLS_MAX,
-    CALLS_PER_SECOND,
-    CHANGES_MAX,
-    CHANGES_PER_SECOND,
-    LINKS_PER_SECOND,
+    CALLS,
+    CHANGES,
+    LINKS,
     RESENDING,
-    RESENDS_MAX,
-    Pace,
+    RESENDS,
+    SCANS,
     cost_of_call,
     cost_of_change,
     is_paced,
@@ -36,7 +34,6 @@ from spillway.broker.services.auth.customer_limits import (
 )
 from spillway.broker.services.auth.quotas import Quotas, enter_quota
 from spillway.broker.services.auth.rules import SERVICES, Rule, rule_of
-from spillway.broker.services.auth.scan_limit import ScanLimit
 from spillway.broker.services.rpc.intercept import intercept
 from spillway.broker.services.rpc.principal import Authenticator, Principal, current, enter
 from spillway.broker.services.rpc.redaction import ClientContext
@@ -183,13 +180,9 @@ class Authenticate:
 class Authorize:
     """Refuses what the caller's grants do not allow, and keeps the audit log."""
 
-    def __init__(self, audit: Audit) -> None:
+    def __init__(self, quotas: Quotas, audit: Audit) -> None:
+        self._quotas = quotas
         self._audit = audit
-        self._scan_limit = ScanLimit()
-        self._resends = ScanLimit(RESENDS_MAX)
-        self._calls = Pace("calls", CALLS_PER_SECOND, CALLS_MAX)
-        self._changes = Pace("changes", CHANGES_PER_SECOND, CHANGES_MAX)
-        self._links = Pace("requests for links", LINKS_PER_SECOND, CHANGES_MAX)
 
     def guarded(self, handler: Any, method: str) -> Any:
         """Returns the handler for all calls of a method."""
@@ -236,15 +229,15 @@ class Authorize:
         grants = caller.grants
         await self._wait_for_rate(rule, request)
         if rule.action == MANAGE and grants is not None and manages_as_customer(grants):
-            await turn.enter_async_context(self._changes.turn(caller, cost_of_change(request)))  # bounds what `check` looks through
+            await turn.enter_async_context(self._quotas.turn(caller, CHANGES, cost_of_change(request)))  # bounds the work of `check`
         check(method, request, caller)
         if method.endswith("/CreatePortalLink"):
-            await turn.enter_async_context(self._links.turn(Principal(f"tenant {request.tenant[:NAME_BYTES_MAX]!r}"), 1))
+            await turn.enter_async_context(self._quotas.turn(Principal(f"tenant {request.tenant[:NAME_BYTES_MAX]!r}"), LINKS))
         if rule.action == RESEND and grants is not None and hasattr(request, "destination"):
             await self._admit_resend(method, request, grants, turn)
         dry_run = not rule.reads and not rule.traffic and getattr(request, "validate_only", False)
         if (rule.scans or dry_run) and restricted(ADMIN) is not None:
-            await turn.enter_async_context(self._scan_limit.turn(caller))
+            await turn.enter_async_context(self._quotas.turn(caller, SCANS))
 
     async def _admit_resend(self, method: str, request: Any, grants: Grants, turn: AsyncExitStack) -> None:
         """Paces a customer's call that shows messages or has them sent. An admin of one tenant is paced only in tests, which are newer."""
@@ -253,16 +246,16 @@ class Authorize:
             return
         UNHURRIED.set(True)
         if not rule_of(method).scans:
-            await turn.enter_async_context(self._changes.turn(current(), RESENDING))
+            await turn.enter_async_context(self._quotas.turn(current(), CHANGES, RESENDING))
             if not testing:
-                await turn.enter_async_context(self._resends.turn(current()))
+                await turn.enter_async_context(self._quotas.turn(current(), RESENDS))
 
     async def _wait_for_rate(self, rule: Rule, request: Any) -> None:
         """Waits until a customer's token may make one more call, even one that will be refused. Raises TooMuch."""
         caller = current()
         if caller.grants is not None and is_paced(caller.grants, rule):
             size = request.ByteSize() if isinstance(request, Message) else 0  # else a stream
-            async with self._calls.turn(caller, cost_of_call(rule, request, size), size):
+            async with self._quotas.turn(caller, CALLS, cost_of_call(rule, request, size), size):
                 pass
 
     def _single(self, handler: Any, method: str) -> Any:

@@ -1,30 +1,36 @@
-"""Limits what one customer's token costs a process. All its calls have a rate, refused ones included, and its changes have a lower one.
+"""Says what calls cost a customer's token, and how much it may spend in a process; `quotas` keeps the accounts. All its calls have a rate,
+refused ones included, and its changes have a lower one.
 
 Calls beyond a rate wait, so a client that sends one after the other is slowed down, and only one that does not wait is refused.
 
-To have messages sent again is a change, too. Only RESENDS_MAX such calls run at a time, and their scans yield to traffic
-(`rpc.unhurried`).
+To have messages sent again is a change, too. Only a few such calls run at a time, and their scans yield to traffic (`rpc.unhurried`).
 """
 from __future__ import annotations
 
-import asyncio
-import time
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from typing import Any
 
 from spillway.broker.core.access import ADMIN, LEASE, MANAGE, PRODUCE, READ, RESEND, Grants
-from spillway.broker.errors import RequestError, TooMuch
-from spillway.broker.services.auth.rates import Rate
+from spillway.broker.errors import RequestError
 from spillway.broker.services.auth.rules import Rule
-from spillway.broker.services.rpc.principal import Principal
 from spillway.contract.http.sealed import listed_secrets
 
-CALLS_PER_SECOND, CALLS_MAX = 100.0, 256  # plain reads; calls that wait. A portal's page can ask for all of 100 tools at once
-CHANGES_PER_SECOND, CHANGES_MAX = 5.0, 32  # small changes, each of which takes two commits; calls that run or wait
-LINKS_PER_SECOND = 10.0  # made for one tenant, by whatever token: its users may reload a page that asks for one
-HELD_MAX, HELD_SECONDS = 256, 1.0  # further ones get their refusal late, so that a client which retries at once does not spin
-RESENDS_MAX = 2
+
+@dataclass(frozen=True, eq=False)
+class CallLimit:
+    """Limits one kind of calls of each token. 0: no limit."""
+
+    what: str  # their name in errors
+    open_max: int  # that run or wait; further ones are refused
+    per_second: float = 0.0  # of their costs
+    running_max: int = 0
+
+
+CALLS = CallLimit("calls", 256, per_second=100.0)  # in plain reads; a portal's page can ask for all of 100 tools at once
+CHANGES = CallLimit("changes", 32, per_second=5.0)  # in small changes, each of which takes two commits
+LINKS = CallLimit("requests for links", 32, per_second=10.0)  # for one tenant, by whatever token: its users may reload a page that asks
+SCANS = CallLimit("lookups", 256, running_max=4)  # calls that look through a backlog
+RESENDS = CallLimit("lookups", 256, running_max=2)
 ROWS_MAX = 16  # that one call changes: its tenants, and subscriptions with a URL or credentials
 REQUEST_BYTES_MAX = 64 << 10  # of a change. In other calls, this much counts as one more read, and one more call that waits
 FILTER_BYTES_MAX = 4 << 10  # in one call; nothing else runs while they are compiled
@@ -35,53 +41,6 @@ RESENDING = 2  # a call that has messages sent, as it involves several shards or
 # In plain reads:
 LOOKUP, WIDE = 4, 10  # a call that scans or changes something; one that is `Rule.wide`
 KEYS = 10  # users whose erasures cost one read
-SWEEP_SECONDS = 10.0
-
-
-class _Account:
-    def __init__(self, per_second: float, clock: Callable[[], float]) -> None:
-        self.open = self.held = 0
-        self.rate = Rate(per_second, clock)
-        self.line = asyncio.Lock()  # one at a time: calls that shared the rate would all pass at once, in a burst
-
-    async def hold(self, places: int) -> None:
-        """Delays a refusal, unless too many wait already."""
-        if self.held + places <= HELD_MAX:
-            self.held += places
-            try:
-                await asyncio.sleep(HELD_SECONDS)
-            finally:
-                self.held -= places
-
-
-class Pace:
-    """Spaces out one kind of calls, for each token."""
-
-    def __init__(self, what: str, per_second: float, open_max: int, clock: Callable[[], float] = time.monotonic) -> None:
-        self._what = what
-        self._per_second = per_second
-        self._open_max = open_max
-        self._clock = clock
-        self._accounts: dict[str, _Account] = {}
-        self._swept_at = clock()
-
-    @asynccontextmanager
-    async def turn(self, principal: Principal, cost: int, size: int = 0) -> AsyncIterator[None]:
-        """Waits until a token may make a call with a request of `size` bytes. Raises TooMuch."""
-        key, places = principal.account, 1 + size // REQUEST_BYTES_MAX
-        if (now := self._clock()) >= self._swept_at + SWEEP_SECONDS:
-            self._accounts, self._swept_at = {known: one for known, one in self._accounts.items() if one.open or one.rate.used}, now
-        account = self._accounts[key] = self._accounts.get(key) or _Account(self._per_second, self._clock)
-        if account.open >= self._open_max:
-            await account.hold(places)
-            raise TooMuch(f"{principal.name} has {self._open_max} {self._what} in flight, its limit per node; retry shortly")
-        account.open += places
-        try:
-            async with account.line:
-                await account.rate.take(cost)
-            yield
-        finally:
-            account.open -= places
 
 
 def manages_as_customer(grants: Grants) -> bool:

@@ -1,5 +1,5 @@
 """Limits what one connection, or one token, may use of this node at a time: open streams, records per second, and bytes of unanswered
-requests.
+requests. A token's account also has the calls that `customer_limits` limits.
 
 A caller that opens one stream too many is refused (RESOURCE_EXHAUSTED, with RetryInfo). Streams are counted by the call that opened them.
 So a client with one of each, which every consumer needs, works within any limit.
@@ -15,15 +15,18 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, nullcontext
 from contextvars import ContextVar
 
 from spillway.broker.errors import TooMuch
+from spillway.broker.services.auth.customer_limits import REQUEST_BYTES_MAX, CallLimit
 from spillway.broker.services.auth.rates import Rate
 from spillway.broker.services.rpc.principal import Limits, Principal
 
-IDLE_SECONDS = 2.0  # how long an account without streams is kept, so that opening a stream again does not bring a fresh rate
+IDLE_SECONDS = 2.0  # how long an account without streams or calls is kept, so that opening a stream again does not bring a fresh rate
 RETRY_SECONDS = 1.0  # after which a refused stream may be tried again
+HELD_MAX, HELD_SECONDS = 256, 1.0  # calls beyond a rate get their refusal late, so that a client which retries at once does not spin
 _NONE = Limits()
 _LASTING = ("/spillway.v1.QueueService/Produce", "/spillway.v1.QueueService/Lease", "/spillway.v1.QueueService/Ack",
             "/spillway.v1.SimpleService/Receive", "/spillway.v1.SimpleService/SettleAndReceive")  # these use up the node's streams_max
@@ -34,16 +37,36 @@ def share_of(streams_max: int, ingress_bytes_max: int) -> Limits:
     return Limits(streams=streams_max - streams_max // 4, bytes_in_flight=ingress_bytes_max)
 
 
+class _Calls:
+    """Counts a token's calls of one kind."""
+
+    def __init__(self, limit: CallLimit, clock: Callable[[], float]) -> None:
+        self.open = self.held = 0
+        self.rate = Rate(limit.per_second, clock) if limit.per_second else None
+        self.line = asyncio.Lock()  # one at a time: calls that shared the rate would all pass at once, in a burst
+        self.running = asyncio.Semaphore(limit.running_max) if limit.running_max else nullcontext()
+
+    async def hold(self, places: int) -> None:
+        """Delays a refusal, unless too many wait already."""
+        if self.held + places <= HELD_MAX:
+            self.held += places
+            try:
+                await asyncio.sleep(HELD_SECONDS)
+            finally:
+                self.held -= places
+
+
 class Account:
     """Counts what one connection or one token uses."""
 
-    __slots__ = ("_clock", "_line", "_room", "_share", "bytes", "idle_since", "limits", "rate", "streams", "what")
+    __slots__ = ("_clock", "_line", "_room", "_share", "bytes", "calls", "idle_since", "limits", "rate", "streams", "what")
 
     def __init__(self, what: str, limits: Limits, share: Limits, clock: Callable[[], float]) -> None:
         self.what = what  # its name in error messages
         self.limits = limits
         self._share = share  # applies where `limits` has none
         self.streams: Counter[str] = Counter()  # by the method that opened them
+        self.calls: dict[CallLimit, _Calls] = {}
         self.bytes = 0
         self.rate = Rate(limits.messages_per_second, clock) if limits.messages_per_second else None
         self.idle_since = clock()
@@ -58,7 +81,8 @@ class Account:
     def idle(self) -> bool:
         """Whether the account may be forgotten."""
         return (not self.streams.total() and self._clock() - self.idle_since >= IDLE_SECONDS
-                and (self.rate is None or not self.rate.used))
+                and not any(one.open for one in self.calls.values())
+                and not any(one.rate and one.rate.used for one in (self, *self.calls.values())))
 
     def open(self, method: str) -> None:
         """Adds a stream. Raises TooMuch."""
@@ -162,12 +186,35 @@ class Quotas:
                 raise
         return Quota(tuple(wanted), method)
 
+    @asynccontextmanager
+    async def turn(self, principal: Principal, limit: CallLimit, cost: int = 1, size: int = 0) -> AsyncIterator[None]:
+        """Waits until a token may make a call with a request of `size` bytes. Raises TooMuch."""
+        key, places = "t " + principal.account, 1 + size // REQUEST_BYTES_MAX
+        account = self._accounts.get(key) or self._account(key, principal.name, principal.limits, self._share)
+        calls = account.calls[limit] = account.calls.get(limit) or _Calls(limit, self._clock)
+        if calls.open >= limit.open_max:
+            if calls.rate is not None:
+                await calls.hold(places)
+            raise TooMuch(f"{principal.name} has {limit.open_max} {limit.what} in flight, its limit per node; retry shortly")
+        calls.open += places
+        try:
+            if calls.rate is not None:
+                async with calls.line:
+                    await calls.rate.take(cost)
+            async with calls.running:
+                yield
+        finally:
+            calls.open -= places
+            account.idle_since = self._clock()
+
     def _account(self, key: str, what: str, limits: Limits, share: Limits) -> Account:
-        account = self._accounts.get(key)
+        account = old = self._accounts.get(key)
         if account is None or account.limits != limits:
             if (now := self._clock()) >= self._swept_at + IDLE_SECONDS / 2:  # not each time: thousands of tokens may come and go
                 self._accounts, self._swept_at = {k: a for k, a in self._accounts.items() if not a.idle}, now
             account = self._accounts[key] = Account(what, limits, share, self._clock)
+            if old is not None:  # the limits on calls are the same for all tokens
+                account.calls = old.calls
         return account
 
 

@@ -37,6 +37,11 @@ class Shares:
     def __len__(self) -> int:
         return len(self._ends)
 
+    @property
+    def used(self) -> bool:
+        """Whether anything waits or is owed, or less is saved up than at first."""
+        return bool(self._ends) or self._spare.level(self._unused) < self._spare.burst
+
     def ask(self, cost: float) -> Share | None:
         """Asks for `cost` at the time passed last. Returns None if it is granted at once."""
         if self._ends:
@@ -90,9 +95,9 @@ class Rate:
 
     @property
     def used(self) -> bool:
-        """Whether anything waits or is still owed."""
+        """Whether a new rate would allow more."""
         self._look()
-        return len(self._shares) > 0
+        return self._shares.used
 
     async def take(self, cost: float) -> None:
         """Waits until `cost` is granted."""

@@ -21,7 +21,7 @@ class Rule(NamedTuple):
     action: int | None = ADMIN  # None: any token will do. With READ, the handler hides secrets; see `hidden_secrets`
     reads: bool = False  # shows no payloads, and changes no messages and no settings; the audit log leaves it out
     secrets: bool = False  # a read that is audited anyway if it shows secrets
-    scans: bool = False  # a token that may not administer everything runs only a few at a time, as with dry runs; see `scan_limit`
+    scans: bool = False  # a token that may not administer everything runs only a few at a time, as with dry runs; see `SCANS`
     wide: bool = False  # reads all shards or the whole directory, and so takes more of a customer's rate; see `customer_limits`
     by_tenant: bool = False  # a token for some tenants of the destination gets their part of the response; see `visible_tenants`
     lasts: bool = False  # counts against the limit on streams while it runs, even if it is a unary call

@@ -3,18 +3,18 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack
-from functools import partial
 from unittest.mock import AsyncMock, Mock
 
 import grpc
 import pytest
 from spillway.broker.core.access import ADMIN, LEASE, MANAGE, PRODUCE, READ, Grants, Scope
 from spillway.broker.errors import RequestError, TooMuch
-from spillway.broker.services.auth import access, customer_limits
+from spillway.broker.services.auth import access, quotas
 from spillway.broker.services.auth.audit import Audit
-from spillway.broker.services.auth.customer_limits import CALLS_MAX, CHANGES_MAX, CHANGES_PER_SECOND, HELD_MAX, Pace, cost_of_change
+from spillway.broker.services.auth.customer_limits import CALLS, CHANGES, SCANS, cost_of_change
+from spillway.broker.services.auth.quotas import HELD_MAX, Quotas
 from spillway.broker.services.auth.rules import RULES
-from spillway.broker.services.rpc.principal import Principal, enter
+from spillway.broker.services.rpc.principal import Limits, Principal, enter
 from spillway.v1.admin_service_pb2 import GetTenantRequest, PatchTenantsRequest, UpdateTenantsRequest
 from spillway.v1.counts_pb2 import ListDeliveryCountsRequest
 from spillway.v1.erasure_pb2 import EraseRequest, GetErasuresRequest
@@ -24,15 +24,20 @@ from spillway.v1.simple_service_pb2 import SendRequest
 SMALL = PatchTenantsRequest(tenants=[{"name": "acme", "disabled": True}])
 
 
+def stopped():
+    """Returns accounts whose clock stands still."""
+    return Quotas(Limits(), lambda: 0.0)
+
+
 async def test_a_token_waits_for_its_rate_and_is_then_refused_alone():
     """The clock stands still, so only what was saved up passes, and one call on credit. The first refusals come late."""
-    limit, made = Pace("changes", CHANGES_PER_SECOND, CHANGES_MAX, lambda: 0.0), []
+    limit, made = stopped(), []
 
     async def change(key):
-        async with limit.turn(Principal(key, key=key), 1):
+        async with limit.turn(Principal(key, key=key), CHANGES):
             made.append(key)
 
-    calls = [asyncio.create_task(change("noisy")) for _ in range(int(CHANGES_PER_SECOND) + 1 + CHANGES_MAX)]
+    calls = [asyncio.create_task(change("noisy")) for _ in range(int(CHANGES.per_second) + 1 + CHANGES.open_max)]
     await asyncio.sleep(0)
     held = [asyncio.create_task(change("noisy")) for _ in range(HELD_MAX)]
     await asyncio.sleep(0)
@@ -41,16 +46,53 @@ async def test_a_token_waits_for_its_rate_and_is_then_refused_alone():
     assert not any(call.done() for call in held)
     calls += held
     await change("quiet")
-    assert made == ["noisy"] * (int(CHANGES_PER_SECOND) + 1) + ["quiet"]
+    assert made == ["noisy"] * (int(CHANGES.per_second) + 1) + ["quiet"]
     for call in calls:
         call.cancel()
     await asyncio.wait(calls)
 
 
+async def test_a_token_waits_for_its_own_lookups_only() -> None:
+    """Beyond its part a token's lookups wait, and then are refused. Those of another token run at once."""
+    lookups, running, end = stopped(), [], asyncio.Event()
+
+    async def look(key: str) -> None:
+        async with lookups.turn(Principal(key, key=key), SCANS):
+            running.append(key)
+            await end.wait()
+
+    tasks = [asyncio.create_task(look(key)) for key in ["loud"] * SCANS.open_max + ["quiet"]]
+    await asyncio.sleep(0)
+    assert running == ["loud"] * SCANS.running_max + ["quiet"]
+    with pytest.raises(TooMuch):
+        await look("loud")
+    end.set()
+    await asyncio.gather(*tasks)
+    await look("loud")
+
+
+async def test_an_account_is_kept_until_a_new_one_would_allow_no_more():
+    """Neither a running call nor a rate that was used is forgotten, not even when the token gets other limits."""
+    now, token = 0.0, Principal("k", key="k")
+    accounts = Quotas(Limits(), lambda: now)
+
+    async def others_at(seconds):
+        """Lets another token call, which sweeps. Returns how many accounts there are besides its own."""
+        nonlocal now
+        now = seconds
+        async with accounts.turn(Principal(str(now)), SCANS):
+            return len(accounts) - 1
+
+    async with accounts.turn(token, SCANS):
+        assert await others_at(10) == 1
+    async with accounts.turn(token, CHANGES, cost=int(10 * CHANGES.per_second)):
+        accounts.open("c", Principal("k", key="k", limits=Limits(streams=1))).end()
+    assert [await others_at(seconds) for seconds in (15, 19.5, 25)] == [1, 1, 0]
+
+
 async def ended_at_once(monkeypatch, scopes, method, request, count):
     """Makes calls while the clock stands still. Returns the statuses of those that have not had to wait for the token's rate."""
-    monkeypatch.setattr(access, "Pace", partial(Pace, clock=lambda: 0.0))
-    monkeypatch.setattr(customer_limits, "HELD_MAX", 0)
+    monkeypatch.setattr(quotas, "HELD_MAX", 0)
     path, statuses = next(one for one in RULES if one.endswith("/" + method)), []
 
     async def abort(code, *details, **trailers):
@@ -60,7 +102,7 @@ async def ended_at_once(monkeypatch, scopes, method, request, count):
     async def answer(request, context):
         statuses.append("OK")
 
-    handler = access.Authorize(Mock(Audit)).guarded(grpc.unary_unary_rpc_method_handler(answer), path)
+    handler = access.Authorize(stopped(), Mock(Audit)).guarded(grpc.unary_unary_rpc_method_handler(answer), path)
     enter(Principal("token", Grants(scopes), "token"))
     calls = [asyncio.create_task(handler.unary_unary(request, context)) for context in [Mock(abort=AsyncMock(side_effect=abort))] * count]
     await asyncio.sleep(0)
@@ -96,7 +138,7 @@ async def test_a_customers_reads_and_refused_calls_wait_for_its_rate(monkeypatch
 
 
 async def test_the_calls_that_wait_are_bounded_in_number_and_size(monkeypatch):
-    assert (await ended_at_once(monkeypatch, CUSTOMER, "GetTenant", OWN, 101 + CALLS_MAX + 1))[101:] == ["RESOURCE_EXHAUSTED"]
+    assert (await ended_at_once(monkeypatch, CUSTOMER, "GetTenant", OWN, 101 + CALLS.open_max + 1))[101:] == ["RESOURCE_EXHAUSTED"]
     large = UpdateTenantsRequest(tenants=[{"filter": "x" * (4 << 20)}])
     assert await ended_at_once(monkeypatch, CUSTOMER, "UpdateTenants", large, 7) == [*["PERMISSION_DENIED"] * 2, "RESOURCE_EXHAUSTED"]
 
@@ -116,10 +158,9 @@ def test_a_large_call_is_refused(tenants):
         cost_of_change(PatchTenantsRequest(tenants=tenants))
 
 
-async def test_a_customer_who_reloads_cannot_have_links_made_without_end(monkeypatch):
+async def test_a_customer_who_reloads_cannot_have_links_made_without_end():
     """The company's backend makes them all with one token, whose other customers must not wait."""
-    monkeypatch.setattr(access, "Pace", partial(Pace, clock=lambda: 0.0))
-    authorize = access.Authorize(Mock(Audit))
+    authorize = access.Authorize(stopped(), Mock(Audit))
     enter(Principal("backend", Grants([Scope(ADMIN)]), "backend"))
     calls = [asyncio.create_task(authorize._admit("/spillway.v1.AdminService/CreatePortalLink", CreatePortalLinkRequest(tenant=tenant),
                                                   AsyncExitStack())) for tenant in ["noisy"] * 20 + ["quiet"]]

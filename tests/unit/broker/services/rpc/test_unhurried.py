@@ -9,7 +9,8 @@ from spillway.broker.core.access import ADMIN, RESEND, Grants, Scope
 from spillway.broker.core.admission import prices
 from spillway.broker.services.auth.access import Authorize
 from spillway.broker.services.auth.audit import Audit
-from spillway.broker.services.rpc.principal import Principal, enter
+from spillway.broker.services.auth.quotas import Quotas
+from spillway.broker.services.rpc.principal import Limits, Principal, enter
 from spillway.broker.services.rpc.unhurried import UNHURRIED, passed_on, take_over
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.history_pb2 import ReplayMessagesRequest
@@ -21,8 +22,8 @@ from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, OUTCOME_REJECT
 async def test_only_a_customer_is_slowed_down_and_other_nodes_learn_it(scope, marked):
     enter(Principal("caller", Grants([scope])))
     async with AsyncExitStack() as turn:
-        await Authorize(Audit())._admit("/spillway.v1.AdminService/ReplayMessages",
-                                        ReplayMessagesRequest(destination="d", tenant="t"), turn)
+        await Authorize(Quotas(Limits()), Audit())._admit("/spillway.v1.AdminService/ReplayMessages",
+                                                          ReplayMessagesRequest(destination="d", tenant="t"), turn)
     metadata = passed_on({"metadata": (("other", "1"),)})["metadata"]
     UNHURRIED.set(False)
     take_over(SimpleNamespace(invocation_metadata=lambda: metadata))
