@@ -146,7 +146,7 @@ class App:
         self.telemetry: Telemetry | None = None
         if config.metrics_listen or config.otlp_endpoint:
             self.telemetry = Telemetry(node.context, Collector(node.context, node.meta, self.host, node.shards, node.scheduler, node.gates,
-                                                               node.members, node.leaders, node.load, node.disk, node.linger),
+                                                               node.members, node.leaders, node.load, node.disk, node.rounds),
                                        node.members, node.links)
 
         node.members.connect, node.members.suggest = self.transport.set_peers, self.transport.suggest

@@ -11,7 +11,7 @@ _PACKAGES = {
     "broker.core.scheduler": "demands flows index limits names scheduler",
     "broker.core.shard": "chores dedup effects fans intake leases queues shard usage",
     "broker.core.shard.routed": "bodies copiers",
-    "broker.runtime.base": "calls lease_buffers lease_frames linger",
+    "broker.runtime.base": "calls lease_buffers lease_frames rounds",
     "broker.runtime.jobs": "releasing",
     "broker.runtime.leasing": "bundling granting on_demand pacing runs",
     "broker.runtime.peers": "copies",

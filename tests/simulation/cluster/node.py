@@ -19,7 +19,7 @@ from spillway.broker.core.admission import accounts, controller
 from spillway.broker.core.features import LEVEL_MIN, PROCESSES
 from spillway.broker.core.shard import counts, erasure_changes
 from spillway.broker.core.shard import queues as queues_module
-from spillway.broker.runtime.base import disk, linger
+from spillway.broker.runtime.base import disk, rounds
 from spillway.broker.runtime.jobs import id_indexes, releasing, upkeep
 from spillway.broker.runtime.jobs.erasure import feed
 from spillway.broker.runtime.leasing import pacing
@@ -603,7 +603,7 @@ def underneath(world: World) -> Iterator[None]:
         stack.enter_context(patch.object(upkeep, "TICK_SECONDS", 0.04))
         stack.enter_context(patch.object(upkeep, "CHECKPOINT_SECONDS", options.checkpoint_seconds))
         stack.enter_context(patch.object(pacing, "TURN_BYTES", options.turn_bytes))
-        stack.enter_context(patch.object(linger, "FULL_RATE", 1.0))
+        stack.enter_context(patch.object(rounds, "FULL_RATE", 1.0))
         stack.enter_context(patch.object(produce, "BATCH_BYTES_MAX", options.piece_bytes))
         stack.enter_context(patch.object(counts, "HOUR_MS", 500))  # so that hours and days pass
         stack.enter_context(patch.object(queues_module, "CACHE_BYTES_MAX", options.cache_bytes))

@@ -18,9 +18,9 @@ from spillway.broker.metrics.backlog_scan import Walk
 from spillway.broker.metrics.fairness import Fairness
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.disk import Disk
-from spillway.broker.runtime.base.linger import Linger
 from spillway.broker.runtime.base.load import Load
 from spillway.broker.runtime.base.meta_group import MetaRuntime
+from spillway.broker.runtime.base.rounds import Rounds
 from spillway.broker.runtime.peers.leaders import Leaders
 from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.replica.gates import Gates
@@ -56,7 +56,7 @@ class Collector:
     """Measures one node. Its constructor switches counting on, so make it before the node leads anything."""
 
     def __init__(self, context: Context, meta: MetaRuntime, host: RaftHost, shards: Shards, scheduler: Scheduler, gates: Gates,
-                 members: Members, leaders: Leaders, load: Load, disk: Disk, linger: Linger) -> None:
+                 members: Members, leaders: Leaders, load: Load, disk: Disk, rounds: Rounds) -> None:
         self._context = context
         self._meta = meta
         self._host = host
@@ -67,7 +67,7 @@ class Collector:
         self._leaders = leaders
         self._load = load
         self._disk = disk
-        self._linger = linger
+        self._rounds = rounds
         self.meters = context.instruments.meters = Meters()
         self.walk = Walk(context, shards)
         self.fairness = Fairness(scheduler, context.now_ms)
@@ -282,7 +282,7 @@ class Collector:
     def _admission(self, tell: Callable[..., None]) -> None:
         admission = self._context.admission
         admission.look()  # an idle process takes no steps, and would show its last busy moment
-        self._linger.adapt()
+        self._rounds.adapt()
         tell(r.ADMISSION_LOAD, admission.controller.load)
         tell(r.ADMISSION_LIMITED, int(admission.limited))
         tell(r.ADMISSION_RATE, admission.controller.rate)
@@ -292,7 +292,7 @@ class Collector:
         tell(r.ADMISSION_WORK, admission.elastic, "elastic")
         tell(r.ADMISSION_WAITED, admission.waited)
         tell(r.ADMISSION_REFUSED, admission.refused)
-        tell(r.ROUND_REST, self._linger.rest)
+        tell(r.ROUND_REST, self._rounds.rest)
 
     def _process(self, tell: Callable[..., None]) -> None:
         meters, config = self.meters, self._context.config

@@ -18,10 +18,10 @@ from spillway.broker.runtime.base.admission import Admission
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.disk import Disk
 from spillway.broker.runtime.base.idle_timer import IdleTimer
-from spillway.broker.runtime.base.linger import Linger
 from spillway.broker.runtime.base.load import Load
 from spillway.broker.runtime.base.mapping_checks import MappingChecks
 from spillway.broker.runtime.base.meta_group import MetaRuntime
+from spillway.broker.runtime.base.rounds import Rounds
 from spillway.broker.runtime.base.spare_time import SpareTime
 from spillway.broker.runtime.base.topology import Topology
 from spillway.broker.runtime.jobs.backup import Backups
@@ -118,17 +118,17 @@ class Node:
                                    lambda: meta.feature(features.PARCELS), tls)
         self.reroute = Reroute(context, shards, leaders, links, members)
         unscheduled: list[ShardRuntime] = []
-        self.linger = linger = Linger(clock, admission)
+        self.rounds = rounds = Rounds(clock, admission)
         self.releasing = Releasing(context, shards, scheduler)
         self._shared = Surroundings(context, scheduler, self.timers, shards.deliveries, shards.history, gates, self.checkpoints,
-                                    self.topology, self.reroute, linger, self.releasing, meta.ttl_destinations,
+                                    self.topology, self.reroute, rounds, self.releasing, meta.ttl_destinations,
                                     lambda: self.on_demand.has_old_dispatchers(), unscheduled)
 
         # Leases, budgets, and what nodes tell each other of them
         self.settings = scheduler.settings = TenantCache(context, shards, scheduler, gates, leaders, links)
         self.subscribed = SubscriptionCache(context, shards, members, leaders, links)
         self.on_demand = OnDemand(scheduler, meta.get, self._demanded)
-        self.granting = Granting(context, scheduler, shards, unscheduled, self.timers, gates, self.on_demand, linger, self.releasing)
+        self.granting = Granting(context, scheduler, shards, unscheduled, self.timers, gates, self.on_demand, rounds, self.releasing)
         self.network = Network(members, links, self.reroute, scheduler)
         self.backlog_sizes = BacklogSizes(shards, meta, context.searches)
         self.reports = PeerReports(context, self.backlog_sizes, scheduler, gates, members, links, news,
@@ -198,7 +198,7 @@ class Node:
         return self.meta.feature(features.LARGE) or len(self.members) > NODES_MAX_BEFORE
 
     def _demanded(self) -> None:
-        if not self.linger.resting:  # else a round follows
+        if not self.rounds.resting:  # else a round follows
             self.shards.take_turn()
 
     def _meta_changed(self) -> None:

@@ -27,7 +27,7 @@ class Metered(World):
     def __init__(self, path: Path, **settings: Any) -> None:
         super().__init__(path, **settings)
         self.collector = Collector(self.node.context, self.node.meta, self.host, self.node.shards, self.node.scheduler,  # type: ignore[arg-type]
-                                   self.node.gates, self.node.members, self.node.leaders, self.node.load, self.node.disk, self.node.linger)
+                                   self.node.gates, self.node.members, self.node.leaders, self.node.load, self.node.disk, self.node.rounds)
         self.host.lead()
 
     async def scrape(self) -> Samples:

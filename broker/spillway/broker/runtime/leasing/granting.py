@@ -2,7 +2,7 @@
 
 A turn applies entries first, then chooses the messages of the next entries (`pacing`), then grants, and then collects the entries. So what
 became ready in a turn is granted in the same turn, and a new queue in the entry that creates it (`arrivals`). In a busy process,
-the work of routes and dispatchers waits for some of the turns, the rounds (`linger`).
+the work of routes and dispatchers waits for some of the turns, the rounds (`base.rounds`).
 """
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from spillway.broker.core.scheduler.demands import LEASE_BYTES
 from spillway.broker.runtime.base.calls import Releases
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.lease_buffers import LeaseStreams, is_over, stream_of
-from spillway.broker.runtime.base.linger import Linger
+from spillway.broker.runtime.base.rounds import Rounds
 from spillway.broker.runtime.base.timers import Timers
 from spillway.broker.runtime.leasing.bundling import Bundling, due_ms
 from spillway.broker.runtime.leasing.credit_hints import Hints
+from spillway.broker.runtime.leasing.drop_filtered import DropFiltered
 from spillway.broker.runtime.leasing.on_demand import OnDemand
 from spillway.broker.runtime.leasing.pacing import Pacing
 from spillway.broker.runtime.leasing.runs import Runs
-from spillway.broker.runtime.leasing.sifting import Sifting
 from spillway.broker.runtime.replica.gates import GATE, Gates
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.runtime.replica.shards import Shards
@@ -40,7 +40,7 @@ class Granting:
     """Works for all shards that this node leads."""
 
     def __init__(self, context: Context, scheduler: Scheduler, shards: Shards, unscheduled: list[ShardRuntime], timers: Timers,
-                 gates: Gates, on_demand: OnDemand, linger: Linger, releases: Releases) -> None:
+                 gates: Gates, on_demand: OnDemand, rounds: Rounds, releases: Releases) -> None:
         """`unscheduled`: see shard.Surroundings."""
         self._context = context
         self._scheduler = scheduler
@@ -49,7 +49,7 @@ class Granting:
         self._timers = timers
         self._gates = gates
         self._on_demand = on_demand
-        self._linger = linger
+        self._rounds = rounds
         self._releases = releases
         self._picked: dict[bytes, None] = {}  # the tenants of this turn
         self._rested = False  # a rest has ended since the last turn
@@ -60,7 +60,7 @@ class Granting:
         self._pacing = Pacing()
         self._runs = Runs(timers)
         self._bundling = Bundling(scheduler, self._runs, shards, self._shard_of)
-        self._sifting = Sifting(scheduler, self._runs, self._shard_of)
+        self._drop_filtered = DropFiltered(scheduler, self._runs, self._shard_of)
         self._behind = False  # the last turn made as many picks as it may
         self._proposing: dict[int, ShardRuntime] = {}  # shards that got something for their next entry in this turn
         self.lease_streams = LeaseStreams()
@@ -78,10 +78,10 @@ class Granting:
         if self._unscheduled:
             self._schedule_some()
 
-        linger = self._linger
-        linger.adapt()
+        rounds = self._rounds
+        rounds.adapt()
         rested, self._rested = self._rested, False
-        due = self._begin_round() if rested or (linger.rest and not linger.resting) else []
+        due = self._begin_round() if rested or (rounds.rest and not rounds.resting) else []
         now = self._context.now_ms()
         filling = [shard for shard in self._shards.values() if shard.filling]
         admission = self._context.admission
@@ -100,12 +100,12 @@ class Granting:
             if self._picked:
                 self._releases.leased(self._picked)
                 self._picked = {}
-            if self._scheduler.unsifted.tenants and not linger.resting:
-                self._sifting.take_turn(now)
+            if self._scheduler.unsifted.tenants and not rounds.resting:
+                self._drop_filtered.take_turn(now)
             if self._scheduler.lacks_funds():
                 admission.fund_leases()
             self.hints.follow(now)
-            rests = linger.rest > 0 and not linger.resting and bool(self._proposing) and not self._behind
+            rests = rounds.rest > 0 and not rounds.resting and bool(self._proposing) and not self._behind
             if rests:
                 self._begin_rest()
             # After a round, what is left is announced in the next turn, in one frame with the leases. That turn may be a round, too.
@@ -122,11 +122,11 @@ class Granting:
         return due
 
     def _begin_rest(self) -> None:
-        self._linger.resting = True
-        asyncio.get_running_loop().call_later(self._linger.rest, self._end_rest)
+        self._rounds.resting = True
+        asyncio.get_running_loop().call_later(self._rounds.rest, self._end_rest)
 
     def _end_rest(self) -> None:
-        self._linger.resting = False
+        self._rounds.resting = False
         self._rested = True
         self._shards.take_turn()
 
@@ -145,7 +145,7 @@ class Granting:
         self._behind = False
         scheduler.wake_due(now)
         waiting = [s for s in subscriptions.values() if s.round and s.heap]
-        if not self._linger.resting:
+        if not self._rounds.resting:
             waiting += [s for s in scheduler.stirred if s.round and s.heap]
 
         while waiting:
@@ -202,9 +202,9 @@ class Granting:
         policy = self._policy_of(pick.tenant.destination.name)
         deadline = now + min(consumer.lease_ms or policy.lease_ms, policy.lease_ms_max)
         if pick.subscription.on_demand:
-            self._linger.operations += 1
+            self._rounds.operations += 1
         else:
-            self._linger.others += 1
+            self._rounds.others += 1
         if consumer.bundle is not None:
             self._bundling.grant(pick, consumer.bundle, now, deadline)
             return

@@ -32,7 +32,7 @@ from spillway.broker.runtime.base.calls import REPETITION, Call, RecordBatch, Re
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.lease_buffers import LeaseBuffer
 from spillway.broker.runtime.base.lease_frames import extend_run, run_parts
-from spillway.broker.runtime.base.linger import Linger
+from spillway.broker.runtime.base.rounds import Rounds
 from spillway.broker.runtime.base.timers import Timers
 from spillway.broker.runtime.base.topology import Topology
 from spillway.broker.runtime.base.tracing import TracedLeases
@@ -96,7 +96,7 @@ class Surroundings:
     checkpoints: Checkpoints
     topology: Topology
     reroute: Reroutes
-    linger: Linger
+    rounds: Rounds
     releases: Releases
     ttl_destinations: Callable[[], Iterable[bytes]]
     old_dispatchers: Callable[[], bool]
@@ -153,7 +153,7 @@ class ShardRuntime:
         self._shared = shared
         self._context = context = shared.context
         self._instruments = context.instruments
-        self._linger = shared.linger
+        self._rounds = shared.rounds
         self._colocation = context.colocation
         self._informed = False  # it leads, and knows where its queues belong; before that it proposes nothing
         self.stuck = Stuck(lambda: self.state.failures, context.now_ms)
@@ -179,7 +179,7 @@ class ShardRuntime:
 
     def _clear_pending(self) -> None:
         self.inbox = Inbox()
-        self.due = False  # the next entry does not wait for the end of a rest; see `linger`
+        self.due = False  # the next entry does not wait for the end of a rest; see `rounds`
         self.staged: list[RecordBatch] = []  # what `pacing` took from the inbox for the next entry
         self.arrivals: dict[bytes, Arrival] = {}  # queues that the scheduler knows already, until their entry is applied
         self._gate_changes: list[e.GateChange] = []
@@ -216,10 +216,10 @@ class ShardRuntime:
         if batch.promised is None:
             self._shared.scheduler.funds.balance += prices.of_leases(len(batch.names), batch.size)
         if batch.copies is not None:
-            self._linger.operations += len(batch.names)
+            self._rounds.operations += len(batch.names)
         elif batch.promised is None or len(batch.promised) < len(batch.names):
             self.due = True
-            self._linger.others += len(batch.names)
+            self._rounds.others += len(batch.names)
         # The senders of a burst wait for each response, so rounds would limit how fast it is queued.
         if self.inbox.size > ENOUGH_BYTES or (batch.held and not self._context.admission.limited):
             self.due = True
@@ -231,9 +231,9 @@ class ShardRuntime:
 
     def _ride(self, may: bool) -> None:
         if may:
-            self._linger.riders.add(self.number, self._end_ride)
+            self._rounds.riders.add(self.number, self._end_ride)
         else:  # a stream's responses are in order
-            self._linger.riders.propose()
+            self._rounds.riders.propose()
 
     def _released(self, copies: int) -> None:
         self.due |= copies >= ENOUGH_COPIES
@@ -251,7 +251,7 @@ class ShardRuntime:
                 self._fail(batch, "a destination is being moved; retry")
             else:
                 self.staged.append(batch)
-        self._linger.operations += self.fanning.decide(self.staged)
+        self._rounds.operations += self.fanning.decide(self.staged)
 
     def follow_moves(self) -> None:
         """Goes on after a change of colocation, or of the leader."""
@@ -329,7 +329,7 @@ class ShardRuntime:
     @property
     def lingers(self) -> bool:
         """Whether the process rests, and only the work of routes and dispatchers waits here."""
-        return self._linger.resting and not (self.due or self.staged or self.settling.urgent or self._grants or self.leases.expired
+        return self._rounds.resting and not (self.due or self.staged or self.settling.urgent or self._grants or self.leases.expired
                                              or self._gate_changes or self._barriers or self.chores.urgent or self.side_rows.urgent
                                              or self.erasing.waiting)
 

@@ -128,7 +128,7 @@ async def test_a_demand_is_never_forgotten(world: World) -> None:
     stream.ask("d", 3)
     (run,) = (await stream.take()).runs
     await settle(world, run)
-    world.node.linger.riders.propose()
+    world.node.rounds.riders.propose()
     world.host.turn()
     world.node.scheduler.sweep(world.now)
     world.node.on_demand.sweep()

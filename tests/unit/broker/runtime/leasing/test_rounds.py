@@ -21,7 +21,7 @@ async def world(tmp_path, monkeypatch):
     made.know("d")
     made.route("s", "a", "b")
     made.host.lead()
-    made.node.linger.rest, made.rests = 1234.0, []
+    made.node.rounds.rest, made.rests = 1234.0, []
     loop = asyncio.get_running_loop()
     call_later = loop.call_later
     monkeypatch.setattr(loop, "call_later", lambda seconds, act, *rest, **options: (
@@ -72,7 +72,7 @@ async def test_other_producers_and_consumers_do_not_wait(world):
     await world.put("d", b"second")
     (run,) = await world.take(world.consumer(10))
     assert len(run.messages) == 2 and world.settle(run).done.done()
-    assert world.node.linger.resting
+    assert world.node.rounds.resting
 
 
 async def test_a_flood_does_not_wait(world):
@@ -91,7 +91,7 @@ async def test_demands_and_their_acknowledgements_wait_for_a_round(world):
     await next_round(world)
     (run,) = (await stream.take()).runs
     call = world.settle(run)
-    world.node.linger.riders.propose()
+    world.node.rounds.riders.propose()
     world.host.turn()
     assert not call.done.done()
     await next_round(world)
@@ -167,6 +167,6 @@ async def test_an_outcome_that_closes_a_gate_does_not_wait(world):
 
 async def test_what_waits_is_stored_when_the_load_ends(world):
     call = world.ingest(record("s"))
-    world.node.linger.rest = 0.0
+    world.node.rounds.rest = 0.0
     await next_round(world)
     assert call.done.done() and not world.rests

@@ -27,7 +27,7 @@ OPERATIONS_GAIN: Final = 0.3  # weight of a step in the moving average
 FULL_RATE = 1500.0  # operations a second that are worth the longest rest
 
 
-class Linger:
+class Rounds:
     """Works for all shards of a process."""
 
     def __init__(self, clock: Clock, admission: Admission) -> None:

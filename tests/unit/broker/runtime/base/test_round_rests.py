@@ -7,18 +7,18 @@ import pytest
 from spillway.broker.core.admission.accounts import QUIET_SECONDS
 from spillway.broker.core.admission.controller import REST_ALONE, REST_SHORT
 from spillway.broker.runtime.base.admission import Admission
-from spillway.broker.runtime.base.linger import ROUND_OPERATIONS, Linger
+from spillway.broker.runtime.base.rounds import ROUND_OPERATIONS, Rounds
 
 MANY = 2000  # operations a second
 
 
 class Process:
-    """A Clock with a Linger."""
+    """A Clock with Rounds."""
 
     def __init__(self):
         self.now = self.worked = 0.0
         self.admission = Admission(self)
-        self.linger = Linger(self, self.admission)
+        self.rounds = Rounds(self, self.admission)
 
     def monotonic(self):
         return self.now
@@ -31,10 +31,10 @@ class Process:
         for _ in range(int(seconds * 4)):
             self.now += 0.25
             self.worked += 0.25 * busy
-            self.linger.operations += rate // 4
-            self.linger.others += others // 4
-            self.linger.adapt()
-        return self.linger.rest
+            self.rounds.operations += rate // 4
+            self.rounds.others += others // 4
+            self.rounds.adapt()
+        return self.rounds.rest
 
 
 def test_a_process_with_time_to_spare_never_rests():
@@ -53,8 +53,8 @@ def test_the_first_event_after_a_pause_does_not_wait():
     process = Process()
     process.run(5, 0.9, MANY)
     process.now += 2
-    process.linger.adapt()
-    assert process.linger.rest == 0
+    process.rounds.adapt()
+    assert process.rounds.rest == 0
 
 
 def test_rounds_that_are_large_enough_get_no_longer():

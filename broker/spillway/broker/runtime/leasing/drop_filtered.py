@@ -17,7 +17,7 @@ MESSAGES_PER_PICK, BYTES_PER_PICK = 4, 4 << 10  # to drop this much is about as 
 BYTES_MAX = 256 << 10  # that are read of a queue at a time
 
 
-class Sifting:
+class DropFiltered:
     """Works for all shards that this node leads."""
 
     def __init__(self, scheduler: Scheduler, runs: Runs, shard_of: Callable[[bytes], ShardRuntime | None]) -> None:
