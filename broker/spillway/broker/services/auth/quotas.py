@@ -82,7 +82,7 @@ class Account:
         """Whether the account may be forgotten."""
         return (not self.streams.total() and self._clock() - self.idle_since >= IDLE_SECONDS
                 and not any(one.open for one in self.calls.values())
-                and not any(one.rate and one.rate.used for one in (self, *self.calls.values())))
+                and not any(rate and rate.used for rate in (self.rate, *[one.rate for one in self.calls.values()])))
 
     def open(self, method: str) -> None:
         """Adds a stream. Raises TooMuch."""
