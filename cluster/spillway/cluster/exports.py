@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from spillway.cluster.errors import SnapshotInvalid
 from spillway.cluster.snapshots import RESUME_SECONDS, Exporter, Position
+from spillway.primitives.bounded_map import BoundedMap
 
 SNAPSHOT_BYTES_PER_SECOND = 64 << 20  # leaves room for other traffic
 RUNNING_MAX = 4  # more at a time would make each slower, and more log would have to be kept for it
@@ -50,6 +51,10 @@ class _Kept(NamedTuple):
     exporter: Exporter
     timer: asyncio.TimerHandle  # ends it
 
+    def close(self) -> None:
+        self.timer.cancel()
+        self.exporter.close()
+
 
 class Exports:
     """Runs all exports of a node."""
@@ -60,7 +65,7 @@ class Exports:
         self.pace = Pace(bytes_per_second).take
         self._slots = asyncio.Semaphore(RUNNING_MAX)
         self._running: dict[Key, _Call] = {}
-        self._kept: dict[Key, _Kept] = {}
+        self._kept: BoundedMap[Key, _Kept] = BoundedMap(KEPT_MAX, evicted=lambda _, kept: kept.close())
 
     async def send(self, group: int, peer: str, position: Position | None) -> AsyncGenerator[bytes, None]:
         """Yields the chunks of a group's state for a peer. Goes on from `position` if that snapshot is still kept, and begins a new one
@@ -137,14 +142,10 @@ class Exports:
 
     def _keep(self, key: Key, exporter: Exporter) -> None:
         """Keeps an exporter for a while, because its receiver may come back."""
-        while len(self._kept) >= KEPT_MAX:
-            self._drop(next(iter(self._kept)))
         self._kept[key] = _Kept(exporter, asyncio.get_running_loop().call_later(RESUME_SECONDS, self._drop, key))
 
     def _drop(self, key: Key) -> None:
-        exporter, timer = self._kept.pop(key)
-        timer.cancel()
-        exporter.close()
+        self._kept.pop(key).close()
 
     def close(self) -> None:
         """Closes the exporters that are kept."""

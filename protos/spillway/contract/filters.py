@@ -13,13 +13,13 @@ A filter gets only the headers that it names. One that looks at all headers take
 from __future__ import annotations
 
 import re
-from collections import OrderedDict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple, NoReturn
 
 from spillway.contract.mapping.basic_engine import compile_expression
 from spillway.contract.mapping.errors import MappingError
+from spillway.primitives.bounded_map import BoundedMap
 
 BASIC_LEVEL, WHOLE_LEVEL = 1, 6  # the feature levels of the subset of CEL that all nodes and dispatchers have, and of the rest
 FILTER_BYTES_MAX = 4096
@@ -155,8 +155,7 @@ class FilterCache:
     """Keeps the filters that were used last, up to a total size."""
 
     def __init__(self, bytes_max: int) -> None:
-        self._room = bytes_max
-        self._filters: OrderedDict[str, Filter] = OrderedDict()
+        self._filters: BoundedMap[str, Filter] = BoundedMap(bytes_max, lambda _, compiled: compiled.size)
 
     def compile(self, text: str) -> Filter:
         """Returns a compiled filter. Raises FilterError saying what is wrong with it, and where."""
@@ -165,9 +164,6 @@ class FilterCache:
             self._filters.move_to_end(text)
             return found
         found = self._filters[text] = Filter(text)
-        self._room -= found.size
-        while self._room < 0:
-            self._room += self._filters.popitem(last=False)[1].size
         return found
 
 

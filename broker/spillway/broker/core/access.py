@@ -19,6 +19,7 @@ import msgspec
 from spillway.broker.core.bounds import Count, Name, Number, Time
 from spillway.broker.core.policy import ENDPOINT_SUFFIXES, Policy, endpoints_of, owner_of
 from spillway.contract.patterns import fits
+from spillway.primitives.bounded_map import BoundedMap
 
 PRODUCE, LEASE, ADMIN, READ, MANAGE, RESEND = range(6)  # Scope.action
 ACTIONS = ("produce", "lease", "admin", "read", "manage", "resend")
@@ -149,7 +150,7 @@ class Grants:
         """Returns a destination's policy, which says whose endpoint a tenant is."""
         self.has_events: Callable[[str, str], bool] | None = None
         """Returns whether a route copies events from EVENTS to a destination and tenant."""
-        self._decisions: dict[tuple[int, str, str], bool] = {}
+        self._decisions: BoundedMap[tuple[int, str, str], bool] = BoundedMap(DECISIONS_MAX)
         self.everything = tuple(any(d.text == ANY and t.text == ANY for d, t in pairs) for pairs in self._scopes)
         """By action: whether it is allowed everywhere."""
 
@@ -170,8 +171,6 @@ class Grants:
             known = any(d.covers(destination) and t.covers(tenant) for d, t in self._scopes[action])
             # The offer changes. Longer texts are no names, and would only fill the memory.
             if self.offer is None and len(destination) + len(tenant) <= NAMES_LENGTH_MAX:
-                if len(self._decisions) >= DECISIONS_MAX:
-                    self._decisions.clear()
                 self._decisions[key] = known
         if known or action < READ or (owner := self._owner(destination, tenant)) == tenant:  # not remembered: policies change
             return known

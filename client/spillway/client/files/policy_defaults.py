@@ -8,9 +8,10 @@ from spillway.client.model import Destination, HttpTarget
 from spillway.client.policy import CLASSES, DeliveryPolicy, NackPolicy
 from spillway.contract.http.fields import FIELDS as HTTP_FIELDS
 from spillway.contract.policy import CHOICES, COUNT, FIELDS, NACK_POLICY, STATUSES, TABLE, TENANTS
+from spillway.primitives.bounded_map import BoundedMap
 
 FILLED_MAX = 1000  # policies that are remembered; in a large file, many destinations have the same one
-_FILLED: dict[str, DeliveryPolicy] = {}
+_FILLED: BoundedMap[str, DeliveryPolicy] = BoundedMap(FILLED_MAX)
 
 
 def filled(destination: Destination) -> Destination:
@@ -18,8 +19,6 @@ def filled(destination: Destination) -> Destination:
     key = repr(destination.policy)
     policy = _FILLED.get(key)
     if policy is None:
-        if len(_FILLED) >= FILLED_MAX:
-            _FILLED.clear()
         policy = _FILLED[key] = _filled_policy("DeliveryPolicy", destination.policy)
     http = destination.http
     return replace(destination, policy=policy, http=None if http is None else _filled_http("HttpTarget", http))

@@ -43,6 +43,7 @@ from spillway.dispatcher.ports import (
     Run,
     Target,
 )
+from spillway.primitives.bounded_map import BoundedMap
 from spillway.primitives.concurrency import WELL_SECONDS, Concurrency
 from spillway.system.telemetry.metrics import Histogram
 
@@ -118,7 +119,8 @@ class Courier:
         self._skipped = 0.0  # messages of a run with a mapping, as a moving average
         self._parked = False  # the latest request found the endpoint down
         self._probes = 0  # requests under way that began while the destination was parked
-        self._throttled: dict[str, float | None] = {}  # tenant -> until when, by `monotonic`; None: the broker's backoff decides
+        # tenant -> until when, by `monotonic`; None: the broker's backoff decides
+        self._throttled: BoundedMap[str, float | None] = BoundedMap(TENANTS_REMEMBERED_MAX)
         self.blame = Blame()
         self._auto = _auto_for(self.target)
         self._overdue = 0  # requests that probably hang, as of the last `look`
@@ -344,12 +346,9 @@ class Courier:
         """Notes what an outcome says of the target."""
         self._parked = outcome.action is Action.DOWN
         if outcome.action is Action.THROTTLED:
-            self._throttled.pop(tenant, None)
-            if len(self._throttled) >= TENANTS_REMEMBERED_MAX:
-                del self._throttled[next(iter(self._throttled))]  # the one throttled longest ago
-            self._throttled[tenant] = None if outcome.delay is None else self._monotonic() + outcome.delay
-        elif outcome.action is Action.ACK and self._throttled:
-            self._throttled.pop(tenant, None)
+            self._throttled.put(tenant, None if outcome.delay is None else self._monotonic() + outcome.delay)
+        elif outcome.action is Action.ACK and tenant in self._throttled:
+            del self._throttled[tenant]
 
     def count(self, outcome: Outcome, code: int, messages: int = 1) -> None:
         """Counts messages with an outcome."""

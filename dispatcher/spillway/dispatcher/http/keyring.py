@@ -3,13 +3,13 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections import OrderedDict
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 from spillway.contract.http.sealed import Owner, with_secrets
 from spillway.contract.http.secrets import SEALED
+from spillway.primitives.bounded_map import BoundedMap
 
 if TYPE_CHECKING:
     from spillway.contract.http.seal_keys import PrivateKeys
@@ -30,8 +30,8 @@ class Keyring:
         self._keys: PrivateKeys | None = None
         self._read_at = -math.inf
         self._unreadable = ""
-        self._opened: OrderedDict[bytes, str] = OrderedDict()  # by a digest of place and sealed text; the one unused longest first
-        self._bytes = 0
+        # By a digest of place and sealed text.
+        self._opened: BoundedMap[bytes, str] = BoundedMap(OPENED_BYTES_MAX, lambda _, secret: len(secret) + ENTRY_BYTES)
 
     def opened(self, http: T, owner: Owner, prefix: str = "http.") -> T:
         """Returns a target, an endpoint or a part of one with its secrets in clear; the same object if none is sealed. Raises ValueError,
@@ -45,9 +45,6 @@ class Keyring:
             self._opened.move_to_end(name)
             return secret
         secret = self._opened[name] = self._with(key_id, path).open(owner, path, text)
-        self._bytes += len(secret) + ENTRY_BYTES
-        while self._bytes > OPENED_BYTES_MAX:
-            self._bytes -= len(self._opened.popitem(last=False)[1]) + ENTRY_BYTES
         return secret
 
     def _with(self, key_id: str, path: str) -> PrivateKeys:

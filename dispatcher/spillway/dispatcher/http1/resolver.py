@@ -18,6 +18,7 @@ from weakref import WeakValueDictionary
 
 from spillway.dispatcher.http1.read_shares import Receiver
 from spillway.dispatcher.http1.timeouts import Ticks
+from spillway.primitives.bounded_map import BoundedMap
 
 FRESH_SECONDS = 10.0  # for which an address is used without asking again; short, as endpoints move
 PATIENCE_SECONDS = 1.0  # to wait for a new look-up while there are addresses from before; it goes on in the background
@@ -96,7 +97,7 @@ class Resolver:
         self._executor = executor
         self._look_up = look_up
         self._clock = clock
-        self._names: dict[tuple[str, int], _Name] = {}
+        self._names: BoundedMap[tuple[str, int], _Name] = BoundedMap(NAMES_MAX)
         self._slow = asyncio.Semaphore(SLOW_THREADS_MAX)
         self._threads: WeakValueDictionary[Receiver | str, asyncio.Semaphore] = WeakValueDictionary()  # by receiver, and by destination
 
@@ -108,8 +109,6 @@ class Resolver:
 
         name = self._names.get((host, port))
         if name is None:
-            while len(self._names) >= NAMES_MAX:
-                del self._names[next(iter(self._names))]
             name = self._names[host, port] = _Name()
 
         now = self._clock()

@@ -1,10 +1,10 @@
 """Keeps steps compiled. Pure."""
 from __future__ import annotations
 
-from collections import OrderedDict
 from typing import TYPE_CHECKING, Final
 
 from spillway.dispatcher.mapping.parts import Step
+from spillway.primitives.bounded_map import BoundedMap
 
 if TYPE_CHECKING:
     from spillway.dispatcher.mapping.mapper import Mapper
@@ -17,8 +17,7 @@ class Mappers:
 
     def __init__(self, characters_max: int) -> None:
         """`characters_max` counts the expressions of all steps."""
-        self._known: OrderedDict[Step, Mapper] = OrderedDict()
-        self._room = characters_max
+        self._known: BoundedMap[Step, Mapper] = BoundedMap(characters_max, _characters)
 
     def get(self, step: Step) -> Mapper | None:
         """Returns a step if it is compiled."""
@@ -32,11 +31,8 @@ class Mappers:
         from spillway.dispatcher.mapping.mapper import Mapper  # the engine takes 20 MB, which other dispatchers are spared
 
         mapper = self._known[step] = Mapper(step)
-        self._room -= _characters(step)
-        while self._room < 0:
-            self._room += _characters(self._known.popitem(last=False)[0])
         return mapper
 
 
-def _characters(step: Step) -> int:
+def _characters(step: Step, _mapper: Mapper) -> int:
     return _STEP_CHARACTERS + sum(len(text) for _, text in step.expressions)

@@ -13,6 +13,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 from spillway.dispatcher.mapping.parts import Evaluated, Failed, Step, Variables
+from spillway.primitives.bounded_map import BoundedMap
 from spillway.system.child import CPU_SECONDS_MAX, MEMORY_BYTES_MAX, Child, fault_of_job
 
 log = logging.getLogger("spillway.dispatcher")
@@ -54,7 +55,7 @@ class Workers:
         self._most = most
         self._all = asyncio.Semaphore(most)
         self._turns: WeakValueDictionary[Subject | str, asyncio.Semaphore] = WeakValueDictionary()
-        self._slow: dict[Subject, None] = {}
+        self._slow: BoundedMap[Subject, None] = BoundedMap(SLOW_MAX)
 
     async def evaluate(self, subject: Subject, step: Step, content: bytes, variables: Variables) -> Evaluated:
         """See Runner."""
@@ -66,8 +67,6 @@ class Workers:
         self._slow.pop(subject, None)
         if seconds > SLOW_SECONDS:
             self._slow[subject] = None
-            if len(self._slow) > SLOW_MAX:
-                del self._slow[next(iter(self._slow))]
         return result
 
     def close(self) -> None:

@@ -10,6 +10,7 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping
 from typing import NamedTuple
 
+from spillway.primitives.bounded_map import BoundedMap
 from spillway.system.listening import bound_host
 from spillway.system.telemetry.metrics import OPEN_METRICS, TEXT, Family, render
 
@@ -43,7 +44,7 @@ class PageServer:
     def __init__(self, pages: dict[str, Page]) -> None:
         self._pages = pages
         self._serving: set[asyncio.Task[None]] = set()
-        self._silent: dict[asyncio.StreamWriter, None] = {}  # the oldest first
+        self._silent: BoundedMap[asyncio.StreamWriter, None] = BoundedMap(SILENT_MAX, evicted=lambda oldest, _: oldest.close())
         self._answering = 0
         self._server: asyncio.Server | None = None
 
@@ -61,9 +62,6 @@ class PageServer:
         await asyncio.gather(*self._serving, return_exceptions=True)
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if len(self._silent) >= SILENT_MAX:
-            del self._silent[oldest := next(iter(self._silent))]
-            oldest.close()
         self._silent[writer] = None
         task = asyncio.get_running_loop().create_task(self._serve(reader, writer))
         self._serving.add(task)

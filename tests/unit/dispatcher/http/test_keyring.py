@@ -101,9 +101,10 @@ async def test_each_secret_of_20_000_customers_is_opened_once(wire, monkeypatch)
 
 def test_opened_secrets_are_bounded(wire, monkeypatch):
     monkeypatch.setattr(keyring, "OPENED_BYTES_MAX", 3 * (keyring.ENTRY_BYTES + 1))
+    small = keyring.Keyring(wire.shared.keyring._path, lambda: 0.0)
     for number in range(10):
-        wire.shared.keyring.opened(sealed(Endpoint(headers={"A": str(number)})), Owner("hooks"))
-    assert list(wire.shared.keyring._opened.values()) == ["7", "8", "9"]
+        small.opened(sealed(Endpoint(headers={"A": str(number)})), Owner("hooks"))
+    assert list(small._opened.values()) == ["7", "8", "9"]
 
 
 @pytest.mark.parametrize("stored", [sealed, lambda http, tenant=None: http])

@@ -4,8 +4,12 @@ from spillway.dispatcher.http.recent import Recent
 
 
 def test_an_owner_displaces_its_own_entries_and_many_owners_the_least_recently_used():
-    recent = Recent(3)
-    assert [recent.add(Owner("d", key[0]), key, key) for key in ("a1", "b1", "b2", "b3")] == [None, None, None, "b1"]
-    assert (recent.get("a1"), recent.get("b1")) == ("a1", None)
-    assert [recent.add(Owner("d", key), key, key) for key in "cde"] == ["b2", "b3", "a1"]
+    forgotten = []
+    recent = Recent(3, forgotten.append)
+    for key in ("a1", "b1", "b2", "b3"):
+        recent.add(Owner("d", key[0]), key, key)
+    assert (forgotten, recent.get("a1"), recent.get("b1")) == (["b1"], "a1", None)
+    for key in "cde":
+        recent.add(Owner("d", key), key, key)
+    assert forgotten == ["b1", "b2", "b3", "a1"]
     assert len(recent) == len(recent._keys) == 3

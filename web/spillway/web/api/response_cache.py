@@ -7,9 +7,10 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import NamedTuple
+
+from spillway.primitives.bounded_map import BoundedMap
 
 REST_FACTOR_MIN, REST_FACTOR = 50, 300
 LIVE_SECONDS = 4.0  # beyond this the lower factor counts: a busy node answers late, and is the one that people watch
@@ -41,9 +42,9 @@ class Recent:
     def __init__(self, check: Callable[[str], Awaitable[float]], clock: Callable[[], float] = time.monotonic) -> None:
         """`check` raises Refusal unless a token is valid, and returns in how many seconds it expires."""
         self._check = check
-        self._checked: dict[str, float] = {}  # until when each token counts as valid
+        self._checked: BoundedMap[str, float] = BoundedMap(ANSWERS_MAX)  # until when each token counts as valid
         self._clock = clock
-        self._entries: OrderedDict[tuple[str, bytes], _Entry] = OrderedDict()
+        self._entries: BoundedMap[tuple[str, bytes], _Entry] = BoundedMap(ANSWERS_MAX)
 
     async def get(self, token: str, question: bytes, fetch: Callable[[], Coroutine[None, None, bytes]],
                   seconds_max: float = FRESH_SECONDS_MAX) -> Answer:
@@ -51,10 +52,7 @@ class Recent:
         if token and (token, question) in self._entries:
             await self._check_again(token)
         key, now = (token, question), self._clock()
-        entry = self._entries.setdefault(key, _Entry())
-        self._entries.move_to_end(key)
-        if len(self._entries) > ANSWERS_MAX:
-            self._entries.popitem(last=False)
+        self._entries.put(key, entry := self._entries.get(key) or _Entry())
         if entry.fetching is None and (entry.answer is None or now >= entry.fresh_until):
             entry.fetching = asyncio.create_task(self._fetch(entry, fetch, seconds_max))
             entry.fetching.add_done_callback(lambda task: task.cancelled() or task.exception())  # there may be no caller to see it
@@ -66,9 +64,7 @@ class Recent:
     async def _check_again(self, token: str) -> None:
         if (now := self._clock()) >= self._checked.get(token, -math.inf):
             left = await self._check(token)
-            if len(self._checked) >= ANSWERS_MAX:
-                self._checked.clear()
-            self._checked[token] = now + min(CHECK_SECONDS, left)
+            self._checked.put(token, now + min(CHECK_SECONDS, left))
 
     async def _fetch(self, entry: _Entry, fetch: Callable[[], Coroutine[None, None, bytes]], seconds_max: float) -> Answer:
         start = self._clock()

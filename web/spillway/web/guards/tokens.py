@@ -3,10 +3,10 @@ from __future__ import annotations
 
 import math
 import time
-from collections import OrderedDict
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from spillway.primitives.bounded_map import BoundedMap
 from spillway.v1.token_pb2 import TOKEN_ACTION_PRODUCE, GetCallerResponse, TokenScope
 from spillway.web.nodes import Nodes
 
@@ -34,8 +34,7 @@ class Tokens:
 
     def __init__(self, nodes: Nodes) -> None:
         self._nodes = nodes
-        self._known: OrderedDict[str, _Known] = OrderedDict()
-        self._characters = 0
+        self._known: BoundedMap[str, _Known] = BoundedMap(CHARACTERS_MAX, lambda token, _: max(len(token), CHARACTERS_MAX // TOKENS_MAX))
 
     def knows(self, token: str) -> bool:
         """Returns whether a token was valid lately."""
@@ -53,13 +52,9 @@ class Tokens:
         """Returns the place that a token stands for, if there is exactly one. Raises Refusal unless the token is valid."""
         if not self.knows(token):
             caller = GetCallerResponse.FromString(await self._nodes.call("AdminService/GetCaller", b"", token))
-            if self._known.pop(token, None) is None:
-                self._characters += len(token)
-            while len(self._known) >= TOKENS_MAX or self._characters > CHARACTERS_MAX:
-                self._characters -= len(self._known.popitem(last=False)[0])
             place = _only_place(caller.scopes) if caller.scopes else _named_place(token)
-            self._known[token] = _Known(time.monotonic() + min(VALID_SECONDS, seconds_left(caller)), place,
-                                        caller.HasField("messages_per_second") and not caller.messages_per_second, caller.link_tenant)
+            no_rate = caller.HasField("messages_per_second") and not caller.messages_per_second
+            self._known.put(token, _Known(time.monotonic() + min(VALID_SECONDS, seconds_left(caller)), place, no_rate, caller.link_tenant))
         return self._known[token].place
 
 

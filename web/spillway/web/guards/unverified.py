@@ -5,11 +5,11 @@ Anybody can send these, so refusing new ones when the room is full would let sta
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from functools import partial
 
+from spillway.primitives.bounded_map import BoundedMap
 from spillway.web.errors import Refusal
 from spillway.web.guards.memory_shares import SMALL_BYTES
 
@@ -20,8 +20,8 @@ class Strangers:
     """Counts the bytes of each such request."""
 
     def __init__(self) -> None:
-        self._sizes: OrderedDict[asyncio.Timeout, int] = OrderedDict()  # the oldest first
-        self._total = 0
+        self._sizes: BoundedMap[asyncio.Timeout, int] = BoundedMap(
+            STRANGERS_BYTES_MAX, lambda _, size: max(size, SMALL_BYTES), lambda oldest, _: oldest.reschedule(0))
 
     @asynccontextmanager
     async def room(self) -> AsyncIterator[Callable[[int], None]]:
@@ -30,23 +30,16 @@ class Strangers:
             async with asyncio.timeout(None) as stay:
                 self._sizes[stay] = 0
                 try:
-                    self._hold(stay, 0)
                     yield partial(self._hold, stay)
                 finally:
-                    self._total -= self._sizes.pop(stay, 0)
+                    self._sizes.pop(stay, 0)
         except TimeoutError:
             raise _crowded() from None
 
     def _hold(self, stay: asyncio.Timeout, size: int) -> None:
         if stay not in self._sizes:
             raise _crowded()
-        size = max(size, SMALL_BYTES)
-        self._total += size - self._sizes[stay]
         self._sizes[stay] = size
-        while self._total > STRANGERS_BYTES_MAX:
-            oldest, freed = self._sizes.popitem(last=False)
-            self._total -= freed
-            oldest.reschedule(0)
 
 
 def _crowded() -> Refusal:

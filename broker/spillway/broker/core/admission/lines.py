@@ -6,6 +6,8 @@ from collections.abc import Callable
 from heapq import heappop, heappush
 from typing import Final
 
+from spillway.primitives.bounded_map import BoundedMap
+
 CALL_MAX: Final = 0.1  # the slices of a call up to this price follow each other, so that under overload few are stored in part
 SMALL_MAX: Final = 0.01  # only a smaller call passes others, or many such calls would keep a large one waiting for too long
 GIVEN_UP_MAX: Final = 16_384
@@ -31,7 +33,7 @@ class Lines:
     def __init__(self) -> None:
         self.waiting: dict[bytes, deque[Waiter]] = {}
         self._places: dict[bytes, tuple[int, float]] = {}  # order and weight of each line's entry in a heap; other entries are void
-        self._given_up: set[bytes] = set()  # accounts that left before their turn
+        self._given_up: BoundedMap[bytes, None] = BoundedMap(GIVEN_UP_MAX)  # accounts that left before their turn
         self._heap: list[tuple[float, int, bytes, float]] = []
         self._early: list[tuple[float, tuple[float, int, bytes, float]]] = []  # by when they may enter that heap
         self._weights = 0.0  # of the lines in both
@@ -48,7 +50,7 @@ class Lines:
                 # A call that has waited in vain goes first when it is repeated. Otherwise it could miss every turn.
                 earliest = self._virtual - (SMALL_MAX / waiter.weight if waiter.account in self._given_up else 0.0)
                 self._served[waiter.account] = max(earliest, self._served.get(waiter.account, 0.0))
-            self._given_up.discard(waiter.account)
+            self._given_up.pop(waiter.account, None)
             self._queue(waiter, first)
         elif first:
             line.appendleft(waiter)
@@ -68,7 +70,7 @@ class Lines:
         self.waiting[waiter.account].remove(waiter)
         if not self.waiting[waiter.account]:
             self._take_out(waiter.account)
-            self._given_up.add(waiter.account)
+            self._given_up.put(waiter.account, None)
 
     def _take_out(self, account: bytes) -> deque[Waiter]:
         _, weight = self._places.pop(account)
@@ -98,8 +100,7 @@ class Lines:
     def sweep(self) -> None:
         """Forgets the accounts that have left, and are not ahead of those that wait."""
         if not self.waiting:
-            self._served, self._given_up, self._heap, self._early = {}, set(), [], []
+            self._served, self._heap, self._early = {}, [], []
+            self._given_up.clear()
         elif len(self._served) > 2 * len(self.waiting):
             self._served = {account: at for account, at in self._served.items() if at > self._virtual or account in self.waiting}
-        if len(self._given_up) > GIVEN_UP_MAX:
-            self._given_up.clear()

@@ -10,6 +10,7 @@ from collections.abc import Callable
 import msgspec
 from spillway.broker.core.subjects import destination_of, tenant_subject_of
 from spillway.contract.reasons import without_answer
+from spillway.primitives.bounded_map import BoundedMap
 
 REASON_CHARACTERS_MAX = 256  # longer reasons are cut
 DESTINATIONS_MAX, TENANTS_MAX, QUEUES_MAX = 16_384, 1024, 1024  # that a shard remembers; what failed longest ago is forgotten first
@@ -31,12 +32,12 @@ class Failures:
 
     def __init__(self) -> None:
         # Each with its queue, whose own entry may be displaced sooner.
-        self._known: tuple[tuple[int, dict[bytes, tuple[bytes, Failure]]], ...] = (
-            (DESTINATIONS_MAX, {}), (TENANTS_MAX, {}), (QUEUES_MAX, {}))
+        self._known: tuple[BoundedMap[bytes, tuple[bytes, Failure]], ...] = (
+            BoundedMap(DESTINATIONS_MAX), BoundedMap(TENANTS_MAX), BoundedMap(QUEUES_MAX))
 
     def clear(self) -> None:
         """Forgets everything."""
-        for _, known in self._known:
+        for known in self._known:
             known.clear()
 
     def note(self, queue: bytes, attempts: int, now: int, outcome: int, reason: str) -> None:
@@ -44,26 +45,22 @@ class Failures:
         before = self.of(queue)
         since = before.since_ms if before is not None and attempts > 1 else now
         failure = Failure(now, outcome, reason[:REASON_CHARACTERS_MAX], since)
-        for (most, known), subject in zip(self._known, (destination_of(queue), tenant_subject_of(queue), queue), strict=True):
-            known.pop(subject, None)  # so that the latest failure is the last entry
-            known[subject] = queue, failure
-            if len(known) > most:
-                del known[next(iter(known))]
+        for known, subject in zip(self._known, (destination_of(queue), tenant_subject_of(queue), queue), strict=True):
+            known.put(subject, (queue, failure))
 
     def forget(self, meant: Callable[[bytes], bool]) -> None:
         """Forgets the failures of some queues, also where they are the last ones of their tenant or destination."""
-        for _, known in self._known:
+        for known in self._known:
             for subject in [subject for subject, (queue, _) in known.items() if meant(queue)]:
                 del known[subject]
 
     def redact(self, meant: Callable[[bytes], bool]) -> None:
         """Forgets what receivers have said in the failures of some queues."""
-        for _, known in self._known:
+        for known in self._known:
             known.update({subject: (queue, msgspec.structs.replace(failure, reason=without_answer(failure.reason)))
                           for subject, (queue, failure) in known.items() if meant(queue)})
 
     def of(self, subject: bytes) -> Failure | None:
         """Returns the last failure of a subject, None if none is known."""
-        _, known = self._known[subject.count(b"\0")]
-        found = known.get(subject)
+        found = self._known[subject.count(b"\0")].get(subject)
         return None if found is None else found[1]

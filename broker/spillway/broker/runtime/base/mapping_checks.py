@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections import OrderedDict
 from typing import NamedTuple
 
 from spillway.broker.errors import RequestError
 from spillway.broker.runtime.base.admission import CHECKS, Admission
+from spillway.primitives.bounded_map import BoundedMap
 from spillway.v1.admin_service_pb2 import HttpTarget
 from spillway.v1.http_pb2 import HttpMapping
 
@@ -32,7 +32,7 @@ class MappingChecks:
     def __init__(self, admission: Admission) -> None:
         self._admission = admission
         self._turn = asyncio.Lock()
-        self._accepted: OrderedDict[bytes, None] = OrderedDict()  # by digest; the oldest first
+        self._accepted: BoundedMap[bytes, None] = BoundedMap(ACCEPTED_MAX)  # by digest
 
     async def check_destination(self, http: HttpTarget) -> None:
         """Raises RequestError if the mapping of an otherwise valid target is wrong."""
@@ -57,8 +57,6 @@ class MappingChecks:
         if check.digest not in self._accepted and (fault := await self._in_turn(check.http)):
             raise RequestError(f"{check.field}.{fault[0]}", fault[1])
         self._accepted[check.digest] = None
-        if len(self._accepted) > ACCEPTED_MAX:
-            self._accepted.popitem(last=False)
 
     async def _in_turn(self, http: HttpTarget) -> tuple[str, str] | None:
         """The turn lasts until the thread is done, also if the caller leaves. Otherwise impatient callers could take all threads, which

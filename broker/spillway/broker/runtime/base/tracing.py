@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import random
 import time
-from collections import OrderedDict
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -22,6 +21,7 @@ from spillway.broker.core.meter import OUTCOMES
 from spillway.broker.core.shard import SettleStatus
 from spillway.broker.core.shard.fans import names_of_copies, rest_of
 from spillway.contract.hashing import PART
+from spillway.primitives.bounded_map import BoundedMap
 from spillway.system.telemetry import names
 from spillway.system.telemetry.context import find, ids_of, sampled
 from spillway.system.telemetry.span_wire import Attribute, named, span
@@ -65,8 +65,8 @@ class TracedLease:
         self.settling_ns = 0  # when the settlement under way came
 
 
-TracedLeases = dict[int, TracedLease]
-"""The traced leases of one shard by fencing token, the oldest first."""
+TracedLeases = BoundedMap[int, TracedLease]
+"""The traced leases of one shard by fencing token, at most LEASES_MAX."""
 
 
 class Tracing:
@@ -76,8 +76,8 @@ class Tracing:
         self._emit = emit
         self._threshold = int(ratio * (1 << 32))
         self._monotonic = monotonic
-        self._returned: OrderedDict[tuple[int, int], tuple[int, int]] = OrderedDict()  # (shard, sequence) -> when (ns), outcome
-        self._known: dict[tuple[str, bytes], bytes] = {}
+        self._returned: BoundedMap[tuple[int, int], tuple[int, int]] = BoundedMap(RETURNED_MAX)  # (shard, sequence) -> when (ns), outcome
+        self._known: BoundedMap[tuple[str, bytes], bytes] = BoundedMap(KNOWN_MAX)
         self.made = self.dropped = 0
         self._room = float(SPANS_PER_SECOND_MAX)
         self._room_at = monotonic()
@@ -152,8 +152,6 @@ class Tracing:
                 attributes += _REASON[reason]
             self._make("wait", context, False, queue.key, shard, begin, now, attributes)
         if kept:
-            if len(leases) >= LEASES_MAX:
-                del leases[next(iter(leases))]
             leases[queue.token] = TracedLease(queue.key, now, kept)
 
     def applied(self, shard: int, leases: TracedLeases, made: Entry, effects: Effects) -> None:
@@ -191,8 +189,6 @@ class Tracing:
         if settled:
             self._make("settle", context, False, lease.queue, shard, lease.settling_ns or now, now, attributes)
         if outcome not in (e.ACK, e.SKIP, e.REJECT, e.DISCARD):
-            if len(self._returned) >= RETURNED_MAX:
-                self._returned.popitem(last=False)
             self._returned[shard, sequence] = (now, outcome)
 
     # Spans
@@ -223,7 +219,5 @@ class Tracing:
         destination, tenant, key = queue.decode().split("\0")
         known = (named(f"{what} {destination}") + _KINDS[what] + _DESTINATION.text(destination) + _TENANT.text(tenant)
                  + _PARTITION.text(str(shard)) + (_KEY.text(key) if key else b""))
-        if len(self._known) >= KNOWN_MAX:
-            self._known.clear()
         self._known[what, queue] = known
         return known

@@ -15,6 +15,7 @@ from spillway.broker.runtime.jobs.notices import Notices
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.broker.runtime.replica.side_rows import UNSURE_MS
+from spillway.primitives.bounded_map import BoundedMap
 
 PAGE = 256  # rows of a shard in one look: about half a millisecond
 TOLD_MAX = 65_536  # tenants that are remembered; with more, some are told again
@@ -27,13 +28,11 @@ class SkippedCopies:
         self._context = context
         self._shards = shards
         self._notices = notices
-        self._told: dict[bytes, int] = {}  # the hour of each subject's last notice
+        self._told: BoundedMap[bytes, int] = BoundedMap(TOLD_MAX)  # the hour of each subject's last notice
         self._after: dict[int, bytes] = {}  # where to go on in each shard, as the rows of those who were told keep coming back
 
     async def look(self) -> None:
         """Sends some of the events that are due, shards in turn."""
-        if len(self._told) > TOLD_MAX:
-            self._told.clear()
         pages = [await self._page(shard) for shard in list(self._shards.led())]
         left, silent = NOTICES_PER_LOOK_MAX, self._notices.silent()
         for shard, subject, hour_ms in filter(None, chain.from_iterable(zip_longest(*pages))):
@@ -44,7 +43,7 @@ class SkippedCopies:
                     break
                 left -= 1
                 if done := await self._notices.tell(Notice(Kind.COPIES_SKIPPED, subject, hour_ms, 0)):
-                    self._told[subject] = hour_ms
+                    self._told.put(subject, hour_ms)
             self._after[shard.number] = subject
             if done and shard.leading:
                 shard.side_rows.told.append((subject, hour_ms))

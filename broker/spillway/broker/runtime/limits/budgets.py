@@ -11,6 +11,7 @@ from spillway.broker.runtime.limits.backlog_sizes import FREE_BYTES, BacklogSize
 from spillway.broker.runtime.limits.disk_share import DiskShare
 from spillway.broker.runtime.limits.peer_reports import PeerReports
 from spillway.broker.runtime.limits.reserve import PART, Reserve
+from spillway.primitives.bounded_map import BoundedMap
 
 USAGE_MAX = 65_536  # subjects remembered
 USAGE_MS = 50  # how long a sum over the shards is used before it is made again
@@ -44,8 +45,8 @@ class Budgets:
         self._backlog_sizes = backlog_sizes
         self._reports = reports
         self._disk_share = disk_share
-        self._usage: dict[bytes, Usage] = {}
-        self._disk_usage: dict[bytes, Usage] = {}
+        self._usage: BoundedMap[bytes, Usage] = BoundedMap(USAGE_MAX)
+        self._disk_usage: BoundedMap[bytes, Usage] = BoundedMap(USAGE_MAX)
         self._reserves: dict[bytes, Reserve] = {}  # of destinations whose budget is full
         self._copy_reserves: dict[bytes, Reserve] = {}  # of those that are half full
 
@@ -106,12 +107,10 @@ class Budgets:
     def _disk_takes(self, destination: bytes, subject: bytes, size: int, now: int, usages: list[Usage]) -> bool:
         """Returns whether a tenant may store more at a destination that has used up its share of the disk."""
         share = self._disk_share
-        if len(self._disk_usage) > USAGE_MAX:
-            self._disk_usage.clear()
         for name in (destination, subject):
             usage = self._disk_usage.get(name)
             if usage is None or now - usage.at_ms > USAGE_MS:
-                usage = self._disk_usage[name] = Usage(now, share.held(name))
+                self._disk_usage.put(name, usage := Usage(now, share.held(name)))
             usages.append(usage)
         total, own = usages
         return share.reserves[destination].takes(share.room, total.backlog(), own.backlog() * share.processes, size,
@@ -121,8 +120,8 @@ class Budgets:
         usage = self._usage.get(subject)
         if usage is None or now - usage.at_ms > USAGE_MS:
             size, overhead, dead = self._backlog_sizes.held(subject)
-            usage = self._usage[subject] = Usage(now, size + self._reports.size(subject, now), overhead,
-                                                 dead + self._reports.dead(subject, now))
+            usage = Usage(now, size + self._reports.size(subject, now), overhead, dead + self._reports.dead(subject, now))
+            self._usage.put(subject, usage)
         return usage
 
     def never(self, policy: Policy, destination: bytes, subject: bytes, size: int) -> str | None:
@@ -140,8 +139,6 @@ class Budgets:
         if self._settings.tenancy(destination).traits & BUDGETS:
             settings = self._settings.of(subject)
             own = UNBOUNDED if settings is None else settings.retention or own  # a producer does not wait while they are fetched
-        if len(self._usage) > USAGE_MAX:
-            self._usage.clear()
         return [one for one in ((destination, policy.retention), (subject, own)) if one[1] != UNBOUNDED]
 
     def refusal_of_copy(self, policy: Policy, destination: bytes, subject: bytes, size: int, redriven: bool = False) -> str | None:

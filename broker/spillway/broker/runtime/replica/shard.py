@@ -35,7 +35,7 @@ from spillway.broker.runtime.base.lease_frames import extend_run, run_parts
 from spillway.broker.runtime.base.linger import Linger
 from spillway.broker.runtime.base.timers import Timers
 from spillway.broker.runtime.base.topology import Topology
-from spillway.broker.runtime.base.tracing import TracedLeases
+from spillway.broker.runtime.base.tracing import LEASES_MAX, TracedLeases
 from spillway.broker.runtime.replica import settling
 from spillway.broker.runtime.replica.arrivals import Arrival, foresee, successors
 from spillway.broker.runtime.replica.bundle import Bundle
@@ -57,6 +57,7 @@ from spillway.cluster.errors import StorageFailed
 from spillway.cluster.machine import Role
 from spillway.cluster.state_store import GroupRows
 from spillway.contract.reasons import UNTRIED, reach_of
+from spillway.primitives.bounded_map import BoundedMap
 from spillway.v1.message_pb2 import (
     ERROR_CODE_INVALID_ARGUMENT,
     ERROR_CODE_OUT_OF_SEQUENCE,
@@ -148,7 +149,7 @@ class ShardRuntime:
         self.led_since = 0.0  # by the monotonic clock, as is the next
         self.proved_at = NEVER  # when its last applied entry was proposed; no other node can have led before that
         self.rebuild: Iterator[tuple[bytes, int]] | None = None  # queues that the scheduler does not know yet
-        self.traced: TracedLeases = {}  # leases of sampled messages, if anybody makes spans
+        self.traced: TracedLeases = BoundedMap(LEASES_MAX)  # leases of sampled messages, if anybody makes spans
 
         self._shared = shared
         self._context = context = shared.context

@@ -2,7 +2,6 @@
 from __future__ import annotations
 
 import hashlib
-from collections import OrderedDict
 from collections.abc import Iterable
 
 from spillway.broker.core.access import PRODUCE
@@ -12,6 +11,7 @@ from spillway.contract.hashing import queue_key, shard_of
 from spillway.contract.ids import is_unique
 from spillway.contract.limits import PRODUCER_ID_BYTES_MAX
 from spillway.peer.v1.queue_view_pb2 import ProduceRecordView
+from spillway.primitives.bounded_map import BoundedMap
 from xxhash import xxh3_64_hexdigest
 
 ORIGIN_BYTES = 6  # of each digest
@@ -26,7 +26,8 @@ class Origins:
         scopes = sorted((s.destinations, s.tenants) for s in principal.grants.scopes if s.action == PRODUCE) if principal.grants else ()
         self._caller = f"{_digest(repr(scopes))}\0{_digest(principal.key or principal.name)}"  # scopes survive when a token is replaced
         self._shards = shards
-        self._began: OrderedDict[tuple[str, int], str] = OrderedDict()  # (producer id, shard) -> the end of the name
+        # (producer id, shard) -> the end of the name. The oldest has long been answered, unless one stream mixes many ids.
+        self._began: BoundedMap[tuple[str, int], str] = BoundedMap(2 * shards)
 
     def read(self, producer_id: str, records: Iterable[ProduceRecordView]) -> None:
         """Notes where producers begin, even if that record is refused. Call it for each request before `name`."""
@@ -41,10 +42,7 @@ class Origins:
                                                    or self._note(producer_id, shard, REJOINED + _place(record)))
 
     def _note(self, producer_id: str, shard: int, end: str) -> str:
-        self._began[producer_id, shard] = end
-        self._began.move_to_end((producer_id, shard))
-        if len(self._began) > 2 * self._shards:  # the oldest has long been answered, unless one stream mixes many ids
-            self._began.popitem(last=False)
+        self._began.put((producer_id, shard), end)
         return end
 
 

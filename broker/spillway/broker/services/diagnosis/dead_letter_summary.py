@@ -20,6 +20,7 @@ from spillway.broker.services.rpc.pages import no_token, page_size, token, token
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
 from spillway.contract.limits import REASON_BYTES_MAX
 from spillway.contract.reasons import pattern_of
+from spillway.primitives.bounded_map import BoundedMap
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.message_pb2 import Message
 from xxhash import xxh3_64_digest
@@ -89,7 +90,7 @@ class _Scan:
         self._led = {runtime.number: runtime for runtime in led}
         self._wanted = wanted
         self._unread = deque((runtime, b"") for runtime in led if self._dead_in(runtime))  # each with its last key
-        self._patterns: dict[str, tuple[str, bool]] = {}  # reason -> its pattern, and whether that is wanted
+        self._patterns: BoundedMap[str, tuple[str, bool]] = BoundedMap(PATTERNS_MAX)  # reason -> its pattern, and whether that is wanted
         self._groups = _Groups()
         self._newest: list[tuple[Position, bytes]] = []  # a heap with keys; one more than a page
         self._examined = self._only_counted = 0
@@ -127,8 +128,6 @@ class _Scan:
                 return size, last
             row = rows.decode_row(rows.DeadRow, value)
             if (known := self._patterns.get(row.reason)) is None:
-                if len(self._patterns) == PATTERNS_MAX:
-                    self._patterns.clear()
                 known = self._patterns[row.reason] = (pattern := pattern_of(row.reason)), self._wanted(pattern)
                 size += PATTERN_BYTES
             self._groups.add(known[0], row.reason, 1, row.dead_ms, row.dead_ms)

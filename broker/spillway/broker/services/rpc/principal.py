@@ -11,7 +11,6 @@ import hashlib
 import hmac
 import logging
 import secrets
-from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from pathlib import Path
@@ -22,6 +21,7 @@ from spillway.broker.core.directory import Directory
 from spillway.broker.errors import ConfigError, Unauthenticated
 from spillway.contract.files.changes import stamp_of
 from spillway.contract.files.text import text_of
+from spillway.primitives.bounded_map import BoundedMap
 
 log = logging.getLogger(__name__)
 
@@ -174,7 +174,7 @@ class Authenticator:
         self._declared = declared
         self._behind = behind
         self._waiting = 0
-        self._known: OrderedDict[str, tuple[Token, Grants]] = OrderedDict()  # by token id; grants remember their decisions
+        self._known: BoundedMap[str, tuple[Token, Grants]] = BoundedMap(KNOWN_MAX)  # by token id; grants remember their decisions
 
     async def identify(self, context: Any) -> Principal:
         """Returns who makes a call, by its metadata and connection. Raises Unauthenticated."""
@@ -246,8 +246,6 @@ class Authenticator:
                              link=row)
         known = self._known.get(token_id)
         if known is None or known[0] is not row:
-            if len(self._known) >= KNOWN_MAX:
-                self._known.popitem(last=False)
             known = self._known[token_id] = row, Grants(row.scopes)
         return Principal(f"token {token_id} ({row.name})" if row.name else f"token {token_id}", known[1], token_id, row.digest,
                          row.expires_ms / 1000, Limits(row.streams_max, row.messages_per_second, row.bytes_in_flight_max))

@@ -15,6 +15,7 @@ from spillway.broker.core.policy import Policy, suffixes_of
 from spillway.broker.core.redaction import named
 from spillway.broker.core.tenant_settings import Subscription, TenantSettings
 from spillway.contract.filters import Filter, FilterError, compile_filter
+from spillway.primitives.bounded_map import BoundedMap
 from spillway.v1.message_pb2 import Message
 
 COPIES_MAX = 1024  # copies of one message
@@ -58,7 +59,7 @@ class Fanout:
         self.by_subscription = {name for ways in self._offered.values() for name in ways}
         self._for_all = sum(way.copy.destination in ends for ways in self._routes.values() for way in ways)
         self._passing = 1.0  # the part of the possible copies that filters have let through lately
-        self._passing_of: dict[str, float] = {}  # the same by tenant, so that one cannot lower another's price
+        self._passing_of: BoundedMap[str, float] = BoundedMap(PASSING_TENANTS_MAX)  # the same by tenant, so none can lower another's price
         self._always: Choice | None = None  # the choice for every message
         if not self._filters and not self._offered:
             self._always = self.targets(Message(), "", "")
@@ -114,8 +115,6 @@ class Fanout:
         part = copies / max(1, self._copies_max(subscriptions))
         if tenant not in self._passing_of:  # so each tenant counts once for what newcomers are charged
             self._passing += PASSING_GAIN * (part - self._passing)
-            if len(self._passing_of) >= PASSING_TENANTS_MAX:
-                self._passing_of.clear()
         own = self._passing_of.get(tenant, part)
         self._passing_of[tenant] = own + PASSING_GAIN * (part - own)
 

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import asyncio
 
+from spillway.primitives.bounded_map import BoundedMap
+
 GAP_SECONDS = 0.001  # for each call that is expected: if none comes for so long, those that wait go on
 GAP_CALLS_MAX = 5  # that count for this
 GAPS_MAX = 3  # that a call waits
@@ -56,7 +58,7 @@ class Gathering:
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._callers: dict[str, _Caller] = {}
+        self._callers: BoundedMap[str, _Caller] = BoundedMap(CALLERS_MAX)  # waiting calls of an evicted one have their timers
 
     async def join(self, token: str, size: int = 0) -> None:
         """Returns when a call of `size` bytes should go on."""
@@ -81,8 +83,6 @@ class Gathering:
         """Notes that a call has succeeded."""
         caller = self._callers.get(token)
         if caller is None:
-            if len(self._callers) >= CALLERS_MAX:
-                self._callers.clear()  # calls that wait have their timers
             caller = self._callers[token] = _Caller()
         now = self._loop.time()
         caller.due = caller.due + 1 if now < caller.due_until else 1

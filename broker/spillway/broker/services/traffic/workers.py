@@ -6,12 +6,12 @@ name counts as shared only after several such clashes. Its calls are then served
 """
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Callable, Sequence
 
 from spillway.broker.runtime.base.calls import Call
 from spillway.broker.services.traffic.received import Received
 from spillway.broker.services.traffic.settle import Lease
+from spillway.primitives.bounded_map import BoundedMap
 from spillway.v1.message_pb2 import ERROR_CODE_STALE_TOKEN
 from spillway.v1.queue_service_pb2 import OUTCOME_ACK, OUTCOME_EXTEND, OUTCOME_RETRY, OUTCOME_SKIP, Settlement
 
@@ -41,19 +41,16 @@ class Workers:
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
-        self._leases: OrderedDict[Lease, Held] = OrderedDict()  # also those that were taken back, as somebody may still settle them
-        self._messages = 0  # of these
+        # Also those that were taken back, as somebody may still settle them.
+        self._leases: BoundedMap[Lease, Held] = BoundedMap(MESSAGES_MAX, lambda _, held: len(held.sequences), self._forget)
         self._unsettled: dict[str, dict[Lease, Held]] = {}  # by session
-        self._clashes: OrderedDict[str, tuple[int, int]] = OrderedDict()  # by session: how many, and until when they count
+        self._clashes: BoundedMap[str, tuple[int, int]] = BoundedMap(NAMES_MAX)  # by session: how many, and until when they count
 
     def received(self, session: str, runs: list[Received]) -> None:
         """Notes what a worker gets."""
         for run in runs:
             lease = run.shard, run.token
-            self._leases[lease] = self._unsettled.setdefault(session, {})[lease] = Held(session, run)
-            self._messages += len(run.sequences)
-        while self._messages > MESSAGES_MAX:
-            self._forget(next(iter(self._leases)))
+            self._unsettled.setdefault(session, {})[lease] = self._leases[lease] = Held(session, run)
 
     def take_back(self, session: str) -> list[Settlement]:
         """Returns settlements for what a worker has left. They count an attempt, so a message that crashes its worker backs off."""
@@ -69,11 +66,11 @@ class Workers:
                 continue
             found[i] = held
             if one.outcome in (OUTCOME_ACK, OUTCOME_SKIP) and one.sequence < held.sequences[-1]:
-                left = [sequence for sequence in held.sequences if sequence > one.sequence]
-                self._messages -= len(held.sequences) - len(left)
-                held.sequences = left
+                del self._leases[lease]  # as its weight changes
+                held.sequences = [sequence for sequence in held.sequences if sequence > one.sequence]
+                self._leases[lease] = held
             elif one.outcome != OUTCOME_EXTEND:
-                self._forget(lease)
+                self._forget(lease, self._leases.pop(lease))
         return found
 
     def settled(self, call: Call, leases: dict[int, Held]) -> None:
@@ -89,20 +86,16 @@ class Workers:
     def clashed(self, session: str) -> None:
         """Notes that a call with a worker's name has got in the way of another."""
         now = self._now_ms()
-        count, until = self._clashes.pop(session, (0, 0))
+        count, until = self._clashes.get(session, (0, 0))
         count = count + 1 if now < until else 1
-        self._clashes[session] = count, now + (SHARED_MS if count >= CLASHES_MIN else CLASH_MS)
-        if len(self._clashes) > NAMES_MAX:
-            self._clashes.popitem(last=False)
+        self._clashes.put(session, (count, now + (SHARED_MS if count >= CLASHES_MIN else CLASH_MS)))
 
     def is_shared(self, session: str) -> bool:
         """Returns whether several loops use a name."""
         count, until = self._clashes.get(session, (0, 0))
         return count >= CLASHES_MIN and self._now_ms() < until
 
-    def _forget(self, lease: Lease) -> None:
-        held = self._leases.pop(lease)
-        self._messages -= len(held.sequences)
+    def _forget(self, lease: Lease, held: Held) -> None:
         unsettled = self._unsettled.get(held.session, {})
         if unsettled.pop(lease, None) is not None and not unsettled:
             del self._unsettled[held.session]

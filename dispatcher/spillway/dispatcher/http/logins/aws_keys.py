@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import NamedTuple, Protocol
+
+from spillway.primitives.bounded_map import BoundedMap
 
 NONE, ROLES, ALL = ACCESS = "none", "roles", "all"  # what targets may do with the dispatcher's identity
 RENEW_PART = 0.5  # of the credentials' lifetime, after which the next request has them renewed in the background
@@ -124,7 +125,7 @@ class Identities:
         self._clock = clock
         self._own = Identity(lambda own: aws.own(own.keys is not None and not own.valid), _Silence(), clock)
         self._sts = _Silence()
-        self._roles: OrderedDict[tuple[str, str, bool], Identity] = OrderedDict()
+        self._roles: BoundedMap[tuple[str, str, bool], Identity] = BoundedMap(ROLES_MAX, evicted=lambda _, role: role.cancel())
 
     def of(self, role_arn: str, external_id: str, trusted: bool) -> Identity:
         """Returns the identity that signs for a role, or for none. Raises NoKeys if it is not allowed.
@@ -139,10 +140,8 @@ class Identities:
 
         checked = not (trusted and self._access == ALL)
         key = role_arn, external_id, checked
-        role = self._roles[key] = self._roles.get(key) or Identity(partial(self._assume, *key), self._sts, self._clock)
-        self._roles.move_to_end(key)
-        if len(self._roles) > ROLES_MAX:
-            self._roles.popitem(last=False)[1].cancel()
+        role = self._roles.get(key) or Identity(partial(self._assume, *key), self._sts, self._clock)
+        self._roles.put(key, role)
         return role
 
     async def _assume(self, role_arn: str, external_id: str, checked: bool, role: Identity) -> Keys:

@@ -21,7 +21,7 @@ class Tokens:
     def __init__(self, clocks: Clocks, swap: Swap) -> None:
         self.refreshes = Refreshes(swap)
         self._clocks = clocks
-        self._known: Recent[Token] = Recent(TOKENS_MAX)
+        self._known: Recent[Token] = Recent(TOKENS_MAX, _forgotten)
         # Finds a forgotten one while its refresh runs. A second one for the login would take its lease over, and send a spent token.
         self._refreshed: WeakValueDictionary[object, RefreshedToken] = WeakValueDictionary()
 
@@ -36,12 +36,15 @@ class Tokens:
             return token
         token = (self._refreshed_token(key, Owner(target.destination, whose), configured) if configured
                  else JwtToken(self._clocks) if login.private_key else Token(self._clocks))
-        forgotten = self._known.add(Owner(target.destination, tenant if own.oauth2 or own.tls else None), key, token)
-        if isinstance(forgotten, RefreshedToken):
-            forgotten.wanted = False
+        self._known.add(Owner(target.destination, tenant if own.oauth2 or own.tls else None), key, token)
         return token
 
     def _refreshed_token(self, key: object, owner: Owner, configured: str) -> RefreshedToken:
         token = self._refreshed[key] = self._refreshed.get(key) or RefreshedToken(self._clocks, self.refreshes, owner, configured)
         token.wanted = True
         return token
+
+
+def _forgotten(token: Token) -> None:
+    if isinstance(token, RefreshedToken):
+        token.wanted = False

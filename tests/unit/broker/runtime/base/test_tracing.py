@@ -150,11 +150,15 @@ async def test_spans_are_limited_by_the_second(world: Traced, monkeypatch: pytes
     assert len(world.told()) == 10
 
 
-async def test_leases_that_are_remembered_are_limited(world: Traced, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("spillway.broker.runtime.replica.shard.LEASES_MAX", 5)
+    monkeypatch.setattr(tracing, "RETURNED_MAX", 3)
+
+
+async def test_leases_that_are_remembered_are_limited(small_limits: None, world: Traced) -> None:
     """The number of remembered leases is limited, and the oldest are forgotten first. A node that no longer leads a shard forgets all of
     that shard's."""
-    monkeypatch.setattr(tracing, "LEASES_MAX", 5)
-    monkeypatch.setattr(tracing, "RETURNED_MAX", 3)
     world.send(20)
     runs = await world.take(world.consumer(100))
     assert len(runs) == 20 and max(len(r.traced) for r in world.node.shards.values()) == 5
