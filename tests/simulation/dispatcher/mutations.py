@@ -23,9 +23,9 @@ from spillway.dispatcher.engine.courier import Courier
 from spillway.dispatcher.engine.culprits import Patience
 from spillway.dispatcher.engine.line import Line
 from spillway.dispatcher.engine.pace import Pace
-from spillway.dispatcher.fair_share import FREE_EACH
 from spillway.dispatcher.http.mapped import TenantMapping
 from spillway.dispatcher.ports import DELIVERED, Action, Outcome
+from spillway.primitives.fair_share import FREE_EACH
 
 from tests.simulation.dispatcher.scenes import AUTO, FAR_SECONDS, HANG, REFUSE, Event, Scene, Site, Spell, Tenant
 

@@ -12,8 +12,8 @@ from spillway.dispatcher.engine.line import Lease
 from spillway.dispatcher.engine.pace import STEP_SECONDS, Pace
 from spillway.dispatcher.engine.slots import Slots
 from spillway.dispatcher.engine.turns import Turns
-from spillway.dispatcher.fair_share import room
 from spillway.dispatcher.ports import PARKING, RELEASED, Action, Broker, Clocks, Leases, Run, Transport
+from spillway.primitives.fair_share import room
 
 if TYPE_CHECKING:
     from spillway.client.spans import Tracing

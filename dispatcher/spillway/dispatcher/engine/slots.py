@@ -18,7 +18,7 @@ from heapq import heapify, heappop, heappush
 from typing import NamedTuple
 
 from spillway.contract.limits import DEMAND_LEASES_MAX
-from spillway.dispatcher.fair_share import room
+from spillway.primitives.fair_share import room
 
 OUTDATED_MAX = 1024  # outdated places in the queue before it is tidied up
 

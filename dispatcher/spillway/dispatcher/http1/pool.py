@@ -16,7 +16,6 @@ import time
 from collections import OrderedDict
 from collections.abc import Callable
 
-from spillway.dispatcher.fair_share import room
 from spillway.dispatcher.http1.connection import Connection, Outbox
 from spillway.dispatcher.http1.pool_state import Pool
 from spillway.dispatcher.http1.proxy import Proxy
@@ -24,6 +23,7 @@ from spillway.dispatcher.http1.read_shares import Share, Shares
 from spillway.dispatcher.http1.resolver import Resolver
 from spillway.dispatcher.http1.timeouts import Ticks
 from spillway.dispatcher.http1.url import Origin
+from spillway.primitives.fair_share import room
 
 CONNECTIONS_MAX = 16_384  # even if more files are allowed: with TLS each may take 50 KiB
 FILES_RESERVED = 512  # for brokers, look-ups, logs, and sockets that are being closed

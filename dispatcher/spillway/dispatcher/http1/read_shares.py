@@ -16,13 +16,13 @@ from typing import NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
 from spillway.dispatcher.http1.timeouts import TICK_SECONDS, Ticks
+from spillway.primitives.fair_share import FREE_EACH, Ledger
 
 READ_BYTES = 8 << 10  # at a time, which bounds the work and the memory that one read can bring
 OWN_SECONDS = 0.0005  # of CPU time for each response; a usual one takes a twentieth of it
 CREDIT_SECONDS = 0.02  # that a receiver may owe before it waits
 LOOP_PART = 0.1  # of the time pays off what is owed, in equal parts for all receivers that owe
 MEMORY_BYTES = 256 << 20  # for responses longer than one read
-FREE_EACH = 8  # a receiver gets more memory while it holds less than an eighth of what is free
 WOKEN_MAX = 64  # connections of a receiver at a time
 
 
@@ -49,7 +49,7 @@ class Shares:
     def __init__(self, ticks: Ticks, cpu_time: Callable[[], float] = time.thread_time) -> None:
         self.cpu_time = cpu_time
         self.buffer = memoryview(bytearray(READ_BYTES))  # all connections read into it, one after the other
-        self.free_bytes = MEMORY_BYTES
+        self.memory = Ledger(MEMORY_BYTES)
         self._ticks = ticks
         self._known: WeakValueDictionary[Receiver, Share] = WeakValueDictionary()
         self._tended: dict[Share, None] = {}  # those that owe time or wait for memory
@@ -57,7 +57,7 @@ class Shares:
 
     def of(self, receiver: Receiver) -> Share:
         """Returns the share of a receiver."""
-        return self._known.setdefault(receiver, Share(self))
+        return self._known.setdefault(receiver, Share(self, receiver))
 
     def tend(self, share: Share) -> None:
         """Looks after a share at every tick, until it owes nothing and nobody waits for it."""
@@ -85,12 +85,12 @@ class Shares:
 class Share:
     """Counts what the responses of one receiver take."""
 
-    __slots__ = ("__weakref__", "_line", "_paid", "held_bytes", "owed", "paused", "shares")
+    __slots__ = ("__weakref__", "_line", "_paid", "_receiver", "owed", "paused", "shares")
 
-    def __init__(self, shares: Shares) -> None:
+    def __init__(self, shares: Shares, receiver: Receiver) -> None:
         self.shares = shares
+        self._receiver = receiver
         self.owed = 0.0  # seconds of CPU time
-        self.held_bytes = 0
         self.paused: OrderedDict[Reader, None] = OrderedDict()
         self._paid: asyncio.Event | None = None
         self._line: asyncio.Lock | None = None
@@ -122,18 +122,17 @@ class Share:
         return Meter(self, own_seconds)
 
     def reserve(self, size: int) -> bool:
-        """Takes memory if there is room. A response takes all that it may need at once, so that no two wait for each other."""
-        shares = self.shares
-        if size > shares.free_bytes or self.held_bytes * FREE_EACH >= shares.free_bytes:
+        """Takes memory while it holds less than an eighth of what is free. A response takes all that it may need at once, so that no two
+        wait for each other."""
+        memory = self.shares.memory
+        if size > memory.free or memory.held(self._receiver) * FREE_EACH >= memory.free:
             return False
-        self.held_bytes += size
-        shares.free_bytes -= size
+        memory.add(self._receiver, size)
         return True
 
     def release(self, size: int) -> None:
         """Gives memory back."""
-        self.held_bytes -= size
-        self.shares.free_bytes += size
+        self.shares.memory.give_back(self._receiver, size)
         self.wake()
 
     def pause(self, reader: Reader) -> None:

@@ -97,7 +97,7 @@ async def test_many_such_tenants_have_a_bound_together_and_ordinary_bodies_pass(
         for tenant in "wxyz":
             await world.flood(destination, tenant, 20)
     assert max(world.hanging.values()) < 4 * MIB and world.hanging.total() < 8 * MIB
-    world.shared.bodies.held = 8 * MIB  # as if countless others had taken the rest
+    world.shared.bodies.free = 0  # as if countless others had taken the rest
     for destination in "acd":
         assert (await world.deliver(destination, "well", *[SMALL] * 16))[0] == "ack"
 
@@ -112,7 +112,7 @@ async def test_a_bundle_sends_what_has_room_and_gives_back_the_rest(world):
 @pytest.mark.parametrize("end", ["delivered", "cancelled", "not extended", "target changed", "bug"])
 async def test_the_memory_comes_back_however_a_delivery_ends(world, monkeypatch, end):
     async def extend(run, seconds):
-        assert world.shared.bodies.held
+        assert world.shared.bodies.held("d")
         if end == "target changed":
             world.couriers["d"].change(world.channel("d"))
         elif end != "delivered":
@@ -120,7 +120,7 @@ async def test_the_memory_comes_back_however_a_delivery_ends(world, monkeypatch,
 
     monkeypatch.setattr(Run, "extend", extend)
     result, = await asyncio.gather(world.deliver("d", "well", BIG, BIG, seconds=1.0), return_exceptions=True)
-    assert not isinstance(result, AssertionError) and not world.shared.bodies.held
+    assert not isinstance(result, AssertionError) and world.shared.bodies.free == world.shared.bodies.total
 
 
 def test_the_largest_event_has_room_beside_a_tenant_that_has_all_it_can_get():

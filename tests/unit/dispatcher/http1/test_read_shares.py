@@ -86,7 +86,7 @@ async def test_long_responses_share_the_memory() -> None:
     for connection, _, _ in asked:
         arrive(connection, LONG)
     reading = sum(transport.reading for _, transport, _ in asked)
-    assert reading == 15 and world.shares.free_bytes > 0.88 * MEMORY_BYTES
+    assert reading == 15 and world.shares.memory.free > 0.88 * MEMORY_BYTES
 
     connection, transport, other = await world.ask("other")
     arrive(connection, LONG)
@@ -94,7 +94,7 @@ async def test_long_responses_share_the_memory() -> None:
     await end([other, asked[0][2]])
     assert asked[reading][1].reading and not asked[reading + 1][1].reading
     await end([one[2] for one in asked])
-    assert world.shares.free_bytes == MEMORY_BYTES and not asked[0][0].share.paused
+    assert world.shares.memory.free == MEMORY_BYTES and not asked[0][0].share.paused
 
 
 async def test_paused_response_times_out(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,6 +1,7 @@
 """Divides some memory of the server between customers, so that one who exceeds its part is refused, and not the others. Pure."""
 from __future__ import annotations
 
+from spillway.primitives.fair_share import Ledger
 from spillway.web.errors import Refusal
 
 SMALL_BYTES = 16 << 10  # such a request is let in when all is taken, so that consumers and the console go on
@@ -13,25 +14,18 @@ class Shares:
     """Counts bytes by token, and by tenant of a token."""
 
     def __init__(self, bytes_max: int) -> None:
-        self._bytes_max = bytes_max
-        self._total = 0
-        self._held: dict[str | Customer, int] = {}
+        self._ledger = Ledger(bytes_max)  # not its subclass, as a process with a dispatcher has it compiled
 
     def take(self, customer: Customer, size: int, whole: int) -> None:
         """Counts `size` bytes more of a request that then has `whole`. Raises Refusal, and counts nothing, if they do not fit."""
-        token, most = customer[0], self._bytes_max
-        own, of_token = self._held.get(customer, 0) + size, self._held.get(token, 0) + size
-        if own > most // TENANT_PART or (whole > SMALL_BYTES and token and of_token > most // TOKEN_PART):
+        token, ledger = customer[0], self._ledger
+        if (ledger.held(customer) + size > ledger.total // TENANT_PART
+                or (whole > SMALL_BYTES and token and ledger.held(token) + size > ledger.total // TOKEN_PART)):
             raise Refusal("RESOURCE_EXHAUSTED", "this token or tenant has too many requests in flight; wait for their responses")
-        if whole > SMALL_BYTES and self._total + size > most:
+        if whole > SMALL_BYTES and size > ledger.free:
             raise Refusal("UNAVAILABLE", "too many requests are in flight; retry")
-        if size:
-            self._held[customer], self._held[token] = own, of_token
-            self._total += size
+        ledger.add(customer, size)
 
     def give_back(self, customer: Customer, size: int) -> None:
         """Frees what was taken."""
-        self._total -= size
-        for key in (customer, customer[0]):
-            if left := self._held.pop(key, 0) - size:
-                self._held[key] = left
+        self._ledger.give_back(customer, size)

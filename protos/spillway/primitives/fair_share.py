@@ -1,0 +1,50 @@
+"""Shares out slots, memory and connections, so that those who hold on to theirs leave some to the others. Pure.
+
+Nobody gets more than half. Of the last quarter, somebody may take more only while it holds less than an eighth of what is free (dynamic
+thresholds, Choudhury and Hahne 1998).
+"""
+from __future__ import annotations
+
+from typing import Final
+
+FREE_EACH: Final = 8  # of the last quarter, somebody may take one more while this many are free for each that it holds
+
+
+def room(held: int, free: int, total: int) -> int:
+    """Returns how much more somebody may take of what all share, who holds some of it already."""
+    plenty = min(total // 2 - held, free - total // 4)
+    return max(max(0, plenty), (free - held * FREE_EACH + FREE_EACH) // (FREE_EACH + 1))  # compiled, three arguments are slow
+
+
+class Ledger:
+    """Counts who holds how much of some memory, on two levels: groups, such as destinations, and their members, such as tenants."""
+
+    def __init__(self, total: int) -> None:
+        self.total = total
+        self.free = total
+        self._held: dict[object, int] = {}
+
+    def held(self, holder: object) -> int:
+        """Returns what a group holds, or a pair of a group and a member."""
+        return self._held.get(holder, 0)
+
+    def take(self, member: tuple[object, object], size: int) -> bool:
+        """Reserves some bytes if a member has `room` for them, and returns whether it has. Groups share the whole, and members what their
+        group can get."""
+        of_group = self.held(member[0])
+        free = room(of_group, self.free, self.total)
+        if size > room(self.held(member), free, of_group + free):
+            return False
+        self.add(member, size)
+        return True
+
+    def add(self, member: tuple[object, object], size: int) -> None:
+        """Reserves some bytes, for a caller that has its own rule for how many fit."""
+        self.free -= size
+        for holder in (member, member[0]):
+            if held := self._held.pop(holder, 0) + size:
+                self._held[holder] = held
+
+    def give_back(self, member: tuple[object, object], size: int) -> None:
+        """Frees bytes that were reserved."""
+        self.add(member, -size)
