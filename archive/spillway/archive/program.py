@@ -2,10 +2,7 @@
 from __future__ import annotations
 
 import argparse
-import asyncio
-import gc
 import logging
-import signal
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from functools import partial
@@ -15,12 +12,11 @@ from spillway.archive.metrics import collect
 from spillway.archive.objects import Archive
 from spillway.client.errors import SpillwayError
 from spillway.client.files.policy_file import parse_duration
-from spillway.client.programs.connecting import Connection, add_arguments, connect, from_arguments
-from spillway.client.programs.contexts import ContextError
-from spillway.client.programs.exit_codes import EXIT_USAGE, exit_code_of
-from spillway.client.programs.monitoring import add_log_arguments, add_monitor_arguments, configure_logs, publish
-from spillway.client.programs.servers import event_loop
-from spillway.system.stores import Store, open_store
+from spillway.client.programs.connecting import add_arguments, connect, from_arguments
+from spillway.client.programs.exit_codes import exit_code_of
+from spillway.client.programs.monitoring import add_log_arguments, add_monitor_arguments, publish
+from spillway.client.programs.running import Failed, option_type, run_program, stop_on_signals
+from spillway.system.stores import open_store
 
 log = logging.getLogger("spillway.archive")
 
@@ -36,9 +32,9 @@ def parser() -> argparse.ArgumentParser:
         description="Writes the messages of a destination to an object store, as compressed JSON lines. Any number of archivers may run; "
                     "they share the work.")
     out.add_argument("destination", metavar="DESTINATION", type=_name, help="the destination to archive; make it --unordered")
-    out.add_argument("store", metavar="STORE", type=_store, nargs="?", default=STORE,
+    out.add_argument("store", metavar="STORE", type=option_type(open_store), nargs="?", default=STORE,
                      help="s3://BUCKET/PREFIX, gs://..., az://..., or a directory (default: ./%(default)s)")
-    out.add_argument("--every", metavar="DURATION", type=_every, default=EVERY_SECONDS,
+    out.add_argument("--every", metavar="DURATION", type=option_type(_every), default=EVERY_SECONDS,
                      help="write events at this age, unless they fill an object sooner (default: 60s)")
     out.add_argument("--name", default="", help="display name of this archiver")
     add_arguments(out)
@@ -53,50 +49,26 @@ def _name(text: str) -> str:
     return text
 
 
-def _store(url: str) -> Store:
-    try:
-        return open_store(url)
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(str(error)) from None
-
-
 def _every(text: str) -> float:
+    if not EVERY_SECONDS_MIN <= (seconds := parse_duration(text)) <= EVERY_SECONDS_MAX:
+        raise ValueError(f"is {text}; it must be 100ms to 15m")
+    return seconds
+
+
+async def archive(options: argparse.Namespace) -> None:
+    """Archives until SIGTERM or SIGINT."""
+    connection = from_arguments(options)
     try:
-        if EVERY_SECONDS_MIN <= (seconds := parse_duration(text)) <= EVERY_SECONDS_MAX:
-            return seconds
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(str(error)) from None
-    raise argparse.ArgumentTypeError(f"is {text}; it must be 100ms to 15m")
-
-
-async def archive(connection: Connection, options: argparse.Namespace) -> None:
-    """Archives until SIGTERM or SIGINT. Raises SpillwayError."""
-    async with AsyncExitStack() as stack, connect(connection) as client:
-        archiver = Archiver(client, options.destination, Archive(options.store), options.every, options.name)
-        loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGINT):  # until the very end, so that a second signal cuts nothing short
-            loop.add_signal_handler(number, archiver.stop)
-            stack.callback(loop.remove_signal_handler, number)
-        await publish(stack, options, "spillway-archiver", archiver.unready, partial(collect, archiver), options.name)
-        log.info("archives %r of %s in %s", options.destination, ", ".join(connection.address), options.store.url)
-        await archiver.run()
+        async with AsyncExitStack() as stack, connect(connection) as client:
+            archiver = Archiver(client, options.destination, Archive(options.store), options.every, options.name)
+            stop_on_signals(stack, archiver.stop)
+            await publish(stack, options, "spillway-archiver", archiver.unready, partial(collect, archiver), options.name)
+            log.info("archives %r of %s in %s", options.destination, ", ".join(connection.address), options.store.url)
+            await archiver.run()
+    except SpillwayError as error:
+        raise Failed(f"cannot archive {options.destination!r}: {error}", exit_code_of(error)) from None
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs the archiver and returns the exit code, which is 0 after a signal. Waits for a cluster or a store that cannot be reached."""
-    options = parser().parse_args(argv)
-    configure_logs(options)
-    try:
-        connection = from_arguments(options)
-    except ContextError as error:
-        log.error("%s", error)
-        return EXIT_USAGE
-    gc.set_threshold(GC_OBJECTS)
-    gc.freeze()  # the modules, which every full collection would go through
-    try:
-        with asyncio.Runner(loop_factory=event_loop) as runner:
-            runner.run(archive(connection, options))
-    except SpillwayError as error:
-        log.error("cannot archive %r: %s", options.destination, error)
-        return exit_code_of(error)
-    return 0
+    return run_program(parser(), argv, archive, log.error, GC_OBJECTS)

@@ -3,10 +3,8 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import gc
 import logging
 import os
-import signal
 import socket
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
@@ -15,9 +13,9 @@ from typing import TYPE_CHECKING
 
 from spillway.client.errors import InvalidArgument, SpillwayError
 from spillway.client.programs.connecting import Connection, add_arguments, connect, from_arguments
-from spillway.client.programs.contexts import ContextError
-from spillway.client.programs.monitoring import add_log_arguments, add_monitor_arguments, configure_logs
-from spillway.client.programs.servers import READY, event_loop, serve_pages
+from spillway.client.programs.monitoring import add_log_arguments, add_monitor_arguments
+from spillway.client.programs.running import Failed, option_type, run_program, stop_on_signals
+from spillway.client.programs.servers import READY, serve_pages
 from spillway.client.tracing import tracing
 from spillway.dispatcher.broker import ClientBroker
 from spillway.dispatcher.dispatcher import GRACE_SECONDS, Dispatcher
@@ -37,7 +35,6 @@ if TYPE_CHECKING:
 log = logging.getLogger("spillway.dispatcher")
 
 GC_OBJECTS = 100_000  # new ones before a collection; a burst of requests makes many, and leaves no cycles
-EXIT_USAGE = 2  # as for all commands of `spillway`
 
 
 def parser() -> argparse.ArgumentParser:
@@ -59,7 +56,7 @@ def parser() -> argparse.ArgumentParser:
     out.add_argument("--aws-access", type=_aws_access, metavar="{none,roles,all}", default=os.environ.get("SPILLWAY_AWS_ACCESS") or NONE,
                      help="let HTTP targets use this process's AWS identity: to assume roles, or also to sign with it (default: "
                           "%(default)s; env var: SPILLWAY_AWS_ACCESS)")
-    out.add_argument("--egress-proxy", type=_proxy, metavar="URL", default=os.environ.get("SPILLWAY_EGRESS_PROXY") or None,
+    out.add_argument("--egress-proxy", type=option_type(Proxy), metavar="URL", default=os.environ.get("SPILLWAY_EGRESS_PROXY") or None,
                      help="send all requests through this proxy, http://[user:password@]host:port (env var: SPILLWAY_EGRESS_PROXY)")
     out.add_argument("--status-port", type=int, metavar="PORT",
                      help="serve GET /status as JSON on this port of 127.0.0.1; 0 picks a free port and logs it")
@@ -72,13 +69,6 @@ def _aws_access(text: str) -> str:
     if text not in ACCESS:  # `choices` would not check the environment variable
         raise argparse.ArgumentTypeError(f"must be one of {', '.join(ACCESS)}")
     return text
-
-
-def _proxy(url: str) -> Proxy:
-    try:
-        return Proxy(url)
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(str(error)) from None
 
 
 async def dispatch(connection: Connection, patterns: Sequence[str], name: str, grace_seconds: float,
@@ -100,10 +90,7 @@ async def dispatch(connection: Connection, patterns: Sequence[str], name: str, g
         dispatcher = Dispatcher(ClientBroker(client, name), patterns, grace_seconds,
                                 tracing=None if provider is None else tracing(provider), proxy=proxy, secrets_dir=secrets_dir,
                                 seal_keys=seal_keys, aws_access=aws_access)
-        loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGINT):  # until the very end, so that a second signal cuts nothing short
-            loop.add_signal_handler(number, dispatcher.stop)
-            stack.callback(loop.remove_signal_handler, number)
+        stop_on_signals(stack, dispatcher.stop)
 
         async def collected() -> list[Family]:
             return await collect(dispatcher.destinations, dispatcher.reachable)
@@ -137,38 +124,28 @@ async def _send_rest(provider: TracerProvider, push: MetricsPush, pushing: async
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs the dispatcher and returns the exit code: 0 after a signal, 2 for options that cannot be used and for ports that are taken.
     Waits for a cluster that cannot be reached."""
-    options = parser().parse_args(argv)
-    configure_logs(options)
+    return run_program(parser(), argv, _start, log.error, GC_OBJECTS)
+
+
+async def _start(options: argparse.Namespace) -> None:
     if options.secrets_dir is not None and not options.secrets_dir.is_dir():
-        log.error("--secrets-dir: %s is not a directory", options.secrets_dir)
-        return EXIT_USAGE
+        raise Failed(f"--secrets-dir: {options.secrets_dir} is not a directory")
     if options.seal_keys is not None:
         from spillway.contract.http.seal_keys import PrivateKeys
 
         try:
             log.info("opens secrets that are sealed with key %s", " or ".join(PrivateKeys(options.seal_keys).public))
         except ValueError as error:
-            log.error("--seal-keys: %s", error)
-            return EXIT_USAGE
+            raise Failed(f"--seal-keys: {error}") from None
     if (ca_file := os.environ.get("SSL_CERT_FILE")) and not os.access(ca_file, os.R_OK):
         log.warning("SSL_CERT_FILE: %s cannot be read, so its CAs are not trusted", ca_file)  # OpenSSL says nothing
+    connection = from_arguments(options)
     try:
-        connection = from_arguments(options)
-    except ContextError as error:
-        log.error("%s", error)
-        return EXIT_USAGE
-    gc.set_threshold(GC_OBJECTS)
-    gc.freeze()  # the modules, which every full collection would go through
-    try:
-        with asyncio.Runner(loop_factory=event_loop) as runner:
-            runner.run(dispatch(connection, options.destination, options.name, options.grace_seconds, options.status_port,
-                                options.metrics_listen, options.otlp_endpoint, options.probe_listen, options.egress_proxy,
-                                options.secrets_dir, options.seal_keys, options.aws_access))
-    except SpillwayError as e:
-        log.error("cannot dispatch from %s: %s", ", ".join(connection.address), e)
-        return EXIT_USAGE
-    except (OSError, OverflowError) as e:
-        log.error("cannot serve the status on port %s, metrics on %s, or probes on %s: %s", options.status_port,
-                  options.metrics_listen or "-", options.probe_listen or "-", e)
-        return EXIT_USAGE
-    return 0
+        await dispatch(connection, options.destination, options.name, options.grace_seconds, options.status_port, options.metrics_listen,
+                       options.otlp_endpoint, options.probe_listen, options.egress_proxy, options.secrets_dir, options.seal_keys,
+                       options.aws_access)
+    except SpillwayError as error:
+        raise Failed(f"cannot dispatch from {', '.join(connection.address)}: {error}") from None
+    except (OSError, OverflowError) as error:
+        raise Failed(f"cannot serve the status on port {options.status_port}, metrics on {options.metrics_listen or '-'}, or probes on "
+                     f"{options.probe_listen or '-'}: {error}") from None

@@ -3,24 +3,20 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import gc
 import logging
 import os
-import signal
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 
-from spillway.client.errors import SpillwayError
-from spillway.client.programs.connecting import Connection, add_arguments, connect, from_arguments
-from spillway.client.programs.contexts import ContextError
-from spillway.client.programs.exit_codes import EXIT_FAILED, EXIT_USAGE, exit_code_of
-from spillway.client.programs.monitoring import add_log_arguments, add_monitor_arguments, configure_logs, publish
-from spillway.client.programs.servers import event_loop
+from spillway.client.programs.connecting import add_arguments, connect, from_arguments
+from spillway.client.programs.exit_codes import EXIT_FAILED
+from spillway.client.programs.monitoring import add_log_arguments, add_monitor_arguments, publish
+from spillway.client.programs.running import Failed, option_type, run_program, stop_on_signals
 from spillway.ingest.destinations import overflow_of
 from spillway.ingest.ingester import Ingester
 from spillway.ingest.kafka_settings import KafkaSettings
-from spillway.ingest.records import SOURCES, Rules, Source, source_of
+from spillway.ingest.records import SOURCES, Rules, source_of
 
 log = logging.getLogger("spillway.ingest")
 
@@ -44,36 +40,31 @@ def parser() -> argparse.ArgumentParser:
                      help="topic to read, or a regular expression that begins with ^; repeatable")
     out.add_argument("--group", metavar="NAME", required=True, help="Kafka's consumer group")
     out.add_argument("--to", metavar="NAME", required=True, help="destination, or source of a route")
-    out.add_argument("--tenant-from", type=_source, metavar="WHERE", action="append", default=[],
+    out.add_argument("--tenant-from", type=option_type(source_of), metavar="WHERE", action="append", default=[],
                      help=f"{SOURCES}; repeat it for fallbacks (default: no tenant)")
-    out.add_argument("--key-from", type=_source, metavar="WHERE", action="append", default=[],
+    out.add_argument("--key-from", type=option_type(source_of), metavar="WHERE", action="append", default=[],
                      help="the same for the ordering key (default: key)")
     add_monitor_arguments(out)
     add_log_arguments(out)
     return out
 
 
-def _source(text: str) -> Source:
+async def ingest(options: argparse.Namespace) -> None:
+    """Ingests until SIGTERM or SIGINT."""
     try:
-        return source_of(text)
+        settings = KafkaSettings(options.kafka_config, options.brokers, options.group)
+        connection = from_arguments(options)
     except ValueError as error:
-        raise argparse.ArgumentTypeError(str(error)) from None
-
-
-async def ingest(connection: Connection, settings: KafkaSettings, options: argparse.Namespace) -> None:
-    """Ingests until SIGTERM or SIGINT. Raises SpillwayError if it cannot go on."""
+        raise Failed(error) from None
     rules = Rules(options.to, overflow_of(options.group, options.to), options.tenant_from, options.key_from or [source_of("key")])
     async with AsyncExitStack() as stack, connect(connection) as client:
         ingester = Ingester(client, settings, options.topic, rules)
-        loop = asyncio.get_running_loop()
 
         def stop() -> None:
             ingester.stopping = True
-            loop.call_later(GRACE_SECONDS, _give_up)
+            asyncio.get_running_loop().call_later(GRACE_SECONDS, _give_up)
 
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, stop)
-            stack.callback(loop.remove_signal_handler, number)
+        stop_on_signals(stack, stop)
         await publish(stack, options, "spillway-ingest", ingester.unready, ingester.collect)
         await ingester.run()
 
@@ -87,20 +78,4 @@ def _give_up() -> None:
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs the program and returns the exit code, which is 0 after a signal. Waits for a cluster or a Kafka that cannot be reached."""
-    options = parser().parse_args(argv)
-    configure_logs(options)
-    try:
-        settings = KafkaSettings(options.kafka_config, options.brokers, options.group)
-        connection = from_arguments(options)
-    except (ValueError, ContextError) as error:
-        log.error("%s", error)
-        return EXIT_USAGE
-    gc.set_threshold(GC_OBJECTS)
-    gc.freeze()  # the modules, which every full collection would go through
-    try:
-        with asyncio.Runner(loop_factory=event_loop) as runner:
-            runner.run(ingest(connection, settings, options))
-    except SpillwayError as error:
-        log.error("%s", error)
-        return exit_code_of(error)
-    return 0
+    return run_program(parser(), argv, ingest, log.error, GC_OBJECTS)

@@ -12,10 +12,11 @@ import pytest
 from spillway.client import Destination, HttpTarget
 from spillway.client.programs.connecting import from_arguments
 from spillway.client.programs.contexts import Contexts, default_path
+from spillway.client.programs.exit_codes import EXIT_USAGE
 from spillway.dispatcher import main
 from spillway.dispatcher.broker import ClientBroker
 from spillway.dispatcher.ports import Target
-from spillway.dispatcher.program import EXIT_USAGE, parser
+from spillway.dispatcher.program import parser
 
 SECRET = "whsec_" + "QUFB" * 8
 

@@ -3,15 +3,13 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import gc
 import logging
 import os
 import resource
-import signal
 import ssl
 import sys
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 
 from aiohttp import web
@@ -21,10 +19,9 @@ from spillway.client.net.addresses import is_loopback
 from spillway.client.net.connection import Channels
 from spillway.client.net.security import Security
 from spillway.client.programs.connecting import add_arguments, from_arguments
-from spillway.client.programs.contexts import ContextError
-from spillway.client.programs.exit_codes import EXIT_USAGE
-from spillway.client.programs.monitoring import add_log_arguments, configure_logs
-from spillway.client.programs.servers import event_loop, host_and_port
+from spillway.client.programs.monitoring import add_log_arguments
+from spillway.client.programs.running import Failed, run_program, stop_on_signals
+from spillway.client.programs.servers import host_and_port
 from spillway.system.listening import bound_host
 from spillway.web import portal
 from spillway.web.application import STOP, application
@@ -39,6 +36,7 @@ log = logging.getLogger("spillway.web")
 LISTEN = "127.0.0.1:8070"
 GRACE_SECONDS = 10.0  # for requests under way at the end
 CLOSE_SECONDS = 0.25  # after that; aiohttp waits up to twice as long
+GC_OBJECTS = 20_000  # new ones before a collection; requests leave few cycles
 
 
 def parser() -> argparse.ArgumentParser:
@@ -78,12 +76,8 @@ def _up_to(most: float) -> Callable[[str], float]:
     return number
 
 
-async def serve(options: argparse.Namespace) -> None:
-    """Serves until SIGTERM or SIGINT. Raises InvalidArgument, ContextError, and OSError if it cannot listen."""
-    stopped = asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, stopped.set)
-
+async def serve(options: argparse.Namespace, stopped: asyncio.Event) -> None:
+    """Serves until `stopped` is set. Raises InvalidArgument, ContextError, and OSError if it cannot listen."""
     host, port = host_and_port(options.listen)
     tls, connection = _tls(options), from_arguments(options)
     public = (options.behind_proxy or not is_loopback(options.listen)) and not options.allow_insecure
@@ -144,20 +138,17 @@ def _is_our_fault(record: logging.LogRecord) -> bool:
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs the server, and returns the exit code. Waits for a cluster that cannot be reached."""
-    options = parser().parse_args(argv)
-    configure_logs(options)
+    return run_program(parser(), argv, _start, lambda why: print(f"spillway web: {why}", file=sys.stderr), GC_OBJECTS)
+
+
+async def _start(options: argparse.Namespace) -> None:
     logging.getLogger("aiohttp.server").addFilter(_is_our_fault)
     with suppress(ValueError, OSError):  # each connection is a file
         most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    gc.set_threshold(20_000)  # requests leave few cycles
-    try:
-        with asyncio.Runner(loop_factory=event_loop) as runner:
-            runner.run(serve(options))
-    except (InvalidArgument, ContextError) as error:
-        print(f"spillway web: {error}", file=sys.stderr)
-        return EXIT_USAGE
-    except OSError as error:
-        print(f"spillway web: cannot listen: {error.strerror or error}; set --listen or SPILLWAY_WEB_LISTEN", file=sys.stderr)
-        return EXIT_USAGE
-    return 0
+    async with AsyncExitStack() as stack:
+        stop_on_signals(stack, (stopped := asyncio.Event()).set)
+        try:
+            await serve(options, stopped)
+        except OSError as error:
+            raise Failed(f"cannot listen: {error.strerror or error}; set --listen or SPILLWAY_WEB_LISTEN") from None
