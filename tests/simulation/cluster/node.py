@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -598,7 +597,7 @@ def underneath(world: World) -> Iterator[None]:
         if not options.shared_names:  # so many faults can make a name look shared, and its leases would then last beyond the run
             stack.enter_context(patch.object(workers, "CLASHES_MIN", 1 << 30))
         # Compiling a filter counts as work once in a process, so an earlier seed would change this one's times.
-        stack.enter_context(patch.multiple(filters.compile_filter.__self__, _filters=OrderedDict(), _room=filters.COMPILED_BYTES_MAX))
+        stack.enter_context(patch.object(filters.compile_filter.__self__, "_filters", filters.FilterCache(filters.COMPILED_BYTES_MAX)._filters))
         stack.enter_context(patch.object(host_module, "INLINE_SYNC_BYTES", 0))
         stack.enter_context(patch.object(upkeep, "TICK_SECONDS", 0.04))
         stack.enter_context(patch.object(upkeep, "CHECKPOINT_SECONDS", options.checkpoint_seconds))
