@@ -271,7 +271,7 @@ class App:
         self.peer_server.add_generic_rpc_handlers((forwarded.handler(), forwarded.forward_handler()))
         admin_service(self.node, peer=True).add_to(self.peer_server)
         add_ClusterServiceServicer_to_server(cluster_service(self.node, peer=True), self.peer_server)
-        add_SettingsServiceServicer_to_server(SettingsService(self.node.settings, self.node.subscribed, self.node.meta), self.peer_server)
+        add_SettingsServiceServicer_to_server(SettingsService(self.node.settings.promises, self.node.meta), self.peer_server)
         add_ErasureServiceServicer_to_server(ErasureService(self.node.erasure_steps, self.node.erasure_feed, self.node.meta),
                                              self.peer_server)
         add_MoveServiceServicer_to_server(MoveService(self.node.move_steps, self.node.meta), self.peer_server)

@@ -59,7 +59,7 @@ from spillway.broker.services.traffic.trial import Trial
 def intake_of(node: Node, peer: bool = False) -> Intake:
     """Returns the part that takes in Produce requests."""
     return Intake(node.context, node.shards, node.reroute, MetaLeader(node.meta, node.leaders, node.links, peer), node.budgets,
-                  node.disk_share, node.disk, node.load, node.subscribed)
+                  node.disk_share, node.disk, node.load, node.settings)
 
 
 def queue_service(node: Node, peer: bool = False, audit: Audit | None = None) -> QueueService:
@@ -98,7 +98,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
     stats = Stats(leader, shards, scheduler, gates, now_ms)
     destination_list = DestinationList(node.meta, shards, stats, scheduler, gates, now_ms)
     explain = explain_of(node, peer)
-    store = TenantStore(node.context, leader, shards, node.settings, node.subscribed)
+    store = TenantStore(node.context, leader, shards, node.settings)
     tenants = Tenants(leader, shards, store)
     sealer = Sealer(node.context.config.seal_public_key, node.meta.require,
                     AwsRoles(lambda: node.meta.directory, node.context.config.aws_principal))
@@ -114,7 +114,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         OperatedGates(leader, shards, gates, now_ms), Routes(leader, tenants.exist, node.mover), Tokens(leader, now_ms), tenants,
         TenantChanges(leader, shards, store, sealer, node.mapping_checks), Attempts(leader, shards, now_ms), LoginStates(leader, shards),
         Histories(node.context, leader, node.shards, node.history_upkeep, node.members, node.links),
-        Replay(node.context, leader, shards, node.disk, node.budgets, node.subscribed), Search(node.context, leader, shards, explain),
+        Replay(node.context, leader, shards, node.disk, node.budgets, node.settings), Search(node.context, leader, shards, explain),
         TenantOverview(node.meta, shards, explain, gates, now_ms), DeadLetterSummary(leader, shards),
         Trial(leader, Sending(intake_of(node), node.context.config.shards), tenants.GetTenant, now_ms),
         DryRun(leader, sealer, node.context.config.payload_bytes_max, node.mapping_checks))
@@ -132,7 +132,7 @@ def incident_service(node: Node) -> IncidentService:
     context, (leader, shards) = node.context, _leaders(node, False)
     failing = FailingTenants(context, node.shards, node.gates, node.settings)
     notices = Notices(context, node.meta, intake_of(node).ingest, explain_of(node).for_event)
-    store = TenantStore(context, leader, shards, node.settings, node.subscribed)
+    store = TenantStore(context, leader, shards, node.settings)
     return IncidentService(
         failing, IncidentEvents(context, node.meta, node.shards, node.links, failing, notices),
         TenantWatch(context, node.meta, node.shards, node.scheduler, node.links, failing, notices, store,

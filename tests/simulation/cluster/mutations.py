@@ -23,7 +23,7 @@ from spillway.broker.runtime.leasing.granting import Granting
 from spillway.broker.runtime.peers.copies import CopyRequest
 from spillway.broker.runtime.peers.lease_proxy import LeaseProxy
 from spillway.broker.runtime.peers.reroute import Reroute
-from spillway.broker.runtime.peers.subscription_cache import SubscriptionCache
+from spillway.broker.runtime.peers.settings_promises import Promises
 from spillway.broker.runtime.peers.tenant_cache import TenantCache
 from spillway.broker.runtime.replica import shard as shard_module
 from spillway.broker.runtime.replica.erasing import Erasing
@@ -227,9 +227,9 @@ def _let_in() -> Any:
 
 def _confirm_at_once() -> Any:
     """A switch is confirmed while other processes still rely on what they have cached."""
-    async def outlast(self: SubscriptionCache, shard: Any) -> None:
+    async def outlast(self: Promises, shard: Any) -> None:
         pass
-    return patch.object(SubscriptionCache, "outlast", outlast)
+    return patch.object(Promises, "outlast", outlast)
 
 
 def _replay_again() -> Any:

@@ -356,7 +356,7 @@ class SimNode:
         peers.add_generic_rpc_handlers((forwarded.handler(), forwarded.forward_handler()))
         admin_service(node, peer=True).add_to(peers)
         add_ClusterServiceServicer_to_server(cluster_service(node, peer=True), peers)
-        add_SettingsServiceServicer_to_server(SettingsService(node.settings, node.subscribed, node.meta), peers)
+        add_SettingsServiceServicer_to_server(SettingsService(node.settings.promises, node.meta), peers)
         add_MoveServiceServicer_to_server(MoveService(node.move_steps, node.meta), peers)
         add_ErasureServiceServicer_to_server(ErasureService(node.erasure_steps, node.erasure_feed, node.meta), peers)
         add_ShareServiceServicer_to_server(ShareService(node.reports), peers)
@@ -597,7 +597,8 @@ def underneath(world: World) -> Iterator[None]:
         if not options.shared_names:  # so many faults can make a name look shared, and its leases would then last beyond the run
             stack.enter_context(patch.object(workers, "CLASHES_MIN", 1 << 30))
         # Compiling a filter counts as work once in a process, so an earlier seed would change this one's times.
-        stack.enter_context(patch.object(filters.compile_filter.__self__, "_filters", filters.FilterCache(filters.COMPILED_BYTES_MAX)._filters))
+        empty = filters.FilterCache(filters.COMPILED_BYTES_MAX)._filters
+        stack.enter_context(patch.object(filters.compile_filter.__self__, "_filters", empty))
         stack.enter_context(patch.object(host_module, "INLINE_SYNC_BYTES", 0))
         stack.enter_context(patch.object(upkeep, "TICK_SECONDS", 0.04))
         stack.enter_context(patch.object(upkeep, "CHECKPOINT_SECONDS", options.checkpoint_seconds))

@@ -55,7 +55,6 @@ from spillway.broker.runtime.peers.links import Links
 from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.peers.node_status import NodeStatus
 from spillway.broker.runtime.peers.reroute import Reroute
-from spillway.broker.runtime.peers.subscription_cache import SubscriptionCache
 from spillway.broker.runtime.peers.tenant_cache import TenantCache
 from spillway.broker.runtime.replica.checkpoints import Checkpoints
 from spillway.broker.runtime.replica.gates import Gates
@@ -125,8 +124,7 @@ class Node:
                                     lambda: self.on_demand.has_old_dispatchers(), unscheduled)
 
         # Leases, budgets, and what nodes tell each other of them
-        self.settings = scheduler.settings = TenantCache(context, shards, scheduler, gates, leaders, links)
-        self.subscribed = SubscriptionCache(context, shards, members, leaders, links)
+        self.settings = scheduler.settings = TenantCache(context, shards, scheduler, gates, members, leaders, links)
         self.on_demand = OnDemand(scheduler, meta.get, self._demanded)
         self.granting = Granting(context, scheduler, shards, unscheduled, self.timers, gates, self.on_demand, linger, self.releasing)
         self.network = Network(members, links, self.reroute, scheduler)
@@ -149,7 +147,7 @@ class Node:
         self.joining = Joining(context, meta, host, members, presence, self.levels, self.placement, leaders, links, self.status)
         self.balance = Balance(context, meta, members, presence, self.levels, self.placement, self.joining, shards)
         self.backups = Backups(context, store, meta, shards)
-        self.erasure_steps = Steps(context, meta, shards, gates, leaders, links, self.subscribed)
+        self.erasure_steps = Steps(context, meta, shards, gates, leaders, links, self.settings.promises)
         self.erasures = Driver(context, shards, self.erasure_steps)
         self.erasure_feed = Feed(context, host, shards, members, leaders, links)
         self.move_steps = MoveSteps(context, shards, leaders, links)
@@ -221,7 +219,7 @@ class Node:
         self.disk.look()
         self.freshness.start()
         for one in (self.upkeep.tick(), self.upkeep.run(), self.backlog_sizes.watch_ages(self.context.idle_timer), self.reports.run(),
-                    self.balance.run(), self.settings.run(), self.subscribed.run(), self.freshness.run(), self.erasures.run(),
+                    self.balance.run(), self.settings.run(), self.freshness.run(), self.erasures.run(),
                     self.scrubber.run(), self.history_upkeep.run(), self.id_indexes.run(), self.mover.run()):
             self._go(one)
 

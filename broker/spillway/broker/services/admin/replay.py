@@ -26,7 +26,7 @@ from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.disk import Disk
 from spillway.broker.runtime.limits.budgets import Budgets
 from spillway.broker.runtime.peers.leaders import WAIT_SECONDS
-from spillway.broker.runtime.peers.subscription_cache import SubscriptionCache
+from spillway.broker.runtime.peers.tenant_cache import TenantCache
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.auth.quotas import current_quota
 from spillway.broker.services.diagnosis.tenant_search import STEP_BYTES, count_rows
@@ -54,13 +54,13 @@ class Replay:
     """Handles the call."""
 
     def __init__(self, context: Context, leader: MetaLeader, shards: ShardLeaders, disk: Disk, budgets: Budgets,
-                 subscribed: SubscriptionCache) -> None:
+                 settings: TenantCache) -> None:
         self._context = context
         self._leader = leader
         self._shards = shards
         self._disk = disk
         self._budgets = budgets
-        self._subscribed = subscribed
+        self._settings = settings
 
     async def ReplayMessages(self, request: pb.ReplayMessagesRequest, context: Any) -> pb.ReplayMessagesResponse:
         """See admin_service.proto."""
@@ -195,7 +195,7 @@ class Replay:
         """Returns the filters of the further endpoint's subscriptions; "" takes everything. Raises Unavailable."""
         subjects = {f"{route.source}\0{request.tenant}".encode() for route in self._leader.meta.directory.routes.values()
                     if any(one.destination == request.destination and one.by_subscription for one in route.targets)}
-        await (reading := self._subscribed.read(subjects)).wait(WAIT_SECONDS)
+        await (reading := self._settings.read(subjects)).wait(WAIT_SECONDS)
         found = [settings for subject in sorted(subjects) if (settings := reading.settings(subject)) is not None]
         if len(found) < len(subjects):
             raise Unavailable("the tenant's subscriptions cannot be read now; retry")

@@ -12,7 +12,6 @@ from spillway.broker.core.rows import decode_settings, encode_settings
 from spillway.broker.core.tenant_settings import UNSET, TenantSettings
 from spillway.broker.errors import RequestError, Unavailable
 from spillway.broker.runtime.base.context import Context
-from spillway.broker.runtime.peers.subscription_cache import SubscriptionCache
 from spillway.broker.runtime.peers.tenant_cache import TenantCache
 from spillway.broker.services.rpc.fields import check_name
 from spillway.broker.services.rpc.meta_leader import MetaLeader
@@ -33,13 +32,11 @@ Change = Callable[[TenantSettings | None], TenantSettings | None]
 class TenantStore:
     """Finds the leaders, and makes the changes where this node leads."""
 
-    def __init__(self, context: Context, leader: MetaLeader, shards: ShardLeaders, known: TenantCache,
-                 subscribed: SubscriptionCache) -> None:
+    def __init__(self, context: Context, leader: MetaLeader, shards: ShardLeaders, known: TenantCache) -> None:
         self._context = context
         self._leader = leader
         self._shards = shards
         self._known = known
-        self._subscribed = subscribed
 
     async def add_traits(self, traits: Mapping[str, int]) -> None:
         """Makes all nodes look for settings of these kinds, by destination. This comes before the first are stored, so a crash cannot leave
@@ -99,7 +96,7 @@ class TenantStore:
             await stored
             self._known.changed(number)
         if subscriptions:  # even if nothing changed: this may be a retry of a call that did not finish waiting
-            await self._subscribed.outlast(shard)
+            await self._known.promises.outlast(shard)
         return list(rows.values())
 
     async def in_slices(self, steps: Iterator[None]) -> None:

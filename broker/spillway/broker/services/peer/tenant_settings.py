@@ -5,8 +5,7 @@ from typing import Any
 
 from spillway.broker.core.tenant_settings import ALL_TRAITS
 from spillway.broker.runtime.base.meta_group import MetaRuntime
-from spillway.broker.runtime.peers.subscription_cache import SubscriptionCache
-from spillway.broker.runtime.peers.tenant_cache import TenantCache
+from spillway.broker.runtime.peers.settings_promises import Promises
 from spillway.broker.services.rpc.fields import check_destination, count
 from spillway.broker.services.rpc.status import guard
 from spillway.contract.limits import SHARDS_MAX
@@ -17,16 +16,15 @@ from spillway.peer.v1.settings_service_pb2_grpc import SettingsServiceServicer
 class SettingsService(SettingsServiceServicer):
     """Handles the calls."""
 
-    def __init__(self, known: TenantCache, subscribed: SubscriptionCache, meta: MetaRuntime) -> None:
-        self._known = known
-        self._subscribed = subscribed
+    def __init__(self, promises: Promises, meta: MetaRuntime) -> None:
+        self._promises = promises
         self._meta = meta
         guard(self, "ReadSettings", "AddTraits")
 
     async def ReadSettings(self, request: pb.ReadSettingsRequest, context: Any) -> pb.ReadSettingsResponse:
         """See settings_service.proto."""
         count("shards", sum(max(1, len(one.subjects)) for one in request.shards), SHARDS_MAX)
-        return await self._subscribed.answer(request) if request.promise else self._known.answer(request)
+        return await self._promises.answer(request)
 
     async def AddTraits(self, request: pb.AddTraitsRequest, context: Any) -> pb.AddTraitsResponse:
         """See settings_service.proto."""

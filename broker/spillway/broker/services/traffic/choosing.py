@@ -11,7 +11,7 @@ from spillway.broker.core.access import PRODUCE
 from spillway.broker.core.outbox import Choice
 from spillway.broker.runtime.base.spare_time import SpareTime
 from spillway.broker.runtime.peers.leaders import WAIT_SECONDS
-from spillway.broker.runtime.peers.subscription_cache import SubscriptionCache
+from spillway.broker.runtime.peers.tenant_cache import TenantCache
 from spillway.broker.services.traffic.fanout import Fanout
 from spillway.broker.services.traffic.rules import UNKNOWN, Rules
 from spillway.broker.services.traffic.sorting import Request
@@ -24,7 +24,7 @@ PEER_WAIT_SECONDS = 0.5  # the requests of other clients wait behind another nod
 class Choosing:
     """Fills in the `choices` of a request."""
 
-    def __init__(self, request: Request, marked: set[int], rules: Rules, cache: SubscriptionCache, spare_time: SpareTime) -> None:
+    def __init__(self, request: Request, marked: set[int], rules: Rules, cache: TenantCache, spare_time: SpareTime) -> None:
         """`marked`: what `marked_in` returns."""
         self._request = request
         self._marked = marked

@@ -10,7 +10,7 @@ from spillway.broker.core.admission import accounts, prices
 from spillway.broker.core.policy import tenant_policy
 from spillway.broker.runtime.base.admission import BURSTS, IMPORTS, JOB_WEIGHT
 from spillway.broker.runtime.base.context import Context
-from spillway.broker.runtime.peers.subscription_cache import Reading, SubscriptionCache
+from spillway.broker.runtime.peers.tenant_cache import Reading, TenantCache
 from spillway.broker.services.traffic.fanout import Fanout, Subscriptions
 from spillway.broker.services.traffic.fast_parse import Plain
 from spillway.broker.services.traffic.rules import Rules
@@ -37,7 +37,7 @@ class Bill:
     """Works for one request. If it is not `ready`, await `read` first."""
 
     def __init__(self, views: Sequence[ProduceRecordView], grants: Grants | None, context: Context, rules: Rules,
-                 cache: SubscriptionCache) -> None:
+                 cache: TenantCache) -> None:
         self.prices = [0.0] * len(views)
         self._views = views
         self._context = context

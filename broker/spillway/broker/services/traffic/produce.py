@@ -25,7 +25,7 @@ from spillway.broker.runtime.limits.budgets import Budgets
 from spillway.broker.runtime.limits.disk_share import DiskShare
 from spillway.broker.runtime.peers.answers import NOT_LEADER
 from spillway.broker.runtime.peers.reroute import Reroute
-from spillway.broker.runtime.peers.subscription_cache import SubscriptionCache
+from spillway.broker.runtime.peers.tenant_cache import TenantCache
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.broker.services.auth.origins import IDENTITY_BYTES_MAX, Origins
 from spillway.broker.services.rpc.fields import check_name
@@ -66,7 +66,7 @@ class Intake:
     """Takes in records, from clients or from other nodes."""
 
     def __init__(self, context: Context, shards: Shards, reroute: Reroute, leader: MetaLeader, budgets: Budgets, disk_share: DiskShare,
-                 disk: Disk, load: Load, subscribed: SubscriptionCache) -> None:
+                 disk: Disk, load: Load, settings: TenantCache) -> None:
         self._context = context
         self._shards = shards
         self._reroute = reroute
@@ -78,7 +78,7 @@ class Intake:
         self._disk = disk
         self._load = load
         self.admission = context.admission
-        self._subscribed = subscribed
+        self._settings = settings
         self._loop = asyncio.get_running_loop()
 
     def ingest(self, stream: int, data: bytes, grants: Grants | None = None, origins: Origins | None = None) -> Taken:
@@ -96,7 +96,7 @@ class Intake:
         self._rules.refresh()
         filtered, marked = self._rules.filtered, marked_in(request, self._rules, self.peer)
         if marked or (filtered and any(record.destination in filtered for record in request.views)):
-            choosing = Choosing(request, marked, self._rules, self._subscribed, self._context.searches)
+            choosing = Choosing(request, marked, self._rules, self._settings, self._context.searches)
             if not choosing.begin():
                 return self._finish_choosing_then_sort(choosing, stream, request)
         return self._sort(stream, request)
@@ -104,7 +104,7 @@ class Intake:
     def bill(self, views: Sequence[ProduceRecordView], grants: Grants | None) -> Bill:
         """Begins to price records."""
         self._rules.refresh()
-        return Bill(views, grants, self._context, self._rules, self._subscribed)
+        return Bill(views, grants, self._context, self._rules, self._settings)
 
     def _call(self, count: int, size: int) -> Call:
         call = Call(count, size, self._loop, self._load.call_done, self.peer)

@@ -632,7 +632,7 @@ async def test_a_deletion_waits_for_the_caches_of_all_shards_at_once(world, monk
         waiting.remove(shard.number)
 
     monkeypatch.setattr(steps, "_forget", changed)
-    monkeypatch.setattr(world.node.subscribed, "outlast", outlast)
+    monkeypatch.setattr(world.node.settings.promises, "outlast", outlast)
     world.know("gone")
     await world.admin("DeleteDestination", admin.DeleteDestinationRequest(name="gone"))
     assert max(most) == len(world.node.shards) > 1

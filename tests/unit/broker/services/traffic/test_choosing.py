@@ -1,8 +1,6 @@
 """Tests subscriptions on one node: who gets copies, and what a change of them stores."""
 from __future__ import annotations
 
-import asyncio
-
 import pytest
 from spillway.broker.core import features
 from spillway.broker.services.traffic.choosing import Choosing
@@ -34,9 +32,7 @@ async def hub(leader):
     for name in "abc":
         await destination(leader, name)
     await route(leader, "s", *"abc", {"destination": "d", "by_subscription": False})
-    asking = asyncio.create_task(leader.node.subscribed.run())
     yield leader
-    asking.cancel()
     for shard in leader.node.shards.values():
         shard.copier.stop()
 

@@ -24,7 +24,7 @@ from spillway.broker.runtime.jobs.erasure.finder import LOOKS, Finder, Found
 from spillway.broker.runtime.jobs.erasure.linked_keys import add_linked, identifies, keys_in, share_of
 from spillway.broker.runtime.peers.leaders import Leaders
 from spillway.broker.runtime.peers.links import Links, raise_own_cancellation
-from spillway.broker.runtime.peers.subscription_cache import SubscriptionCache
+from spillway.broker.runtime.peers.settings_promises import Promises
 from spillway.broker.runtime.replica.gates import Gates
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.runtime.replica.shards import Shards
@@ -86,14 +86,14 @@ class Steps:
     """Takes steps. Each may be repeated, and raises Unavailable or what another node answers."""
 
     def __init__(self, context: Context, meta: MetaRuntime, shards: Shards, gates: Gates, leaders: Leaders, links: Links,
-                 subscribed: SubscriptionCache) -> None:
+                 promises: Promises) -> None:
         self._context = context
         self._meta = meta
         self._shards = shards
         self._gates = gates
         self._leaders = leaders
         self._links = links
-        self._subscribed = subscribed
+        self._promises = promises
 
     async def everywhere(self, step: pb.Step.ValueType, name: str, orders: list[pb.StepOrder], seconds: float) -> list[pb.StepResult]:
         """Takes a step in all shards, each leader within `seconds`. Returns a result for each order."""
@@ -163,7 +163,7 @@ class Steps:
                 await self._count(led, name, list(by_key), response)
             elif request.step == pb.STEP_FORGET and await self._forget(led, name):
                 unsubscribed.append(led.shard)
-        await asyncio.gather(*map(self._subscribed.outlast, unsubscribed))
+        await asyncio.gather(*map(self._promises.outlast, unsubscribed))
         return response
 
     def _finder(self, led: Led, tenant: str, keys: list[bytes], read: Callable[[bytes, bytes], None] | None = None) -> Finder:
