@@ -14,6 +14,7 @@ EXCEPTIONS = {
     "primitives/bounded_map.py": "is the one",
     "broker/core/producers.py": "is replicated state",
     "broker/core/shard/queues.py": "is compiled, and may add an entry for each message",
+    "broker/services/traffic/receive.py": "passes over the receivers that are in use",
     "client/producer/producer.py": "may add an entry for each message",
     "dispatcher/engine/blame.py": "has one bound for the maps of all tenants",
     "dispatcher/http1/pool.py": "has a line of waiters, and counts busy connections, too",

@@ -49,7 +49,7 @@ class BoundedMap(OrderedDict[Key, Value]):
     def __delitem__(self, key: Key) -> None:
         self.pop(key)
 
-    def pop(self, key: Key, *default: Any) -> Any:  # type: ignore[override]
+    def pop(self, key: Key, *default: Any) -> Any:
         """See dict."""
         if self._weigh is not None and key in self:
             self._weight -= self._weigh(key, self[key])

@@ -30,7 +30,7 @@ from spillway.dispatcher.http1.pool import (
     idle_seconds,
     raise_file_limit,
 )
-from spillway.dispatcher.http1.read_shares import Shares
+from spillway.dispatcher.http1.read_shares import Share, Shares
 from spillway.dispatcher.http1.response import Response
 from spillway.dispatcher.http1.url import Origin
 
@@ -216,7 +216,7 @@ async def test_answer_before_the_request_is_sent() -> None:
 def _idle(outbox: Outbox) -> tuple[Connection, FakeTransport]:
     transport = FakeTransport()
     clock = timeouts.Ticks()
-    connection = Connection(Origin(False, "a", 80), 0.0, outbox, clock, Shares(clock).of(Receiver("d", "url")), lambda one: None)
+    connection = Connection(Origin(False, "a", 80), 0.0, outbox, clock, Share(Shares(clock), ("d", "url")), lambda one: None)
     connection.connection_made(transport)
     connection.usable_until = 1.0
     return connection, transport
