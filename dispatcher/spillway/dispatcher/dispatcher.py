@@ -128,7 +128,7 @@ class Dispatcher:
                         raise
                 self._flow.leases = None
 
-            await self._shared.tokens.refreshes.finish()
+            await self._shared.logins.finish()
             with suppress(TimeoutError):
                 async with asyncio.timeout(LAST_REPORT_SECONDS):
                     await reporting
@@ -136,11 +136,10 @@ class Dispatcher:
         finally:
             reporting.cancel()
             reporting_tests.cancel()
-            self._shared.tokens.refreshes.close()
+            self._shared.logins.close()
             self._flow.leases = None
             await self._fallback.stop()
             self.destinations.close()
-            self._shared.aws.close()
             self._outside.network.close()
             self._shared.runner.workers.close()
             self._reporter.summary()

@@ -62,6 +62,7 @@ class Field(NamedTuple):
     required: bool = False  # a file must have it, if it has the table around it
     secret: str = ""  # how it is hidden, see `http/fields.py`; "": it is no secret
     tenant: bool = False  # a tenant's endpoint has it, too
+    heirs: str = ""  # which URLs of tenants inherit it, see `http/fields.py`; "": none
 
     @property
     def range(self) -> str:

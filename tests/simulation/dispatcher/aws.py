@@ -78,7 +78,7 @@ class SimulatedAws:
     async def receive(self, target: ResolvedTarget, payload: bytes, headers: Mapping[str, str], line: object) -> Result:
         """Passes a request on if it is signed by the role of its URL's owner."""
         world = self._world
-        lines = target.aws_signer.signed("POST", parse(target.http.url), {}, payload, 0.0)
+        lines = target.request_signer.signed("POST", parse(target.http.url), {}, payload, 0.0)
         role, ends_at = self._issued[re.search(r"Credential=(\w+)", lines["authorization"])[1]]
         owner = (target.destination, headers["Spillway-Tenant"]) if target.http.url_per_tenant else (target.destination,)
         if role != login(*owner).role_arn:

@@ -21,7 +21,7 @@ from spillway.client.files.policy_export import destination_table, tenant_table
 from spillway.client.files.policy_file import Cell, parser_of
 from spillway.client.model import Destination, Tenant
 from spillway.contract import policy as kinds
-from spillway.contract.http.fields import HIDDEN, hidden
+from spillway.contract.http.fields import AUTHENTICATION, HIDDEN, hidden
 from spillway.contract.http.guard import GUARDS
 from spillway.contract.policy import Field
 
@@ -29,7 +29,9 @@ T = TypeVar("T", Destination, Tenant)
 
 SHORT_MAX = 100  # characters of a number, a duration or a choice
 _TABLES, _LISTS = (kinds.TABLE, kinds.STATUSES), (kinds.TEXTS, kinds.CHOICES)
-_MEANT_WHEN_EMPTY = ("Batch", "AwsLogin", "HttpTarget")  # other parts go with their last field
+# Other parts go with their last field.
+_MEANT_WHEN_EMPTY = ("Batch", "HttpTarget", *(field.kind for field in FIELDS["HttpTarget"]
+                                              if field.name in AUTHENTICATION and not any(one.required for one in FIELDS[field.kind])))
 _NOT_SHOWN = ("name", "tenants", "subscriptions", "http.signing_secret_ends", "http.set_by_customer")
 _SWITCH = Field("", kinds.SWITCH)
 

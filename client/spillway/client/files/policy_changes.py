@@ -7,6 +7,7 @@ from typing import Any
 from spillway.client.files.plain_values import flat, masked, plain
 from spillway.client.files.policy_defaults import filled
 from spillway.client.model import Destination
+from spillway.contract.http.fields import AUTHENTICATION
 
 Changes = dict[str, tuple[str, str]]  # field -> old and new value, as people read them
 
@@ -22,9 +23,10 @@ def compared(old: Destination, new: Destination, created: bool, for_programs: bo
     clear, shown = ([flat(_parts(one, differ, secrets, for_programs)) for one in pair] for secrets in (True, False))
     changes = {name: (shown[0].get(name, ""), shown[1].get(name, "")) for name in clear[0] | clear[1]
                if clear[0].get(name, "") != clear[1].get(name, "")}
-    had, has = (one.http is not None and one.http.aws is not None for one in pair)
-    if had != has and not any(name.startswith("http.aws.") for name in changes):  # it signs requests even if it has no field
-        changes["http.aws"] = "yes" * had, "yes" * has
+    for kind in AUTHENTICATION:
+        had, has = (getattr(one.http, kind, None) is not None for one in pair)
+        if had != has and not any(name.startswith(f"http.{kind}.") for name in changes):  # it may apply even if it has no field
+            changes[f"http.{kind}"] = "yes" * had, "yes" * has
     return "created" if created else "changed" if changes else "unchanged", changes
 
 

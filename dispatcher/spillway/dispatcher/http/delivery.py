@@ -11,8 +11,7 @@ from spillway.contract.http.secrets import wrapper_names
 from spillway.dispatcher.http.batch_request import BatchFormat, id_of, uid_of
 from spillway.dispatcher.http.batch_response import Refusal, Unreadable, not_understood, outcome_of, refusals_in, rules_for_events
 from spillway.dispatcher.http.excerpt import without_echo
-from spillway.dispatcher.http.headers import message_headers, request_headers, run_headers
-from spillway.dispatcher.http.logins.aws import without_steering
+from spillway.dispatcher.http.headers import message_headers, request_headers, run_headers, without_steering
 from spillway.dispatcher.http.mapped import UNCHANGED, TenantMapping, body_with, echoable, line_of
 from spillway.dispatcher.http.result import Failure, Result
 from spillway.dispatcher.http.statuses import decide, pressure, readable
@@ -98,8 +97,8 @@ class HttpDelivery:
         if mapping is not None and mapped.body is not None:
             content_type = content_type or mapping.steps.content_type
         headers = request_headers(self._run_headers, self._run.shard, message, gap, content_type)
-        if sender.signs_for_aws:
-            headers = without_steering(headers, content_type)
+        if sender.steering:
+            headers = without_steering(headers, sender.steering, content_type)
         if mapping is not None:
             body, line = body_with(mapped, body, headers, content_type), line_of(mapped)
         span = _begin_span(channel, sender, message.attempt, headers, mapped.method) if traced else None

@@ -84,6 +84,15 @@ def request_headers(shared: dict[str, str], shard: int, message: Message, gap: G
     return headers
 
 
+def without_steering(headers: Mapping[str, str], steering: tuple[str, ...], content_type: str) -> dict[str, str]:
+    """Returns a message's headers without those by which its producer could choose the operation; see `steering_of`. The content type
+    chooses the protocol, so the target's wins."""
+    kept = {name: value for name, value in headers.items() if not alike(name).startswith(steering)}
+    if content_type:
+        kept["Content-Type"] = content_type
+    return kept
+
+
 def message_headers(headers: Mapping[str, str]) -> dict[str, str]:
     """Returns the message's own headers that are safe to send.
 

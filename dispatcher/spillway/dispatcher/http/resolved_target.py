@@ -22,6 +22,6 @@ class ResolvedTarget(Target):
 
     url_has_secret: bool = False  # one was put in by reference
     referred: tuple[str, ...] = field(default=(), repr=False)  # the values of all secrets that were put in by reference
-    customer_headers: frozenset[str] = frozenset()  # see `customer_rules.added_headers`
-    customer_login: str = ""  # see `customer_rules.added_login`
-    aws_signer: SignsRequests | None = field(default=None, repr=False, compare=False)  # follows from `http`
+    customer_headers: frozenset[str] = frozenset()  # see `customers.added_headers`
+    customer_login: str = ""  # see `customers.added_login`
+    request_signer: SignsRequests | None = field(default=None, repr=False, compare=False)  # follows from `http`

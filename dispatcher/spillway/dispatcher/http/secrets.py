@@ -4,16 +4,20 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
+from typing import TypeVar
 from urllib.parse import quote
 
-from spillway.client.endpoints import Certificates, Endpoint
+from spillway.client.endpoints import Endpoint, HttpTarget
 from spillway.contract.files.text import text_of
-from spillway.contract.http.fields import with_texts
+from spillway.contract.http.authentication import logins_of
+from spillway.contract.http.fields import SECRET_PARTS, with_texts
 from spillway.contract.http.sealed import Owner
 from spillway.contract.http.secrets import REFERENCE, REFERENCE_FORMS, expanded
 from spillway.dispatcher.http.keyring import Keyring
 
+H = TypeVar("H", Endpoint, HttpTarget)
 FILE_BYTES_MAX = 1 << 20
 PEM_MARK = "-----BEGIN "
 _DER = (b"\x30\x81", b"\x30\x82")  # how certificates, keys and PKCS #12 files begin
@@ -21,13 +25,13 @@ _LOGIN = re.compile(r"\w+://[^/?#]*@")
 _HOST = re.compile(r"\w+://(?:[^/?#]*@)?([^/?#]*)")
 
 
-def values_of(endpoint: Endpoint, folder: Path | None) -> dict[str, str]:
-    """Returns the present values of an endpoint's secrets, by name. Raises ValueError, which shows no secret."""
-    return {name: _read(reference, folder) for name, reference in endpoint.secrets.items()}
+def values_of(references: Mapping[str, str], folder: Path | None) -> dict[str, str]:
+    """Returns the present values of `secrets`, by name. Raises ValueError, which shows no secret."""
+    return {name: _read(reference, folder) for name, reference in references.items()}
 
 
-def resolved(endpoint: Endpoint, values: Mapping[str, str]) -> Endpoint:
-    """Returns an endpoint with the value of each `${name}`. Raises ValueError, which shows no secret."""
+def resolved(endpoint: H, values: Mapping[str, str]) -> H:
+    """Returns a target or endpoint with the value of each `${name}`. Raises ValueError, which shows no secret."""
     if not values:
         return endpoint
 
@@ -35,17 +39,15 @@ def resolved(endpoint: Endpoint, values: Mapping[str, str]) -> Endpoint:
         return expanded(text, values)
 
     headers = _checked({name: full(value) for name, value in endpoint.headers.items()})
-    login, tls = endpoint.oauth2, endpoint.tls
-    return Endpoint(
-        _url_with(endpoint.url, values), headers, tuple(map(full, endpoint.signing_secrets)),
-        login and with_texts(login, full),
-        tls and Certificates(full(tls.certificate), full(tls.key), full(tls.ca)), signing_secret_ends=endpoint.signing_secret_ends,
-        mapping=endpoint.mapping, values={name: full(value) for name, value in endpoint.values.items()})
+    parts = {name: with_texts(part, full) for name in SECRET_PARTS if (part := getattr(endpoint, name)) is not None}
+    return replace(endpoint, url=_url_with(endpoint.url, values), headers=headers,
+                   signing_secrets=tuple(map(full, endpoint.signing_secrets)),
+                   values={name: full(value) for name, value in endpoint.values.items()}, **parts)
 
 
-def opened(endpoint: Endpoint, keyring: Keyring, owner: Owner) -> Endpoint:
-    """Returns an endpoint with its sealed secrets in clear. Whoever has the public key can seal what no node has checked, so it is checked
-    here. Raises ValueError, which shows no secret."""
+def opened(endpoint: H, keyring: Keyring, owner: Owner) -> H:
+    """Returns a target or endpoint with its sealed secrets in clear. Whoever has the public key can seal what no node has checked, so it is
+    checked here. Raises ValueError, which shows no secret."""
     clear = keyring.opened(endpoint, owner)
     if clear is not endpoint:
         _checked(clear.headers)
@@ -54,8 +56,8 @@ def opened(endpoint: Endpoint, keyring: Keyring, owner: Owner) -> Endpoint:
     return clear
 
 
-def _urls(endpoint: Endpoint) -> tuple[str, str]:
-    return endpoint.url, endpoint.oauth2.token_url if endpoint.oauth2 else ""
+def _urls(endpoint: Endpoint | HttpTarget) -> list[str]:
+    return [endpoint.url, *(login.server_url for login in logins_of(endpoint))]
 
 
 def _host(url: str) -> str:

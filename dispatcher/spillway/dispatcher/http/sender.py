@@ -21,14 +21,15 @@ from types import TracebackType
 from typing import Final, Self
 from weakref import WeakValueDictionary
 
+from spillway.contract.http.authentication import logins_of
 from spillway.contract.http.customers import alike
-from spillway.contract.http.headers import token_header
 from spillway.contract.limits import CONCURRENCY_MAX
 from spillway.dispatcher.http.excerpt import excerpt, in_base64, pieces
 from spillway.dispatcher.http.failure_text import NO_HANDSHAKE, no_response, not_connected
 from spillway.dispatcher.http.headers import message_headers
 from spillway.dispatcher.http.resolved_target import ResolvedTarget
 from spillway.dispatcher.http.result import Failure, Result
+from spillway.dispatcher.http.secrets import PEM_MARK
 from spillway.dispatcher.http.signing import SIGNATURE_HEADERS, Signer
 from spillway.dispatcher.http1.connection import Connection, End
 from spillway.dispatcher.http1.decompress import CannotUnpack, unpacked
@@ -101,7 +102,8 @@ class Sender:
         # `message_headers`, because the target's headers may not forge the dispatcher's either.
         own = {name.lower(): f"{name}: {value}\r\n" for name, value in message_headers(http.headers).items()
                if name.lower() not in SIGNATURE_HEADERS}
-        if user is not None and http.oauth2 is None:
+        logins = logins_of(http)
+        if user is not None and not logins:
             own.setdefault("authorization", f"Authorization: Basic {b64encode(':'.join(user).encode()).decode()}\r\n")
         self._own = own  # the target's headers, as Lines
         self._customer_headers = target.customer_headers
@@ -110,17 +112,17 @@ class Sender:
         self._taken = {alike(name) for name in own if name not in target.customer_headers}
         if http.signing_secrets:
             self._taken.update(SIGNATURE_HEADERS)
-        if http.oauth2 is not None:
-            self._taken.discard(alike(token_header(http.oauth2)))  # it comes with those of the message
-        self._token_header = token_header(http.oauth2).lower()
-        self._token_prefix = f"{http.oauth2.token_prefix} " if http.oauth2 else ""  # is no secret, and errors may name it
+        self._token_header = self._token_prefix = ""
+        for login in logins:
+            self._taken.discard(alike(login.header))  # it comes with those of the message
+            self._token_header, self._token_prefix = login.header.lower(), f"{login.prefix} "  # errors may name the prefix
         self._withheld = _CREDENTIALS | {self._token_header} | own.keys() - _FOR_ANYBODY  # headers that other origins do not get
         self._defaults = {"user-agent": f"User-Agent: {user_agent}\r\n", "accept": "Accept: */*\r\n"}
         reads = http.batch is not None or (http.mapping is not None and bool(http.mapping.outcome))  # the body of a success
         if reads:
             self._defaults["accept-encoding"] = "Accept-Encoding: identity\r\n"
         self._signer = Signer(http.signing_secrets) if http.signing_secrets else None
-        self._aws_signer = target.aws_signer
+        self._request_signer = target.request_signer
 
         self._timeout = target.timeout
         self._connect_seconds = min(target.timeout / 2, CONNECT_SECONDS_MAX)
@@ -140,7 +142,7 @@ class Sender:
         self._tls = None if http.tls is None else tls_context_with(http.tls)
         self._response_bytes_max = BATCH_RESPONSE_BYTES_MAX if reads else BODY_BYTES_MAX
         self._wall = wall
-        self._secrets = (*(user or ()), *target.referred, http.oauth2.client_secret if http.oauth2 else "",
+        self._secrets = (*(user or ()), *target.referred, *(key for login in logins for key in login.keys if PEM_MARK not in key),
                          *_JSON_VALUES.findall(http.batch.wrapper if http.batch else ""))
         self._encodable = target.referred if http.mapping is not None else ()  # secrets that an expression may have put in base64
         self._path_is_secret = target.url_has_secret
@@ -185,8 +187,8 @@ class Sender:
             method, endpoint = self._method, self.endpoint
             if line is not None:
                 method, endpoint = line.method or method, endpoint._replace(target=line.after(endpoint.target))
-            if self._aws_signer is not None and not (line is not None and line.has(self._customer_login)):
-                lines = self._aws_signer.signed(method, endpoint, lines, payload, self._wall())
+            if self._request_signer is not None and not (line is not None and line.has(self._customer_login)):
+                lines = self._request_signer.signed(method, endpoint, lines, payload, self._wall())
             if self._redirects_max:
                 return await self._post_and_follow(method, endpoint, payload, lines, deadline, line is not None)
             return await self._post_once(method, endpoint, payload, lines, deadline)

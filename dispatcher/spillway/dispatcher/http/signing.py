@@ -10,12 +10,14 @@ import math
 from base64 import b64encode
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from typing import TypeVar
 
-from spillway.client.endpoints import Endpoint
-from spillway.contract.http.rotation import INHERITED, end_seconds
+from spillway.client.endpoints import Endpoint, HttpTarget
+from spillway.contract.http.rotation import end_seconds
 from spillway.contract.http.sealed import signing_secret_id
 from spillway.contract.http.secrets import ASYMMETRIC, SIGNING_FORMS, signing_key
 
+H = TypeVar("H", Endpoint, HttpTarget)
 ID, TIMESTAMP, SIGNATURE = "webhook-id", "webhook-timestamp", "webhook-signature"
 SIGNATURE_HEADERS = frozenset((ID, TIMESTAMP, SIGNATURE))
 
@@ -50,8 +52,8 @@ class Signer:
         return {ID: webhook_id, TIMESTAMP: timestamp, SIGNATURE: " ".join([sign(signed) for sign in self._signs])}
 
 
-def still_signing(endpoint: Endpoint, now: float) -> tuple[Endpoint, float]:
-    """Returns an endpoint without the signing secrets and ends that are past, and when the next one ends. Times are seconds since 1970."""
+def still_signing(endpoint: H, now: float) -> tuple[H, float]:
+    """Returns a target or endpoint without the signing secrets and ends that are past, and the next end. Times are seconds since 1970."""
     if not endpoint.signing_secret_ends:
         return endpoint, math.inf
     ends = {name: end_seconds(text) for name, text in endpoint.signing_secret_ends.items()}
@@ -59,12 +61,6 @@ def still_signing(endpoint: Endpoint, now: float) -> tuple[Endpoint, float]:
                     if not place or ends.get(signing_secret_id(one), math.inf) > now)
     coming = {name: text for name, text in endpoint.signing_secret_ends.items() if ends[name] > now}
     return replace(endpoint, signing_secrets=secrets, signing_secret_ends=coming), min(map(ends.__getitem__, coming), default=math.inf)
-
-
-def signing_secrets(inherited: Endpoint, own: Endpoint) -> tuple[str, ...]:
-    """Returns the secrets that sign for a tenant, after `still_signing`: its own, or its destination's, or both in an overlap."""
-    inherits = not own.signing_secrets or INHERITED in own.signing_secret_ends
-    return own.signing_secrets + inherited.signing_secrets if inherits else own.signing_secrets
 
 
 def _signing_with(place: int, secret: str) -> Callable[[bytes], str]:

@@ -4,23 +4,21 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Mapping
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 from spillway.client.admin.convert import endpoint_from_pb
 from spillway.client.endpoints import Batch, Endpoint
+from spillway.contract.http.authentication import logins_of, steering_of
+from spillway.contract.http.customers import added_login
 from spillway.contract.http.sealed import Owner, has_sealed, secrets_of
 from spillway.contract.http.secrets import SEALED, wrapper_names
-from spillway.dispatcher.http.customer_rules import added_login, trusted_at_aws
 from spillway.dispatcher.http.failure_text import CLIENT_CERTIFICATE
 from spillway.dispatcher.http.keyring import Keyring
-from spillway.dispatcher.http.logins.aws import AwsSigner, signer_of
-from spillway.dispatcher.http.logins.aws_keys import NONE, Aws, Identities
-from spillway.dispatcher.http.logins.aws_sts import RealAws
-from spillway.dispatcher.http.logins.bearer import Post, post_with_token
+from spillway.dispatcher.http.logins.authenticator import Authenticator, TenantLogin
+from spillway.dispatcher.http.logins.aws_keys import NONE, Aws
+from spillway.dispatcher.http.logins.kinds import Logins
 from spillway.dispatcher.http.logins.refresh_token import Swap, no_cluster
-from spillway.dispatcher.http.logins.token_url import LoginFailed, TokenUrl
-from spillway.dispatcher.http.logins.tokens import Tokens
+from spillway.dispatcher.http.logins.token_url import LoginFailed
 from spillway.dispatcher.http.network import Network, Sends, memory_limit
 from spillway.dispatcher.http.recent import Recent
 from spillway.dispatcher.http.resolved_target import ResolvedTarget
@@ -30,7 +28,7 @@ from spillway.dispatcher.http.tenant_target import TenantTarget
 from spillway.dispatcher.mapping.body_memory import BodyMemory
 from spillway.dispatcher.mapping.request_line import RequestLine
 from spillway.dispatcher.mapping.runner import Runner
-from spillway.dispatcher.mapping.steps import merged, steps_of
+from spillway.dispatcher.mapping.steps import steps_of
 from spillway.dispatcher.ports import Clocks, Target
 from spillway.v1 import http_pb2
 
@@ -48,8 +46,7 @@ class Shared:
         self.clocks = clocks
         self.secrets_dir = secrets_dir
         self.keyring = Keyring(seal_keys, clocks.monotonic)
-        self.tokens = Tokens(clocks, swap)
-        self.aws = Identities(aws or RealAws(network), aws_access, clocks.monotonic)
+        self.logins = Logins(network, clocks, swap, aws_access, aws)
         self.runner = Runner(clocks, memory_limit())
         self.bodies = BodyMemory()
         self.recent: Recent[TenantSender] = Recent(SENDERS_MAX)
@@ -81,7 +78,7 @@ class TenantSenders:
         if sender is None:
             own = endpoint_from_pb(http_pb2.Endpoint.FromString(endpoint))
             sender = TenantSender(self, own, tenant if has_sealed(endpoint) else None, tenant)
-            self.logins_differ |= bool(own.oauth2 or own.aws or own.tls or own.url or own.headers or own.values or own.secrets)
+            self.logins_differ |= bool(logins_of(own) or own.tls or own.url or own.headers or own.values or own.secrets)
             recent.add(Owner(self.target.destination, tenant), key, sender)
         return sender
 
@@ -93,28 +90,29 @@ class TenantSenders:
 class TenantSender:
     """Sends the requests of one tenant, or of all that have no endpoint of their own."""
 
-    __slots__ = ("_aws_signer", "_customer_login", "_fresh_until", "_lacks_value", "_sender", "_stored", "_tenant", "_token_server",
-                 "group", "lent", "own", "own_endpoint", "own_mapping", "refused_some", "signs_for_aws", "steps", "target", "values")
+    __slots__ = ("_authenticator", "_customer_login", "_fresh_until", "_lacks_value", "_login_server", "_sender", "_stored", "_tenant",
+                 "group", "lent", "own", "own_endpoint", "own_mapping", "refused_some", "steering", "steps", "target", "values")
 
     def __init__(self, group: TenantSenders, own: Endpoint, sealed_for: str | None = None, tenant: str | None = None) -> None:
         """`sealed_for` is the tenant, if `own` has sealed secrets."""
         self.group = group
         self._tenant = tenant
         self._stored = TenantTarget(group.target, group.sealed, own, sealed_for, group.shared.keyring, group.shared.secrets_dir)
-        self.own = own = self._stored.own
-        self.lent = self._stored.lent
+        stored = self._stored.stored
+        self.own = own = stored.own
+        self.lent = stored.lent
         self._customer_login = added_login(own)
         self.own_endpoint = bool(own.url or own.tls)  # so its failures say nothing about the destination
-        self.signs_for_aws = own.aws is not None or self.lent.aws is not None
+        self.steering = steering_of(logins_of(own) + logins_of(self.lent))
         self.refused_some = False  # its receiver has refused single messages of a batch, whatever the target says
         self.target = group.target  # with the tenant's fields and all secrets, after `prepare`
-        mapping = merged(self.lent.mapping, own.mapping)
+        mapping = stored.target.mapping
         self.steps = None if mapping is None else steps_of(mapping, self.lent.batch)
         self.own_mapping = bool(own.mapping or own.values or own.secrets or sealed_for is not None)  # see Delivery
         self.values: dict[str, str] = {}  # for expressions and the wrapper, after `prepare`
         self._sender: Sends | None = None
-        self._token_server: ResolvedTarget | None = None  # after `prepare`, if it authenticates with OAuth 2
-        self._aws_signer: AwsSigner | None = None  # after `prepare`
+        self._authenticator: Authenticator | None = None  # after `prepare`
+        self._login_server: ResolvedTarget | None = None  # after `prepare`
         self._fresh_until = -math.inf
         self._lacks_value = False  # for the wrapper; other tenants may have it
 
@@ -122,12 +120,15 @@ class TenantSender:
         """Returns what sends, which is new if a secret has changed. Raises ValueError."""
         shared = self.group.shared
         if self._sender is None or shared.clocks.monotonic() >= self._fresh_until:
-            target, self.values, self._token_server, seconds = self._stored.resolve(shared.clocks.wall())
-            if self._sender is None or target != self.target:
-                http = target.http
-                signer = None if http.aws is None else signer_of(http.aws, http.url, shared.aws, trusted_at_aws(self.own, self.lent))
-                target = target if signer is None else replace(target, aws_signer=signer)
-                self._sender, self.target, self._aws_signer = self.group.senders.of(target), target, signer
+            target, self.values, server, seconds = self._stored.resolve(shared.clocks.wall())
+            if self._sender is None or target != self.target or server != self._login_server:
+                authenticator: Authenticator | None = None
+                for one in logins_of(target.http):
+                    login = TenantLogin(one.name, one.settings, target, server, self._tenant, self.own, self._stored.stored.trusted)
+                    authenticator = shared.logins.kinds[one.name](login, self.group.rules)
+                    target = replace(target, request_signer=authenticator.signer)
+                self._sender = self.group.senders.of(target)
+                self.target, self._authenticator, self._login_server = target, authenticator, server
             self._fresh_until = shared.clocks.monotonic() + seconds
         return self._sender
 
@@ -145,37 +146,27 @@ class TenantSender:
 
     def post(self, payload: bytes, headers: Mapping[str, str], line: RequestLine | None = None) -> Awaitable[Result]:
         """Sends a request; see Sends.post. Without secrets and logins nothing can fail here, which saves a coroutine."""
-        if self._sender is not None and self._fresh_until == math.inf and self._token_server is None and self._aws_signer is None:
+        if self._sender is not None and self._fresh_until == math.inf and self._authenticator is None:
             return self._sender.post(payload, headers, line)
         return self._prepare_and_post(payload, headers, line)
 
     async def _prepare_and_post(self, payload: bytes, headers: Mapping[str, str], line: RequestLine | None) -> Result:
         try:
             sender = self.prepare()
-            if line is not None and line.has(self._customer_login):
-                result = await sender.post(payload, headers, line)
-            elif self._aws_signer is not None:
-                result = await self._aws_signer.post(partial(sender.post, payload, headers, line), payload)
-            elif self.target.http.oauth2 is None:
+            if self._authenticator is None or (line is not None and line.has(self._customer_login)):
                 result = await sender.post(payload, headers, line)
             else:
-                result = await self._post_with_token(lambda sent: sender.post(payload, sent, line), headers)
+                result = await self._authenticator.post(sender, payload, headers, line)
         except (ValueError, LoginFailed) as error:
             return Result(0, failure=Failure.LOGIN, detail=str(error))
         self.group.logged_in |= result.failure is not Failure.LOGIN
         return result
 
-    def _post_with_token(self, post: Post, headers: Mapping[str, str]) -> Awaitable[Result]:
-        server, shared, login = self._token_server, self.group.shared, self.target.http.oauth2
-        assert login is not None and server is not None
-        token = shared.tokens.of(self.target, server, self._tenant, self.own)
-        return post_with_token(post, headers, token, TokenUrl(login, server, shared.network), self.group.rules)
-
     def cannot_log_in(self, result: Result) -> bool:
         """Returns whether a request was not sent because of the tenant's own login or secrets."""
         own = self.own
         return result.failure is Failure.LOGIN and bool(
-            own.oauth2 or own.aws or own.secrets or self._lacks_value or self._stored.sealed_for is not None)
+            logins_of(own) or own.secrets or self._lacks_value or self._stored.sealed_for is not None)
 
     def fails_apart(self, result: Result, tenant: str) -> bool:
         """Returns whether a login has failed that other tenants may not need, so that it must not park the destination.

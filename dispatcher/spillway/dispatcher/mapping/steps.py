@@ -2,7 +2,6 @@
 from __future__ import annotations
 
 import re
-from dataclasses import fields
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -28,13 +27,6 @@ class Steps(NamedTuple):
     see_now: bool
     see_body: bool  # of the response
     see_response_headers: bool
-
-
-def merged(inherited: HttpMapping | None, own: HttpMapping | None) -> HttpMapping | None:
-    """Returns a tenant's mapping. Each of its fields that is set replaces the destination's."""
-    if own is None or inherited is None:
-        return own or inherited
-    return HttpMapping(**{field.name: getattr(own, field.name) or getattr(inherited, field.name) for field in fields(own)})
 
 
 @lru_cache(1024)

@@ -3,15 +3,17 @@ from __future__ import annotations
 
 import re
 from dataclasses import replace
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from spillway.client.endpoints import Endpoint, HttpTarget
+from spillway.contract.http.fields import AUTHENTICATION
 from spillway.contract.http.sealed import WRAPPER, with_secrets
 from spillway.contract.http.secrets import SEALED, expanded, used_in
 
 T = TypeVar("T", HttpTarget, Endpoint)
 HIDDEN = "HIDDEN"  # valid in every part of a request
 _HIDDEN_WRAPPER = f'{{"{HIDDEN}": ${{events}}}}'
+_NO_LOGIN: dict[str, Any] = dict.fromkeys(AUTHENTICATION)
 _STRING = re.compile(r'"((?:[^"\\]|\\.)*)"(\s*:)?')  # of JSON; a key has the second group
 
 
@@ -28,7 +30,7 @@ def with_placeholders(http: T, show: bool) -> T:
     values = {name: expanded(text, referred) if show and not SEALED.search(text) else f"{HIDDEN}-{name}"
               for name, text in http.values.items()}
     plain = replace(http, url=expanded(http.url, referred), headers={name: expanded(text, referred) for name, text in http.headers.items()},
-                    signing_secrets=(), signing_secret_ends={}, oauth2=None, aws=None, tls=None, secrets={}, values={})
+                    signing_secrets=(), signing_secret_ends={}, tls=None, secrets={}, values={}, **_NO_LOGIN)
     return replace(with_secrets(plain, shown), values=referred | values)
 
 

@@ -10,8 +10,6 @@ _HOSTS = tuple(re.compile(pattern, re.ASCII) for pattern in (
     rf"(?:.+\.)?{_REGION}\.(?P<service>es|aoss|osis)\.amazonaws\.com(?:\.cn)?",
     rf"(?:.+?\.)??(?P<service>[a-z0-9-]+?)(?:-fips)?(?:\.dualstack)?\.{_REGION}\.(?:(?:vpce\.)?amazonaws\.com(?:\.cn)?|api\.aws|on\.aws)"))
 _SIGNING_NAMES = {"lambda-url": "lambda", "email": "ses", "appsync-api": "appsync", "bedrock-runtime": "bedrock", "aos": "es"}
-# Headers by which AWS's protocols choose the operation and its options.
-_STEERING = ("x-amz", "smithy-", "x-http-method")
 
 
 def signing_scope(login: Any, url: str) -> tuple[str, str]:
@@ -23,8 +21,3 @@ def signing_scope(login: Any, url: str) -> tuple[str, str]:
     if not (service and region):
         raise ValueError("needs service and region, as the URL's host is not like sqs.eu-west-1.amazonaws.com")
     return service, region
-
-
-def steers(header: str) -> bool:
-    """Returns whether a header may change what a signed request does, so that only the owner of the credentials may set it."""
-    return header.lower().replace("_", "-").startswith(_STEERING)

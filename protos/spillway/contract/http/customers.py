@@ -11,10 +11,11 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from spillway.contract.http.aws import steers
-from spillway.contract.http.headers import token_header
+from spillway.contract.http.authentication import logins_of, steering_of
+from spillway.contract.http.fields import AUTHENTICATION
 
-URL, OAUTH2, AWS, TLS = "url", "oauth2", "aws", "tls"  # the parts, beside each header and each value
+URL, TLS = "url", "tls"
+PARTS = (URL, *AUTHENTICATION, TLS)  # beside each header and each value
 ECHO = "(set_by_customer)"  # not a valid name, so older nodes refuse it
 _LOGIN = re.compile(r"\w+://[^/?#]*@")
 _AUTHORIZATION = "authorization"
@@ -38,24 +39,33 @@ def overriding(own: Any, lent: Any) -> list[str]:
     `own` is a tenant's endpoint, and `lent` what it inherits; of Python or of the protocol."""
     theirs = own.set_by_customer
     taken = {alike(name) for name in (*lent.headers, *(name for name in own.headers if header_part(name) not in theirs))}
-    signed = _has_aws(lent) or (_has_aws(own) and AWS not in theirs)
-    if signed or _has_login(lent) or (_has_login(own) and OAUTH2 not in theirs) or _LOGIN.match(own.url or lent.url):
-        taken |= {_AUTHORIZATION, alike(token_header(lent.oauth2))}
-    if _has_login(own) and OAUTH2 not in theirs:
-        taken.add(alike(token_header(own.oauth2)))
-    found = [header_part(name) for name in sorted(own.headers) if alike(name) in taken or (signed and steers(name))]
+    operators = logins_of(lent) + [login for login in logins_of(own) if login.name not in theirs]
+    if operators or _LOGIN.match(own.url or lent.url):
+        taken |= {_AUTHORIZATION, *(alike(login.header) for login in operators)}
+    found = [header_part(name) for name in sorted(own.headers) if alike(name) in taken or alike(name).startswith(steering_of(operators))]
     found += [value_part(name) for name in sorted(own.values) if name in lent.values or name in lent.secrets or name in own.secrets]
-    if _AUTHORIZATION in taken or _maps_login(own if _maps_headers(own) else lent):
-        found += [OAUTH2, AWS]
-    elif (header := alike(token_header(own.oauth2))) in taken or (header != _AUTHORIZATION and (_maps_headers(own) or _maps_headers(lent))):
-        found.append(OAUTH2)  # the customer's token URL chooses the value of that header
+    mapped = own if _maps_headers(own) else lent
+    for login in logins_of(own):
+        header = alike(login.header)  # the customer's server may choose its value
+        if taken & {_AUTHORIZATION, header} or _maps_login(mapped) or (header != _AUTHORIZATION and _maps_headers(mapped)):
+            found.append(login.name)
     if (own.tls and own.tls.ca) or (lent.tls and (lent.tls.ca or lent.tls.certificate)):
         found.append(TLS)
     return [part for part in found if part in theirs]
 
 
-def _has_login(http: Any) -> bool:
-    return bool(http.oauth2 and http.oauth2.token_url)
+def added_headers(own: Any) -> frozenset[str]:
+    """Returns the names, in lower case, of the headers that a customer adds at a URL of the operator's. They yield to those of a mapping,
+    which `overriding` cannot know."""
+    theirs = own.set_by_customer
+    return frozenset(name.lower() for name in own.headers if URL not in theirs and header_part(name) in theirs)
+
+
+def added_login(own: Any) -> str:
+    """Returns the header of the login that a customer adds at a URL of the operator's, as `alike` reads it, or "". A request for which a
+    mapping gives that header goes without the login."""
+    theirs = own.set_by_customer
+    return next((alike(login.header) for login in logins_of(own) if URL not in theirs and login.name in theirs), "")
 
 
 def _maps_headers(http: Any) -> bool:
@@ -66,10 +76,6 @@ def _maps_login(http: Any) -> bool:
     """Returns whether a mapping plainly gives `Authorization`. Of other expressions, the dispatcher finds that out for each request."""
     expression = http.mapping.headers.strip() if _maps_headers(http) else ""
     return expression.startswith("{") and "null" not in expression and _AUTHORIZATION_ENTRY.search(expression) is not None
-
-
-def _has_aws(http: Any) -> bool:
-    return bool(http.HasField(AWS)) if hasattr(http, "HasField") else http.aws is not None  # it may have no field set
 
 
 def alike(header: str) -> str:

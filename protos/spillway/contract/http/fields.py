@@ -4,14 +4,14 @@ Policy files, options of commands, defaults, range checks, what is stored, and e
 `make policies` writes the rest: the classes in `client/endpoints.py`, the tables in the docs, and the console's forms.
 
 To add a field, write it in `HttpTarget` of `admin_service.proto` and at the end of "HttpTarget" here, with the newest feature level. Then
-run `make protos policies cli-page`. The dispatcher finds it in its `Target`.
+run `make protos policies cli-page`. The dispatcher finds it in its `Target`. No tenant's URL gets it unless it has `heirs`.
 """
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from spillway.contract.http.secrets import SEALED
 from spillway.contract.limits import (
@@ -50,27 +50,32 @@ VALUE = "value"  # lists have it. Of a table, the names are not secret
 URL = "url"  # its user, password and query are secret. The JSON of commands keeps the query; the audit log also hides the path
 HIDDEN = "…"  # stands in for a secret
 
-CREDENTIALS, PRIVATE_ADDRESSES = "credentials", "private_addresses"  # what a destination can withhold from its tenants' own URLs
+# Values of the column `heirs`: which URLs of tenants inherit a field; see `inheritance`. Without one, only the destination's URL gets it.
+# In a part that ALL inherit, each field has its own value. Other parts go whole, or not at all.
+ALL = "all"  # also those that customers chose
+OPERATORS = "operators"  # those that an operator chose. A signature gives no secret away, but a customer could pass events off with it
+CREDENTIALS, PRIVATE_ADDRESSES = "credentials", "private_addresses"  # the same, unless `withhold_from_tenants` has this word
 
 # Name of a Python class, and of a message in the protocol -> its fields. Python takes them without names in this order: add new ones last.
 FIELDS = named({
     "Batch": (
-        Field("messages_max", COUNT, 1, BATCH_MESSAGES_MAX, BATCH_MESSAGES, help="Put at most this many events in a request"),
-        Field("bytes_max", BYTES, 1024, BATCH_BYTES_MAX, BATCH_BYTES, help="Keep the body within this size; a larger event goes alone"),
-        Field("wait", SECONDS, 0, BATCH_WAIT_MS_MAX / 1000, 0.0,
+        Field("messages_max", COUNT, 1, BATCH_MESSAGES_MAX, BATCH_MESSAGES, heirs=ALL, help="Put at most this many events in a request"),
+        Field("bytes_max", BYTES, 1024, BATCH_BYTES_MAX, BATCH_BYTES, heirs=ALL,
+              help="Keep the body within this size; a larger event goes alone"),
+        Field("wait", SECONDS, 0, BATCH_WAIT_MS_MAX / 1000, 0.0, heirs=ALL,
               help="Wait this long for a batch to fill, but at most half of an event's TTL"),
-        Field("lines", SWITCH, default=False, help="Send JSON lines instead of an array"),
-        Field("wrapper", TEXT, most=4096, secret=VALUE,  # some APIs take their key in the body
+        Field("lines", SWITCH, default=False, heirs=ALL, help="Send JSON lines instead of an array"),
+        Field("wrapper", TEXT, most=4096, secret=VALUE, heirs=OPERATORS,  # some APIs take their key in the body
               help="Send this JSON, with the array in place of `${events}`; `${tenant}` is a JSON string, and `${NAME}` inside "
                    "a string is one of the `values`"),
-        Field("envelope", SWITCH, default=False,
+        Field("envelope", SWITCH, default=False, heirs=ALL,
               help="Send each payload as the `data` of an object with `id`, `key`, `lane`, `sequence`, `attempt`, `headers` and any `gap`"),
-        Field("partial", SWITCH, default=False, help="Expect a 207 with a status for each event"),
-        Field("failed", TEXT, most=4096,
+        Field("partial", SWITCH, default=False, heirs=ALL, help="Expect a 207 with a status for each event"),
+        Field("failed", TEXT, most=4096, heirs=ALL,
               help="List the failed events with this CEL expression over `body`, `status` and `count`; implies `partial`"),
-        Field("failed_item", TEXT, most=4096,
+        Field("failed_item", TEXT, most=4096, heirs=ALL,
               help="Translate each `item` of that list with this expression"),
-        Field("stores_rest", SWITCH, default=False, level=6,
+        Field("stores_rest", SWITCH, default=False, level=6, heirs=ALL,
               help="After a 400 or 422, count the events that `failed` does not name as delivered, instead of sending them again"),
     ),
     "OAuth2": (
@@ -100,16 +105,17 @@ FIELDS = named({
                    "alone"),
     ),
     "HttpMapping": (
-        Field("filter", TEXT, most=EXPRESSION_BYTES_MAX, help="Send only the events for which this CEL expression is true"),
-        Field("body", TEXT, most=EXPRESSION_BYTES_MAX, help="Send what this expression gives instead of the payload"),
-        Field("format", CHOICE, choices=("json", "form", "text"), help="Write the body in this format; if empty, as JSON"),
-        Field("path", TEXT, most=EXPRESSION_BYTES_MAX, help="Append what this expression gives to the path of the URL"),
-        Field("query", TEXT, most=EXPRESSION_BYTES_MAX, help="Add the parameters in the map that this expression gives to the URL"),
-        Field("headers", TEXT, most=EXPRESSION_BYTES_MAX, help="Add the headers in the map that this expression gives"),
-        Field("method", TEXT, most=EXPRESSION_BYTES_MAX, help="Use the method that this expression gives"),
-        Field("action", TEXT, most=EXPRESSION_BYTES_MAX,
+        Field("filter", TEXT, most=EXPRESSION_BYTES_MAX, heirs=ALL, help="Send only the events for which this CEL expression is true"),
+        Field("body", TEXT, most=EXPRESSION_BYTES_MAX, heirs=ALL, help="Send what this expression gives instead of the payload"),
+        Field("format", CHOICE, choices=("json", "form", "text"), heirs=ALL, help="Write the body in this format; if empty, as JSON"),
+        Field("path", TEXT, most=EXPRESSION_BYTES_MAX, heirs=ALL, help="Append what this expression gives to the path of the URL"),
+        Field("query", TEXT, most=EXPRESSION_BYTES_MAX, heirs=ALL,
+              help="Add the parameters in the map that this expression gives to the URL"),
+        Field("headers", TEXT, most=EXPRESSION_BYTES_MAX, heirs=ALL, help="Add the headers in the map that this expression gives"),
+        Field("method", TEXT, most=EXPRESSION_BYTES_MAX, heirs=ALL, help="Use the method that this expression gives"),
+        Field("action", TEXT, most=EXPRESSION_BYTES_MAX, heirs=ALL,
               help="With `batch.lines`, put what this expression gives on a line before each event"),
-        Field("outcome", TEXT, most=EXPRESSION_BYTES_MAX,
+        Field("outcome", TEXT, most=EXPRESSION_BYTES_MAX, heirs=ALL,
               help="Let this expression over `status`, `headers` and `body` say what a response means"),
     ),
     "AwsLogin": (
@@ -119,44 +125,69 @@ FIELDS = named({
         Field("external_id", TEXT, help="Require this in the role's trust policy. Nodes set it, and ignore a value that you give"),
     ),
     "HttpTarget": (
-        Field("url", TEXT, most=2048, option="--url", secret=URL, tenant=True, help="Send requests to this http:// or https:// URL"),
-        Field("timeout", SECONDS, 0.1, 600, 10.0, option="--timeout", help="Give up on a request after this time"),
-        Field("concurrency_max", COUNT_OR_AUTO, 1, CONCURRENCY_MAX, CONCURRENCY, option="--concurrency-max",
+        Field("url", TEXT, most=2048, option="--url", secret=URL, tenant=True,
+              heirs=CREDENTIALS,  # a tenant's replaces it, but its host says whether an inherited login's server is trusted by `tls.ca`
+              help="Send requests to this http:// or https:// URL"),
+        Field("timeout", SECONDS, 0.1, 600, 10.0, option="--timeout", heirs=ALL, help="Give up on a request after this time"),
+        Field("concurrency_max", COUNT_OR_AUTO, 1, CONCURRENCY_MAX, CONCURRENCY, option="--concurrency-max", heirs=ALL,
               help="Send at most this many requests at a time from each dispatcher; `auto` adapts it to the receiver"),
-        Field("headers", TABLE, most=64, secret=VALUE, tenant=True, help="Add these headers to every request; at most 8 KiB in all"),
-        Field("signing_secrets", TEXTS, most=4, secret=KEY, tenant=True,
+        Field("headers", TABLE, most=64, secret=VALUE, tenant=True, heirs=CREDENTIALS,
+              help="Add these headers to every request; at most 8 KiB in all"),
+        Field("signing_secrets", TEXTS, most=4, secret=KEY, tenant=True, heirs=OPERATORS,
               help="Sign requests with each of these secrets"),
-        Field("allow_private_addresses", SWITCH, default=False, option="--allow-private/--no-allow-private",
+        Field("allow_private_addresses", SWITCH, default=False, option="--allow-private/--no-allow-private", heirs=PRIVATE_ADDRESSES,
               help="Also call loopback, private and link-local addresses (turns off SSRF protection)"),
-        Field("redirects_max", COUNT, 0, 5, help="Follow this many 307 and 308 redirects"),
+        Field("redirects_max", COUNT, 0, 5, heirs=ALL, help="Follow this many 307 and 308 redirects"),
         Field("statuses", STATUSES, option="--status", level=4, choices=("delivered", "retry", "throttle", "park", "dead_letter"),
-              help="Give an HTTP status (`404`) or a class (`5xx`) another outcome; a status wins over its class"),
-        Field("content_type", TEXT, most=255, option="--content-type", level=4,
+              heirs=ALL, help="Give an HTTP status (`404`) or a class (`5xx`) another outcome; a status wins over its class"),
+        Field("content_type", TEXT, most=255, option="--content-type", level=4, heirs=ALL,
               help="Send this `Content-Type` for messages that have none; if empty, the payload decides"),
-        Field("method", CHOICE, default="POST", option="--method", level=4, choices=("POST", "PUT", "PATCH"),
+        Field("method", CHOICE, default="POST", option="--method", level=4, choices=("POST", "PUT", "PATCH"), heirs=ALL,
               help="Send requests with this method"),
-        Field("oauth2", "OAuth2", level=4, tenant=True, help="Authenticate with OAuth 2"),
-        Field("tls", "Certificates", level=4, tenant=True, help="Use a client certificate (mTLS) or a private CA"),
-        Field("secrets", TABLE, most=16, level=4, tenant=True,
+        Field("oauth2", "OAuth2", level=4, tenant=True, heirs=CREDENTIALS, help="Authenticate with OAuth 2"),
+        Field("tls", "Certificates", level=4, tenant=True, heirs=CREDENTIALS, help="Use a client certificate (mTLS) or a private CA"),
+        Field("secrets", TABLE, most=16, level=4, tenant=True, heirs=CREDENTIALS,
               help="Refer to secrets that only dispatchers have, and use them as `${name}`"),
-        Field("batch", "Batch", level=4, help="Send many events in one request"),
-        Field("url_per_tenant", SWITCH, default=False, option="--url-per-tenant", level=4,
+        Field("batch", "Batch", level=4, heirs=ALL, help="Send many events in one request"),
+        Field("url_per_tenant", SWITCH, default=False, option="--url-per-tenant", level=4, heirs=ALL,
               help="Send each tenant's messages to its own URL; the concurrency limit then applies per tenant"),
-        Field("withhold_from_tenants", CHOICES, level=5, choices=(CREDENTIALS, PRIVATE_ADDRESSES),
+        Field("withhold_from_tenants", CHOICES, level=5, choices=(CREDENTIALS, PRIVATE_ADDRESSES), heirs=ALL,
               help="Keep these from tenants' own URLs"),
-        Field("compression", CHOICE, option="--compression", level=5, choices=("gzip",),
+        Field("compression", CHOICE, option="--compression", level=5, choices=("gzip",), heirs=ALL,
               help="Compress request bodies that have no `Content-Encoding` yet. Signatures cover the uncompressed body"),
-        Field("signing_secret_ends", TABLE, most=8, level=5, tenant=True,
+        Field("signing_secret_ends", TABLE, most=8, level=5, tenant=True, heirs=OPERATORS,
               help="Stop signing with replaced secrets at these times; `spillway secret rotate` writes them"),
-        Field("mapping", "HttpMapping", level=5, tenant=True, help="Reshape requests and judge responses with CEL expressions"),
-        Field("values", TABLE, most=32, secret=VALUE, level=5, tenant=True,
+        Field("mapping", "HttpMapping", level=5, tenant=True, heirs=ALL, help="Reshape requests and judge responses with CEL expressions"),
+        Field("values", TABLE, most=32, secret=VALUE, level=5, tenant=True, heirs=CREDENTIALS,
               help="Give these to expressions as `values.NAME`, and to `batch.wrapper` as `${NAME}`; at most 8 KiB in all"),
-        Field("aws", "AwsLogin", level=5, tenant=True, help="Sign requests with AWS Signature Version 4"),
+        Field("aws", "AwsLogin", level=5, tenant=True, heirs=CREDENTIALS, help="Sign requests with AWS Signature Version 4"),
     ),
 })
 FIELDS["Endpoint"] = [field for field in FIELDS["HttpTarget"] if field.tenant] + [
     Field("set_by_customer", TEXTS, most=128, proto="set_by_customer", level=5,
           help="Treat these parts as a customer's choice: `url`, `oauth2`, `aws`, `tls`, `headers.NAME`, `values.NAME`")]
+
+
+class AuthenticationKind(NamedTuple):
+    """Says what all programs know of a kind of authentication. The texts after the first name fields of its part."""
+
+    sends: str  # what a request gets, for warnings and previews
+    header: str = ""  # may name another header than Authorization
+    prefix: str = ""  # has a word that goes before the credentials, and is no secret
+    server: str = ""  # has the URL from which credentials are fetched. The rules for a tenant's URL apply to it
+    assigned: tuple[str, ...] = ()  # nodes write these
+    incidental: tuple[str, ...] = ()  # a login stays a customer's if an operator changes only these
+    steering: tuple[str, ...] = ()  # no fields, but beginnings of the headers that choose what an authenticated request does
+
+
+# By their fields in "HttpTarget". A target has at most one.
+AUTHENTICATION = {
+    "oauth2": AuthenticationKind("OAuth token", header="token_header", prefix="token_prefix", server="token_url"),
+    "aws": AuthenticationKind("AWS signature", assigned=("external_id",), incidental=("service", "region"),
+                              steering=("x-amz", "smithy-", "x-http-method")),
+}
+# The parts of an endpoint that have secrets. All their texts may use `${name}`.
+SECRET_PARTS = [field.name for field in FIELDS["Endpoint"] if any(one.secret for one in FIELDS.get(field.kind, ()))]
 _BY_NAME = {kind: {field.name: field for field in fields} for kind, fields in FIELDS.items()}
 
 
@@ -169,6 +200,18 @@ PATHS = dict(_paths("HttpTarget", "http."))  # such as "http.oauth2.client_secre
 SECRETS = {path: field for path, field in PATHS.items() if field.secret}
 # An expression may have a key in it, so only those who administer it read it, and the audit log says only that it has changed.
 EXPRESSIONS = {f"http.mapping.{field.name}": field for field in FIELDS["HttpMapping"] if field.kind == TEXT}
+
+
+def given(http: Any) -> dict[str, Any]:
+    """Returns the fields that are set in a target, an endpoint or a part of one, of Python or of the protocol."""
+    if hasattr(http, "ListFields"):
+        return {field.name: value for field, value in http.ListFields()}
+    return {name: value for name in _BY_NAME[type(http).__name__] if (value := getattr(http, name)) or value == 0}
+
+
+def is_set(http: Any, part: str) -> bool:
+    """Returns whether a target or endpoint, of Python or of the protocol, has a part such as `aws`, even one without fields."""
+    return bool(http.HasField(part)) if hasattr(http, "HasField") else getattr(http, part) is not None
 
 
 def levels(message: Any) -> dict[str, int]:
@@ -203,12 +246,18 @@ def texts_of(part: Any) -> list[str]:
     return [text for value in values for text in ([value] if isinstance(value, str) else (value[name] for name in sorted(value)))]
 
 
+def referring_texts(http: Any) -> list[str]:
+    """Returns the texts of a target or endpoint, of Python or of the protocol, in which dispatchers replace `${name}`."""
+    return [*http.values.values(), http.url, *http.headers.values(), *http.signing_secrets,
+            *(text for name in SECRET_PARTS if is_set(http, name) for text in texts_of(getattr(http, name)))]
+
+
 def with_texts(part: T, change: Callable[[str], str]) -> T:
     """Returns a part of Python with each of `texts_of` changed."""
-    given: Any = part
+    old: Any = part
     values = {field.name: getattr(part, field.name) for field in FIELDS[type(part).__name__] if field.kind in (TEXT, TABLE)}
-    made: T = replace(given, **{name: change(value) if isinstance(value, str) else {key: change(one) for key, one in value.items()}
-                                for name, value in values.items()})
+    made: T = replace(old, **{name: change(value) if isinstance(value, str) else {key: change(one) for key, one in value.items()}
+                              for name, value in values.items()})
     return made
 
 

@@ -2,7 +2,6 @@
 from __future__ import annotations
 
 import re
-from typing import Any
 
 # Names (lower case) that the dispatcher sets, or that concern the connection and would make requests ambiguous.
 RESERVED_HEADERS = frozenset((
@@ -10,11 +9,6 @@ RESERVED_HEADERS = frozenset((
     "proxy-authorization", "proxy-connection", "te", "trailer", "trailers", "transfer-encoding", "upgrade", "user-agent"))
 RESERVED_PREFIXES = ("spillway-", "webhook-")
 HEADER_NAME = re.compile(r"[!#$%&'*+\-.^_`|~0-9A-Za-z]+", re.ASCII)  # RFC 9110 5.6.2
-
-
-def token_header(login: Any) -> str:
-    """Returns the header that carries the access token of an OAuth login, of Python or of the protocol. It may be None."""
-    return (login and login.token_header) or "Authorization"
 
 
 def is_reserved(header: str) -> bool:

@@ -12,11 +12,10 @@ import hashlib
 import re
 from base64 import urlsafe_b64encode
 from collections.abc import Callable, Mapping
-from dataclasses import fields, is_dataclass
 from typing import Any, NamedTuple, TypeVar
 
 from spillway.contract.files import pem
-from spillway.contract.http.fields import FIELDS, PEM, URL
+from spillway.contract.http.fields import FIELDS, PEM, URL, given, secrets_in
 from spillway.contract.http.secrets import SEALED, SEALED_PREFIX, has_values, used_in
 from spillway.contract.policy import TABLE, TEXTS, Field
 
@@ -107,12 +106,11 @@ def with_secrets(http: T, change: Change, prefix: str = "http.", references: boo
     Certificates without a private key, and wrappers without values, are no secrets. Nor are values that use `${name}`: nodes must see
     which references they need."""
     found: Any = http
-    given = ({field.name: getattr(found, field.name) for field in fields(found)} if is_dataclass(found) else
-             {field.name: value for field, value in found.ListFields()})
-    refers = bool(given.get("secrets")) if references is None else references
+    fields = given(found)
+    refers = bool(fields.get("secrets")) if references is None else references
     changed: dict[str, Any] = {}
     for field in FIELDS[type(found).__name__]:
-        if (value := given.get(field.name)) is None:
+        if (value := fields.get(field.name)) is None:
             continue
         path = prefix + field.name
         if field.kind in FIELDS:
@@ -122,7 +120,7 @@ def with_secrets(http: T, change: Change, prefix: str = "http.", references: boo
             changed[field.name] = new
     if not changed:
         return http
-    made: T = type(found)(**given | changed)
+    made: T = type(found)(**fields | changed)
     return made
 
 
@@ -150,7 +148,7 @@ def _value_with(path: str, field: Field, value: Any, change: Change, refers: boo
 
 def listed_secrets(message: Any) -> int:
     """Returns how many secrets the lists and tables of a target or endpoint of the protocol have. Its other fields have about ten."""
-    return len(message.headers) + len(message.values) + len(message.signing_secrets) + len(message.oauth2.parameters)
+    return sum(len(value) for _, field, value in secrets_in(message) if field.kind in (TABLE, TEXTS))
 
 
 def secrets_of(http: Any) -> list[tuple[str, str]]:

@@ -217,13 +217,13 @@ async def test_no_header_of_a_message_stands_beside_one_of_the_operator(api):
 @pytest.mark.parametrize("login", [{"oauth2": {"token_url": "http://127.0.0.1:1/", "client_id": "c"}},
                                    {"aws": {"service": "sqs", "region": "r", "role_arn": "acme", "external_id": "id"}}])
 async def test_a_customers_login_does_not_replace_a_mapped_one(api, login, expression, fields):
-    api.shared.aws = Site().identities()
+    api.shared.logins.aws = Site().identities()
     await api.deliver([1], own={**login, "set_by_customer": [*login]}, mapping=HttpMapping(headers=expression), **fields)
     assert [one.headers.getall("Authorization") for one in api.requests] == [["ours"]]
 
 
 async def test_a_customers_login_works_beside_other_mapped_headers(api):
-    api.shared.aws = Site().identities()
+    api.shared.logins.aws = Site().identities()
     own = {"aws": {"service": "sqs", "region": "r", "role_arn": "acme", "external_id": "id"}, "set_by_customer": ["aws"]}
     await api.deliver([1], own=own, mapping=HttpMapping(headers='{"X-Account": tenant}'))
     assert "Credential=acme" in api.requests[0].headers["Authorization"]

@@ -79,7 +79,7 @@ class Dispatcher:
         time = asyncio.get_running_loop().time
         self.cut_off = False
         shared = Shared(world, Clocks(time, lambda: time() + skew), swap=partial(world.swap, self))
-        self.refreshes = shared.tokens.refreshes
+        self.refreshes = shared.logins.tokens.refreshes
         self._senders = TenantSenders(Target("d", HttpTarget("https://api.example/", oauth2=OAuth2(
             TOKEN_URL, "id", **login or {"refresh_token": world.first}))), shared)
         world.dispatchers.append(self)

@@ -115,7 +115,7 @@ async def test_a_tenant_that_keeps_changing_its_login_displaces_only_its_own_tok
     await post(steady := sender("steady", "steady"))
     for number in range(20):
         await post(sender("restless", str(number)))
-    assert (len(api.shared.tokens._known), len(api.shared.recent)) == (4, 3) and sender("steady", "steady") is steady
+    assert (len(api.shared.logins.tokens._known), len(api.shared.recent)) == (4, 3) and sender("steady", "steady") is steady
     for one in (senders.of("other", b""), steady, sender("restless", "18"), sender("restless", "19")):
         await post(one)
     assert len(api.logins) == 22

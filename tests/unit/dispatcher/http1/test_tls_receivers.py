@@ -175,7 +175,7 @@ def test_files_of_certificates(tmp_path):
     """Comments need not be UTF-8. A binary file gets the advice that helps."""
     endpoint = Endpoint(secrets={"ca": "file:ca"})
     (tmp_path / "ca").write_bytes(f"friendlyName: Zürich\n{CA}".encode("latin-1"))
-    assert CA.strip() in values_of(endpoint, tmp_path)["ca"]
+    assert CA.strip() in values_of(endpoint.secrets, tmp_path)["ca"]
     (tmp_path / "ca").write_bytes(ssl.PEM_cert_to_DER_cert(CA))
     with pytest.raises(ValueError, match="convert it to PEM"):
-        values_of(endpoint, tmp_path)
+        values_of(endpoint.secrets, tmp_path)

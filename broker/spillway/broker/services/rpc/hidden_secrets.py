@@ -11,7 +11,7 @@ from spillway.broker.core.access import ADMIN, MANAGE, READ
 from spillway.broker.core.policy import ENDPOINT_SUFFIXES
 from spillway.broker.services.rpc.principal import current
 from spillway.contract.http.customers import header_part, value_part
-from spillway.contract.http.fields import EXPRESSIONS, HIDDEN, URL, hidden, secrets_in
+from spillway.contract.http.fields import EXPRESSIONS, HIDDEN, SECRET_PARTS, URL, hidden, secrets_in
 from spillway.v1.admin_service_pb2 import Destination, HttpTarget, Tenant
 from spillway.v1.http_pb2 import Endpoint
 
@@ -47,7 +47,7 @@ def host_only(url: str) -> str:
 def _hide(http: Endpoint | HttpTarget, shown: Collection[str]) -> None:
     """Hides expressions, and all secrets but those of the parts that are `shown`."""
     for owner, field, value in secrets_in(http):
-        part = field.name if owner is http else "oauth2" if owner is http.oauth2 else "tls" if owner is http.tls else ""
+        part = field.name if owner is http else next((name for name in SECRET_PARTS if owner is getattr(http, name)), "")
         if part in shown:
             continue
         if isinstance(value, str):

@@ -2,15 +2,17 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 
-from spillway.client.endpoints import AwsLogin
-from spillway.contract.http.aws import signing_scope, steers
+from spillway.contract.http.aws import signing_scope
 from spillway.dispatcher.http.excerpt import without_echo
+from spillway.dispatcher.http.logins.authenticator import TenantLogin
 from spillway.dispatcher.http.logins.aws_keys import Identities, Identity, Keys
+from spillway.dispatcher.http.network import Sends
 from spillway.dispatcher.http.result import Failure, Result
 from spillway.dispatcher.http1.url import Endpoint
+from spillway.dispatcher.mapping.request_line import RequestLine
 
 ERROR_BYTES = 512  # of a response, in which AWS names the error
 _BAD_REQUEST, _FORBIDDEN = 400, 403
@@ -23,7 +25,7 @@ _REFUSED = re.compile(rb'(?:"__type"\s*:\s*"(?:[\w.]*#)?|<Code>)(?:ExpiredToken|
 
 
 class AwsSigner:
-    """Signs the requests to one URL."""
+    """Fulfils `Authenticator` for the requests to one URL."""
 
     __slots__ = ("_identity", "_keys", "_region", "_service")
 
@@ -34,16 +36,21 @@ class AwsSigner:
         self._identity = identity
         self._keys: Keys | None = None
 
-    async def post(self, send: Callable[[], Awaitable[Result]], payload: bytes) -> Result:
-        """Calls `send` once there are credentials, and again if they have expired. Raises NoKeys."""
+    @property
+    def signer(self) -> AwsSigner:
+        """See Authenticator."""
+        return self
+
+    async def post(self, sender: Sends, payload: bytes, headers: Mapping[str, str], line: RequestLine | None) -> Result:
+        """Sends a request once there are credentials, and again if they have expired. Raises NoKeys."""
         identity = self._identity()
         keys = self._keys = await identity.get()
-        result = await send()
+        result = await sender.post(payload, headers, line)
         if result.status in (_BAD_REQUEST, _FORBIDDEN) and _EXPIRED.search(result.body, 0, ERROR_BYTES):
             identity.expired(keys)
             self._keys = await identity.get()
             if self._keys != keys:
-                result = await send()
+                result = await sender.post(payload, headers, line)
         if result.status == _BAD_REQUEST and _REFUSED.search(result.body, 0, ERROR_BYTES):
             return Result(0, failure=Failure.LOGIN, detail=f"HTTP {result.status}: {without_echo(result.text, payload)}")
         return result
@@ -59,18 +66,10 @@ class AwsSigner:
         return {**lines, **{name.lower(): f"{name}: {value}\r\n" for name, value in added.items()}}
 
 
-def signer_of(login: AwsLogin, url: str, identities: Identities, trusted: bool) -> AwsSigner:
-    """Returns the signer of a tenant's target. See `Identities.of` for `trusted`. Raises ValueError."""
+def signer_of(login: TenantLogin, identities: Identities) -> AwsSigner:
+    """Returns the signer of a tenant's target. Raises ValueError."""
+    aws = login.settings
     try:
-        return AwsSigner(*signing_scope(login, url), partial(identities.of, login.role_arn, login.external_id, trusted))
+        return AwsSigner(*signing_scope(aws, login.target.http.url), partial(identities.of, aws.role_arn, aws.external_id, login.trusted))
     except ValueError as error:
         raise ValueError(f"http.aws {error}") from None
-
-
-def without_steering(headers: Mapping[str, str], content_type: str) -> dict[str, str]:
-    """Returns a message's headers without those by which its producer could choose the operation. The content type chooses the protocol,
-    so the target's wins."""
-    kept = {name: value for name, value in headers.items() if not steers(name)}
-    if content_type:
-        kept["Content-Type"] = content_type
-    return kept

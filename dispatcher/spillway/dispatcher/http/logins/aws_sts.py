@@ -3,7 +3,6 @@ thousands of roles would starve the event loop of the GIL."""
 from __future__ import annotations
 
 import re
-from functools import partial
 from urllib.parse import urlencode
 
 from spillway.client.endpoints import HttpTarget
@@ -41,11 +40,11 @@ class RealAws:
             senders, signer = self._network.senders(), AwsSigner("sts", region, lambda: own)
             # No target has a say in this URL, and it is private with a VPC endpoint.
             http = HttpTarget(url, WAIT_SECONDS, CALLS_MAX, allow_private_addresses=True)
-            self._sts = senders, senders.of(ResolvedTarget("", http, aws_signer=signer)), signer
+            self._sts = senders, senders.of(ResolvedTarget("", http, request_signer=signer)), signer
         _, sender, signer = self._sts
         body = urlencode({"Action": "AssumeRole", "Version": "2011-06-15", "RoleArn": role_arn, "ExternalId": external_id,
                           "RoleSessionName": SESSION_NAME, "DurationSeconds": ROLE_SECONDS}).encode()
-        return _issued(await signer.post(partial(sender.post, body, _FORM), body))
+        return _issued(await signer.post(sender, body, _FORM, None))
 
     def close(self) -> None:
         """See Aws."""

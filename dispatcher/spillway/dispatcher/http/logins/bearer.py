@@ -1,57 +1,75 @@
 """Sends a request with an access token of OAuth 2, and tells the token what came of it."""
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Mapping
 from dataclasses import replace
 from functools import partial
 
+from spillway.client.endpoints import OAuth2
+from spillway.contract.http.authentication import AUTHORIZATION
 from spillway.contract.http.customers import alike
-from spillway.contract.http.headers import token_header
+from spillway.dispatcher.http.logins.authenticator import TenantLogin
 from spillway.dispatcher.http.logins.oauth import Token
 from spillway.dispatcher.http.logins.token_url import TokenUrl
+from spillway.dispatcher.http.logins.tokens import Tokens
+from spillway.dispatcher.http.network import Network, Sends
 from spillway.dispatcher.http.result import Result
 from spillway.dispatcher.http.statuses import readable
+from spillway.dispatcher.mapping.request_line import RequestLine
 from spillway.dispatcher.ports import PARKING, Action, Outcome
 
 _UNAUTHORIZED, _FORBIDDEN = 401, 403
 
-Post = Callable[[Mapping[str, str]], Awaitable[Result]]
-"""Sends the request with these headers."""
 
+class Bearer:
+    """Fulfils `Authenticator`, for all grants."""
 
-async def post_with_token(post: Post, headers: Mapping[str, str], token: Token, url: TokenUrl, rules: Mapping[int, Action]) -> Result:
-    """Sends a request. If the receiver refuses a token that was not fetched just now, sends it again with a new one. Raises LoginFailed."""
-    header = token_header(url.login)
-    prefix = f"{url.login.token_prefix} " if url.login.token_prefix else "" if url.login.token_header else "Bearer "
-    taken = alike(header)
-    others = {name: value for name, value in headers.items() if len(name) != len(taken) or alike(name) != taken}
+    __slots__ = ("_header", "_login", "_prefix", "_rules", "_tokens", "_url")
+    signer = None
 
-    def send(value: str) -> Awaitable[Result]:
-        return post({**others, header: prefix + value})
+    def __init__(self, login: TenantLogin, rules: Mapping[int, Action], tokens: Tokens, network: Network) -> None:
+        oauth2: OAuth2 = login.settings
+        assert login.server is not None
+        referred = (*login.server.referred, oauth2.client_secret, *oauth2.parameters.values())
+        self._url = TokenUrl(oauth2, replace(login.server, referred=referred), network)
+        self._header = oauth2.token_header or AUTHORIZATION
+        self._prefix = f"{oauth2.token_prefix} " if oauth2.token_prefix else "" if oauth2.token_header else "Bearer "
+        self._login = login
+        self._rules = rules
+        self._tokens = tokens
 
-    before = token.value
-    value = await token.get(url)
-    fresh = value != before and token.fetched
-    result = await send(value)
-    if result.status == _UNAUTHORIZED:
-        for _ in range(2):  # the token that another dispatcher has stored may be too old as well
-            if fresh or not token.refused(value):
-                break
-            value, fresh = await token.get(url), token.fetched
-            result = await send(value)
-            if result.status != _UNAUTHORIZED:
-                break
+    async def post(self, sender: Sends, payload: bytes, headers: Mapping[str, str], line: RequestLine | None) -> Result:
+        """Sends a request; again with a new token if the receiver refuses one that was not fetched just now. Raises LoginFailed."""
+        url, rules, taken = self._url, self._rules, alike(self._header)
+        token = self._tokens.of(self._login, url.server)  # each time, as the dispatcher may forget it
+        others = {name: value for name, value in headers.items() if len(name) != len(taken) or alike(name) != taken}
+
+        def send(value: str) -> Awaitable[Result]:
+            return sender.post(payload, {**others, self._header: self._prefix + value}, line)
+
+        before = token.value
+        value = await token.get(url)
+        fresh = value != before and token.fetched
+        result = await send(value)
         if result.status == _UNAUTHORIZED:
-            token.unauthorized(value, fresh)
-    elif result.status == _FORBIDDEN and (rules.get(_FORBIDDEN) or rules.get(_FORBIDDEN // 100)) is not Action.ACK:
-        token.doubt(value)
-        if not fresh and (other := await token.get(url, refused=True)) != value:
-            value, result = other, await send(other)
-            if 200 <= result.status <= 299:
-                token.doubts.helped()
-            elif result.status == _FORBIDDEN:
-                token.doubt(value)
-    return result._replace(judged=partial(_judged, token, value)) if result.status else result
+            for _ in range(2):  # the token that another dispatcher has stored may be too old as well
+                if fresh or not token.refused(value):
+                    break
+                value, fresh = await token.get(url), token.fetched
+                result = await send(value)
+                if result.status != _UNAUTHORIZED:
+                    break
+            if result.status == _UNAUTHORIZED:
+                token.unauthorized(value, fresh)
+        elif result.status == _FORBIDDEN and (rules.get(_FORBIDDEN) or rules.get(_FORBIDDEN // 100)) is not Action.ACK:
+            token.doubt(value)
+            if not fresh and (other := await token.get(url, refused=True)) != value:
+                value, result = other, await send(other)
+                if 200 <= result.status <= 299:
+                    token.doubts.helped()
+                elif result.status == _FORBIDDEN:
+                    token.doubt(value)
+        return result._replace(judged=partial(_judged, token, value)) if result.status else result
 
 
 def _judged(token: Token, value: str, outcome: Outcome) -> Outcome:

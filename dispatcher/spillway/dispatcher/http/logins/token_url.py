@@ -1,4 +1,4 @@
-"""Says how a token URL is reached, writes the requests for it, and reads its responses (RFC 6749, 5)."""
+"""Writes the requests for a token URL, and reads its responses (RFC 6749, 5)."""
 from __future__ import annotations
 
 import re
@@ -8,12 +8,10 @@ from collections.abc import Iterable, Mapping
 from contextlib import closing
 from dataclasses import replace
 from typing import NamedTuple
-from urllib.parse import parse_qsl, quote_plus, urlencode, urlsplit
+from urllib.parse import parse_qsl, quote_plus, urlencode
 
 import msgspec
-from spillway.client.endpoints import Endpoint, HttpTarget, OAuth2
-from spillway.contract.http.customers import OAUTH2, TLS
-from spillway.contract.http.fields import CREDENTIALS, PRIVATE_ADDRESSES
+from spillway.client.endpoints import OAuth2
 from spillway.dispatcher.http.network import Network
 from spillway.dispatcher.http.resolved_target import ResolvedTarget
 from spillway.dispatcher.http.result import Result
@@ -111,23 +109,3 @@ def _error_in(issued: _Issued, result: Result) -> str:
         return result.excerpt(b": ".join(one.encode() if isinstance(one, str) else msgspec.json.encode(one) for one in parts if one))
     except RecursionError:
         return ""
-
-
-def token_server(stored: HttpTarget, target: ResolvedTarget, inherited: Endpoint, own: Endpoint,
-                 by_customer: tuple[str, ...]) -> ResolvedTarget | None:
-    """Returns how to reach the token URL of a tenant's `target`. A tenant's certificates do not apply to the destination's login, nor a
-    CA to other hosts."""
-    login = target.http.oauth2
-    if login is None:
-        return None
-    url, tls, private = inherited.url, inherited.tls, stored.allow_private_addresses
-    referred = target.referred
-    if OAUTH2 in by_customer:  # its server gets nothing of the operator's; see `lent_to`
-        url, tls, private, referred = target.http.url, own.tls if TLS in by_customer else None, False, ()
-    elif own.oauth2:
-        url, tls = target.http.url, own.tls if CREDENTIALS in stored.withhold_from_tenants else target.http.tls
-        private = private and PRIVATE_ADDRESSES not in stored.withhold_from_tenants
-    if tls is not None and urlsplit(url).hostname != urlsplit(login.token_url).hostname:
-        tls = replace(tls, ca="")
-    server = HttpTarget(login.token_url, target.timeout, 1, tls=tls, allow_private_addresses=private)
-    return ResolvedTarget(target.destination, server, referred=(*referred, login.client_secret, *login.parameters.values()))

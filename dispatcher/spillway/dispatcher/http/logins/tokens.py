@@ -3,9 +3,8 @@ from __future__ import annotations
 
 from weakref import WeakValueDictionary
 
-from spillway.client.endpoints import Endpoint
-from spillway.contract.http.customers import OAUTH2
 from spillway.contract.http.sealed import Owner
+from spillway.dispatcher.http.logins.authenticator import TenantLogin
 from spillway.dispatcher.http.logins.jwt_bearer import JwtToken
 from spillway.dispatcher.http.logins.oauth import Token
 from spillway.dispatcher.http.logins.refresh_token import RefreshedToken, Refreshes, Swap, configured_token
@@ -25,13 +24,12 @@ class Tokens:
         # Finds a forgotten one while its refresh runs. A second one for the login would take its lease over, and send a spent token.
         self._refreshed: WeakValueDictionary[object, RefreshedToken] = WeakValueDictionary()
 
-    def of(self, target: Target, server: Target, tenant: str | None, own: Endpoint) -> Token:
-        """Returns the token of a target's login, which is in a tenant's `own` endpoint or else the destination's. A customer's login
-        reaches its `server` with fewer rights: it must not get the token of an operator's login by naming the same client."""
-        login = target.http.oauth2
-        assert login is not None
+    def of(self, used: TenantLogin, server: Target) -> Token:
+        """Returns the token of a login. A customer's login reaches its `server` with fewer rights: it must not get the token of an
+        operator's login by naming the same client."""
+        login, target, tenant, own = used.settings, used.target, used.tenant, used.own
         configured, whose = configured_token(login), tenant if own.oauth2 else None
-        key = target.destination, configured and whose, login, target.http.tls, OAUTH2 in own.set_by_customer and (server.http.tls,)
+        key = target.destination, configured and whose, login, target.http.tls, used.name in own.set_by_customer and (server.http.tls,)
         if (token := self._known.get(key)) is not None:
             return token
         token = (self._refreshed_token(key, Owner(target.destination, whose), configured) if configured

@@ -181,7 +181,7 @@ async def test_who_signs(site, aws, fields, own, signer):
 async def test_a_customers_url_inherits_no_login(site, aws):
     sender = site.sender(aws, {"url": site.other_url, "set_by_customer": ["url"]})
     sender.prepare()
-    assert sender.target.http.aws is None and sender.target.aws_signer is None
+    assert sender.target.http.aws is None and sender.target.request_signer is None
 
 
 async def test_a_customer_cannot_choose_the_operation_of_a_login_that_came_later(site):

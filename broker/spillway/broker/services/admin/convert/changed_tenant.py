@@ -25,6 +25,7 @@ from spillway.broker.services.rpc.fields import entry
 from spillway.contract.http.customers import URL
 from spillway.contract.http.fields import PRIVATE_ADDRESSES
 from spillway.contract.http.guard import remove_guard
+from spillway.contract.http.inheritance import effective, heirs_of
 from spillway.contract.http.sealed import Owner
 from spillway.v1 import admin_service_pb2 as pb
 
@@ -116,19 +117,19 @@ def described(item: Item, old_row: bytes, new_row: bytes, customer: bool, roles:
 
     http = None if item.place.http is None else http_proto(item.place.http, secrets=True)
     tenant = tenant_proto(item.given.name, new)
-    own_url = URL in tenant.http.set_by_customer
     if old_row != new_row:  # an empty limit differs from an unset one, but in no single field
         before = tenant_proto(tenant.name, old)
         change.differences.extend(differences(before, tenant) or (["policy: changed"] if old_row else []))
         change.warnings.extend(roles.advice("http", tenant.http, before.http))
         if before.http.signing_secrets and not tenant.http.signing_secrets:
-            now = "signed with the destination's" if http is not None and http.signing_secrets and not own_url else "not signed"
+            signed = http is not None and effective(http, tenant.http).target.signing_secrets
+            now = "signed with the destination's" if signed else "not signed"
             change.warnings.append(no_longer_signed("http.signing_secrets", now))
     if http is not None:
-        if own_url:
+        if URL in tenant.http.set_by_customer:
             change.warnings.extend(customer_url_warnings(http, tenant.http))
         elif not customer:
-            withheld = PRIVATE_ADDRESSES in http.withhold_from_tenants
+            withheld = PRIVATE_ADDRESSES not in heirs_of(http)
             change.warnings.extend(unreachable("http.url", tenant.http.url, http.allow_private_addresses, withheld))
             change.warnings.extend(tenant_warnings(http, tenant.http))
         if http.url_per_tenant and not tenant.http.url:

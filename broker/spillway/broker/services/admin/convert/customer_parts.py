@@ -1,21 +1,24 @@
 """Decides what a customer may change in a tenant, and which parts of its endpoint are a customer's afterwards.
 
 The parts are the URL, each header, each value, the login and the certificates. Those in `set_by_customer` are the customer's, and the
-others the operator's, as a mapping always is. The rules keep the two apart; `dispatcher/http/customer_rules.py` does the rest. No error
+others the operator's, as a mapping always is. The rules keep the two apart; `contract/http/inheritance.py` does the rest. No error
 repeats anything of the operator's.
 """
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextlib import suppress
+from itertools import chain
 from urllib.parse import urlsplit
 
 from spillway.broker.errors import PermissionDenied, RequestError
 from spillway.broker.services.rpc.fields import entry
 from spillway.contract.http.addresses import special_host
-from spillway.contract.http.customers import AWS, OAUTH2, TLS, URL, alike, header_part, overriding, value_part
-from spillway.contract.http.fields import CREDENTIALS, EXPRESSIONS, HIDDEN, texts_of
+from spillway.contract.http.authentication import Login, logins_of
+from spillway.contract.http.customers import PARTS, TLS, URL, alike, header_part, value_part
+from spillway.contract.http.fields import EXPRESSIONS, FIELDS, HIDDEN
 from spillway.contract.http.headers import is_reserved
+from spillway.contract.http.inheritance import effective
 from spillway.contract.http.secrets import SEALED, used_in
 from spillway.v1.admin_service_pb2 import HttpTarget, Tenant
 from spillway.v1.http_pb2 import Endpoint
@@ -34,14 +37,12 @@ def keep_marks(field: str, old: Endpoint, new: Endpoint, given: Endpoint) -> Non
     Older clients drop the marks, so a URL stays a customer's for as long as it leads to the same host. A login must also keep its
     credentials, or the customer could read the operator's. Raises RequestError."""
     for i, part in enumerate(given.set_by_customer):
-        if part not in (URL, OAUTH2, AWS, TLS) and not part.startswith((_HEADER, _VALUE)):
-            raise RequestError(f"{field}.http.set_by_customer[{i}]", f'{part[:100]!r} is not "url", "oauth2", "aws", "tls", '
-                                                                     '"headers.NAME" or "values.NAME"')
+        if part not in PARTS and not part.startswith((_HEADER, _VALUE)):
+            known = ", ".join(f'"{one}"' for one in (*PARTS, "headers.NAME"))
+            raise RequestError(f"{field}.http.set_by_customer[{i}]", f'{part[:100]!r} is not {known} or "values.NAME"')
     if old.set_by_customer or given.set_by_customer:
-        before, after = _parts(old), _parts(new)
-        kept = {part for part in old.set_by_customer if part in after and (
-            _host(before[part][0]) == _host(after[part][0]) and before[part][1:] == after[part][1:] if part in (URL, OAUTH2) else
-            before[part][0] == after[part][0] if part == AWS else before[part] == after[part])}
+        before, after = _identities(old), _identities(new)
+        kept = {part for part in old.set_by_customer if part in after and before[part] == after[part]}
         named = {part if part.startswith(_VALUE) else part.lower() for part in given.set_by_customer}
         _mark(new, kept | named & after.keys())
 
@@ -65,11 +66,12 @@ def check_and_mark(field: str, old: Tenant, new: Tenant, given: Tenant, target: 
 
     _check_references(field, old.http, new.http, after, chosen)
     before, after = before | _bare_references(old.http), after | _bare_references(new.http)
-    if AWS in chosen and not new.http.aws.role_arn:
+    if "aws" in chosen and not new.http.aws.role_arn:
         raise _denied(f"{field}.aws.role_arn", "must name a role in your AWS account; only an operator can leave it out")
-    for part in sorted(chosen & {URL, OAUTH2}):
+    urls = {URL: URL} | {login.name: f"{login.name}.{login.kind.server}" for login in logins_of(new.http) if login.kind.server}
+    for part in sorted(chosen & urls.keys()):
         if (kind := special_host(_host(after[part][0]))) is not None:
-            raise _denied(f"{field}.{'url' if part == URL else 'oauth2.token_url'}", f"is {kind}; a customer's URL must be public")
+            raise _denied(f"{field}.{urls[part]}", f"is {kind}; a customer's URL must be public")
 
     for part in sorted(chosen):
         if part.startswith(_HEADER) and is_reserved(alike(part.removeprefix(_HEADER))):
@@ -87,9 +89,8 @@ def check_and_mark(field: str, old: Tenant, new: Tenant, given: Tenant, target: 
     if (moved or touched) and (left := sorted(operators & after.keys() - theirs)):
         raise _denied(_path(field, left[0]), "was set by an operator, and cannot be combined with this change; in the same call, replace "
                                              f"or remove all of {', '.join(left)}")
-    if URL not in theirs and (new.http.url or target.url):
-        lent = HttpTarget(mapping=target.mapping) if new.http.url and CREDENTIALS in target.withhold_from_tenants else target
-        for part in sorted(chosen.intersection(overriding(new.http, lent))):
+    if new.http.url or target.url:
+        for part in sorted(chosen.intersection(effective(target, new.http).refused)):
             raise _denied(_path(field, part), "would replace what the operator sends to this URL; leave it out, or give a URL of your own")
     _check_signing(f"{field}.signing_secrets", old.http, new.http, bool(target.url))
 
@@ -147,15 +148,26 @@ def _parts(http: Endpoint) -> Parts:
     parts |= {value_part(name): (value,) for name, value in http.values.items()}
     if http.url:
         parts[URL] = (http.url,)
-    if http.HasField("oauth2"):
-        login = http.oauth2
-        parts[OAUTH2] = (*texts_of(login), str(login.credentials_in_body), login.request_format, *sorted(login.parameters), "",
-                         *sorted(login.claims))
-    if http.HasField("aws"):
-        parts[AWS] = (http.aws.role_arn, http.aws.service, http.aws.region)
+    parts |= {login.name: (login.server_url, *_login_texts(login)) for login in logins_of(http)}
     if http.HasField("tls"):
         parts[TLS] = (http.tls.certificate, http.tls.key, http.tls.ca)
     return parts
+
+
+def _identities(http: Endpoint) -> Parts:
+    """Returns what of each part must stay for it to remain a customer's."""
+    logins = {login.name: (_host(login.server_url), *_login_texts(login, login.kind.incidental)) for login in logins_of(http)}
+    return _parts(http) | logins | ({URL: (_host(http.url),)} if http.url else {})
+
+
+def _login_texts(login: Login, left_out: tuple[str, ...] = ()) -> list[str]:
+    """Returns what the owner of a login has set beside its server."""
+    texts = []
+    for field in FIELDS[type(login.settings).__name__]:
+        if field.name not in (login.kind.server, *login.kind.assigned, *left_out):
+            value = getattr(login.settings, field.name)
+            texts += [str(len(value)), *chain(*sorted(value.items()))] if isinstance(value, Mapping) else [str(value)]
+    return texts
 
 
 def _mark(http: Endpoint, parts: Collection[str]) -> None:

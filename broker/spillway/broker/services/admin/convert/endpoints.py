@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from itertools import takewhile
 from urllib.parse import urlsplit
 
 from spillway.broker.errors import RequestError
@@ -12,11 +13,12 @@ from spillway.broker.services.admin.convert.signing_ends import check_ends
 from spillway.broker.services.rpc.fields import entry
 from spillway.contract.files import pem
 from spillway.contract.http.addresses import special_host
+from spillway.contract.http.authentication import Login, logins_of
 from spillway.contract.http.aws import signing_scope
 from spillway.contract.http.customers import alike
-from spillway.contract.http.fields import HIDDEN, KEY, PEM, secrets_in, texts_of
+from spillway.contract.http.fields import AUTHENTICATION, HIDDEN, KEY, PEM, SECRET_PARTS, is_set, referring_texts, secrets_in
 from spillway.contract.http.guard import dropped_fields, guard_of
-from spillway.contract.http.headers import HEADER_NAME, is_reserved, token_header
+from spillway.contract.http.headers import HEADER_NAME, is_reserved
 from spillway.contract.http.sealed import clear_message_size, clear_size, is_sealed, signing_secret_id
 from spillway.contract.http.secrets import NAME, REFERENCE, REFERENCE_FORMS, SIGNING_FORMS, WRAPPER_WORDS, signing_key, used_in
 from spillway.contract.limits import HTTP_HEADERS_BYTES_MAX, HTTP_VALUES_BYTES_MAX
@@ -38,10 +40,9 @@ def check_endpoint(field: str, http: Endpoint | HttpTarget, needs_url: bool) -> 
     _check_references(field, http)
     _check_signing(f"{field}.signing_secrets", http)
     check_ends(f"{field}.signing_secret_ends", http)
-    if http.HasField("oauth2"):
-        _check_oauth2(f"{field}.oauth2", http, has_credentials)
-    if http.HasField("aws"):
-        _check_aws(f"{field}.aws", http, has_credentials)
+    for login in logins_of(http):
+        _check_alone(f"{field}.{login.name}", http, login, has_credentials)
+        LOGIN_CHECKS[login.name](f"{field}.{login.name}", http)
     if http.HasField("tls"):
         _check_tls(f"{field}.tls", http)
 
@@ -155,10 +156,9 @@ def _check_references(field: str, http: Endpoint | HttpTarget) -> None:
         if not REFERENCE.fullmatch(reference):
             raise RequestError(entry(f"{field}.secrets", name), f"must be {REFERENCE_FORMS}")
 
-    texts = list(http.values.values())
     # Otherwise the URL and headers of a target may mean `${name}` as plain text; `unresolved` warns of that.
-    if isinstance(http, Endpoint) or http.secrets or http.HasField("oauth2") or http.HasField("tls"):
-        texts += (http.url, *http.headers.values(), *http.signing_secrets, *texts_of(http.oauth2), *texts_of(http.tls))
+    refers = isinstance(http, Endpoint) or http.secrets or any(is_set(http, name) for name in SECRET_PARTS)
+    texts = referring_texts(http) if refers else http.values.values()
     for name in used_in(" ".join(texts)):
         if name not in http.secrets:
             raise RequestError(f"{field}.secrets", f"has no entry for ${{{name}}}; add one")
@@ -178,7 +178,15 @@ def _check_signing(field: str, http: Endpoint | HttpTarget) -> None:
             raise RequestError(f"{field}[{number}]", "appears twice")
 
 
-def _check_oauth2(field: str, http: Endpoint | HttpTarget, has_credentials: bool) -> None:
+def _check_alone(field: str, http: Endpoint | HttpTarget, login: Login, has_credentials: bool) -> None:
+    """Refuses a login beside other authentication."""
+    earlier = list(takewhile(login.name.__ne__, AUTHENTICATION))
+    if has_credentials or alike(login.header) in map(alike, http.headers) or logins_of(http)[0].name != login.name:
+        raise RequestError(field, f"sets the {login.header} header; remove that from {', '.join(['the headers', *earlier])}, and "
+                                  "credentials from the URL")
+
+
+def _check_oauth2(field: str, http: Endpoint | HttpTarget) -> None:
     if (size := clear_message_size(http.oauth2)) > OAUTH2_BYTES_MAX:
         raise RequestError(field, f"has {size} bytes; at most {OAUTH2_BYTES_MAX}")
     if _check_url(f"{field}.token_url", http.oauth2.token_url):
@@ -187,16 +195,11 @@ def _check_oauth2(field: str, http: Endpoint | HttpTarget, has_credentials: bool
     for name, example in (("token_header", "X-Access-Token"), ("token_prefix", "Token")):
         if (word := getattr(http.oauth2, name)) and not HEADER_NAME.fullmatch(word):
             raise RequestError(f"{field}.{name}", f"must be one word without spaces or a colon, such as {example}")
-    header = token_header(http.oauth2)
-    if is_reserved(alike(header)):
+    if is_reserved(alike(http.oauth2.token_header)):
         raise RequestError(f"{field}.token_header", "is set by the dispatcher; name another header")
-    if has_credentials or alike(header) in map(alike, http.headers):
-        raise RequestError(field, f"sets the {header} header; remove that from the headers, and credentials from the URL")
 
 
-def _check_aws(field: str, http: Endpoint | HttpTarget, has_credentials: bool) -> None:
-    if has_credentials or http.HasField("oauth2") or any(name.lower() == "authorization" for name in http.headers):
-        raise RequestError(field, "sets the Authorization header; remove that from the headers, oauth2, and credentials from the URL")
+def _check_aws(field: str, http: Endpoint | HttpTarget) -> None:
     for name, example in (("service", "sqs"), ("region", "eu-west-1")):
         if not _AWS_NAME.fullmatch(getattr(http.aws, name)):
             raise RequestError(f"{field}.{name}", f"must have only lower-case letters, digits and '-', such as {example}")
@@ -207,6 +210,9 @@ def _check_aws(field: str, http: Endpoint | HttpTarget, has_credentials: bool) -
             signing_scope(http.aws, http.url)
         except ValueError as error:
             raise RequestError(field, str(error)) from None
+
+
+LOGIN_CHECKS = {"oauth2": _check_oauth2, "aws": _check_aws}  # by the names in AUTHENTICATION
 
 
 def _check_tls(field: str, http: Endpoint | HttpTarget) -> None:

@@ -5,29 +5,36 @@ from __future__ import annotations
 from urllib.parse import urlsplit
 
 from spillway.contract.http.addresses import special_host
-from spillway.contract.http.customers import AWS, OAUTH2, TLS, header_part, value_part
-from spillway.contract.http.fields import CREDENTIALS, PRIVATE_ADDRESSES
+from spillway.contract.http.authentication import logins_of
+from spillway.contract.http.customers import TLS, URL, header_part, value_part
+from spillway.contract.http.fields import AUTHENTICATION, CREDENTIALS, FIELDS, PRIVATE_ADDRESSES, given
 from spillway.contract.http.guard import GUARDS
-from spillway.contract.http.headers import token_header
+from spillway.contract.http.inheritance import Effective, at_login_server, effective
 from spillway.contract.http.secrets import wrapper_names
 from spillway.v1.admin_service_pb2 import HttpTarget
 from spillway.v1.http_pb2 import Endpoint
 
 NAMED_MAX = 3  # headers, and values
+_WORDED = {URL, "headers", "values", "secrets", TLS, *AUTHENTICATION}  # any other credential is warned of by the name of its field
 _ANY_TENANT = Endpoint(url="https://")
 
 
 def destination_warnings(field: str, http: HttpTarget) -> list[str]:
     """Returns the warnings for a destination whose tenants have URLs, or will."""
-    return _warnings(field, "a tenant's own URL", http, _ANY_TENANT)
+    found = effective(http, _ANY_TENANT)
+    return _warnings(field, "a tenant's own URL", found, _credentials(found), _ANY_TENANT)
 
 
 def tenant_warnings(http: HttpTarget, own: Endpoint) -> list[str]:
     """Returns the warnings for a tenant of this destination."""
     if own.url:
-        return _warnings("http.url", "this URL", http, own)
-    logs_in = own.HasField("oauth2") and OAUTH2 not in own.set_by_customer
-    return _warnings("http.oauth2.token_url", "this URL", http, own) if logs_in else []
+        found = effective(http, own)
+        return _warnings("http.url", "this URL", found, _credentials(found), own)
+    for login in logins_of(own):
+        if login.server_url and login.name not in own.set_by_customer:
+            found = at_login_server(effective(http, own))
+            return _warnings(f"http.{login.name}.{login.kind.server}", "this URL", found, _certificate(found), own)
+    return []
 
 
 def customer_url_warnings(http: HttpTarget, own: Endpoint) -> list[str]:
@@ -37,41 +44,35 @@ def customer_url_warnings(http: HttpTarget, own: Endpoint) -> list[str]:
         found.append(f"http.url: nothing will be delivered: it is {kind}, and set_by_customer has it; remove that entry")
     if http.signing_secrets and not own.signing_secrets:
         found.append("http.signing_secrets: requests to a customer's URL are signed only with the tenant's own; make one")
-    parts = [*map(header_part, sorted(own.headers)), *[OAUTH2] * own.HasField("oauth2"), *[AWS] * own.HasField("aws"),
-             *[TLS] * own.HasField("tls"), *map(value_part, sorted(own.values))]
+    parts = [*map(header_part, sorted(own.headers)), *(login.name for login in logins_of(own)), *[TLS] * own.HasField("tls"),
+             *map(value_part, sorted(own.values))]
     if lent := [part for part in parts if part not in own.set_by_customer]:
         found.append(f"http.url: a customer chose it, and it gets what an operator set for the tenant ({', '.join(lent)})")
     return found
 
 
-def _warnings(field: str, subject: str, http: HttpTarget, own: Endpoint) -> list[str]:
+def _warnings(field: str, subject: str, there: Effective[HttpTarget, Endpoint], credentials: list[str], own: Endpoint) -> list[str]:
     def remedy(what: str) -> str:
         return f'if customers choose their URLs, add "{what}" to the destination\'s http.withhold_from_tenants'
 
     found = []
-    if CREDENTIALS not in http.withhold_from_tenants and (lent := _credentials(http, own)):
+    if lent := credentials + sorted(set(own.secrets.values()).intersection(there.lent.secrets.values())):
         found.append(f"{field}: {subject} gets the destination's credentials ({', '.join(lent)}); {remedy(CREDENTIALS)}")
-    if http.allow_private_addresses and PRIVATE_ADDRESSES not in http.withhold_from_tenants:
+    if there.lent.allow_private_addresses:
         found.append(f"{field}: {subject} may lead to private addresses, as the destination has allow_private_addresses; "
                      f"{remedy(PRIVATE_ADDRESSES)}")
     return found
 
 
-def _credentials(http: HttpTarget, own: Endpoint) -> list[str]:
-    """Names what a tenant's URLs get, by the rules of the dispatcher's `tenant_target`. Any header or value may be a secret."""
-    lent = []
-    if own.url:
-        replaced = {name.lower() for name in own.headers}
-        if own.HasField("oauth2") or own.HasField("aws") or "@" in own.url.split("/")[2] or token_header(http.oauth2).lower() in replaced:
-            replaced |= {"authorization", token_header(own.oauth2).lower()}
-        lent += [f"header {name}" for name in sorted(http.headers) if name.lower() not in replaced][:NAMED_MAX]
-        referred = http.secrets.keys() if http.HasField("mapping") or own.HasField("mapping") else wrapper_names(http.batch.wrapper)
-        values = {*http.values, *http.secrets.keys() & referred} - {*GUARDS, *own.values, *own.secrets}
-        lent += [f"value {name}" for name in sorted(values)][:NAMED_MAX]
-        if http.HasField("oauth2") and "authorization" not in replaced:
-            lent.append("OAuth token")
-        if http.HasField("aws") and "authorization" not in replaced:
-            lent.append("AWS signature")
-    if http.tls.certificate and not own.HasField("tls"):
-        lent.append("client certificate")
-    return lent + sorted(set(own.secrets.values()).intersection(http.secrets.values()))
+def _credentials(found: Effective[HttpTarget, Endpoint]) -> list[str]:
+    """Names what a tenant's URL gets. Any header or value may be a secret."""
+    kept, own = found.kept, found.own
+    referred = kept.secrets.keys() if found.target.HasField("mapping") else wrapper_names(kept.batch.wrapper)
+    values = {*kept.values, *kept.secrets.keys() & referred} - {*GUARDS, *own.values, *own.secrets}
+    others = {field.name for field in FIELDS["HttpTarget"] if field.heirs == CREDENTIALS}.intersection(given(kept)) - _WORDED
+    return [*(f"header {name}" for name in sorted(kept.headers)[:NAMED_MAX]), *(f"value {name}" for name in sorted(values)[:NAMED_MAX]),
+            *(login.kind.sends for login in logins_of(kept)), *_certificate(found), *sorted(others)]
+
+
+def _certificate(found: Effective[HttpTarget, Endpoint]) -> list[str]:
+    return ["client certificate"] if found.kept.tls.certificate else []

@@ -1,4 +1,4 @@
-"""Tests what goes out for a tenant whose customer chose parts of its endpoint. The network only records."""
+"""Tests what goes out for a tenant, above all if a customer chose parts of its endpoint. The network only records."""
 from __future__ import annotations
 
 from types import SimpleNamespace
@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 from spillway.client import Batch, Certificates, HttpTarget, OAuth2
 from spillway.client.admin.convert import endpoint_from_pb
-from spillway.dispatcher.http.customer_rules import permitted
+from spillway.contract.http.inheritance import effective
 from spillway.dispatcher.http.delivery import HttpChannel
 from spillway.dispatcher.http.result import Result
 from spillway.dispatcher.http.secrets import values_of
@@ -102,7 +102,7 @@ def test_at_the_operators_url_the_operators_values_win(url, withheld, kept):
     """The destination may have got them after the customer set its own."""
     target = HttpTarget(SHARED, values={"a": "1", "c": "1"}, secrets={"b": "file:b"}, withhold_from_tenants=withheld)
     own = Endpoint(url=url, values=dict.fromkeys(("a", "b", "c", "mine"), "2"), set_by_customer=["values.a", "values.b", "values.mine"])
-    assert set(permitted(endpoint_from_pb(own), target).values) == {*kept, "c"}
+    assert set(effective(target, endpoint_from_pb(own)).own.values) == {*kept, "c"}
 
 
 async def test_a_customers_token_url_gets_nothing_of_the_operator(network):
@@ -116,8 +116,23 @@ async def test_a_customers_token_url_gets_nothing_of_the_operator(network):
     assert "operator" not in server.referred
 
 
+async def test_a_customers_login_that_is_left_out_changes_nothing_for_the_destinations(network):
+    """The destination got its login later. Its token URL needs the certificate and a private address."""
+    await network.post(EVERYTHING, "oauth2", oauth2=LOGIN)
+    server = network.sent[0][0].http
+    assert (server.url, server.tls, server.allow_private_addresses) == (EVERYTHING["oauth2"].token_url, EVERYTHING["tls"], True)
+
+
+async def test_of_withheld_secrets_only_those_that_sign_are_read(network):
+    """So one that is missing stops no tenant that would not get it."""
+    secrets = {"key": "env:SPILLWAY_SECRET_MISSING", "signing": "env:SPILLWAY_SECRET_KEY"}
+    sent = await network.post({**EVERYTHING, "secrets": secrets, "signing_secrets": ("${signing}",),
+                               "withhold_from_tenants": ("credentials",)}, url=OWN)
+    assert sent.http.signing_secrets == ("operator",) and not sent.referred
+
+
 def test_a_dispatcher_that_ignores_the_mark_cannot_use_the_endpoint():
     """It takes the guard for a reference, which it cannot read."""
     leased = Endpoint.FromString(guarded(Endpoint(url=OWN, set_by_customer=["url"])))
     with pytest.raises(ValueError, match="UPGRADE_THE_DISPATCHER_FOR_PARTS_OF_A_CUSTOMER is missing"):
-        values_of(leased, None)
+        values_of(leased.secrets, None)

@@ -1,0 +1,52 @@
+"""Lets nodes, dispatchers and clients treat all kinds of authentication alike, by their table in `fields`. Pure."""
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from spillway.contract.http.fields import AUTHENTICATION, FIELDS, KEY, AuthenticationKind, is_set
+from spillway.contract.policy import TEXT
+
+AUTHORIZATION = "Authorization"
+
+
+@dataclass(frozen=True, slots=True)
+class Login:
+    """Is one kind of authentication as a target or endpoint has it."""
+
+    name: str  # of its field
+    kind: AuthenticationKind
+    settings: Any  # the value of that field, of Python or of the protocol
+
+    @property
+    def header(self) -> str:
+        """The header that carries its credentials."""
+        return self._text(self.kind.header) or AUTHORIZATION
+
+    @property
+    def prefix(self) -> str:
+        """The word that its settings put before the credentials, or ""."""
+        return self._text(self.kind.prefix)
+
+    @property
+    def server_url(self) -> str:
+        """The URL from which its settings have credentials fetched, or ""."""
+        return self._text(self.kind.server)
+
+    @property
+    def keys(self) -> list[str]:
+        """Its passwords and keys."""
+        return [self._text(field.name) for field in FIELDS[type(self.settings).__name__] if (field.secret, field.kind) == (KEY, TEXT)]
+
+    def _text(self, field: str) -> str:
+        return getattr(self.settings, field) if field else ""
+
+
+def logins_of(http: Any) -> list[Login]:
+    """Returns the logins of a target or endpoint, of Python or of the protocol. Nodes store at most one."""
+    return [Login(name, kind, getattr(http, name)) for name, kind in AUTHENTICATION.items() if is_set(http, name)]
+
+
+def steering_of(logins: list[Login]) -> tuple[str, ...]:
+    """Returns how the headers begin, as `alike` reads them, that only the owners of these logins may set."""
+    return tuple(prefix for login in logins for prefix in login.kind.steering)
