@@ -2,7 +2,7 @@
 tables of fields in the docs, and the console's list of fields and recipes. `--check` only names the files that are not up to date.
 
 Each table of a page is between the lines `<!-- begin NAME -->` and `<!-- end NAME -->`, where NAME is a topic or a class. The text around
-them, and the docstrings of the classes, are written by hand; a new kind of authentication gets its class from here.
+them, and the docstrings of the classes, are written by hand.
 """
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from spillway.contract.policy import Field, duration_text
 
 ROOT = Path(__file__).resolve().parents[1]
 PAGE = ROOT / "docs/reference/policies.md"
-LOGINS = {field.kind: field for field in http.FIELDS["HttpTarget"] if field.name in http.AUTHENTICATION}
+LOGINS = [field.kind for field in http.FIELDS["HttpTarget"] if field.name in http.AUTHENTICATION]
 # Tables that stand on the page about their subject.
 ELSEWHERE = {"Batch": ROOT / "docs/deliver/batches.md", "HttpMapping": ROOT / "docs/deliver/mapping.md",
              **dict.fromkeys(("Certificates", *LOGINS), ROOT / "docs/deliver/logins.md")}
@@ -29,7 +29,6 @@ CLASSES = {ROOT / "client/spillway/client/policy.py": kinds.FIELDS, ROOT / "clie
 FORMS = ROOT / "web/spillway/web/console/fields.js"
 NOT_IN_FORMS = ("tenants", "http.signing_secret_ends",  # tenant settings replace the first; nodes write the others
                 *(f"http.{name}.{one}" for name, kind in http.AUTHENTICATION.items() for one in kind.assigned))
-DATACLASS = "@dataclass(frozen=True, slots=True)\nclass "
 LINE_CHARACTERS = 140
 OPTIONAL = {kinds.COUNT: "int", kinds.BYTES: "int", kinds.NUMBER: "float", kinds.SECONDS: "float", kinds.SWITCH: "bool",
             kinds.COUNT_OR_AUTO: 'int | Literal["auto"]'}  # kind -> type, of fields that may be None
@@ -95,9 +94,6 @@ def classes(path: Path) -> str:
     """Returns the module with the fields of its classes up to date."""
     text = path.read_text()
     for name, fields in CLASSES[path].items():
-        if name in LOGINS and f"\nclass {name}:\n" not in text:
-            new = f'{DATACLASS}{name}:\n    """{LOGINS[name].help}."""\n\n    pass\n\n\n'
-            text = text.replace(f"{DATACLASS}HttpTarget:", f"{new}{DATACLASS}HttpTarget:")
         head, found, rest = text.partition(f"\nclass {name}:\n")
         doc, blank, rest = rest.partition('"""\n\n')
         _, end, tail = rest.partition("\n\n")

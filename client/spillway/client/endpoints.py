@@ -5,7 +5,7 @@ Durations are seconds, and None takes the broker's default. `repr` leaves out wh
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, is_dataclass
+from dataclasses import dataclass, field
 from typing import Any, Literal
 
 
@@ -201,4 +201,4 @@ class Endpoint:
     set_by_customer: tuple[str, ...] = ()
 
 
-CLASSES: dict[str, Any] = {name: one for name, one in dict(globals()).items() if is_dataclass(one)}
+CLASSES: dict[str, Any] = {one.__name__: one for one in (Batch, OAuth2, Certificates, HttpMapping, AwsLogin, HttpTarget, Endpoint)}

@@ -4,7 +4,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import pytest
-from spillway.client import Batch, Certificates, HttpTarget, OAuth2
+from spillway.client import Batch, Certificates, Destination, HttpTarget, OAuth2, Tenant
 from spillway.client.admin.convert import endpoint_from_pb
 from spillway.contract.http.inheritance import effective
 from spillway.dispatcher.http.delivery import HttpChannel
@@ -12,6 +12,8 @@ from spillway.dispatcher.http.result import Result
 from spillway.dispatcher.http.secrets import values_of
 from spillway.dispatcher.http.tenant_senders import Shared
 from spillway.dispatcher.ports import Clocks, Target
+from spillway.dispatcher.preview.previews import preview
+from spillway.dispatcher.preview.rehearsal import Event, Reply
 from spillway.v1.http_pb2 import Endpoint
 
 from tests.unit.dispatcher.http.leased import guarded
@@ -129,6 +131,17 @@ async def test_of_withheld_secrets_only_those_that_sign_are_read(network):
     sent = await network.post({**EVERYTHING, "secrets": secrets, "signing_secrets": ("${signing}",),
                                "withhold_from_tenants": ("credentials",)}, url=OWN)
     assert sent.http.signing_secrets == ("operator",) and not sent.referred
+
+
+@pytest.mark.parametrize(("withheld", "own", "headers", "left_out"), [
+    ((), {"url": OWN}, {"X-Key"}, ["OAuth token"]), (("credentials",), {"url": OWN}, set(), []),
+    ((), {"url": "https://user:password@acme.example/"}, {"X-Key", "Authorization"}, []),
+    ((), {"aws": {}, "headers": {"Authorization": "1"}, "set_by_customer": ["aws", "headers.authorization"]}, {"X-Key"}, ["OAuth token"])])
+async def test_a_preview_has_the_credentials_that_the_tenant_gets(withheld, own, headers, left_out):
+    http = HttpTarget(SHARED, headers={"X-Key": "1"}, oauth2=EVERYTHING["oauth2"], withhold_from_tenants=withheld)
+    shown, beyond = await preview(Destination("hooks", http=http), Tenant("acme", endpoint_from_pb(Endpoint(**own))), "k",
+                                  [Event(b"{}", 1, "id", {})], Reply(200, {}, b""))
+    assert ({"X-Key", "Authorization"} & shown.requests[0].headers.keys(), beyond) == (headers, left_out)
 
 
 def test_a_dispatcher_that_ignores_the_mark_cannot_use_the_endpoint():
