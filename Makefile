@@ -16,7 +16,7 @@ COMPILED := $(addprefix tests/,torture/test_torture.py delivery $(patsubst %,int
   web/test_segment.py tidy/test_tidy.py) $(COMPUTED)
 LATER := $(if $(ONCE),$(COMPUTED:%=--compiled-later=%))
 
-.PHONY: help archive chdb kube tofu test-go go-code run native wheel demo test test-all test-native test-newest lock sim sim-priced sim-raft seeds torture delivery kafka fuzz lint released protos client-code cli-page settings-page policies screenshots bench plots clean venv dev
+.PHONY: help archive chdb kube tofu test-go go-code run native wheel demo test test-all test-native test-newest lock sim sim-priced sim-raft torture delivery kafka fuzz lint released protos client-code cli-page settings-page policies screenshots bench plots clean venv dev
 
 help:  ## list these commands
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 15
@@ -78,9 +78,6 @@ sim-priced: dev  ## simulate quiet customers beside troublemakers, with prices f
 
 sim-raft: dev  ## simulate Raft alone under faults with 300 seeds (ARGS="--seeds 2000 --first 0" or "--seed 7")
 	@$(PY) -m tests.simulation.raft --seeds 300 --first 10000 $(ARGS)
-
-seeds: dev  ## find new seeds that show broken rules quickly; run it if a change made those tests slow
-	@SPILLWAY_NATIVE=0 $(PY) -m tests.simulation.likely
 
 torture: dev  ## cause real faults in real clusters for 20 minutes (ARGS="--minutes 60 --nodes 5 --seed 7 --faults kill,cut")
 	@$(PY) -m tests.torture $(ARGS)

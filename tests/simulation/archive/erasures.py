@@ -36,7 +36,7 @@ class PipelineEraser(Eraser):
         self.banned: set[bytes] = set()  # payloads that must not leave the archive, nor stay there after a scrub
         self._until_ms: defaultdict[User, int] = defaultdict(int)  # the latest `erase_time`
         self._doomed: dict[User, tuple[set[bytes], list[Copy]]] = {}  # of running erasures: for `_erased`, and for `banned`
-        self._aimed: defaultdict[str, list[asyncio.Task[None]]] = defaultdict(list)
+        self._aimed: defaultdict[str, list[asyncio.Task[bool]]] = defaultdict(list)
         self.skewed = "clock" in world.options.faults
         self._now_ms = 0  # of the entry that is followed
 

@@ -1,11 +1,11 @@
-"""Breaks one rule of ingest, the archiver, replays or scrubs at a time, in test code only. Its own checker must notice."""
+"""Breaks one rule of ingest, the archiver, replays or scrubs at a time, in test code only. Its own checker must notice that in a scene."""
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 from unittest.mock import patch
 
 from spillway.archive import replay
@@ -17,19 +17,11 @@ from spillway.ingest.forwarder import Forwarder
 from spillway.system.stores import StoreError
 
 from tests.simulation.archive.programs import OVERFLOW, REPLAYS, SOURCE
-
-LATE_SECONDS = 13.0  # longer than any lease
-
-
-class Mutation(NamedTuple):
-    """Says which checker must notice a patch. The seed is tried first."""
-
-    checker: str
-    seed: int
-    patch: Callable[[], Any]
+from tests.simulation.archive.scenes import LATE_SECONDS
+from tests.simulation.stage import Mutation, Patch
 
 
-def _sending(to: Sequence[str], change: Callable[[list[Record]], list[Record]]) -> Callable[[], Any]:
+def _sending(to: Sequence[str], change: Callable[[list[Record]], list[Record]]) -> Patch:
     """Changes the batches for some destinations."""
     send_many = Producer.send_many
 
@@ -76,16 +68,18 @@ async def _nothing(*_: object) -> None:
 
 
 SEEN = {
-    "records have no dedup ids": Mutation("ingested once", 11, _sending([SOURCE], _without_ids)),
-    "the overflow loses records": Mutation("ingested", 0, _sending([OVERFLOW], lambda records: records[1:])),
-    "ingest sends batches backwards": Mutation("ingested in order", 2, _sending([SOURCE], lambda records: records[::-1])),
-    "records outlast their leases": Mutation("erasure", 1, _forward_late),
-    "a failed write is acknowledged": Mutation("acknowledged", 4, _ignore_failures),
-    "a scrub takes too much": Mutation("archived", 0, _cover_tenants),
-    "a scrub leaves the old objects": Mutation("scrubbed", 0, partial(patch.object, Archive, "delete", _nothing)),
-    "a replay has no dedup ids": Mutation("replayed once", 7, _sending(REPLAYS, _without_ids)),
-    "a replay loses events": Mutation("replayed", 0, _sending(REPLAYS, lambda records: records[1:])),
-    "a replay sends batches backwards": Mutation("replayed in order", 0, _sending(REPLAYS, lambda records: records[::-1])),
-    "a replay sends erased events": Mutation("erased replayed", 2, partial(patch.object, Replay, "_without_erased", lambda _, some: some)),
-    "nodes do not know a replay": Mutation("erased replayed", 1, partial(patch.object, replay, "replay_name", lambda _: "replay")),
+    "records have no dedup ids": Mutation(_sending([SOURCE], _without_ids), "ingest dies", "ingested once"),
+    "the overflow loses records": Mutation(_sending([OVERFLOW], lambda records: records[1:]), "overflow", "ingested"),
+    "ingest sends batches backwards": Mutation(_sending([SOURCE], lambda records: records[::-1]), "plain", "ingested in order"),
+    "records outlast their leases": Mutation(_forward_late, "erased in the overflow", "erasure"),
+    "a failed write is acknowledged": Mutation(_ignore_failures, "failed write", "acknowledged"),
+    "a scrub takes too much": Mutation(_cover_tenants, "erased in the archive", "archived"),
+    "a scrub leaves the old objects": Mutation(partial(patch.object, Archive, "delete", _nothing), "erased in the archive", "scrubbed"),
+    "a replay has no dedup ids": Mutation(_sending(REPLAYS, _without_ids), "replay dies", "replayed once"),
+    "a replay loses events": Mutation(_sending(REPLAYS, lambda records: records[1:]), "plain", "replayed"),
+    "a replay sends batches backwards": Mutation(_sending(REPLAYS, lambda records: records[::-1]), "plain", "replayed in order"),
+    "a replay sends erased events": Mutation(
+        partial(patch.object, Replay, "_without_erased", lambda _, some: some), "erased in the archive", "erased replayed"),
+    "nodes do not know a replay": Mutation(
+        partial(patch.object, replay, "replay_name", lambda _: "replay"), "overtaken batch", "erased replayed"),
 }

@@ -10,13 +10,9 @@ import pytest
 
 from tests.simulation.__main__ import REPLAY, some
 from tests.simulation.archive.mutations import SEEN
-from tests.simulation.archive.world import ArchiveWorld
+from tests.simulation.archive.scenes import SCENES, play
 from tests.simulation.cluster.violation import Violation
-from tests.simulation.cluster.world import Options
 from tests.simulation.dispatcher.world import world_of
-
-LONE = Options(nodes=1, seconds=6.0, hang=0.0, audit_every=1024)  # quick: only the programs and the store fail
-SEEDS_MAX = 60
 
 
 def test_events_pass_from_kafka_to_a_replay_and_erased_ones_do_not_whatever_fails() -> None:
@@ -34,17 +30,17 @@ def test_such_a_seed_is_a_run() -> None:
     assert world.run()["events replayed"] and f"trace {world.digest};".encode() in trace
 
 
+@pytest.mark.parametrize("scene", SCENES)
+def test_the_scenes_of_the_mutations_pass_without_them(scene: str) -> None:
+    """So what a checker sees in one of them is the broken rule."""
+    play(scene)
+
+
 @pytest.mark.interpreted
 @pytest.mark.parametrize("name", SEEN)
 def test_a_broken_rule_is_seen(name: str) -> None:
-    """When a rule is broken on purpose, its own checker notices, with a seed that passes otherwise."""
+    """When a rule is broken on purpose, its own checker notices."""
     mutation = SEEN[name]
-    for seed in (mutation.seed, *range(SEEDS_MAX)):
-        try:
-            with mutation.patch():
-                ArchiveWorld(seed, LONE).run()
-        except Violation as violation:
-            if violation.rule == mutation.checker:
-                ArchiveWorld(seed, LONE).run()
-                return
-    pytest.fail(f"{mutation.checker!r} notices nothing")
+    with mutation.patch(), pytest.raises(Violation) as raised:
+        play(mutation.scene)
+    assert raised.value.rule == mutation.checker, raised.value

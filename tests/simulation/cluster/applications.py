@@ -61,7 +61,7 @@ from tests.simulation.cluster.budgets import FULL
 from tests.simulation.cluster.clients import Sent, Source
 from tests.simulation.cluster.loop import PROCESS, Process
 from tests.simulation.cluster.node import START_MS, Secrets
-from tests.simulation.cluster.rpc import EOF
+from tests.simulation.cluster.rpc import EOF, Channel
 from tests.simulation.cluster.violation import Violation
 
 if TYPE_CHECKING:
@@ -678,16 +678,21 @@ class LeavingApplication(_Application):
                 self.left -= 1
 
     async def _plain_visit(self, client: Client) -> None:
-        """Visits as a plain client. Either takes a run, has no credit for another, and hangs up. Or says after a while that it wants no
-        more, and takes what still comes."""
-        rnd, takes = self.rnd, self.rnd.random() < 0.5
-        lease = self.channel().stream_stream(lease_streams.METHOD)()
-        credit = 1 if takes else rnd.choice((1, 5, 40))
+        if self.rnd.random() < 0.5:
+            await self._visit_plainly(self.channel(), 1, None)
+        else:
+            await self._visit_plainly(self.channel(), self.rnd.choice((1, 5, 40)), self.rnd.choice(self.STAYS))
+
+    async def _visit_plainly(self, channel: Channel, credit: int, stay: float | None) -> None:
+        """Visits as a plain client. Either takes a run, has no credit for another, and hangs up. Or says after `stay` seconds that it
+        wants no more, and takes what still comes."""
+        takes = stay is None
+        lease = channel.stream_stream(lease_streams.METHOD)()
         subscribe = Subscribe(destinations=[self.DESTINATION], credit=Credit(messages=credit, bytes=clients.CREDIT_BYTES))
         subscribe.lease_duration.FromMilliseconds(int(self.LEASE_SECONDS * 1000))
         await lease.write(LeaseRequest(subscribe=subscribe).SerializeToString())
         if not takes:
-            await asyncio.sleep(rnd.choice(self.STAYS))
+            await asyncio.sleep(stay)
             await lease.done_writing()
         runs: list[LeasedRunProto] = []
         try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from math import inf
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec.structs import replace
 from spillway.broker.core import erasure as x
@@ -79,15 +79,18 @@ class Eraser(Operator):
             _, tenant, key = rnd.choice(rnd.choice(world.producers).queues)
             # Other checks rely on settings, which would go with the tenant.
             free = not world.options.subscriptions and (world.tenants.barred is None or world.tenants.barred[1].name != tenant)
-            await self._erase(tenant, "" if free and rnd.random() < 0.3 else key, rnd.random() < 0.3)
+            key, suppress = "" if free and rnd.random() < 0.3 else key, rnd.random() < 0.3
+            if await self._erase(tenant, key, suppress) and suppress:
+                await asyncio.sleep(rnd.uniform(0, 2))
+                await self._call("LiftSuppressions", pb.LiftSuppressionsRequest(**_who(tenant, key)))
 
-    async def _erase(self, tenant: str, key: str, suppress: bool) -> None:
-        world = self.world
-        who = {"tenant": tenant, "keys": [key] if key else [], "whole_tenant": not key}
+    async def _erase(self, tenant: str, key: str, suppress: bool) -> bool:
+        """Returns False if no node confirmed the request."""
+        world, who = self.world, _who(tenant, key)
         self._asked[tenant.encode(), digest_of(tenant.encode(), key.encode())] = tenant, key
         before = self._stored_of(tenant, key)
         if (filed := await self._call("Erase", pb.EraseRequest(**who, suppress=suppress))) is None:
-            return
+            return False
         number = self._filed[tenant, key]
         self._told.append(Told((tenant, key), number, filed.erasures[0].request_time.ToMilliseconds(), False))
         while (found := await self._call("GetErasures", pb.GetErasuresRequest(**who))) is None or (
@@ -98,9 +101,7 @@ class Eraser(Operator):
         self._erased |= before
         self._check_gone((tenant, key), number)
         world.counts["tenants erased" if not key else "users erased"] += 1
-        if suppress:
-            await asyncio.sleep(self.rnd.uniform(0, 2))
-            await self._call("LiftSuppressions", pb.LiftSuppressionsRequest(**who))
+        return True
 
     def _stored_of(self, tenant: str, key: str) -> set[bytes]:
         """Returns the payloads that an erasure which begins now must remove for ever."""
@@ -244,6 +245,10 @@ class Eraser(Operator):
         for destination in state.kept.destinations():
             for _, row in state.kept.after(destination, b""):
                 self.check_stored(row.queue, row.body)
+
+
+def _who(tenant: str, key: str) -> dict[str, Any]:
+    return {"tenant": tenant, "keys": [key] if key else [], "whole_tenant": not key}
 
 
 def _user(queue: bytes, body: bytes) -> User:

@@ -1,12 +1,11 @@
-"""Breaks one rule at a time, in test code only. The simulation must notice each soon.
+"""Breaks one rule at a time, in test code only. Its own checker must notice that in one of the `scenes`.
 
-`python -m tests.simulation.cluster.mutations [SEEDS] [NAME...]` prints with which seed each is noticed, and by which checker. The rules of
+`python -m tests.simulation.cluster.mutations [SEEDS] [NAME...]` prints how soon random faults find each, and by which checker. The rules of
 Raft, R1 to R18, are explained in `spillway.cluster.raft.rules`.
 """
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
 from typing import Any
 from unittest.mock import patch
 
@@ -44,8 +43,7 @@ from tests.properties import test_shard_mutants as shards
 from tests.simulation.cluster.violation import Violation
 from tests.simulation.cluster.world import World
 from tests.simulation.raft import mutations as raft
-
-Mutation = Callable[[], Any]
+from tests.simulation.stage import Mutation, Patch
 
 
 def _answer_early() -> Any:
@@ -118,9 +116,10 @@ def _forget_ids() -> Any:
 def _own_clock() -> Any:
     """I6: each replica takes the time from its own clock."""
     apply = Shard.apply
+    skews_ms: dict[Shard, int] = {}
 
     def timely(self: Any, index: int, entry: Any, effects: Any = None) -> None:
-        entry.now_ms += id(self) // 64 % 7
+        entry.now_ms += skews_ms.setdefault(self, len(skews_ms) % 7)
         apply(self, index, entry, effects)
     return patch.object(Shard, "apply", timely)
 
@@ -249,40 +248,44 @@ def _rest_for_ever() -> Any:
     return patch.object(Granting, "_end_rest", lambda self: None)
 
 
-def _shard(mutant: type[Shard]) -> Mutation:
+def _shard(mutant: type[Shard]) -> Patch:
     def mutate() -> Any:
         return patch.object(shard_module, "Shard", mutant)
     return mutate
 
 
-SEEN: dict[str, Mutation] = {
-    "I1, answered before it is replicated": _answer_early,
-    "I2, a run backwards": _deliver_backwards,
-    "I2, retries behind others": _shard(shards.RetriesBehindOthers),
+SEEN = {
+    "I1, answered before it is replicated": Mutation(_answer_early, "slow followers", "I1"),
+    "I2, a run backwards": Mutation(_deliver_backwards, "two runs", "I2"),
+    "I2, retries behind others": Mutation(_shard(shards.RetriesBehindOthers), "retry", "I2"),
+    "I3, tokens used again": Mutation(_shard(shards.ReusesTokens), "two runs", "I3"),
+    "I4, delivered after its acknowledgement": Mutation(_deliver_again, "two runs", "I4"),
+    "I4, rows of what is acknowledged stay": Mutation(_shard(shards.ForgetsToDeleteRows), "restart", "CorruptEntry"),
+    "I5, producers are forgotten": Mutation(_forget_producers, "repeated number", "I5"),
+    "I5, dedup ids are forgotten": Mutation(_forget_ids, "repeated dedup id", "I5"),
+    "I6, a clock of one's own": Mutation(_own_clock, "two runs on three nodes", "I6"),
+    "I7, a counter that is short": Mutation(_miscount, "two runs", "I7"),
+    "client, other numbers for copies": Mutation(_new_numbers, "repeated by the client", "I5"),
+    "client, records overtake": Mutation(_overtake, "full buffer", "I2"),
+    "client, credit leaks": Mutation(_leak_credit, "stale acknowledgement", "progress"),
+    "client, nothing is said at the end": Mutation(_leave_silently, "lost lease", "left behind"),
+    "credit is spent twice": Mutation(_spend_twice, "credit for one", "credit"),
+    "what came too late is kept": Mutation(_keep_late, "credit for one", "left behind"),
+    "a change is answered too early": Mutation(_behind, "read back", "bug"),
+    "I1, a backup of the last checkpoint": Mutation(_old_backup, "backup", "I1"),
+    "unknown settings count as none": Mutation(_unknown_settings, "disabled tenant", "settings"),
+    "marks block nothing": Mutation(_let_in, "suppressed user", "erasure"),
+    "a switch is confirmed at once": Mutation(_confirm_at_once, "switch off", "switch"),
+    "I5, a replay without dedup ids": Mutation(_replay_again, "two replays", "I5"),
+    "I1, copies are not sent again": Mutation(_lose_copies, "lost copies", "I1"),
+    "I2, copies overtake held ones": Mutation(lambda: patch.object(Fanning, "_is_behind_held", lambda *_: False), "held copies", "I2"),
+    "a rest without end": Mutation(_rest_for_ever, "steady route", "progress"),
+}
+
+# These have their tests nearer to the rule: of the shard, of the client's numbering, and of Raft.
+OTHERS: dict[str, Patch] = {
     "I3, two leases of a queue": _shard(shards.LeasesTwice),
-    "I3, tokens used again": _shard(shards.ReusesTokens),
-    "I4, delivered after its acknowledgement": _deliver_again,
-    "I4, rows of what is acknowledged stay": _shard(shards.ForgetsToDeleteRows),
-    "I5, producers are forgotten": _forget_producers,
-    "I5, dedup ids are forgotten": _forget_ids,
-    "I6, a clock of one's own": _own_clock,
-    "I7, a counter that is short": _miscount,
     "client, forgotten for a gap": _gap_anywhere,
-    "client, other numbers for copies": _new_numbers,
-    "client, records overtake": _overtake,
-    "client, credit leaks": _leak_credit,
-    "client, nothing is said at the end": _leave_silently,
-    "credit is spent twice": _spend_twice,
-    "what came too late is kept": _keep_late,
-    "a change is answered too early": _behind,
-    "I1, a backup of the last checkpoint": _old_backup,
-    "unknown settings count as none": _unknown_settings,
-    "marks block nothing": _let_in,
-    "a switch is confirmed at once": _confirm_at_once,
-    "I5, a replay without dedup ids": _replay_again,
-    "I1, copies are not sent again": _lose_copies,
-    "I2, copies overtake held ones": lambda: patch.object(Fanning, "_is_behind_held", lambda *_: False),
-    "a rest without end": _rest_for_ever,
     "R2, released before it is synced": raft.SEEN["release before sync"],
     "R2, counted before it is synced": raft.SEEN["apply unsynced"],
     "R5, compacted up to what is applied": raft.SEEN["compact applied"],
@@ -298,26 +301,27 @@ SEEN: dict[str, Mutation] = {
     "R18, a wiped node is a fresh one": raft.SEEN["wiped is fresh"],
     "R18, admitted at once": raft.SEEN["no barrier"],
 }
+PATCHES = {name: mutation.patch for name, mutation in SEEN.items()} | OTHERS
 
 
-def first_failure(name: str, seeds: int, by: str = "", likely: int = 0) -> tuple[int, str] | None:
-    """Returns the first seed from 0 on that fails without the rule, and the checker that noticed it, or None if all pass. With `by`, only
-    failures that this checker notices count: a broken rule often breaks other promises, too, and chance decides which is checked first.
-    `likely` is tried before all other seeds."""
+def checker_of(error: BaseException) -> str:
+    """Returns the rule of a violation. For the product's own checks it is the type of their error."""
+    return error.rule if isinstance(error, Violation) else type(error).__name__
+
+
+def first_failure(name: str, seeds: int) -> tuple[int, str] | None:
+    """Returns the first seed from 0 on that fails without the rule, and the checker that noticed it, or None if all pass."""
     assert wire.__file__.endswith(".py"), "rules of compiled modules cannot be broken: set SPILLWAY_NATIVE=0"
-    with SEEN[name]():
-        for seed in (likely, *range(seeds)):
+    with PATCHES[name]():
+        for seed in range(seeds):
             try:
                 World(seed).run()
-            except Violation as violation:
-                if by in ("", violation.rule):
-                    return seed, violation.rule
             except Exception as error:
-                return seed, type(error).__name__
+                return seed, checker_of(error)
     return None
 
 
 if __name__ == "__main__":
-    for wanted in sys.argv[2:] or SEEN:
+    for wanted in sys.argv[2:] or PATCHES:
         found = first_failure(wanted, int(sys.argv[1]) if len(sys.argv) > 1 else 100)
         print(f"{wanted:40} {'NOT SEEN' if found is None else f'seed {found[0]}: {found[1]}'}", flush=True)

@@ -69,17 +69,19 @@ class Switcher(Operator):
                     self.world.counts["links proposed"] += 1
 
     async def _flip(self, tenant: str, target: str) -> None:
-        world, spans = self.world, self.spans[tenant, target]
         while True:
             await asyncio.sleep(self.rnd.expovariate(self.RATE))
-            if world.calm:
+            if self.world.calm:
                 return
-            state = self.rnd.choice(STATES)
-            spans[-1][2] = world.loop.now
-            while not await self._patch(tenant, target, state):
-                await asyncio.sleep(self.rnd.uniform(0.05, 0.3))
-            spans.append([state, world.loop.now, inf])
-            world.counts["switches flipped"] += 1
+            await self._switch(tenant, target, self.rnd.choice(STATES))
+
+    async def _switch(self, tenant: str, target: str, state: admin.Subscription | None) -> None:
+        world, spans = self.world, self.spans[tenant, target]
+        spans[-1][2] = world.loop.now
+        while not await self._patch(tenant, target, state):
+            await asyncio.sleep(self.rnd.uniform(0.05, 0.3))
+        spans.append([state, world.loop.now, inf])
+        world.counts["switches flipped"] += 1
 
     async def _patch(self, name: str, target: str, state: admin.Subscription | None) -> bool:
         found = await self._call("GetTenant", admin.GetTenantRequest(destination=SOURCE, tenant=name))

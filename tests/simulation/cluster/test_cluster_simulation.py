@@ -7,13 +7,14 @@ import sys
 from pathlib import Path
 
 import pytest
+from spillway.broker.core.errors import CorruptEntry
 
 from tests.simulation.__main__ import REPLAY, some
-from tests.simulation.cluster.mutations import first_failure
+from tests.simulation.cluster.mutations import SEEN, checker_of
+from tests.simulation.cluster.scenes import SCENES, play
 from tests.simulation.cluster.violation import Violation
 from tests.simulation.cluster.world import Options, World
 from tests.simulation.dispatcher.world import has_dispatcher, world_of
-from tests.simulation.likely import likely
 
 ROOT = Path(__file__).parents[3]
 
@@ -25,14 +26,20 @@ def test_a_cluster_keeps_its_promises_whatever_fails(seed: int) -> None:
     assert not failures, f"{REPLAY.format(seed)}: {failures[0][1]}"
 
 
+@pytest.mark.parametrize("scene", SCENES)
+def test_the_scenes_of_the_mutations_pass_without_them(scene: str) -> None:
+    """So what a checker sees in one of them is the broken rule."""
+    play(scene)
+
+
 @pytest.mark.interpreted
-@pytest.mark.timeout(1200)  # all forty seeds must fit on a busy machine; `make seeds` makes it quick again
-@pytest.mark.parametrize(("name", "seed"), likely("cluster").items())
-def test_a_broken_invariant_is_seen(name: str, seed: int) -> None:
-    """When a rule is broken on purpose, its own checker notices within forty seeds. The most likely seed is tried first."""
-    rule, _, broken = name.partition(": ")
-    found = first_failure(broken, seeds=40, by=rule, likely=seed)
-    assert found is not None and found[1] == rule, found
+@pytest.mark.parametrize("name", SEEN)
+def test_a_broken_invariant_is_seen(name: str) -> None:
+    """When a rule is broken on purpose, its own checker notices."""
+    mutation = SEEN[name]
+    with mutation.patch(), pytest.raises((Violation, CorruptEntry)) as raised:
+        play(mutation.scene)
+    assert checker_of(raised.value) == mutation.checker, raised.value
 
 
 @pytest.mark.parametrize("faults", [{}, {"kill_leader": 1.0, "alone": 1.0}])

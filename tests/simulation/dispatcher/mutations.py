@@ -4,11 +4,11 @@ The scenes are built by hand, so they show the same after a change that deals th
 """
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 from unittest.mock import patch
 
 from spillway.broker.core.scheduler.scheduler import Scheduler
@@ -28,6 +28,7 @@ from spillway.dispatcher.http.mapped import TenantMapping
 from spillway.dispatcher.ports import DELIVERED, Action, Outcome
 
 from tests.simulation.dispatcher.scenes import AUTO, FAR_SECONDS, HANG, REFUSE, Event, Scene, Site, Spell, Tenant
+from tests.simulation.stage import Mutation
 
 
 def _tenant(site: Site, name: str, keys: int, count: int, status: int = 0, until: float = 0.0) -> Tenant:
@@ -205,14 +206,6 @@ def _acknowledge_refused() -> Any:
     def careless(self: Courier, run: Any, done: int, outcome: Outcome, *skipped: Any) -> None:
         settle(self, run, *((done + 1, DELIVERED) if outcome.action is Action.RETRY else (done, outcome)), *skipped)
     return patch.object(Courier, "settle", careless)
-
-
-class Mutation(NamedTuple):
-    """Says how a rule is broken, where that shows, and which checker sees it."""
-
-    patch: Callable[[], Any]
-    scene: str
-    checker: str
 
 
 SEEN = {

@@ -1,6 +1,6 @@
-"""Switches off one safety rule at a time. The simulation must notice, or a scenario that is built by hand.
+"""Switches off one safety rule at a time. A checker must notice that in a scene, or else a test in tests/unit/cluster/raft does.
 
-`python -m tests.simulation.raft.mutations 200` tries up to 200 seeds for each rule, until one fails. Name rules after the number to try
+`python -m tests.simulation.raft.mutations 200` says which of them random faults find within 200 seeds. Name rules after the number to try
 only those. The rules are explained in `spillway.cluster.raft.rules`.
 """
 from __future__ import annotations
@@ -233,12 +233,31 @@ SEEN: dict[str, Mutation] = {
     "joiner is fresh": _joiner_is_fresh,
 }
 
+SHOWN = {  # rule -> its scene, and the words that tell the right checker from the others
+    "release before sync": ("restart", "on its disk is"),
+    "compact applied": ("restart with a short log", "log begins at"),
+    "apply again": ("restart", "applies entry"),
+    "never trim": ("old append", "cut at"),
+    "trim without clamp": ("deposed leader", "applies ("),
+    "trim without claim": ("deposed leader", "no progress"),
+    "every vote": ("one voter", "did not vote"),
+    "any epoch": ("late frame", "older connection"),
+    "wiped is fresh": ("lost disk", "committed in terms"),
+    "forget install": ("crash in a snapshot", "log ends at"),
+    "two changes": ("two changes", "has proposed"),
+    "change before no-op": ("early change", "committed nothing"),
+    "forget members": ("restart after a change", "goes by the configuration"),
+    "learners count": ("only learners", "stored by"),
+    "members stay": ("lost change", "goes by the configuration"),
+    "snapshot without members": ("snapshot", "goes by the configuration"),
+}
 
-def first_failure(name: str, seeds: int, likely: int = 0) -> tuple[int, BaseException] | None:
-    """Returns the first seed that fails without the rule, and its error; None if all pass. Tries the seed `likely` before all others."""
+
+def first_failure(name: str, seeds: int) -> tuple[int, BaseException] | None:
+    """Returns the first seed that fails without the rule, and its error; None if all pass."""
     assert wire.__file__.endswith(".py"), "rules of compiled modules cannot be broken: set SPILLWAY_NATIVE=0"
     with SEEN[name]():
-        for seed in (likely, *range(seeds)):
+        for seed in range(seeds):
             try:
                 World(seed).run()
             except Exception as error:

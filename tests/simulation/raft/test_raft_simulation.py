@@ -4,9 +4,9 @@ from __future__ import annotations
 import pytest
 from spillway.cluster.errors import LogViolation, StoreRefused
 
-from tests.simulation.likely import likely
 from tests.simulation.raft.checkers import Violation
-from tests.simulation.raft.mutations import first_failure
+from tests.simulation.raft.mutations import SEEN, SHOWN
+from tests.simulation.raft.scenes import SCENES, play
 from tests.simulation.raft.world import World
 
 REPLAY = "python -m tests.simulation.raft --seed {}"
@@ -28,14 +28,20 @@ def test_nothing_is_lost_whatever_fails(first: int) -> None:
     _run(range(first, first + BATCH))
 
 
-@pytest.mark.parametrize(("name", "seed"), likely("raft").items())
+@pytest.mark.parametrize("scene", SCENES)
+def test_the_scenes_of_the_mutations_pass_without_them(scene: str) -> None:
+    """So what a checker sees in one of them is the missing rule."""
+    play(scene)
+
+
 @pytest.mark.interpreted
-def test_a_missing_rule_is_seen(name: str, seed: int) -> None:
-    """Without a rule, the simulation fails within two hundred seeds. The seed that shows it at present is tried first. It may no longer do
-    so after a change of the product, as that makes every seed another run. Faults that chance hardly finds have tests in
-    tests/unit/cluster/raft."""
-    found = first_failure(name, seeds=200, likely=seed)
-    assert found is not None and isinstance(found[1], (Violation, LogViolation, StoreRefused)), found
+@pytest.mark.parametrize("name", SHOWN)
+def test_a_missing_rule_is_seen(name: str) -> None:
+    """Without a rule, its own checker notices."""
+    scene, words = SHOWN[name]
+    with SEEN[name](), pytest.raises((Violation, LogViolation, StoreRefused)) as raised:
+        play(scene)
+    assert words in str(raised.value)
 
 
 def test_a_seed_is_a_run() -> None:
