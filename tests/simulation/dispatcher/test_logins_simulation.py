@@ -7,9 +7,30 @@ from spillway.dispatcher.http.logins.login_state import FamilyKey
 
 from tests.simulation.__main__ import REPLAY, some
 from tests.simulation.cluster.violation import Violation
-from tests.simulation.dispatcher.world import LOGINS_EVERY, LOGINS_FIRST, world_of
+from tests.simulation.cluster.world import Options
+from tests.simulation.dispatcher.logins import LoginWorld
+from tests.simulation.dispatcher.receivers import Request
+from tests.simulation.dispatcher.world import LOGINS_EVERY, LOGINS_FIRST
 
 PARKING = LOGINS_FIRST + LOGINS_EVERY  # a seed whose receiver never says 401
+
+
+class _Replaced(LoginWorld):
+    """The scene of the mutants. Its only fault is that all dispatchers are killed when a token has been rotated and used."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed, Options(nodes=1, seconds=6.0, operator=False))
+        self.calm = True
+
+    def _seen(self, request: Request) -> None:
+        super()._seen(request)
+        for dispatcher in self.consumers if self.counts["requests"] == 10 else ():
+            self.later(0.0, dispatcher._kill)
+
+
+@pytest.mark.parametrize("seed", [LOGINS_FIRST, PARKING])
+def test_the_scene_of_the_mutants_passes_without_them(seed: int) -> None:
+    assert _Replaced(seed).run()["applications killed"]
 
 
 def test_no_refresh_token_is_sent_twice_whatever_fails() -> None:
@@ -21,7 +42,7 @@ def test_no_refresh_token_is_sent_twice_whatever_fails() -> None:
 def test_dispatchers_that_ignore_the_stored_tokens_are_seen(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(FamilyKey, "family_in", lambda *_: None)
     with pytest.raises(Violation) as raised:
-        world_of(LOGINS_FIRST).run()
+        _Replaced(LOGINS_FIRST).run()
     assert raised.value.rule == "refresh token", raised.value
 
 
@@ -34,5 +55,5 @@ def test_tokens_that_end_without_a_401_are_renewed() -> None:
 def test_dispatchers_that_keep_a_token_that_parks_are_seen(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Doubts, "raised", lambda *_: None)
     with pytest.raises(Violation) as raised:
-        world_of(PARKING).run()
+        _Replaced(PARKING).run()
     assert raised.value.rule == "progress", raised.value
