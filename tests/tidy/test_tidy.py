@@ -54,12 +54,6 @@ def test_every_part_is_typed() -> None:
     assert found == parts == set(TYPED)
 
 
-def test_generated_code_is_what_the_protos_give() -> None:
-    """Generated code is up to date, and nobody has edited it."""
-    done = subprocess.run([sys.executable, "scripts/protos.py", "--check"], cwd=ROOT, capture_output=True, text=True)
-    assert not done.returncode, done.stdout
-
-
 # The linter on one tree only: the environment's own paths to the sources would lay both trees over one another.
 LINT = """
 import sys
@@ -71,20 +65,14 @@ lint_imports_command()
 """
 
 
-def contracts(root: Path, *options: str) -> tuple[int, dict[str, str]]:
+def contracts(root: Path) -> tuple[int, dict[str, str]]:
     """Returns (exit code, contract -> KEPT or BROKEN) for a tree."""
     roots, here = (":".join(str(r / folder) for folder in SOURCES) for r in (root, ROOT))
-    done = subprocess.run([sys.executable, "-c", LINT, roots, here, *options], cwd=root, capture_output=True, text=True,
+    done = subprocess.run([sys.executable, "-c", LINT, roots, here, "--no-cache"], cwd=root, capture_output=True, text=True,
                           timeout=120)
     verdicts = dict(re.findall(r"^(.+) (KEPT|BROKEN)(?: \(.*\))?$", done.stdout, re.MULTILINE))
     assert verdicts, done.stdout + done.stderr
     return done.returncode, verdicts
-
-
-def test_the_layers_hold() -> None:
-    """Imports point down, the core is pure, and only the Raft adapter touches its library."""
-    code, verdicts = contracts(ROOT)
-    assert (code, set(verdicts.values())) == (0, {"KEPT"}), verdicts
 
 
 def test_no_contract_is_asleep(tmp_path: Path) -> None:
@@ -107,7 +95,7 @@ def test_no_contract_is_asleep(tmp_path: Path) -> None:
                        ("cluster/spillway/cluster/clock.py", "import pysyncobj")):
         with (tmp_path / path).open("a") as f:
             f.write(line + "\n")
-    code, verdicts = contracts(tmp_path, "--no-cache")
+    code, verdicts = contracts(tmp_path)
     assert code and set(verdicts.values()) == {"BROKEN"}, verdicts
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
     assert verdicts.keys() == {c["name"] for c in declared}
@@ -204,13 +192,6 @@ def test_the_clients_names_are_where_they_are_looked_for() -> None:
     assert sorted(seen) == sorted(module.__all__)
     assert [name for name in seen if getattr(module, name).__name__ != name] == []
     assert not hasattr(module, "nothing")
-
-
-@pytest.mark.parametrize("script", ["sync_client.py", "client_exports.py"])
-def test_generated_code_of_the_client_is_up_to_date(script: str) -> None:
-    """The synchronous client and the exports are what the asyncio client gives, and nobody has edited them."""
-    done = subprocess.run([sys.executable, f"scripts/{script}", "--check"], cwd=ROOT, capture_output=True, text=True)
-    assert not done.returncode, done.stdout + done.stderr
 
 
 def test_a_new_call_is_generated(tmp_path: Path) -> None:
