@@ -29,8 +29,8 @@ from tests.go.tofu import MODULE, SOURCE, Tofu, started
 from tests.go.toolchain import go
 from tests.integration.certificates import ADMIN_TOKEN, Authority, SecureCluster
 from tests.integration.cluster_process import ClusterProcesses
-from tests.integration.traffic import until
 from tests.scripts import load
+from tests.waiting import until
 
 pytestmark = pytest.mark.xdist_group("terraform")
 TABLES = kinds.FIELDS | http_fields.FIELDS
@@ -89,7 +89,7 @@ async def test_the_hub_of_the_example(provider: Path, secure: SecureCluster, tmp
             dispatcher = Dispatcher(ClientBroker(own), ["analytics", "crm", "hooks"], seal_keys=secure.directory / "seal.pem")
             running = asyncio.create_task(dispatcher.run())
             try:
-                await until("each subscribed tool has the event", flowed)
+                await until(flowed, "each subscribed tool has the event")
             finally:
                 dispatcher.stop()
                 await running

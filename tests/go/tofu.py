@@ -16,7 +16,7 @@ from spillway.client import Client
 from tests.checkout import ROOT
 from tests.integration.certificates import ADMIN_TOKEN, SecureCluster
 from tests.integration.cluster_process import ClusterProcesses
-from tests.integration.traffic import until
+from tests.waiting import until
 
 MODULE = ROOT / "terraform"
 TOFU = ROOT / "build/tofu/bin/tofu"
@@ -35,7 +35,7 @@ def started(nodes: ClusterProcesses, level: int = 5) -> Iterator[ClusterProcesse
     try:
         nodes.start()
         with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
-            runner.run(until("the feature level has risen", raised))
+            runner.run(until(raised, "the feature level has risen"))
         yield nodes
     finally:
         nodes.end()

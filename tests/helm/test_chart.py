@@ -164,8 +164,9 @@ def test_scrapes_may_have_a_token() -> None:
 
 def files(values: Values, tmp_path: Path) -> Iterator[tuple[int, Path]]:
     """Yields (ordinal, file) of every node's settings."""
-    name = find(render(values), "StatefulSet")["metadata"]["name"]
-    for file, text in find(render(values), "ConfigMap", name)["data"].items():
+    objects = render(values)
+    name = find(objects, "StatefulSet")["metadata"]["name"]
+    for file, text in find(objects, "ConfigMap", name)["data"].items():
         path = tmp_path / file
         path.write_text(text)
         yield int(re.fullmatch(rf"{name}-(\d+)\.toml", file)[1]), path  # type: ignore[index]

@@ -4,9 +4,9 @@ from __future__ import annotations
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import grpc
@@ -16,6 +16,8 @@ from spillway.v1.cluster_service_pb2_grpc import ClusterServiceStub
 from demo import signals
 from demo.ports import free_ports
 from tests.integration import forked
+from tests.integration.plain_client import answered
+from tests.waiting import block_until
 
 START_SECONDS = 30.0
 SHARDS = 6  # for clusters that give no number: each of three nodes leads two, and starts in half the time that sixteen shards take
@@ -119,20 +121,14 @@ class ClusterProcesses:
     def wait_ready(self, preferred: bool = False) -> None:
         """Waits until every running node knows a leader for every shard. With `preferred`, that leader must be the first of the shard's
         replicas."""
-        deadline = time.monotonic() + START_SECONDS
+        def ready(node):
+            assert node.running, f"{node.node_id} ended:\n{node.text()}"
+            shards = topology.shards if (topology := answered(self.topology, node)) else ()
+            return shards and all(s.leader in (s.replicas[:1] if preferred else s.replicas) for s in shards)
+
         for node in self.nodes.values():
-            if not node.running:
-                continue
-            while True:
-                try:
-                    topology = self.topology(node)
-                    if topology.shards and all(s.leader in (s.replicas[:1] if preferred else s.replicas) for s in topology.shards):
-                        break
-                except grpc.RpcError:
-                    pass
-                assert node.running, f"{node.node_id} ended:\n{node.text()}"
-                assert time.monotonic() < deadline, f"{node.node_id} is not ready:\n{node.text()}"
-                time.sleep(0.1)  # polls another process; no outcome depends on how long it takes
+            if node.running:
+                block_until(partial(ready, node), lambda node=node: f"{node.node_id} is ready:\n{node.text()}")
 
     def topology(self, node: NodeProcess | None = None) -> pb.Topology:
         """Returns the topology as a node sees it. Raises grpc.RpcError."""

@@ -2,8 +2,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
+import grpc
 import pytest
 
 from tests.integration.cluster_process import ClusterProcesses
@@ -27,6 +29,16 @@ def cluster(tmp_path: Path) -> Iterator[Callable[..., ClusterProcesses]]:
     yield make
     for processes in made:
         processes.end()
+
+
+@pytest.fixture(scope="module")
+def channels(tmp_path_factory):
+    """Yields a channel to each of three nodes. The tests of a module share them, so each needs destinations of its own."""
+    processes = ClusterProcesses(tmp_path_factory.mktemp("three"), 3)
+    with ExitStack() as stack:
+        stack.callback(processes.end)
+        processes.start()
+        yield [stack.enter_context(grpc.insecure_channel(address)) for address in processes.addresses]
 
 
 @pytest.fixture(scope="session")

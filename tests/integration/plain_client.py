@@ -41,6 +41,14 @@ def settle(channel: grpc.Channel, *settlements: Settlement) -> AckResponse:
     return next(QueueServiceStub(channel).Ack(iter([AckRequest(settlements=settlements)]), timeout=CALL_SECONDS))
 
 
+def answered(call, *arguments):
+    """Returns the result of a call, or None if the node refuses it or cannot be reached."""
+    try:
+        return call(*arguments)
+    except grpc.RpcError:
+        return None
+
+
 class Open:
     """Yields the requests of a stream that stays open until it is told to end."""
 
@@ -55,14 +63,21 @@ class Open:
 
 def lease(channel: grpc.Channel, destination: str, **fields: Any) -> LeasedRun:
     """Leases one run of a destination, and closes the Lease stream."""
+    return leases(channel, destination, 1, **fields)[0]
+
+
+def leases(channel, destination, count, credit=0, **fields):
+    """Leases `count` runs over one stream, and closes it. Unless `credit` allows more messages, it allows one for each run."""
     requests = Open(LeaseRequest(subscribe=Subscribe(
-        destinations=[destination], credit=Credit(messages=1, bytes=1 << 20), **fields)))
+        destinations=[destination], credit=Credit(messages=credit or count, bytes=1 << 20), **fields)))
     call = QueueServiceStub(channel).Lease(iter(requests), timeout=CALL_SECONDS)
+    found = []
     try:
         for response in call:
-            if response.runs:
-                return response.runs[0]
+            found += response.runs
+            if len(found) >= count:
+                return found
     finally:
         requests.end.set()
         call.cancel()
-    raise AssertionError("the stream ended without a run")
+    raise AssertionError("the stream ended without the runs")

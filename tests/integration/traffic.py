@@ -2,11 +2,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
 from spillway.client import Client
+
+from tests.waiting import until
 
 if TYPE_CHECKING:  # earlier clients do not have it
     from spillway.client import ClusterStatus
@@ -24,18 +26,15 @@ async def pids(client: Client) -> dict[str, int]:
         found.clear()
         found.update({process.id: process.pid for node in nodes for process in node.processes})
         return all(node.processes for node in nodes) and all(found.values())
-    await until("all processes answer", all_answer)
+    await until(all_answer, "all processes answer")
     return found
 
 
-async def until(what: str, condition: Callable[[], Awaitable[bool]], seconds: float = 60.0) -> None:
-    """Polls a cluster until a condition holds."""
-    try:
-        async with asyncio.timeout(seconds):
-            while not await condition():
-                await asyncio.sleep(0.25)  # most conditions make every node work
-    except TimeoutError:
-        raise AssertionError(f"not within {seconds} s: {what}") from None
+async def whole_stats(client, destination):
+    """Returns the counts of a destination, once every shard has reported."""
+    async def whole():
+        return not (found := await client.admin.destination_stats(destination)).shards_missing and found
+    return await until(whole)
 
 
 def settled(found: ClusterStatus, *node_ids: str) -> bool:
@@ -86,7 +85,7 @@ async def traffic(client: Client, destination: str = "load", queues: int = QUEUE
 
         async def all_here() -> bool:
             return flow.received >= flow.sent
-        await until("everything is delivered", all_here, 30)
+        await until(all_here, "everything is delivered", 30)
         assert flow.got == {f"k{k}": list(range(flow.sent // queues)) for k in range(queues)}
     finally:
         for task in (producing, consuming):

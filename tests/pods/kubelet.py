@@ -18,26 +18,15 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
 from tests.helm.chart import Object, find
 from tests.pods.container import ROOT, Container, Image, Mount, User
+from tests.waiting import block_until
 
 NETWORK = "10.113"
 WAIT_SECONDS = 60.0
 OPENSHIFT = User(1000680000, 0, 1000680000)  # user of pods that name none, as in its "restricted-v2": a number without a name, and group 0
 _NUMBERS = itertools.count(1)  # for the Kubelets of this process
-
-
-def until(what: str, condition: Any, seconds: float = WAIT_SECONDS) -> Any:
-    """Polls other processes until a condition holds. Returns its result."""
-    deadline = time.monotonic() + seconds
-    while True:
-        began = time.monotonic()
-        if found := condition():
-            return found
-        assert time.monotonic() < deadline, f"not within {seconds} s: {what}"
-        time.sleep(max(0.1, 2 * (time.monotonic() - began)))  # most conditions start a program in a pod
 
 
 def _ip(*arguments: str) -> None:
@@ -174,7 +163,7 @@ class Kubelet:
             self.directory / f"{name}.{start}", self.image, namespace, name, argv, environment, mounts, user,
             self.directory / f"{name}.log"))
         self._name_pods()
-        until(f"{name} has a process", lambda: pod.container.pid or not pod.container.running)
+        block_until(lambda: pod.container.pid or not pod.container.running, f"{name} has a process")
         return pod
 
     def _environment(self, name: str, spec: Object, labels: dict[str, str], container: Object) -> dict[str, str]:
@@ -266,7 +255,7 @@ class Kubelet:
                 def passes(pod: Pod = pod, which: str = which) -> bool:
                     assert pod.container.running, f"{pod.name} ended:\n{pod.container.text()}"
                     return self.probe(pod, which) == "SERVING"
-                until(f"{which} of {pod.name} passes", passes)
+                block_until(passes, f"{which} of {pod.name} passes")
             pod.ready = True
             self._name_pods()
 

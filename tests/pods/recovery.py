@@ -16,8 +16,9 @@ import pytest
 from tests.helm.chart import Object, Values, find, render
 from tests.integration.dispatcher.aws_server import isolated
 from tests.pods.container import Image
-from tests.pods.kubelet import NETWORK, Kubelet, kubelet, until
+from tests.pods.kubelet import NETWORK, Kubelet, kubelet
 from tests.pods.test_pods import NAMESPACE, VALUES, done, image, status  # noqa: F401
+from tests.waiting import block_until
 
 HOST, PORT = f"{NETWORK}.0.1", 9000  # in the kubelet's own network namespace
 _SERVER = f"""
@@ -79,5 +80,5 @@ def test_a_cluster_comes_back_from_its_bucket(tmp_path: Path, image: Image) -> N
         running.apply(render(values, namespace=NAMESPACE), NAMESPACE)
         pods = [running.start(name) for name in reversed(running.replicas())]  # the empty ones first
         running.await_ready(*pods)
-        until("every shard has three replicas", lambda: {len(g["voters"]) for g in status(pods[0]).get("groups", [])} == {3})
+        block_until(lambda: {len(g["voters"]) for g in status(pods[0]).get("groups", [])} == {3}, "every shard has three replicas")
         assert pods[0].container.execute([*as_shop, "consume", "orders", "--idle", "5"], 60).stdout.split() == ["first", "second"]

@@ -18,7 +18,8 @@ from demo import signals
 from tests.helm.chart import Values, find, render
 from tests.helm.test_chart import SIGNED
 from tests.pods.container import ROOT, Image, build, missing
-from tests.pods.kubelet import Kubelet, Pod, kubelet, until
+from tests.pods.kubelet import Kubelet, Pod, kubelet
+from tests.waiting import block_until
 
 pytestmark = pytest.mark.xdist_group("pods")  # one process runs all tests that share the image
 
@@ -89,7 +90,7 @@ def test_a_node_alone_grows(tmp_path_factory: pytest.TempPathFactory, image: Ima
         assert running.run(find(running.objects, "Pod"))[0] == 0
         running.apply(render({**values, "replicas": 3}, namespace=NAMESPACE), NAMESPACE)
         running.await_ready(*[running.start(name) for name in running.replicas()[1:]])
-        until("every shard has three replicas", lambda: {len(g["voters"]) for g in status(first).get("groups", [])} == {3})
+        block_until(lambda: {len(g["voters"]) for g in status(first).get("groups", [])} == {3}, "every shard has three replicas")
         assert [len(node["processes"]) for node in status(first)["nodes"]] == [2, 2, 2]
         hook, code = running.stop("queue-spillway-0")
         assert (hook.returncode, code) == (0, 0)
@@ -113,7 +114,7 @@ def test_users_of_the_platforms_choice(tmp_path_factory: pytest.TempPathFactory,
             tried = pod.container.execute(["sh", "-c", look], 60)
             assert tried.stdout.split() == ["1000680000", "0", "/var/lib/spillway", "written"], tried
         node.container.end()
-        until("it is not ready", lambda: running.probe(dispatcher, "readinessProbe") == "NOT_SERVING")
+        block_until(lambda: running.probe(dispatcher, "readinessProbe") == "NOT_SERVING", "it is not ready")
         assert running.probe(dispatcher, "livenessProbe") == "SERVING"
 
 
@@ -176,7 +177,8 @@ def test_a_release_with_tls_and_tokens(tmp_path_factory: pytest.TempPathFactory,
 
         apply({**values, "replicas": 4})
         running.await_ready(running.start("queue-spillway-3"))
-        until("it has its share", lambda: [n["replicas"] for n in status(first).get("nodes", []) if n["id"] == "queue-spillway-3"] > [0])
+        block_until(lambda: [n["replicas"] for n in status(first).get("nodes", []) if n["id"] == "queue-spillway-3"] > [0],
+                    "it has its share")
         hook, code = running.stop("queue-spillway-1")
         assert (hook.returncode, code) == (0, 0), hook
 
@@ -202,7 +204,7 @@ def check_delivery(running: Kubelet, dispatcher: Pod, nodes: list[Pod]) -> None:
     find(running.objects, "Secret", "queue-spillway-dispatcher-token").update(
         secret("queue-spillway-dispatcher-token", token=b"the-next-token-of-the-dispatchers"))
     running.refresh("declared-tokens", *nodes)
-    until("nodes refuse the dispatcher", lambda: running.probe(dispatcher, "readinessProbe") == "NOT_SERVING")
+    block_until(lambda: running.probe(dispatcher, "readinessProbe") == "NOT_SERVING", "nodes refuse the dispatcher")
     running.refresh("token", dispatcher)
     running.await_ready(dispatcher)
     assert call(other, f"{url}/v1/send/orders", "second", shop)[0] == 200
@@ -286,7 +288,7 @@ def test_a_pod_is_replaced_by_one_at_another_address(cluster: Kubelet) -> None:
         pod = cluster.start(name)
         cluster.await_ready(pod)
         assert pod.address != before
-        until("the others see it", lambda: status(pods["queue-spillway-0"]).get("problems") == [])
+        block_until(lambda: status(pods["queue-spillway-0"]).get("problems") == [], "the others see it")
     assert all_alive(cluster)
     got = done(pods["queue-spillway-1"], "consume", "orders", "--count", "50", "--idle", "30")
     assert got.split() == [str(n) for n in range(50)]
@@ -302,7 +304,7 @@ def test_probes_and_the_stop_hook_while_others_are_away(cluster: Kubelet) -> Non
     hook = first.container.execute(first.main["lifecycle"]["preStop"]["exec"]["command"], 60)
     assert hook.returncode == 4 and "should not be stopped now: no majority without it: the meta group" in hook.stdout, hook
     second.container.end()
-    until("without a majority it is not ready", lambda: cluster.probe(first, "readinessProbe") == "NOT_SERVING")
+    block_until(lambda: cluster.probe(first, "readinessProbe") == "NOT_SERVING", "without a majority it is not ready")
     assert cluster.probe(first, "livenessProbe") == cluster.probe(first, "startupProbe") == "SERVING"
     again = cluster.start(second.name)
     cluster.await_ready(again)
@@ -324,8 +326,8 @@ def test_scaling_up_and_down(cluster: Kubelet) -> None:
     fourth = cluster.start(cluster.replicas()[3])
     cluster.await_ready(fourth)
     assert fourth.name == "queue-spillway-3"
-    until("it has its share", lambda: [n["replicas"] for n in status(fourth).get("nodes", []) if n["id"] == fourth.name] > [0]
-          and not any(g["moving"] for g in status(fourth)["groups"]))
+    block_until(lambda: [n["replicas"] for n in status(fourth).get("nodes", []) if n["id"] == fourth.name] > [0]
+                and not any(g["moving"] for g in status(fourth)["groups"]), "it has its share")
     done(pods["queue-spillway-0"], "cluster", "drain", fourth.name, "--wait", "2m", seconds=150)
     assert fourth.container.running and cluster.probe(fourth, "readinessProbe") == "SERVING"
     done(pods["queue-spillway-0"], "cluster", "remove", fourth.name, "--yes", "--wait", "2m", seconds=150)
@@ -336,7 +338,8 @@ def test_scaling_up_and_down(cluster: Kubelet) -> None:
     cluster.pods.pop(again.name)
     cluster.apply(render({**VALUES, "replicas": 3, "removedNodes": [fourth.name]}, namespace=NAMESPACE), NAMESPACE)
     assert fourth.name not in cluster.replicas()
-    until("all know", lambda: all([n["id"] for n in status(pods[name])["nodes"]] == cluster.replicas() for name in cluster.replicas()))
+    block_until(lambda: all([n["id"] for n in status(pods[name])["nodes"]] == cluster.replicas() for name in cluster.replicas()),
+                "all know")
     assert done(pods["queue-spillway-1"], "consume", "events", "--count", "1", "--idle", "30") == "before\n"
     cluster.claim("data", fourth.name).rename(cluster.directory / "deleted")  # kubectl delete pvc
     cluster.apply(render({**VALUES, "replicas": 4}, namespace=NAMESPACE), NAMESPACE)

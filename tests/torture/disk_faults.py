@@ -8,8 +8,9 @@ from random import Random
 from typing import ClassVar, Self
 
 from tests.torture.damage import FILES, WAYS, Damage
-from tests.torture.nodes import DISK_FREE_BYTES_MIN, Node, tail, until
+from tests.torture.nodes import DISK_FREE_BYTES_MIN, Node, tail
 from tests.torture.world import World
+from tests.waiting import block_until
 
 EXIT_DATA, EXIT_FATAL = 3, 70
 REMEDIES = ("replace this node by an empty one", "name an empty one", "set it back", "start that node", "name another")
@@ -93,8 +94,8 @@ class Damaged:
             with_it = time.monotonic()
             other.stop()
             try:
-                until("the damaged node carries the others' shards, or ends",
-                      lambda: not node.running or self._moving(world, with_it))
+                block_until(lambda: not node.running or self._moving(world, with_it),
+                            "the damaged node carries the others' shards, or ends")
             finally:
                 other.start()
             if not node.running:
@@ -108,7 +109,7 @@ class Damaged:
 
     def _outcome(self, world: World, node: Node, done: str) -> None:
         """Checks that the node works, or that it refuses and is replaced."""
-        until(f"{node.node_id} at work or ended after {done}", lambda: not node.running or world.nodes.healthy())
+        block_until(lambda: not node.running or world.nodes.healthy(), f"{node.node_id} at work or ended after {done}")
         if node.running:
             world.notes.append(f"{done or 'nothing to damage'}: {node.node_id} goes on")
         else:
@@ -120,7 +121,7 @@ class Damaged:
         world.notes.append(f"{done}: {node.node_id} refused: {why}")
         shutil.rmtree(node.data_dir)
         node.start()
-        until(f"{node.node_id} at work after it was replaced", world.nodes.healthy)
+        block_until(world.nodes.healthy, f"{node.node_id} at work after it was replaced")
 
 
 def _explained(node: Node, codes: tuple[int, ...], words: tuple[str, ...]) -> str:

@@ -5,8 +5,7 @@ import os
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 import grpc
@@ -16,6 +15,7 @@ from spillway.v1.cluster_service_pb2_grpc import ClusterServiceStub
 from demo import signals
 from tests.integration.cluster_process import ClusterProcesses, NodeProcess
 from tests.torture.network import ROOT, Network
+from tests.waiting import block_until
 
 CALL_SECONDS = 2.0
 CATCH_UP_SECONDS = 2.0
@@ -27,15 +27,6 @@ AT_WORK = ("leader", "follower")
 def end_with_me() -> list[str]:
     """Returns a command prefix with which a process is killed when this one ends."""
     return [sys.executable, "-m", "bench.harness.children", str(os.getpid())]
-
-
-def until(what: str, condition: Callable[[], bool], seconds: float = WAIT_SECONDS) -> None:
-    """Polls other processes until a condition holds. Raises TimeoutError."""
-    deadline = time.monotonic() + seconds
-    while not condition():
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"not within {seconds:.0f} s: {what}")
-        time.sleep(0.05)
 
 
 class Node(NodeProcess):
@@ -132,7 +123,7 @@ class Nodes(ClusterProcesses):
             for number, group in groups.items():
                 committed[number] = max(committed.get(number, 0), group.commit_index)
         try:  # followers apply late on purpose, so under load some replica is always an entry behind
-            until("every replica has caught up", lambda: self._have_applied(committed), CATCH_UP_SECONDS)
+            block_until(lambda: self._have_applied(committed), "every replica has caught up", CATCH_UP_SECONDS)
         except TimeoutError:
             return False
         return True
@@ -156,7 +147,7 @@ class Nodes(ClusterProcesses):
                     raise RuntimeError(f"{node.node_id} ended with {node.process and node.process.returncode}:\n{tail(node)}")
             return self.healthy()
         try:
-            until("every node at work", healthy)
+            block_until(healthy, "every node at work")
         except TimeoutError as error:
             state = {node.node_id: {number: (group.role, group.leader, group.term, group.applied_index, group.commit_index)
                                     for number, group in self.groups(node).items()} for node in self.nodes.values()}

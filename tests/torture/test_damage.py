@@ -14,7 +14,8 @@ from tests.integration.plain_client import Open, produce, record, settle
 from tests.torture.damage import WAYS, Damage
 from tests.torture.disk_faults import EXIT_DATA, REMEDIES
 from tests.torture.network import Loopback
-from tests.torture.nodes import Nodes, until
+from tests.torture.nodes import Nodes
+from tests.waiting import block_until
 
 pytestmark = pytest.mark.xdist_group("damage")  # one process runs all tests that share the node
 
@@ -48,7 +49,7 @@ def intact(nodes: Nodes) -> bool:
     """Returns whether the node delivers everything in order, or False if it ended."""
     node = nodes.nodes["n1"]
     node.start()
-    until("at work, or ended", lambda: not node.running or nodes.healthy())
+    block_until(lambda: not node.running or nodes.healthy(), "at work, or ended")
     got: dict[str, list[bytes]] = {f"k{k}": [] for k in range(KEYS)}
     left = KEYS * EACH
     requests = Open(LeaseRequest(subscribe=Subscribe(destinations=["d"], credit=Credit(messages=left, bytes=1 << 28))))
@@ -63,7 +64,7 @@ def intact(nodes: Nodes) -> bool:
                 if not left:
                     break
     except grpc.RpcError:
-        until("ended", lambda: not node.running)
+        block_until(lambda: not node.running, "ended")
         return False
     finally:
         requests.end.set()

@@ -16,8 +16,9 @@ from tests.torture.disk import Disks
 from tests.torture.history import Writer, number_of
 from tests.torture.load import CLIENT_DESTINATIONS, KEYS, PLAIN, TENANTS, described, destinations
 from tests.torture.network import Network
-from tests.torture.nodes import WAIT_SECONDS, Nodes, Worker, until
+from tests.torture.nodes import WAIT_SECONDS, Nodes, Worker
 from tests.torture.progress import Progress, Tail
+from tests.waiting import block_until
 
 SHARDS = 16
 DRAIN_SECONDS = 120.0
@@ -92,7 +93,7 @@ class World:
 
     def victim(self, pick: int) -> tuple[str, list[int]]:
         """Returns the leader of some shard, and all shards that it leads."""
-        until("every shard has a leader", lambda: len(self.nodes.leaders()) == SHARDS)
+        block_until(lambda: len(self.nodes.leaders()) == SHARDS, "every shard has a leader")
         leaders = self.nodes.leaders()
         node_id = leaders[1 + pick % SHARDS]
         return node_id, [shard for shard, leader in leaders.items() if leader == node_id]
@@ -125,7 +126,7 @@ class World:
             self.look()
             return self._load_is_over() or self.progress.moving(chosen, since)
         try:
-            until("shards move", moving)
+            block_until(moving, "shards move")
         except TimeoutError as error:
             still = [s for s in chosen if not self.progress.moving([s], since)]
             raise TimeoutError(f"{error}: {still} do not") from None
@@ -150,7 +151,7 @@ class World:
         with self.client() as client:
             drained = True
             try:
-                until("everything delivered", lambda: self._waiting(client) == 0, DRAIN_SECONDS)
+                block_until(lambda: self._waiting(client) == 0, "everything delivered", DRAIN_SECONDS)
             except TimeoutError:
                 drained = False
             for consumer in self.consumers:

@@ -12,7 +12,7 @@ import aiohttp
 
 from demo.ports import free_ports
 from tests.integration.cluster_process import ClusterProcesses, NodeProcess
-from tests.integration.traffic import until
+from tests.waiting import until
 
 SPILLWAY = (sys.executable, "-c", "import sys; from spillway.client.cli import main; sys.exit(main())")  # the path in every release
 
@@ -31,7 +31,7 @@ async def tools(address: str, env: dict[str, str], destinations: str = "*") -> A
                         return response.ok
                 except aiohttp.ClientError:
                     return False
-            await until("the web server answers", answers)
+            await until(answers, "the web server answers")
             yield session
     finally:
         for program in programs:

@@ -12,10 +12,10 @@ from spillway.client import Client, DeliveryPolicy, Destination, HttpTarget
 
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.http_receiver import Receiver
-from tests.integration.traffic import until
 from tests.upgrade.conftest import PARAMETERS
 from tests.upgrade.processes import SPILLWAY, tools
 from tests.upgrade.release import Release
+from tests.waiting import until
 
 TENANTS = ("acme", "beta")
 BODIES = ['{"n": 1.10}', "no JSON", '{\n"name": "Zoë"}', *map(str, range(20))]
@@ -41,7 +41,7 @@ async def test_the_archive_of_a_release_is_replayed(previous: Release, tmp_path:
             with subprocess.Popen([*SPILLWAY, "archive", "archive", store, "--every", "1s", "-a", node.address],
                                   env=os.environ | previous.env) as archiver:
                 try:
-                    await until("all is archived", archived)
+                    await until(archived, "all is archived")
                 finally:
                     archiver.terminate()
 

@@ -11,10 +11,10 @@ from spillway.client import Client, Destination, Endpoint, HttpTarget, Tenant, T
 
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.http_receiver import Receiver
-from tests.integration.traffic import until
 from tests.upgrade.conftest import PARAMETERS
 from tests.upgrade.processes import SPILLWAY, tools
 from tests.upgrade.release import Release
+from tests.waiting import until
 
 
 @pytest.mark.parametrize("previous", PARAMETERS[2:3], indirect=True)  # the last one that lacks these fields
@@ -42,7 +42,7 @@ async def test_older_programs_send_no_credentials_to_a_customer(previous: Releas
 
             async with tools(processes.addresses[0], previous.env), client.producer() as producer:
                 await producer.send("hooks", b"first", tenant="acme")
-                await until("the dispatcher has tried", tried)
+                await until(tried, "the dispatcher has tried")
                 await producer.send("hooks", b"second", tenant="other")
                 await receiver.until(lambda: bool(receiver.bodies("other")))
             assert [body for body, _ in receiver.requests] == ["second"]

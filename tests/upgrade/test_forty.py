@@ -9,9 +9,10 @@ from spillway.client import Client
 
 from demo import signals
 from tests.integration.cluster_process import ClusterProcesses
-from tests.integration.traffic import pids, settled, traffic, until
+from tests.integration.traffic import pids, settled, traffic
 from tests.upgrade.conftest import PARAMETERS
 from tests.upgrade.release import Release
+from tests.waiting import until
 
 EACH = 10
 
@@ -34,7 +35,7 @@ async def test_four_nodes_become_forty_processes(previous: Release, tmp_path: Pa
             own = next(node for node in found.nodes if node.id == node_id)
             answers = [one.reachable for one in own.processes] or [own.reachable]  # an older node that is asked lists no processes
             return settled(found, *cluster.nodes) and answers == [True] * processes
-        await until(f"{node_id} runs {processes} processes", so, 120)
+        await until(so, f"{node_id} runs {processes} processes", 120)
 
     try:
         await asyncio.to_thread(cluster.start)
@@ -59,6 +60,6 @@ async def test_four_nodes_become_forty_processes(previous: Release, tmp_path: Pa
 
             async def flows() -> bool:
                 return flow.received >= enough
-            await until("messages flow without a node", flows)
+            await until(flows, "messages flow without a node")
     finally:
         cluster.end()

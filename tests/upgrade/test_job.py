@@ -19,10 +19,10 @@ from spillway.client import Client, Destination, HttpTarget, Route, RouteTarget
 from bench.harness.history import Delivery, judge
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.http_receiver import Receiver
-from tests.integration.traffic import until
 from tests.upgrade.conftest import PARAMETERS
 from tests.upgrade.processes import exchange, tools
 from tests.upgrade.release import ROOT, Release
+from tests.waiting import until
 
 SOURCE = "events"
 DISPATCHED = ("old-1", "old-2", "new-1", "new-2")  # by the dispatcher of that version
@@ -71,10 +71,7 @@ class Job:
 
         async def arrived() -> bool:
             return all(self._arrived(tenant) >= count for tenant, count in wanted.items())
-        try:
-            await until(f"{wanted} arrive", arrived)
-        except AssertionError as error:
-            raise AssertionError(f"{error}; {self.faults()}") from None
+        await until(arrived, lambda: f"{wanted} arrive; {self.faults()}")
 
     def faults(self) -> dict[tuple[str, str], Any]:
         """Returns the verdicts that are not clean, by target and tenant. The same stored message may be delivered again."""
@@ -166,14 +163,14 @@ async def test_the_real_job_goes_on_through_an_upgrade(previous: Release, tmp_pa
                 assert (await client.cluster.status()).feature_level == previous.level < LEVEL_MAX
                 node.env = {}
                 await exchange(processes, node, crash=node.node_id == "n2")
-            await until("the level is raised", raised)
+            await until(raised, "the level is raised")
             await job.flows()
             assert not any(one.source for one in await client.admin.colocate_route(SOURCE, dry_run=True))
-            await until("the route is colocated", colocated)
+            await until(colocated, "the route is colocated")
             await job.flows()
             await exchange(processes, processes.nodes["n1"], crash=True)
             await job.flows()
             job.sending = False
         await job.flows(more=0)
-        await until("the targets are empty, so a second copy would have come", empty)
+        await until(empty, "the targets are empty, so a second copy would have come")
     assert job.faults() == {}

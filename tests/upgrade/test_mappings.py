@@ -12,10 +12,10 @@ from spillway.client import Batch, Client, Destination, Endpoint, HttpMapping, H
 
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.http_receiver import Receiver
-from tests.integration.traffic import until
 from tests.upgrade.conftest import PARAMETERS
 from tests.upgrade.processes import SPILLWAY
 from tests.upgrade.release import Release
+from tests.waiting import until
 
 
 @pytest.mark.parametrize("previous", PARAMETERS[2:3], indirect=True)  # the last one that lacks these fields
@@ -45,7 +45,7 @@ async def test_older_programs_neither_send_without_a_mapping_nor_drop_it(previou
                         return any(f"UPGRADE_THE_DISPATCHER_FOR_{why} " in one.answer for one in await admin.attempts(name, "acme"))
 
                     await producer.send(name, b"1", tenant="acme")
-                    await until("the dispatcher says why", told)
+                    await until(told, "the dispatcher says why")
                 await producer.send("plain", b"2", tenant="other")
                 await receiver.until(lambda: bool(receiver.bodies("other")))
             assert [body for body, _ in receiver.requests] == ["2"]

@@ -13,10 +13,10 @@ from spillway.client import Client, DeliveryPolicy, Destination, Endpoint, HttpT
 
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.http_receiver import Receiver
-from tests.integration.traffic import until
 from tests.upgrade.conftest import PARAMETERS
 from tests.upgrade.processes import SPILLWAY, tools
 from tests.upgrade.release import Release
+from tests.waiting import until
 
 
 async def send(session: aiohttp.ClientSession, tenant: str, *bodies: str, lane: str = "live") -> None:
@@ -60,7 +60,7 @@ async def test_what_a_release_stored_opens_whole(previous: Release, tmp_path: Pa
 
             async def delivered() -> bool:
                 return len(await client.admin.attempts("hook", "a")) == 3 and (await stored(client))[-2:] == [2, 3]
-            await until("tenant a has its messages", delivered)
+            await until(delivered, "tenant a has its messages")
             before = await stored(client)
             assert all(before)
         await asyncio.to_thread(subprocess.run, [*SPILLWAY, "backup", backup, "-a", node.address],

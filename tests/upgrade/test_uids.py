@@ -14,10 +14,10 @@ from spillway.client import Client, Destination, Endpoint, HttpTarget, OAuth2, T
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.dispatcher.uids import destination, dispatcher, names
 from tests.integration.http_receiver import Receiver
-from tests.integration.traffic import until
 from tests.upgrade.conftest import PARAMETERS
 from tests.upgrade.processes import SPILLWAY
 from tests.upgrade.release import Release
+from tests.waiting import until
 
 pytestmark = pytest.mark.parametrize("previous", PARAMETERS[3:4], indirect=True)
 
@@ -80,7 +80,7 @@ async def test_the_old_release_neither_ignores_nor_drops_the_header_of_a_token(p
                         return any("DISPATCHER_FOR_OAUTH2_TOKEN_HEADER " in one.answer for one in await admin.attempts(name, "acme"))
 
                     await producer.send(name, b"1", tenant="acme")
-                    await until("the dispatcher says why", told)
+                    await until(told, "the dispatcher says why")
             assert not receiver.requests
 
             for words in ("destination", "apply", "shop", "--ttl", "1h"), ("tenant", "apply", "plain", "acme", "--disable"):

@@ -23,10 +23,11 @@ from spillway.v1.admin_service_pb2_grpc import AdminServiceStub
 
 from tests.integration.cluster_process import ClusterProcesses, NodeProcess
 from tests.integration.http_receiver import Receiver
-from tests.integration.traffic import Traffic, settled, traffic, until
+from tests.integration.traffic import Traffic, settled, traffic
 from tests.upgrade.conftest import PARAMETERS
 from tests.upgrade.processes import exchange
 from tests.upgrade.release import ROOT, Release
+from tests.waiting import until
 
 Make = Callable[..., ClusterProcesses]
 IDS = ("n1", "n2", "n3")
@@ -44,14 +45,14 @@ async def flows(flow: Traffic) -> None:
 
     async def arrived() -> bool:
         return flow.received >= enough
-    await until(f"{MESSAGES} messages more", arrived)
+    await until(arrived, f"{MESSAGES} messages more")
 
 
 async def ends(node: NodeProcess, code: int, says: str) -> None:
     """Waits until a node gives up. The last line of its log must say why."""
     async def ended() -> bool:
         return not node.running
-    await until(f"{node.node_id} gives up", ended)
+    await until(ended, f"{node.node_id} gives up")
     assert node.process is not None and node.process.returncode == code, node.text()
     assert says in node.text().strip().splitlines()[-1], node.text()
 
@@ -105,7 +106,7 @@ async def test_a_cluster_is_upgraded_node_by_node(previous: Release, cluster: Ma
 
                         async def known(client: Client = upgraded, changed: Destination = changed) -> bool:
                             return await client.admin.get_destination("hook") == changed
-                        await until("the node knows what it changed through an older one", known)
+                        await until(known, "the node knows what it changed through an older one")
                     # Asks this node directly. The client would ask the old node next, and only warn as above.
                     refusal = f"at feature level {previous.level}, and this needs {level}: upgrade every node"
                     with grpc.insecure_channel(node.address) as channel, pytest.raises(grpc.RpcError, match=refusal):
@@ -114,14 +115,14 @@ async def test_a_cluster_is_upgraded_node_by_node(previous: Release, cluster: Ma
 
             async def raised() -> bool:
                 return (await client.cluster.status()).feature_level == LEVEL_MAX
-            await until("the level is raised", raised)
+            await until(raised, "the level is raised")
             assert (await client.admin.get_destination("hook")).http == HOOK.http
             assert (await client.admin.update_destination(RULED)).http == RULED.http
             processes.join("n4")
 
             async def joined() -> bool:
                 return settled(await client.cluster.status(), *IDS, "n4")
-            await until("n4 is one of them", joined)
+            await until(joined, "n4 is one of them")
             assert (await client.cluster.status()).problems == ()
         earlier.stdin.close()
         assert await asyncio.to_thread(earlier.wait, 30) == 0
@@ -159,11 +160,11 @@ async def test_a_cluster_is_upgraded_node_by_node(previous: Release, cluster: Ma
         async with Client(processes.nodes["n1"].address) as client:
             async def named() -> bool:
                 return any(p.what == known_of_n3 for p in (await client.cluster.status()).problems)
-            await until("the status says what is wrong with n3", named)
+            await until(named, "the status says what is wrong with n3")
 
         async def logged() -> bool:
             return f"refused: node 'n3': the cluster is at feature level {LEVEL_MAX}" in processes.nodes["n1"].text()
-        await until("whoever calls n3 says so, too", logged)
+        await until(logged, "whoever calls n3 says so, too")
     else:
         await ends(node, 3, f"the cluster is at feature level {LEVEL_MAX}; this version knows up to {previous.level}")
     await ends(newcomer, 2, "the cluster refused to let this node join: feature_max: " + too_low)

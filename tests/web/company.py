@@ -14,7 +14,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.web.server import SECONDS_MAX, running, until
+from tests.waiting import block_until
+from tests.web.server import SECONDS_MAX, running
 
 MAPPING = {"body": '{"name": event.event, "user": event.?userId.orValue(""), "key": values.api_key}'}
 
@@ -62,7 +63,7 @@ def track(server, tenant, count, anonymous=0):
     server.call("send", records=[{"destination": "events", "tenant": tenant, "key": f"user-{n % 3}",
                                   "message": {"id": f"{tenant}-{n}", "text": event(n)}} for n in range(count)])
     for tool in ("analytics", "hooks"):
-        until(lambda tool=tool: len(server.call("ListAttempts", destination=tool, tenant=tenant)["attempts"]) >= count)
+        block_until(lambda tool=tool: len(server.call("ListAttempts", destination=tool, tenant=tenant)["attempts"]) >= count)
 
 
 def shell(server, command):
@@ -81,7 +82,7 @@ def company(directory, *web_flags):
         tools.requests = server.requests = []
         threading.Thread(target=tools.serve_forever, daemon=True).start()
         server.tools = f"http://127.0.0.1:{tools.server_port}"
-        until(lambda: server.call("GetClusterStatus")["feature_level"] >= 5)
+        block_until(lambda: server.call("GetClusterStatus")["feature_level"] >= 5)
         for name, policy, http in (("crm", {}, {"url": f"{server.tools}/crm"}),
                                    ("analytics", {"keep_delivered": "1h"}, {"url": f"{server.tools}/analytics", "mapping": MAPPING}),
                                    ("hooks", {"keep_delivered": "1h", "tenant_endpoints_max": 3}, {"url_per_tenant": True})):

@@ -4,25 +4,16 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-import time
 from contextlib import closing, contextmanager, suppress
 from functools import partial
 from http.client import HTTPConnection, HTTPSConnection
 
 from demo.ports import free_ports
 from tests.integration.cluster_process import ClusterProcesses
+from tests.waiting import block_until
 
 SECONDS_MAX = 60.0
 ADMIN_TOKEN = "an-admin-token-for-the-web-tests"
-
-
-def until(ask):
-    """Returns the first result that is true."""
-    deadline = time.monotonic() + SECONDS_MAX
-    while not (found := ask()):
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
-    return found
 
 
 class Server:
@@ -80,7 +71,7 @@ def serving(nodes, *flags, tls=None, prefix=()):
     with log.open("w") as out, subprocess.Popen([*prefix, *command], stderr=out) as process:
         server.process = process
         try:
-            until(lambda: process.poll() is not None or server.answers("/livez"))
+            block_until(lambda: process.poll() is not None or server.answers("/livez"))
             assert process.poll() is None, log.read_text()
             yield server
         finally:
@@ -99,7 +90,7 @@ def running(directory, count, *flags, tokens=False, web=()):
             node.start()
         with serving(nodes, *web) as server:
             server.nodes, server.token = nodes, ADMIN_TOKEN * tokens
-            until(lambda: is_settled(server))
+            block_until(lambda: is_settled(server))
             if tokens:
                 server.token = server.make_token("produce", "lease", "admin")
             yield server

@@ -7,8 +7,9 @@ import pytest
 from playwright.sync_api import expect
 
 from tests.marked_secrets import MARKED, MARKER
+from tests.waiting import block_until
 from tests.web.browser import MARKUP, NEEDS_CHROMIUM, SCRIPT, button, change, chromium, inspect, photograph, shows, stays_text, tab, tab_to
-from tests.web.server import is_settled, running, until
+from tests.web.server import is_settled, running
 
 pytestmark = [pytest.mark.xdist_group("web-console"), NEEDS_CHROMIUM]
 
@@ -93,7 +94,7 @@ def test_the_list_says_why_each_stands_still_and_follows_what_happens(page, serv
     page.get_by_role("searchbox").fill("ware")
     page.keyboard.press("Enter")
     expect(page.locator("tbody tr")).to_have_count(1)
-    until(lambda: server.send("warehouse", "{}") and re.match("[1-9]", page.locator('td[data-head="Sent/s"]').inner_text()))
+    block_until(lambda: server.send("warehouse", "{}") and re.match("[1-9]", page.locator('td[data-head="Sent/s"]').inner_text()))
     page.get_by_role("link", name="warehouse").click()
     expect(page.get_by_role("img", name=f"Backlog: {int(server.stats('warehouse')['messages']):,} now")).to_be_visible()
 
@@ -183,11 +184,11 @@ def test_trouble_is_told_once_and_goes_when_it_is_over(page):
     for fault, said in ((lambda route: route.abort(), "does not respond"), (lambda route: None, "has not responded"),
                         (lambda route: route.fulfill(status=502, json={"message": "from a proxy"}), "does not respond")):
         page.route("**/v1/admin/*", fault)
-        until(lambda said=said: page.clock.run_for(3000) or said in " ".join(page.get_by_role("alert").all_inner_texts()))
+        block_until(lambda said=said: page.clock.run_for(3000) or said in " ".join(page.get_by_role("alert").all_inner_texts()))
         expect(page.get_by_role("alert")).to_have_count(1)
         shows(page, "unpaid invoice")
         page.unroute_all()
-        until(lambda: page.clock.run_for(3000) or not page.get_by_role("alert").count())
+        block_until(lambda: page.clock.run_for(3000) or not page.get_by_role("alert").count())
 
 
 def test_dead_letters_are_put_back_and_removed_singly_or_all(page, server):
@@ -348,7 +349,7 @@ def test_the_cluster_shows_what_moves_and_which_machine_is_away(page, server):
     row = page.get_by_role("row").filter(has_text=node.address)
     node.kill()
     expect(row).to_contain_text("no response")
-    until(lambda: server.call("GetClusterStatus")["groups"][0]["leader"])
+    block_until(lambda: server.call("GetClusterStatus")["groups"][0]["leader"])
     change(page, "Drain", "from n3", "moving", row)
     expect(page.locator('td[data-head="From"]').first).to_have_text("n3")
     photograph(page, "moving")
@@ -365,4 +366,4 @@ def test_the_cluster_shows_what_moves_and_which_machine_is_away(page, server):
     change(page, "Undrain", "n3 gets its share", "moving back", row)
     node.start()
     shows(page, "The cluster is healthy")
-    until(lambda: is_settled(server))
+    block_until(lambda: is_settled(server))

@@ -6,8 +6,9 @@ from urllib.request import urlopen
 import pytest
 from playwright.sync_api import expect
 
+from tests.waiting import block_until
 from tests.web.browser import NEEDS_CHROMIUM, button, chromium, shows, tab
-from tests.web.server import running, until
+from tests.web.server import running
 
 pytestmark = [pytest.mark.xdist_group("web-large"), NEEDS_CHROMIUM]
 
@@ -17,7 +18,7 @@ TOOLS = [f"tool{number}" for number in range(20)]
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
     with running(tmp_path_factory.mktemp("large"), 1, "--shards", "2", tokens=True) as made:
-        until(lambda: made.call("GetClusterStatus")["feature_level"] >= 5)
+        block_until(lambda: made.call("GetClusterStatus")["feature_level"] >= 5)
         for name in TOOLS:
             made.call("CreateDestination", destination={"name": name})
         made.call("CreateRoute", route={"source": "events", "targets": [{"destination": name, "by_subscription": True} for name in TOOLS]})
@@ -44,7 +45,7 @@ def test_a_customers_subscribed_tools_come_first_and_the_others_follow(server, p
     page.evaluate("() => { location.hash = '#/customer?tenant=acme'; }")
     expect(page.locator("td a")).to_have_text(["tool1"])
     expect(page.locator(".searching")).to_be_visible()
-    until(lambda: page.title() and held)
+    block_until(lambda: page.title() and held)
     held.pop().continue_()
     expect(page.locator("td a")).to_have_text(["tool1", "tool2"])
     expect(page.locator(".searching")).to_have_count(0)

@@ -10,9 +10,9 @@ import pytest
 from playwright.sync_api import expect
 from standardwebhooks import Webhook
 
+from tests.waiting import block_until
 from tests.web.browser import MARKUP, NEEDS_CHROMIUM, button, change, chromium, inspect, settled, shows, stays_text, tab, tab_to
 from tests.web.company import company, customer, shell, track
-from tests.web.server import until
 
 pytestmark = [pytest.mark.xdist_group("web-tasks"), NEEDS_CHROMIUM]
 
@@ -147,7 +147,7 @@ def test_send_these_again(page, server):
         button(page, "Put back all").click()
         assert command_in(dialog, "queues 1 dead letter") == "spillway dead-letter redrive analytics hooli --rate 1000"
         button(dialog, "Put back all").click()
-        until(lambda: copies("analytics", "hooli") == 6)
+        block_until(lambda: copies("analytics", "hooli") == 6)
 
     with task(page) as dialog:
         search(page, "hooli")
@@ -158,11 +158,11 @@ def test_send_these_again(page, server):
         dialog.get_by_label("Accepted before").fill("")
         assert "5 messages" in shell(server, command_in(dialog, "sends 5 delivered messages") + " --dry-run")
         button(dialog, "Replay").click()
-        until(lambda: copies("hooks", "hooli") == 10)
+        block_until(lambda: copies("hooks", "hooli") == 10)
 
     page.visit("event", id="hooli-0", tenant="hooli")
     change(page, "Send again", "adds 1 message", "Queued 1 message again. A filter may still skip it.")
-    until(lambda: copies("analytics", "hooli") == 7)
+    block_until(lambda: copies("analytics", "hooli") == 7)
 
 
 def test_dead_letters_are_grouped_by_reason_and_the_newest_come_first(page, server):
@@ -342,12 +342,12 @@ def test_a_new_customer_gets_a_tool_by_keyboard_and_is_erased(page, server):
     button(page, "Switch off").click()
     shell(server, command_in(dialog, "gets no new events") + " --dry-run")
     button(dialog, "Switch off").click()
-    until(lambda: not subscriptions())
+    block_until(lambda: not subscriptions())
     page.keyboard.press("Escape")
     expect(row(page, "analytics")).to_contain_text(re.compile("not switched on.*Switch on"))
     shell(server, command)
     server.send("events", *[json.dumps({"event": "Signed Up", "userId": "u"})] * 2, tenant=MARKUP, key="u")
-    until(lambda: len(server.call("ListAttempts", destination="analytics", tenant=MARKUP)["attempts"]) == 2)
+    block_until(lambda: len(server.call("ListAttempts", destination="analytics", tenant=MARKUP)["attempts"]) == 2)
     assert json.loads([one for one in server.requests if one.path == "/analytics"][-1].body)["key"] == "its key"
 
     button(page, "Erase").click()
@@ -359,7 +359,7 @@ def test_a_new_customer_gets_a_tool_by_keyboard_and_is_erased(page, server):
     expect(dialog).to_contain_text("Nothing in the cluster has the key “typo”.")
     button(dialog, "Erase").click()
     expect(dialog).to_contain_text(re.compile("recorded|Erased"))
-    until(lambda: not server.call("ListAttempts", destination="analytics", tenant=MARKUP)["attempts"])
+    block_until(lambda: not server.call("ListAttempts", destination="analytics", tenant=MARKUP)["attempts"])
     assert subscriptions() == ["analytics"]
 
 

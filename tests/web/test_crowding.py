@@ -19,7 +19,8 @@ from spillway.web.guards.connection_room import Room
 
 from demo.ports import free_ports
 from tests.integration.cluster_process import ClusterProcesses
-from tests.web.server import serving, until
+from tests.waiting import block_until
+from tests.web.server import serving
 
 LIMITED = [sys.executable, "-c",
            "import os, resource, sys; resource.setrlimit(resource.RLIMIT_NOFILE, (1024, 1024)); os.execv(sys.executable, sys.argv[1:])"]
@@ -89,7 +90,7 @@ def test_idle_connections_make_room_at_each_port_of_a_node_and_a_silent_stream_s
             next(stream := channel.unary_stream("/spillway.v1.ClusterService/WatchTopology")(b""))
             for address in (probes, node.argv[node.argv.index("--peer-listen") + 1], node.address):
                 with crowded(address, 700, HTTP2 + padding):
-                    until(lambda address=address: responds(address))
+                    block_until(lambda address=address: responds(address))
                 assert f"port {address.partition(':')[2]} has" in node.text()
             assert stream.is_active()
     finally:

@@ -10,9 +10,9 @@ import pytest
 from playwright.sync_api import expect
 
 from demo.ports import free_ports
+from tests.waiting import block_until
 from tests.web.browser import MARKUP, NEEDS_CHROMIUM, button, change, chromium, inspect, settled, shows, stays_text, tab, tab_to
 from tests.web.company import company, customer, track
-from tests.web.server import until
 
 pytestmark = [pytest.mark.xdist_group("web-portal"), NEEDS_CHROMIUM]
 
@@ -196,9 +196,9 @@ def test_a_customer_sends_failed_and_delivered_events_again(page, server):
     enter(page, server, "hooli")
     follow(page, "analytics")
     change(page, "Send all again", "sends 1 failed event again", "1 event will be sent again")
-    until(lambda: requests() == 5)
+    block_until(lambda: requests() == 5)
     change(page, "Replay", "sends 3 delivered events again", "3 events will be sent again. A filter may still skip them.")
-    until(lambda: requests() == 8)
+    block_until(lambda: requests() == 8)
 
     enter(page, server, "hooli", read_only=True)
     follow(page, "analytics")
@@ -219,7 +219,7 @@ def test_a_link_ends_when_it_expires_or_is_revoked(page, server):
     link = link_for(server, "globex", ttl="2s")
     page.goto(link["url"])
     expect(page.locator("h1")).to_have_text("This link has ended")
-    until(lambda: server.request("/v1/admin/DescribeTenant", {"tenant": "globex"}, {"Cache-Control": "max-stale"},
+    block_until(lambda: server.request("/v1/admin/DescribeTenant", {"tenant": "globex"}, {"Cache-Control": "max-stale"},
                                  link["url"].partition("token=")[2])[0] == 401)
     expect(page.locator("h1")).to_have_text("This link has ended")
 

@@ -12,7 +12,8 @@ from spillway.client.programs.servers import host_and_port
 from spillway.v1 import simple_service_pb2 as pb
 from spillway.v1.simple_service_pb2_grpc import SimpleServiceStub
 
-from tests.web.server import running, serving, until
+from tests.waiting import block_until
+from tests.web.server import running, serving
 
 pytestmark = pytest.mark.xdist_group("web-program")
 
@@ -45,11 +46,11 @@ def test_a_console_behind_a_proxy_that_changes_the_host_is_told_the_remedy(serve
 def test_a_stop_finishes_a_request_whose_head_or_body_is_still_arriving(server, cut):
     request = f"POST /v1/send/half{cut} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 5\r\n\r\nwhole".encode()
     with serving(server.nodes, "--grace-seconds", "60") as stopping, connect(stopping) as sender, connect(stopping):
-        until(lambda: stopping.answers("/readyz"))
+        block_until(lambda: stopping.answers("/readyz"))
         sender.sendall(request[:cut])
         assert stopping.answers("/livez")
         stopping.process.terminate()
-        until(lambda: not stopping.answers("/livez"))
+        block_until(lambda: not stopping.answers("/livez"))
         sender.sendall(request[cut:])
         with sender.makefile("rb") as response:
             said = response.read()
@@ -73,7 +74,7 @@ def connect(server):
 
 def test_it_does_not_open_a_cluster_without_tokens_to_the_network(server):
     with serving(server.nodes, "--behind-proxy") as public:
-        until(lambda: "--auth tokens" in str(public.request("/readyz", method="GET")))
+        block_until(lambda: "--auth tokens" in str(public.request("/readyz", method="GET")))
         assert public.request("/v1/admin/ListDestinations")[0] == 503
 
 
@@ -81,9 +82,9 @@ def test_a_stop_answers_the_calls_that_wait(server):
     server.send("awaited", "later", delay="1h")
     with ThreadPoolExecutor() as threads:
         with serving(server.nodes) as stopping:
-            until(lambda: stopping.answers("/readyz"))
+            block_until(lambda: stopping.answers("/readyz"))
             waiting = threads.submit(stopping.request, "/v1/receive", {"destination": "awaited", "wait": 60})
-            until(lambda: server.stats("awaited")["consumers"])
+            block_until(lambda: server.stats("awaited")["consumers"])
         assert waiting.result() == (200, {"messages": []})
 
 
@@ -93,9 +94,9 @@ def test_a_stop_does_not_hide_what_became_of_settlements(server):
              "receive": {"destination": "exchanged", "wait": 60}}
     with ThreadPoolExecutor() as threads:
         with serving(server.nodes) as stopping:
-            until(lambda: stopping.answers("/readyz"))
+            block_until(lambda: stopping.answers("/readyz"))
             waiting = threads.submit(stopping.request, "/v1/settle-and-receive", asked)
-            until(lambda: server.stats("exchanged")["messages"] == "0")
+            block_until(lambda: server.stats("exchanged")["messages"] == "0")
         assert waiting.result()[0] == 503
 
 
@@ -116,7 +117,7 @@ def test_callers_that_only_repeat_lose_and_reorder_nothing_while_each_node_is_ki
         while not done.is_set():
             records = [{"destination": "killed", "key": str(key), "message": {"json": sent[0] + n}} for n in (0, 1) for key in range(12)]
             sent[0] += 2 * (server.request("/v1/send", {"records": records}, {"Idempotency-Key": str(sent[0])})[0] == 200)
-            until(lambda: done.is_set() or progress() >= sent[0] - 6)
+            block_until(lambda: done.is_set() or progress() >= sent[0] - 6)
 
     def consume(worker):
         while not done.is_set():
@@ -130,7 +131,7 @@ def test_callers_that_only_repeat_lose_and_reorder_nothing_while_each_node_is_ki
 
     def go_on():
         before = progress()
-        until(lambda: progress() >= before + 8)
+        block_until(lambda: progress() >= before + 8)
 
     with ThreadPoolExecutor() as threads:
         work = [threads.submit(produce), threads.submit(consume, "a"), threads.submit(consume, "b")]

@@ -37,6 +37,7 @@ from spillway.v1.history_pb2 import ReplayMessagesResponse
 
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.s3_server import SECRET, failing_s3
+from tests.waiting import until
 
 pytestmark = pytest.mark.xdist_group("archive")
 
@@ -109,13 +110,6 @@ class Scene:
 
 def by_key(count, without=()):
     return {f"k{key}": list(range(key, count, 3)) for key in range(3) if f"k{key}" not in without}
-
-
-async def until(condition):
-    async with asyncio.timeout(LONG):
-        while not (found := await found if asyncio.iscoroutine(found := condition()) else found):
-            await asyncio.sleep(0.02)
-    return found
 
 
 @pytest.fixture

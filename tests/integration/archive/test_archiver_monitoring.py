@@ -18,6 +18,7 @@ from spillway.system.stores import open_store
 from demo.ports import free_ports
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.otlp_receiver import Receiver
+from tests.waiting import until
 
 LONG = 60.0
 HELD = 3000
@@ -92,8 +93,7 @@ async def test_held_leases_raise_no_alarm(tmp_path):
             archiver = Archiver(client, "kept", Archive(open_store(str(tmp_path / "store"))), every=900)
             running = asyncio.create_task(archiver.run())
             await producer.send_many([Record("kept", b"{}", f"t{n % 20}", f"k{n % 500}") for n in range(HELD)])
-            while archiver.held < HELD:
-                await asyncio.sleep(0.05)
+            await until(lambda: archiver.held >= HELD)
             told = await client.admin.explain("kept")
             assert "is leased" in told.sentence and not told.remedy and not told.slots_full
             done = await asyncio.to_thread(subprocess.run, [sys.executable, "-m", "spillway.cli.main", "check", "-a", nodes.addresses[0]],

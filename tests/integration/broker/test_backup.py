@@ -27,7 +27,7 @@ from spillway.client import (
 )
 
 from tests.integration.cluster_process import ClusterProcesses, NodeProcess
-from tests.integration.traffic import until
+from tests.waiting import until
 
 Make = Callable[..., ClusterProcesses]
 SHARDS = 4
@@ -184,7 +184,7 @@ async def test_a_cluster_is_backed_up_under_load_and_restored(cluster: Make, tmp
 
             async def grown() -> bool:
                 return settled(await client.cluster.status(), "r1", "r2")
-            await until("r2 has replicas", grown)
+            await until(grown, "r2 has replicas")
             assert joined.running
             await send(client, "orders", 1000)
             runs = await take(client, "orders", stats.messages + len(QUEUES))
@@ -268,7 +268,7 @@ async def test_the_founders_are_several(cluster: Make, tmp_path: Path) -> None:
                 return settled(await client.cluster.status(), "n1", "n2", "n3")
             except SpillwayError:
                 return False
-        await until("all three have replicas", grown)
+        await until(grown, "all three have replicas")
         three.nodes["n2"].kill()  # the others have everything that it had
         assert numbers(await take(client, "d", 5 * len(QUEUES))) == {key: [*range(5)] for key in QUEUES}
 

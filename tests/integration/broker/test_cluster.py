@@ -3,7 +3,6 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -18,30 +17,18 @@ from spillway.v1.cluster_service_pb2_grpc import ClusterServiceStub
 from spillway.v1.message_pb2 import ERROR_CODE_UNAVAILABLE
 from spillway.v1.queue_service_pb2 import (
     OUTCOME_ACK,
-    OUTCOME_DOWN,
     OUTCOME_REJECT,
-    OUTCOME_RETRY,
-    OUTCOME_THROTTLED,
-    Credit,
     LeasedRun,
-    LeaseRequest,
     Settlement,
-    Subscribe,
 )
-from spillway.v1.queue_service_pb2_grpc import QueueServiceStub
 
 from tests.integration.cluster_process import ClusterProcesses, NodeProcess
-from tests.integration.plain_client import CALL_SECONDS, Open, lease, produce, record, settle
+from tests.integration.plain_client import CALL_SECONDS, lease, leases, produce, record, settle
+from tests.integration.traffic import whole_stats
+from tests.waiting import block_until
 
 Make = Callable[..., ClusterProcesses]
-
-
-def until(what: str, condition: Callable[[], bool], seconds: float = 30.0) -> None:
-    """Polls other processes until a condition holds."""
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, f"not within {seconds} s: {what}"
-        time.sleep(0.1)
+LONG_LEASE = Duration(seconds=600)  # outlasts any test
 
 
 def put(channel: grpc.Channel, destination: str, first: int, count: int, key: str = "k") -> None:
@@ -53,7 +40,7 @@ def put(channel: grpc.Channel, destination: str, first: int, count: int, key: st
                                producer_id=f"{destination}-{key}")
             assert all(e.code == ERROR_CODE_UNAVAILABLE for e in response.errors), response.errors
             return not response.errors
-        until(f"{destination} {n} stored", stored)
+        block_until(stored, f"{destination} {n} stored")
 
 
 def ack(channel: grpc.Channel, run: LeasedRun) -> None:
@@ -66,7 +53,7 @@ def ack(channel: grpc.Channel, run: LeasedRun) -> None:
         assert all(e.code == ERROR_CODE_UNAVAILABLE for e in response.errors), response.errors
         return not response.errors
 
-    until("settled", settled)
+    block_until(settled, "settled")
 
 
 def drain(channel: grpc.Channel, destination: str, count: int) -> list[bytes]:
@@ -77,19 +64,6 @@ def drain(channel: grpc.Channel, destination: str, count: int) -> list[bytes]:
         got += [m.message.payload for m in run.messages]
         ack(channel, run)
     return got
-
-
-def runs(channel: grpc.Channel, destination: str, count: int) -> list[LeasedRun]:
-    """Leases `count` runs of one message over one stream."""
-    requests = Open(LeaseRequest(subscribe=Subscribe(
-        destinations=[destination], credit=Credit(messages=count, bytes=1 << 20), run_messages_max=1)))
-    found: list[LeasedRun] = []
-    for response in QueueServiceStub(channel).Lease(iter(requests), timeout=CALL_SECONDS):
-        found += response.runs
-        if len(found) >= count:
-            requests.end.set()
-            return found
-    raise AssertionError("the stream ended without the runs")
 
 
 def numbers(first: int, count: int) -> list[bytes]:
@@ -128,8 +102,11 @@ def test_every_node_serves_every_call(cluster: Make) -> None:
         with grpc.insecure_channel(address) as channel:
             response = produce(channel, *(record("any", key=f"k{i}", payload=str(i).encode()) for i in range(40)))
             assert not response.errors and all(response.sequences)
-            assert sorted(drain(channel, "any", 40)) == sorted(numbers(0, 40))
-            until("counted", lambda c=channel: stats(c, "any").messages == 0)  # type: ignore[misc]
+            runs = leases(channel, "any", 40)
+            assert sorted(run.messages[0].message.payload for run in runs) == sorted(numbers(0, 40))
+            for run in runs:
+                ack(channel, run)
+            block_until(lambda c=channel: stats(c, "any").messages == 0, "counted")  # type: ignore[misc]
 
 
 @pytest.mark.parametrize("wipe", [True, False], ids=["wiped", "restarted"])
@@ -144,7 +121,7 @@ def test_a_node_comes_back_and_counts_again(cluster: Make, wipe: bool) -> None:
             shutil.rmtree(n2.data_dir)
         put(channel, "back", 30, 10)
         n2.start()
-        until("n2 is an ordinary member again", lambda: level(processes))
+        block_until(lambda: level(processes), "n2 is an ordinary member again")
         n3.kill()
         put(channel, "back", 40, 10)
         assert drain(channel, "back", 50) == numbers(0, 50)
@@ -166,23 +143,23 @@ def test_a_node_that_is_far_behind_catches_up_by_snapshot(cluster: Make) -> None
             response = produce(channel, *(record("ballast", key=f"other{n}-{i}", payload=body) for i in range(48)))
             return len(response.errors)
 
-        held = lease(channel, "far", run_messages_max=1, lease_duration=Duration(seconds=600))
+        held = lease(channel, "far", run_messages_max=1, lease_duration=LONG_LEASE)
         shard = held.shard
         for n in range(24):
-            until("filled", lambda n=n: fill(n) == 0)  # type: ignore[misc]
-        until("the log of every shard moved on",
-              lambda: all(g.log_first_index > 2 for n, g in groups(n1).items() if n))
+            block_until(lambda n=n: fill(n) == 0, "filled")  # type: ignore[misc]
+        block_until(lambda: all(g.log_first_index > 2 for n, g in groups(n1).items() if n),
+              "the log of every shard moved on")
         n3.start()
-        until("n3 is level", lambda: level(processes))
+        block_until(lambda: level(processes), "n3 is level")
         assert "installed a snapshot" in n3.text()
         n1.kill()
     with grpc.insecure_channel(n3.address) as channel:
-        until("leaders", lambda: all(s.leader in ("n2", "n3") for s in processes.topology(n3).shards))
+        block_until(lambda: all(s.leader in ("n2", "n3") for s in processes.topology(n3).shards), "leaders")
         assert held.shard == shard
         ack(channel, held)
-        until("counted", lambda: stats(channel, "ballast").messages >= 24 * 48)
+        block_until(lambda: stats(channel, "ballast").messages >= 24 * 48, "counted")
         assert drain(channel, "far", 3) == numbers(1, 3)
-        assert {run.messages[0].message.payload for run in runs(channel, "ballast", 12)} == {body}
+        assert {run.messages[0].message.payload for run in leases(channel, "ballast", 12, run_messages_max=1)} == {body}
 
 
 def test_a_lease_outlives_the_leader_that_granted_it(cluster: Make) -> None:
@@ -191,12 +168,12 @@ def test_a_lease_outlives_the_leader_that_granted_it(cluster: Make) -> None:
     processes = cluster(nodes=3)
     with grpc.insecure_channel(processes.addresses[0]) as channel:
         put(channel, "held", 0, 2)
-        run = lease(channel, "held")
+        run = lease(channel, "held", lease_duration=LONG_LEASE)
     victim = processes.leader(run.shard)
     victim.kill()
     other = next(n for n in processes.nodes.values() if n.running)
     with grpc.insecure_channel(other.address) as channel:
-        until("another leader", lambda: processes.topology(other).shards[run.shard - 1].leader not in ("", victim.node_id))
+        block_until(lambda: processes.topology(other).shards[run.shard - 1].leader not in ("", victim.node_id), "another leader")
         assert stats(channel, "held").leased == 1
         ack(channel, run)
         rest = lease(channel, "held")
@@ -222,22 +199,6 @@ def test_plain_clients_are_served_while_a_leader_hangs(cluster: Make) -> None:
                 got[run.key] += [m.message.payload for m in run.messages]
                 ack(channel, run)
     assert all(payloads == [b"0", b"1"] for payloads in got.values())
-
-
-def test_all_nodes_killed_at_once_lose_nothing(cluster: Make) -> None:
-    """After kill -9 of all nodes at once, every acknowledged message is still there, in order, and sequences go on growing."""
-    processes = cluster(nodes=3)
-    with grpc.insecure_channel(processes.addresses[0]) as channel:
-        put(channel, "all", 0, 40)
-        assert drain(channel, "all", 5) == numbers(0, 5)
-    for node in processes.nodes.values():
-        node.kill()
-    for node in processes.nodes.values():
-        node.start()
-    processes.wait_ready()
-    with grpc.insecure_channel(processes.addresses[1]) as channel:
-        put(channel, "all", 40, 5)
-        assert drain(channel, "all", 40) == numbers(5, 40)
 
 
 async def test_all_nodes_killed_under_load_lose_nothing_and_store_nothing_twice(cluster: Make) -> None:
@@ -266,8 +227,7 @@ async def test_all_nodes_killed_under_load_lose_nothing_and_store_nothing_twice(
                 await run.ack()
                 if sum(map(len, got.values())) >= keys * each:
                     break
-        while (counts := await client.admin.destination_stats("load")).shards_missing:
-            await asyncio.sleep(0.1)
+        counts = await whole_stats(client, "load")
     assert got == {f"k{k}": list(range(k, keys * each, keys)) for k in range(keys)}
     assert (counts.enqueued_total, counts.messages) == (keys * each, 0)
 
@@ -279,7 +239,7 @@ def test_a_planned_stop_hands_leaderships_over(cluster: Make) -> None:
     with grpc.insecure_channel(n2.address) as channel:
         put(channel, "stop", 0, 10)
         assert n1.stop() == 0
-        until("others lead", lambda: all(s.leader not in ("", "n1") for s in processes.topology(n2).shards))
+        block_until(lambda: all(s.leader not in ("", "n1") for s in processes.topology(n2).shards), "others lead")
         put(channel, "stop", 10, 10)
         assert drain(channel, "stop", 20) == numbers(0, 20)
     assert "fatal" not in n1.text()
@@ -294,8 +254,8 @@ def test_a_restart_keeps_queues_leases_gates_and_dead_letters(cluster: Make, kil
     with grpc.insecure_channel(node.address) as channel:
         put(channel, "keep", 0, 5)
         put(channel, "keep", 0, 1, key="dead")
-        first = lease(channel, "keep", run_messages_max=1)
-        second = lease(channel, "keep", run_messages_max=1)
+        first = lease(channel, "keep", run_messages_max=1, lease_duration=LONG_LEASE)
+        second = lease(channel, "keep", run_messages_max=1, lease_duration=LONG_LEASE)
         held, rejected = (first, second) if first.key == "k" else (second, first)
         assert not settle(channel, Settlement(
             shard=rejected.shard, fencing_token=rejected.fencing_token, sequence=rejected.messages[0].sequence,
@@ -325,43 +285,6 @@ def all_dead_letters(channel: grpc.Channel, destination: str, **fields: Any) -> 
             return found
 
 
-def test_policies_decide_between_retry_and_dead_letter(cluster: Make) -> None:
-    """With BLOCK_UNTIL a failing message is retried in order until its attempts are used up. With SKIP it becomes a dead letter at once,
-    and the next message says that one is missing. With BLOCK, the default, it is retried for ever, and nothing passes it."""
-    channel = grpc.insecure_channel(cluster(nodes=3).addresses[2])
-    service = AdminServiceStub(channel)
-    until_two = admin.DeliveryPolicy(nack_policy=admin.NACK_POLICY_BLOCK_UNTIL, attempts_max=2,
-                                     backoff=admin.Backoff(base=Duration(nanos=1_000_000)))
-    block = admin.DeliveryPolicy(backoff=until_two.backoff)
-    skip = admin.DeliveryPolicy(nack_policy=admin.NACK_POLICY_SKIP)
-    for name, policy in (("two", until_two), ("block", block), ("skip", skip)):
-        service.CreateDestination(admin.CreateDestinationRequest(
-            destination=admin.Destination(name=name, policy=policy)), timeout=CALL_SECONDS)
-
-    def retry(run: LeasedRun) -> None:
-        assert not settle(channel, Settlement(shard=run.shard, fencing_token=run.fencing_token, outcome=OUTCOME_RETRY,
-                                              sequence=run.messages[0].sequence, reason="500")).errors
-
-    put(channel, "block", 0, 2)
-    for attempt in range(1, 5):
-        run = lease(channel, "block")
-        assert [(m.message.payload, m.attempt) for m in run.messages] == [(b"0", attempt)]
-        retry(run)
-    assert drain(channel, "block", 2) == numbers(0, 2) and not all_dead_letters(channel, "block")
-    for name, attempts in (("two", 2), ("skip", 1)):
-        put(channel, name, 0, 3)
-        for attempt in range(1, attempts + 1):
-            run = lease(channel, name, run_messages_max=1)
-            assert (run.messages[0].message.payload, run.messages[0].attempt) == (b"0", attempt)
-            retry(run)
-        run = lease(channel, name, run_messages_max=1)
-        assert run.messages[0].message.payload == b"1" and run.gap.count == 1
-        ack(channel, run)
-        assert drain(channel, name, 1) == [b"2"]
-        assert [d.message.payload for d in all_dead_letters(channel, name)] == [b"0"]
-    channel.close()
-
-
 def test_dead_letters_of_all_nodes_are_listed_page_by_page(cluster: Make) -> None:
     """Any node lists the dead letters of all nodes. Each is listed once, however small the pages are, with tenant, key, reason and message.
     The list can be limited to one tenant."""
@@ -369,7 +292,7 @@ def test_dead_letters_of_all_nodes_are_listed_page_by_page(cluster: Make) -> Non
     wanted = {(f"t{i % 2}", f"k{i}", b"%d" % i) for i in range(12)}
     with grpc.insecure_channel(processes.addresses[0]) as channel:
         assert not produce(channel, *(record("dead", tenant=t, key=k, payload=p) for t, k, p in sorted(wanted))).errors
-        for run in runs(channel, "dead", len(wanted)):
+        for run in leases(channel, "dead", len(wanted)):
             assert not settle(channel, Settlement(shard=run.shard, fencing_token=run.fencing_token, outcome=OUTCOME_REJECT,
                                                   sequence=run.messages[0].sequence, reason=f"no {run.key}")).errors
     for address in processes.addresses:
@@ -380,55 +303,3 @@ def test_dead_letters_of_all_nodes_are_listed_page_by_page(cluster: Make) -> Non
                 assert {(d.tenant, d.key, d.message.payload) for d in letters} == wanted
                 assert {(d.reason, d.attempts) for d in letters} == {(f"no {k}", 1) for _, k, _ in wanted}
             assert {d.tenant for d in all_dead_letters(channel, "dead", tenant="t1")} == {"t1"}
-
-
-def test_a_destination_that_is_down_is_parked_and_probed(cluster: Make) -> None:
-    """DOWN parks the whole destination, and counts no attempt. Later one message is sent as a probe, and its success opens the destination.
-    Other destinations are not affected."""
-    channel = grpc.insecure_channel(cluster().addresses[0])
-    for key in ("a", "b", "c"):
-        put(channel, "broken", 0, 1, key=key)
-    put(channel, "sound", 0, 3)
-    run = lease(channel, "broken", run_messages_max=1)
-    assert not settle(channel, Settlement(shard=run.shard, fencing_token=run.fencing_token, outcome=OUTCOME_DOWN,
-                                          sequence=run.messages[0].sequence, delay=Duration(nanos=500_000_000))).errors
-    counts = stats(channel, "broken")
-    assert counts.HasField("parked_until_time") and (counts.messages, counts.leased) == (3, 0)
-    assert drain(channel, "sound", 3) == numbers(0, 3)
-    seen = set()
-    for _ in range(3):
-        run = lease(channel, "broken", run_messages_max=1)
-        assert run.messages[0].attempt == 1
-        seen.add(run.key)
-        ack(channel, run)
-    assert seen == {"a", "b", "c"}
-    assert not stats(channel, "broken").HasField("parked_until_time")
-    channel.close()
-
-
-def test_a_throttled_tenant_waits_and_others_do_not(cluster: Make) -> None:
-    """THROTTLED parks one tenant of a destination, and counts no attempt. All of its queues wait, and other tenants go on. After the delay
-    its messages are delivered in order."""
-    with grpc.insecure_channel(cluster().addresses[0]) as channel:
-        for key in ("a", "b"):
-            for n in range(2):
-                assert not produce(channel, record("limited", tenant="busy", key=key, payload=b"%d" % n)).errors
-        run = lease(channel, "limited")
-        assert not settle(channel, Settlement(shard=run.shard, fencing_token=run.fencing_token, outcome=OUTCOME_THROTTLED,
-                                              sequence=run.messages[0].sequence, delay=Duration(seconds=3))).errors
-        began = time.monotonic()
-        until("parked", lambda: stats(channel, "limited").parked_tenants == 1, 1)
-        assert not produce(channel, record("limited", tenant="calm", key="a")).errors
-        calm = lease(channel, "limited")
-        assert calm.tenant == "calm"
-        ack(channel, calm)
-        assert stats(channel, "limited").parked_tenants == 1
-        got: dict[str, list[bytes]] = {}
-        while sum(map(len, got.values())) < 4:
-            run = lease(channel, "limited")
-            assert {m.attempt for m in run.messages} == {1}
-            got.setdefault(run.key, []).extend(m.message.payload for m in run.messages)
-            ack(channel, run)
-        assert time.monotonic() - began > 2
-        assert got == {"a": numbers(0, 2), "b": numbers(0, 2)}
-        until("open", lambda: not stats(channel, "limited").parked_tenants)

@@ -2,13 +2,13 @@
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Callable
 
 import pytest
 from spillway.client import History, Record, sync
 
 from tests.integration.cluster_process import ClusterProcesses
+from tests.waiting import block_until
 
 
 def test_counts_add_up_over_nodes_and_outlive_one(cluster: Callable[..., ClusterProcesses], monkeypatch: pytest.MonkeyPatch,
@@ -48,11 +48,7 @@ def test_counts_add_up_over_nodes_and_outlive_one(cluster: Callable[..., Cluster
         return whole
 
     def whole_history() -> History:
-        deadline = time.monotonic() + 60
-        while (found := history()).nodes_missing:
-            assert time.monotonic() < deadline
-            time.sleep(0.1)
-        return found
+        return block_until(lambda: not (found := history()).nodes_missing and found)
 
     assert totals() == [("acme", 20, 0, 0), ("bolt", 19, 1, 1)]
     since, last = whole_history().complete_since_time, list(processes.nodes.values())[-1]

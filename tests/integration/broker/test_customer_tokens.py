@@ -3,7 +3,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import time
 from contextlib import contextmanager
 
 import grpc
@@ -19,6 +18,8 @@ from spillway.v1.admin_service_pb2_grpc import AdminServiceStub
 from tests.integration.certificates import ADMIN_TOKEN, bearer
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.http_receiver import SECONDS_MAX, Receiver
+from tests.integration.plain_client import answered
+from tests.waiting import block_until, until
 
 pytestmark = pytest.mark.xdist_group("customer-tokens")  # one process runs all tests that share the cluster
 
@@ -44,8 +45,7 @@ class Cluster:
         made = self.call(ADMIN_TOKEN, "CreateToken", scopes=[
             {"action": f"TOKEN_ACTION_{action.upper()}", "destinations": destinations, "tenants": tenants[0] if tenants else None}
             for action, destinations, *tenants in map(str.split, scopes)])
-        while made.token not in self.call(ADMIN_TOKEN, "ListTokens", 1).tokens:
-            time.sleep(0.01)
+        block_until(lambda: made.token in self.call(ADMIN_TOKEN, "ListTokens", 1).tokens)
         return made.secret
 
     def patch(self, token, destination, name, *mask, node=0, **fields):
@@ -64,14 +64,7 @@ def cluster(tmp_path_factory):
     try:
         for node in processes.nodes.values():
             node.start()
-        deadline = time.monotonic() + 60
-        while True:
-            try:
-                made.token("read *")  # needs the newest feature level
-                break
-            except grpc.RpcError:
-                assert time.monotonic() < deadline
-                time.sleep(0.1)
+        block_until(lambda: answered(made.token, "read *"))  # needs the newest feature level
         for name, http in (("tool-a", {"url_per_tenant": True}), ("tool-b", {**SECRETS, "batch": {"wrapper": '["hush", ${events}]'}}),
                            ("private", {"url": "https://tool.example/", **LOGIN})):
             made.call(ADMIN_TOKEN, "CreateDestination", destination={"name": name, "http": http, "policy": {"tenant_endpoints_max": 2}})
@@ -258,9 +251,7 @@ async def test_a_customers_url_stays_marked_through_export_and_apply(cluster, tm
                 attempts = {}
                 for tenant in "acme", "trusted":
                     await producer.send("hooks", b"x", tenant=tenant)
-                    while not (found := await client.admin.attempts("hooks", tenant)):
-                        await asyncio.sleep(0.05)
-                    attempts[tenant] = found[0]
+                    attempts[tenant] = (await until(lambda tenant=tenant: client.admin.attempts("hooks", tenant)))[0]
         finally:
             dispatcher.stop()
             await running
@@ -294,10 +285,7 @@ def test_a_flood_of_changes_is_bounded_and_so_is_its_audit(cluster):
     token, stub = cluster.token("manage tool-a flood"), AdminServiceStub(cluster.channels[0])
     costly = pb.PatchTenantsRequest(destination="tool-a", tenants=[{"name": "flood", "filter": f'key != "{"x" * 4000}"'}])
     calls = [stub.PatchTenants.future(costly, metadata=bearer(token), timeout=60) for _ in range(100)]
-    deadline = time.monotonic() + 60
-    while sum(call.done() for call in calls) < 60:
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
+    block_until(lambda: sum(call.done() for call in calls) >= 60)
     cluster.patch(cluster.token("manage tool-a calm"), "tool-a", "calm", disabled=True)
     for call in calls:
         call.cancel()

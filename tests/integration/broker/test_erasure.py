@@ -10,8 +10,8 @@ from spillway.client import Client, DeliveryPolicy, Destination, ErasureState, L
 from spillway.contract.hashing import digest_of
 
 from tests.integration.cluster_process import ClusterProcesses
-from tests.integration.traffic import until
 from tests.markers import files_with, marker
+from tests.waiting import until
 
 USER, SECRET, OTHERS = marker("user"), marker("secret"), marker("others")
 KEYS = [USER, *(f"user-{i}" for i in range(5))]
@@ -84,7 +84,7 @@ async def test_no_byte_of_an_erased_user_stays(cluster: Callable[..., ClusterPro
         async def erased() -> bool:
             return (await admin.erasures("acme", USER))[0].state is ErasureState.ERASED
 
-        await until("the user is erased", erased)
+        await until(erased, "the user is erased")
         found, = await admin.erasures("acme", USER)
         assert (found.messages, found.dead_letters, found.kept_messages, found.suppressed) == (4, 4, 4, True)
         listed, cursor = await listed_since(client, before.cursor)
@@ -96,7 +96,7 @@ async def test_no_byte_of_an_erased_user_stays(cluster: Callable[..., ClusterPro
         async def gone() -> bool:
             return all(DONE in node.text() and not files_with(node.data_dir, USER, SECRET) for node in (n1, n2, n3))
 
-        await until("no file has the user's key or payloads", gone)
+        await until(gone, "no file has the user's key or payloads")
         await client.cluster.back_up(tmp_path / "after")
         assert not files_with(tmp_path / "after", USER, SECRET) and files_with(tmp_path / "after", OTHERS)
 

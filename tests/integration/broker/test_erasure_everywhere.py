@@ -34,9 +34,9 @@ from spillway.system.backup import META_GROUP, read_chunks, read_manifest
 from spillway.system.stores import open_store
 
 from tests.integration.http_receiver import Receiver
-from tests.integration.traffic import until
 from tests.markers import files_with, marker
 from tests.upgrade.processes import tools
+from tests.waiting import until
 
 KEY, DEVICE, PAYLOAD, HEADER, ID, ANSWER, REASON = OF_USER = [
     marker(name) for name in ("key", "device", "payload", "header", "id", "answer", "reason")]
@@ -147,7 +147,7 @@ async def plant(client, session, workers):
         answers = [one.answer for name, tenant in (("batches", TENANT), ("hooks", TENANT), ("hooks", f"{TENANT}#2"))
                    for one in (await admin.attempts(name, tenant))[-1:]]
         return len(answers) == 3 and (await admin.destination_stats("batches")).messages == 1  # the delayed one
-    await until("the dispatcher has reported its attempts", delivered)
+    await until(delivered, "the dispatcher has reported its attempts")
     await admin.replay("batches", TENANT)
     await (await workers.next_run(60)).reject(REASON)
     return await workers.next_run(60)
@@ -169,7 +169,7 @@ async def test_nothing_of_an_erased_user_or_tenant_stays_anywhere(cluster, comma
         await run("backup", tmp_path / name)
         assert not kinds_with(tmp_path / name, *markers) and not files_with(tmp_path / name, *markers)
         assert not [one for one in markers if one in archived(archive)] and STRANGER in archived(archive)
-        await until("no file of the node has a marker", gone)
+        await until(gone, "no file of the node has a marker")
         assert files_with(node.data_dir, STRANGER)
 
     async with Client(node.address) as client:
@@ -182,7 +182,7 @@ async def test_nothing_of_an_erased_user_or_tenant_stays_anywhere(cluster, comma
 
             async def written():
                 return archiver.events >= 6
-            await until("the events are archived", written)
+            await until(written, "the events are archived")
             archiver.stop()
             await archiving
             await run("backup", tmp_path / "before")

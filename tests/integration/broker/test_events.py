@@ -5,7 +5,6 @@ import json
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -19,6 +18,7 @@ from spillway.v1.cluster_service_pb2 import GetClusterStatusRequest
 from spillway.v1.cluster_service_pb2_grpc import ClusterServiceStub
 
 from tests.integration.cluster_process import ClusterProcesses
+from tests.waiting import block_until
 
 Make = Callable[..., ClusterProcesses]
 Run = Callable[..., tuple[int, str, str]]
@@ -36,13 +36,6 @@ class Receiver(ThreadingHTTPServer):
         self.events: list[dict[str, Any]] = []
         self.tenants: set[str] = set()
         self.delivered = 0
-
-    def until(self, condition: Callable[[], bool]) -> None:
-        """Waits for other processes. No outcome depends on how long it takes."""
-        deadline = time.monotonic() + SECONDS_MAX
-        while not condition():
-            assert time.monotonic() < deadline, self.events
-            time.sleep(0.05)
 
     def types(self, destination: str) -> list[str]:
         """Returns the types of the events about a destination, in order. A failure that lasts long on a slow machine may be reported more
@@ -114,15 +107,15 @@ def test_a_receiver_that_refuses_is_told_of_once_and_so_is_its_recovery(
     receiver.status = 401
     with dispatching(address, tmp_path / "dispatch.log"):
         send(address, "billing", 20)
-        receiver.until(lambda: bool(receiver.events))
+        block_until(lambda: bool(receiver.events))
         said = command_line("explain", "billing", "acme")[1]
         receiver.status = 204
         assert command_line("retry", "billing")[0] == 0
-        receiver.until(lambda: "recovered" in receiver.types("billing"))
-        receiver.until(lambda: receiver.delivered == 20)
+        block_until(lambda: "recovered" in receiver.types("billing"))
+        block_until(lambda: receiver.delivered == 20)
         receiver.status = 422
         send(address, "billing", 3)
-        receiver.until(lambda: sum(event["dead_letters"] for event in receiver.events) == 3)  # all in one event, unless they come slowly
+        block_until(lambda: sum(event["dead_letters"] for event in receiver.events) == 3)  # all in one event, unless they come slowly
     assert receiver.types("billing")[:3] == ["failing", "recovered", "dead_lettered"]
     assert len({event["id"] for event in receiver.events}) == len(receiver.events)
     failing, lost = receiver.events[0], receiver.events[-1]
@@ -150,11 +143,11 @@ def test_another_node_goes_on_telling(cluster: Make, receiver: Receiver, command
     receiver.status = 503
     with dispatching(address, tmp_path / "dispatch.log"):
         send(address, "billing", 20)
-        receiver.until(lambda: bool(receiver.events))
+        block_until(lambda: bool(receiver.events))
         teller.kill()
         processes.wait_ready()
         receiver.status = 204
-        receiver.until(lambda: command_line("retry", "billing")[0] == 0)
-        receiver.until(lambda: "recovered" in receiver.types("billing"))
+        block_until(lambda: command_line("retry", "billing")[0] == 0)
+        block_until(lambda: "recovered" in receiver.types("billing"))
     assert receiver.types("billing") == ["failing", "recovered"]
     assert len({event["since"] for event in receiver.events}) == 1

@@ -1,8 +1,7 @@
 """Tests pauses, parkings and routes on three nodes: any node takes a change, and all of them follow it and report the same."""
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Iterator
+from itertools import count
 from typing import Any
 
 import grpc
@@ -13,20 +12,12 @@ from spillway.v1.admin_service_pb2_grpc import AdminServiceStub
 from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, Credit, LeasedRun, LeaseRequest, Settlement, Subscribe
 from spillway.v1.queue_service_pb2_grpc import QueueServiceStub
 
-from tests.integration.cluster_process import ClusterProcesses
-from tests.integration.plain_client import CALL_SECONDS, Open, produce, record, settle
+from tests.integration.plain_client import CALL_SECONDS, Open, lease, leases, produce, record, settle
+from tests.waiting import block_until
+
+pytestmark = pytest.mark.xdist_group("gates-and-routes")  # one process runs all tests that share the cluster
 
 KEYS = 30  # enough for every shard of every node
-
-
-@pytest.fixture
-def channels(cluster: Callable[..., ClusterProcesses]) -> Iterator[list[grpc.Channel]]:
-    """Yields a channel to each of three nodes."""
-    processes = cluster(nodes=3)
-    opened = [grpc.insecure_channel(address) for address in processes.addresses]
-    yield opened
-    for channel in opened:
-        channel.close()
 
 
 def ask(channel: grpc.Channel, method: str, **fields: Any) -> Any:
@@ -52,36 +43,6 @@ def leased(channel: grpc.Channel, name: str, seconds: float) -> list[LeasedRun]:
     return runs
 
 
-class Taker:
-    """A Lease stream that keeps what it gets, and settles nothing."""
-
-    def __init__(self, channel: grpc.Channel, name: str) -> None:
-        self._requests = Open(LeaseRequest(subscribe=Subscribe(
-            destinations=[name], credit=Credit(messages=1000, bytes=1 << 26), run_messages_max=1,
-            lease_duration=Duration(seconds=2))))
-        self._call = QueueServiceStub(channel).Lease(iter(self._requests), timeout=60)
-
-    def until(self, count: int) -> list[LeasedRun]:
-        """Waits for `count` runs or more, and returns them."""
-        runs: list[LeasedRun] = []
-        while len(runs) < count:
-            runs += next(self._call).runs
-        return runs
-
-    def close(self) -> None:
-        """Ends the stream."""
-        self._requests.end.set()
-        self._call.cancel()
-
-
-def eventually(check: Callable[[], bool], seconds: float = 10.0) -> None:
-    """Waits until a condition holds."""
-    deadline = time.monotonic() + seconds
-    while not check():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
-
-
 def test_whatever_is_closed_is_closed_and_opened_everywhere(channels: list[grpc.Channel]) -> None:
     """A pause stops deliveries on every node, whichever node was asked, and so does a gate that a failure closed. Any node can open them
     again, for all."""
@@ -90,7 +51,7 @@ def test_whatever_is_closed_is_closed_and_opened_everywhere(channels: list[grpc.
     for channel in channels:
         produce(channel, *(record("d", key=f"k{k}", payload=b"x") for k in range(KEYS)))
     ask(second, "PauseDelivery", destination="d", reason="maintenance")
-    eventually(lambda: all(ask(c, "ListGates", destination="d").gates for c in channels))
+    block_until(lambda: all(ask(c, "ListGates", destination="d").gates for c in channels))
     assert not leased(third, "d", 1.0)
     for channel in channels:
         gate, = ask(channel, "ListGates", destination="d").gates
@@ -99,21 +60,26 @@ def test_whatever_is_closed_is_closed_and_opened_everywhere(channels: list[grpc.
     counts = ask(first, "GetDestinationStats", name="d").stats
     assert (counts.queues, counts.queues_leased, counts.messages) == (KEYS, 0, 3 * KEYS) and counts.message_bytes > 3 * KEYS
     ask(third, "ResumeDelivery", destination="d")
-    eventually(lambda: not any(ask(c, "ListGates", destination="d").gates for c in channels))
-    taker = Taker(first, "d")
-    run = taker.until(1)[0]
+    block_until(lambda: not any(ask(c, "ListGates", destination="d").gates for c in channels))
+    run = lease(first, "d")
     answer = settle(first, Settlement(shard=run.shard, fencing_token=run.fencing_token, sequence=run.messages[0].sequence,
                                       outcome=OUTCOME_DOWN, delay=Duration(seconds=600)))
     assert not answer.errors
-    taker.close()
     for channel in channels:
         gate, = ask(channel, "ListGates", destination="d").gates
         assert gate.cause == pb.GATE_CAUSE_FAILURES and gate.step == 1
-    time.sleep(1.0)  # the other nodes learn of it, and the taker's other leases end
-    assert not leased(third, "d", 1.0)
+    new_keys = (f"k{k}" for k in count(KEYS))
+
+    def holds_back():
+        """A node that has yet to learn of the gate leases all that it has, so each try needs new queues."""
+        assert not produce(first, *(record("d", key=next(new_keys)) for _ in range(KEYS))).errors
+        return not leased(third, "d", 1.0)
+    block_until(holds_back)
+    block_until(lambda: {ask(c, "Explain", destination="d").cause for c in channels} == {pb.STALL_CAUSE_PARKED})
     ask(second, "UnparkDelivery", destination="d")
     assert not any(ask(c, "ListGates", destination="d").gates for c in channels)
-    eventually(lambda: len({r.key for r in leased(third, "d", 3.0)}) == KEYS, 30.0)
+    queues = ask(first, "GetDestinationStats", name="d").stats.queues
+    assert len({run.key for run in leases(third, "d", queues, run_messages_max=1)}) == queues >= 2 * KEYS
 
 
 def test_routes_are_made_by_any_node_and_followed_by_all(channels: list[grpc.Channel]) -> None:
@@ -132,10 +98,10 @@ def test_routes_are_made_by_any_node_and_followed_by_all(channels: list[grpc.Cha
         with pytest.raises(grpc.RpcError) as unknown:
             ask(channel, "CreateRoute", route=pb.Route(source="r", targets=[pb.RouteTarget(destination="none")]))
         assert "route.targets[0].destination: 'none' is neither" in (unknown.value.details() or "")
-    eventually(lambda: all(len(ask(c, "ListRoutes").routes) == 1 for c in channels))
+    block_until(lambda: all(len(ask(c, "ListRoutes").routes) == 1 for c in channels))
     for channel in channels:
         response = produce(channel, *(record("s", key=f"k{k}", payload=b"x", headers={"x": "1"}) for k in range(KEYS)))
         assert not response.errors
-    eventually(lambda: [ask(third, "GetDestinationStats", name=n).stats.enqueued_total for n in ("a", "b")] == [3 * KEYS, 3])
+    block_until(lambda: [ask(third, "GetDestinationStats", name=n).stats.enqueued_total for n in ("a", "b")] == [3 * KEYS, 3])
     ask(third, "DeleteRoute", source="s", etag=made.etag)
-    eventually(lambda: not any(ask(c, "ListRoutes").routes for c in channels))
+    block_until(lambda: not any(ask(c, "ListRoutes").routes for c in channels))

@@ -14,7 +14,8 @@ from spillway.client import Client, InvalidArgument, NodeNotFound, NodeState, Un
 
 from demo.ports import free_ports
 from tests.integration.cluster_process import ClusterProcesses, NodeProcess
-from tests.integration.traffic import settled, traffic, until
+from tests.integration.traffic import settled, traffic
+from tests.waiting import until
 
 Make = Callable[..., ClusterProcesses]
 
@@ -23,7 +24,7 @@ async def ended(node: NodeProcess) -> None:
     """Waits until a removed node ends by itself."""
     async def gone() -> bool:
         return not node.running
-    await until(f"{node.node_id} ends", gone)
+    await until(gone, f"{node.node_id} ends")
     assert node.process is not None and node.process.returncode == 0 and "this node was removed" in node.text()
 
 
@@ -36,7 +37,7 @@ async def test_a_cluster_grows_and_shrinks_under_load(cluster: Make) -> None:
         async def is_settled(*node_ids: str) -> None:
             async def condition() -> bool:
                 return settled(await client.cluster.status(), *node_ids)
-            await until(f"{node_ids} have what belongs to them", condition)
+            await until(condition, f"{node_ids} have what belongs to them")
 
         processes.join("n4")
         processes.join("n5")
@@ -50,7 +51,7 @@ async def test_a_cluster_grows_and_shrinks_under_load(cluster: Make) -> None:
             found = await client.cluster.status()
             own = next(n for n in found.nodes if n.id == "n2")
             return own.state is NodeState.DRAINING and (own.replicas, own.leads) == (0, 0) and not found.moving
-        await until("n2 has nothing", drained)
+        await until(drained, "n2 has nothing")
         await client.cluster.undrain("n2")
         await is_settled("n1", "n2", "n3", "n4", "n5")
         await client.cluster.remove("n2")
@@ -65,14 +66,14 @@ async def test_a_cluster_grows_and_shrinks_under_load(cluster: Make) -> None:
         async def replaced() -> bool:
             found = await client.cluster.status()
             return all("n3" not in g.voters for g in found.groups if g.group) and not found.moving
-        await until("the dead one's replicas are elsewhere", replaced)
+        await until(replaced, "the dead one's replicas are elsewhere")
         await client.cluster.remove("n3")
         await is_settled("n1", "n4", "n5")
         assert flow.received > before
 
         async def told() -> bool:
             return client.topology.nodes.keys() == {"n1", "n4", "n5"}
-        await until("the client knows, too", told)
+        await until(told, "the client knows, too")
         assert (await client.cluster.status()).problems == ()
 
 
@@ -86,7 +87,7 @@ async def test_all_nodes_are_restarted_one_by_one(cluster: Make) -> None:
 
             async def back() -> bool:
                 return settled(await client.cluster.status(), "n1", "n2", "n3")
-            await until(f"{node.node_id} is back", back)
+            await until(back, f"{node.node_id} is back")
 
 
 async def test_a_cluster_of_one_grows(cluster: Make) -> None:
@@ -98,19 +99,19 @@ async def test_a_cluster_of_one_grows(cluster: Make) -> None:
 
         async def grown() -> bool:
             return settled(await client.cluster.status(), "n1", "n2", "n3", "n4")
-        await until("there are four", grown)
+        await until(grown, "there are four")
         assert all(len(g.voters) == 3 for g in (await client.cluster.status()).groups if g.group)
         await client.cluster.remove("n1")
 
         async def left() -> bool:
             return settled(await client.cluster.status(), "n2", "n3", "n4")
-        await until("the first one is gone", left)
+        await until(left, "the first one is gone")
         await ended(processes.nodes["n1"])
         for node in ("n2", "n3", "n4"):  # they know each other without n1
             processes.nodes[node].kill()
         for node in ("n2", "n3", "n4"):
             processes.nodes[node].start()
-        await until("all are back", left)
+        await until(left, "all are back")
 
 
 async def test_a_founder_that_lost_its_disk_founds_no_second_cluster(cluster: Make) -> None:
@@ -123,20 +124,20 @@ async def test_a_founder_that_lost_its_disk_founds_no_second_cluster(cluster: Ma
     async with Client(processes.addresses) as client, traffic(client) as flow:
         async def whole() -> bool:
             return settled(await client.cluster.status(), "n1", "n2", "n3")
-        await until("there are three", whole)
+        await until(whole, "there are three")
         identity = client.topology.cluster_id
         assert identity
         assert first.stop() == 0
 
         async def led() -> bool:
             return client.topology.ready and "n1" not in client.topology.leaders
-        await until("others lead", led)
+        await until(led, "others lead")
         shutil.rmtree(first.data_dir)
         first.start()
 
         async def ended() -> bool:
             return not first.running
-        await until("the rogue ends", ended)
+        await until(ended, "the rogue ends")
         assert first.process is not None and first.process.returncode == 3
         assert f"this node belonged to cluster 'spillway' with the identity {identity}" in first.text()
         assert "start it with --join and an empty data_dir" in first.text()
@@ -145,7 +146,7 @@ async def test_a_founder_that_lost_its_disk_founds_no_second_cluster(cluster: Ma
         first.argv += ["--join", processes.nodes["n2"].peer_address]
         first.start()
         before = flow.received
-        await until("it is back", whole)
+        await until(whole, "it is back")
         assert flow.received > before
         assert {processes.topology(node).cluster_id for node in processes.nodes.values()} == {identity}
 
@@ -158,7 +159,7 @@ async def test_a_node_that_was_away_finds_its_cluster_or_its_end(cluster: Make) 
     async with Client(processes.addresses) as client, traffic(client):
         async def whole() -> bool:
             return settled(await client.cluster.status(), "n1", "n2", "n3", "n4")
-        await until("there are four", whole)
+        await until(whole, "there are four")
         assert moved.stop() == 0
         before = moved.address, moved.peer_address
         moved.address, moved.peer_address = (f"127.0.0.1:{port}" for port in free_ports(2))
@@ -167,14 +168,14 @@ async def test_a_node_that_was_away_finds_its_cluster_or_its_end(cluster: Make) 
 
         async def found() -> bool:
             return client.topology.nodes.get("n4") == moved.address and await whole()
-        await until("n4 is back, elsewhere", found)
+        await until(found, "n4 is back, elsewhere")
 
         assert moved.stop() == 0
         await client.cluster.remove("n4")
 
         async def three() -> bool:
             return settled(await client.cluster.status(), "n1", "n2", "n3")
-        await until("n4 is none of them", three)
+        await until(three, "n4 is none of them")
         moved.start()
         await ended(moved)
         join = moved.argv.index("--join")
@@ -198,10 +199,10 @@ async def test_a_cluster_is_founded_with_more_nodes_than_voters(cluster: Make) -
                 return False
             meta = found.groups[0]
             return settled(found, *processes.nodes) and (len(meta.voters), meta.learners) == (7, ("n8",))
-        await until("all have the meta group", whole, 120)
+        await until(whole, "all have the meta group", 120)
         assert last.stop() == 0
         last.start()
-        await until("the last one is back", whole)
+        await until(whole, "the last one is back")
 
 
 async def test_replicas_are_in_different_zones(cluster: Make) -> None:
@@ -218,7 +219,7 @@ async def test_replicas_are_in_different_zones(cluster: Make) -> None:
             zones = {n.id: n.zone for n in found.nodes}
             return settled(found, "n1", "n2", "n3", "n4") and all(
                 {zones[v] for v in g.voters} == {"a", "b", "c"} for g in found.groups if g.group)
-        await until("every shard is in three zones", apart)
+        await until(apart, "every shard is in three zones")
 
 
 async def test_what_must_not_be_is_refused_with_a_remedy(cluster: Make) -> None:
@@ -229,7 +230,7 @@ async def test_what_must_not_be_is_refused_with_a_remedy(cluster: Make) -> None:
     async def ends(node: NodeProcess, says: str) -> None:
         async def ended() -> bool:
             return not node.running
-        await until(f"{node.node_id} gives up", ended)
+        await until(ended, f"{node.node_id} gives up")
         assert node.process is not None and node.process.returncode == 2
         assert says in node.text(), node.text()
 
@@ -253,12 +254,12 @@ async def test_what_must_not_be_is_refused_with_a_remedy(cluster: Make) -> None:
 
         async def four() -> bool:
             return settled(await client.cluster.status(), "n1", "n2", "n3", "n5")
-        await until("n5 is one of them", four)
+        await until(four, "n5 is one of them")
         await client.cluster.remove("n5")
 
         async def three() -> bool:
             return settled(await client.cluster.status(), "n1", "n2", "n3")
-        await until("n5 is none of them", three)
+        await until(three, "n5 is none of them")
         left = processes.nodes["n5"]
         await ended(left)
         left.start()

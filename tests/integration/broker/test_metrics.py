@@ -19,6 +19,7 @@ from spillway.client import Client, DeliveryPolicy, Destination, HttpTarget, Rec
 
 from demo.ports import free_ports
 from tests.integration.ingest.mock_kafka import mock_kafka
+from tests.waiting import until
 
 Cluster = Callable[..., Any]
 ROOT = Path(__file__).resolve().parents[3]
@@ -44,14 +45,11 @@ async def scraped(address: str) -> dict[str, float]:
     return out
 
 
-async def until(address: str, condition: Callable[[dict[str, float]], bool]) -> dict[str, float]:
+async def scraped_when(address: str, condition: Callable[[dict[str, float]], bool]) -> dict[str, float]:
     """Returns the first scrape for which a condition holds."""
-    async with asyncio.timeout(SECONDS_MAX):
-        while True:
-            found = await scraped(address)
-            if condition(found):
-                return found
-            await asyncio.sleep(0.1)
+    async def fitting():
+        return condition(found := await scraped(address)) and found
+    return await until(fitting)
 
 
 def named() -> dict[str, str]:
@@ -98,7 +96,7 @@ async def of_web(nodes: Any) -> dict[str, float]:
     try:
         while b"the HTTP calls are at" not in (line := await program.stderr.readline()):
             assert line, "spillway web has ended"
-        await until(metrics, lambda found: found.get("spillway_web_broker_reachable") == 1)
+        await scraped_when(metrics, lambda found: found.get("spillway_web_broker_reachable") == 1)
         async with aiohttp.ClientSession() as session, session.post(f"http://{listen}/hooks/shop", data=b"{}") as response:
             assert response.status == 200
         return await scraped(metrics)
@@ -136,9 +134,9 @@ async def test_rules_and_dashboards_find_what_they_name(cluster: Cluster, target
             async with client.producer() as producer:
                 await producer.send_many([Record("web", b"x", "t", str(i)) for i in range(20)])
                 await producer.send_many([Record("waits", b"x", f"t{i % 3}", str(i)) for i in range(30)])
-            node = await until(address, lambda found: found.get('spillway_messages_acked_total{destination="web"}') == 20
-                               and found.get('spillway_oldest_message_seconds{destination="waits",state="ready"}', 0) > 0)
-            told = await until(of_dispatcher, lambda found: found.get(
+            node = await scraped_when(address, lambda found: found.get('spillway_messages_acked_total{destination="web"}') == 20
+                                      and found.get('spillway_oldest_message_seconds{destination="waits",state="ready"}', 0) > 0)
+            told = await scraped_when(of_dispatcher, lambda found: found.get(
                 'spillway_dispatcher_outcomes_total{destination="web",outcome="delivered"}') == 20)
             assert node['spillway_messages{destination="waits",state="waiting"}'] == 30
             assert node['spillway_tenant_backlog_messages{destination="waits",tenant="t0"}'] == 10
@@ -206,7 +204,7 @@ async def test_shards_whose_leaders_died_are_counted(cluster: Cluster) -> None:
         await client.admin.create_destination("d")
         for name in ("n2", "n3"):
             nodes.nodes[name].kill()
-        await until(f"127.0.0.1:{port}", lambda found: found["spillway_raft_leaderless_groups"] == shards)
+        await scraped_when(f"127.0.0.1:{port}", lambda found: found["spillway_raft_leaderless_groups"] == shards)
         explained = await client.admin.explain("d")
         assert f"Shards without a leader, whose messages are not counted: {', '.join(map(str, range(1, shards + 1)))}" in explained.sentence
 

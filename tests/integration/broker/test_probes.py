@@ -4,7 +4,6 @@ from __future__ import annotations
 import socket
 import subprocess
 import sys
-import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable
@@ -15,6 +14,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from demo.ports import free_ports
 from tests.integration.cluster_process import ClusterProcesses
+from tests.waiting import block_until
 
 Make = Callable[..., ClusterProcesses]
 NAMES = ("startup", "readiness", "liveness")
@@ -32,10 +32,9 @@ def check(port: int, name: str, seconds: float = 5.0) -> str:
 
 def until_they_say(port: int, *wanted: str) -> None:
     """Waits until the three probes give these answers."""
-    deadline = time.monotonic() + 60
-    while (said := tuple(check(port, name) for name in NAMES)) != wanted:
-        assert time.monotonic() < deadline, f"{said}, not {wanted}"
-        time.sleep(0.05)
+    def said():
+        return tuple(check(port, name) for name in NAMES)
+    block_until(lambda: said() == wanted, lambda: f"{wanted}, but {said()}")
 
 
 def test_a_node_alone(cluster: Make) -> None:
@@ -110,10 +109,7 @@ def test_a_dispatcher(cluster: Make) -> None:
                                    "--probe-listen", f"127.0.0.1:{port}"])
 
     def until_ready_says(wanted: int, why: str) -> None:
-        deadline = time.monotonic() + 60
-        while (said := asked(port, "/readyz")) != (wanted, why):
-            assert time.monotonic() < deadline and dispatcher.poll() is None, said
-            time.sleep(0.05)
+        block_until(lambda: asked(port, "/readyz") == (wanted, why) or dispatcher.poll() is not None, why)
         assert asked(port, "/livez") == (200, "alive")
     try:
         until_ready_says(503, "not ready: no node gives it leases")

@@ -18,14 +18,15 @@ from demo.ports import free_ports
 from tests.integration.certificates import SecureCluster
 from tests.integration.plain_client import lease, produce, record, settle
 from tests.integration.stops import stop_times
-from tests.integration.traffic import pids, settled, traffic, until
+from tests.integration.traffic import pids, settled, traffic
+from tests.waiting import until
 
 
 async def well(client: Client, *nodes: str) -> None:
     async def so() -> bool:
         found = await client.cluster.status()
         return settled(found, *nodes) and all(process.reachable for node in found.nodes for process in node.processes)
-    await until("all processes are well", so)
+    await until(so, "all processes are well")
 
 
 async def test_a_directory_opens_with_any_number_of_processes(cluster) -> None:
@@ -78,7 +79,7 @@ async def test_a_process_that_dies_is_started_again_without_the_others(cluster) 
             async with grpc.aio.insecure_channel(probes) as channel:
                 answer = await health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest(service="readiness"))
             return answer.status == answer.SERVING
-        await until("the node is ready", ready)
+        await until(ready, "the node is ready")
         last = await pids(client)
 
     text = urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{metrics}/metrics").read().decode()

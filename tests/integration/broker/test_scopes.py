@@ -8,10 +8,10 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +29,8 @@ from spillway.v1.queue_service_pb2_grpc import QueueServiceStub
 from demo.ports import free_ports
 from tests.integration.certificates import ADMIN_TOKEN, bearer
 from tests.integration.cluster_process import ClusterProcesses, NodeProcess
-from tests.integration.plain_client import Open, record
+from tests.integration.plain_client import Open, answered, record
+from tests.waiting import block_until
 
 pytestmark = pytest.mark.xdist_group("scopes")  # one process runs all tests that share the node
 
@@ -69,14 +70,7 @@ class Node:
         self.channel = grpc.insecure_channel(process.address)
         self.admin = AdminServiceStub(self.channel)
         self.all = bearer(ADMIN_TOKEN)
-        deadline = time.monotonic() + 60
-        while True:
-            try:
-                self.tokens = {head: bearer(self.make(*scope)) if scope else () for head, scope in SCOPES.items()}
-                break
-            except grpc.RpcError:
-                assert time.monotonic() < deadline
-                time.sleep(0.1)
+        self.tokens = {head: bearer(block_until(partial(answered, self.make, *scope))) if scope else () for head, scope in SCOPES.items()}
 
     def make(self, action: int, destinations: str, tenants: str | None = None) -> str:
         """Creates a token with one scope, and returns its secret."""

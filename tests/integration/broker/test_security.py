@@ -52,6 +52,7 @@ from demo.ports import free_ports
 from tests.integration.certificates import ADMIN_TOKEN, Authority, SecureCluster, bearer
 from tests.integration.cluster_process import ClusterProcesses, NodeProcess
 from tests.integration.plain_client import record
+from tests.waiting import until
 
 LONG = 60.0  # seconds: a test that waits this long has failed
 
@@ -70,13 +71,6 @@ def started(tmp_path: Path) -> Iterator[Callable[..., SecureCluster]]:
     yield start
     for cluster in made:
         cluster.end()
-
-
-async def until(what: str, condition: Callable[[], Any]) -> None:
-    """Waits for other processes."""
-    async with asyncio.timeout(LONG):
-        while not condition():
-            await asyncio.sleep(0.02)
 
 
 def audited(node: NodeProcess, **fields: str) -> list[dict[str, Any]]:
@@ -115,19 +109,19 @@ async def test_whoever_has_no_valid_certificate_is_refused_at_the_clients_port(t
             except grpc.RpcError:
                 return False
 
-        await until("it serves", works)
+        await until(works, "it serves")
         for channel, said in ((grpc.insecure_channel(node.address, OPTIONS), "an incoming connection without TLS"),
                               (call(None), "a connection without a certificate"),
                               (call(users.issue("old", "app", expired=True)), "certificate has expired"),
                               (call(Authority(tmp_path, "strangers").issue("stranger", "app")), "unable to get local issuer certificate")):
             assert refused(channel).code() is grpc.StatusCode.UNAVAILABLE
-            await until(said, lambda said=said: said in node.text())
+            await until(lambda said=said: said in node.text(), said)
         assert "clients on" in node.text() and "certificates of tls_client_ca" in node.text()
         # The audit log names a client that is known by its certificate.
         with call(mine) as channel, pytest.raises(grpc.RpcError):
             AdminServiceStub(channel).PauseDelivery(admin.PauseDeliveryRequest(destination="d", reason="r"), timeout=10)
-        await until("it is in the audit log", lambda: audited(node, who="certificate", method="PauseDelivery", target="destination=d",
-                                                              result="NOT_FOUND"))
+        await until(lambda: audited(node, who="certificate", method="PauseDelivery", target="destination=d",
+                                                              result="NOT_FOUND"), "it is in the audit log")
     finally:
         cluster.end()
 
@@ -159,13 +153,13 @@ async def test_a_peer_that_says_it_is_another_one_is_refused(tmp_path: Path, sta
                 call()
             assert caught.value.code() in (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.PERMISSION_DENIED)
             assert said in caught.value.details()
-            await until(said, lambda said=said: said in node.text())
+            await until(lambda said=said: said in node.text(), said)
     error = refused(peer("app"))
     assert error.code() is grpc.StatusCode.PERMISSION_DENIED and "not a node of the cluster" in error.details()
     assert refused(peer("n2", authority=Authority(tmp_path, "strangers"))).code() is grpc.StatusCode.UNAVAILABLE
-    await until("stranger", lambda: "unable to get local issuer certificate" in node.text())
+    await until(lambda: "unable to get local issuer certificate" in node.text(), "stranger")
     assert refused(grpc.insecure_channel(node.peer_address, OPTIONS)).code() is grpc.StatusCode.UNAVAILABLE
-    await until("plaintext", lambda: "an incoming connection without TLS" in node.text())
+    await until(lambda: "an incoming connection without TLS" in node.text(), "plaintext")
     # The cluster was not disturbed.
     assert all(s.leader for s in cluster.topology().shards)
 
@@ -182,14 +176,14 @@ async def test_nodes_with_and_without_tls_say_what_is_wrong(tmp_path: Path) -> N
     try:
         for node in (n1, n2):
             node.start()
-        await until("n1 tells", lambda: "n2" in n1.text() and "does not speak TLS" in n1.text())
-        await until("n2 tells", lambda: "speaks TLS, but this node does not: set peer_tls_cert" in n2.text())
+        await until(lambda: "n2" in n1.text() and "does not speak TLS" in n1.text(), "n1 tells")
+        await until(lambda: "speaks TLS, but this node does not: set peer_tls_cert" in n2.text(), "n2 tells")
         # Another node runs at the address of n2.
         n2.kill()
         cluster.peers.issue("n2-peers", "n3", "n2")
         n2.argv += cluster.security("n2")
         n2.start()
-        await until("n2 is n2", lambda: "connected to node n2" in n1.text())
+        await until(lambda: "connected to node n2" in n1.text(), "n2 is n2")
         n2.kill()
         cluster.peers.issue("n2-peers", "n4")
         n2.argv[n2.argv.index("--node-id") + 1] = "n4"
@@ -197,7 +191,7 @@ async def test_nodes_with_and_without_tls_say_what_is_wrong(tmp_path: Path) -> N
         peers = n2.argv.index("--peers")
         del n2.argv[peers:peers + 2]
         n2.start()
-        await until("n1 tells", lambda: "should be node 'n2', but its certificate names 'n4'" in n1.text())
+        await until(lambda: "should be node 'n2', but its certificate names 'n4'" in n1.text(), "n1 tells")
     finally:
         cluster.end()
 
@@ -330,7 +324,7 @@ async def test_a_revoked_token_ends_what_it_had_opened_everywhere(started: Any) 
             await client.admin.revoke_token(made.token_id)
         # The admin token is valid as long as it is in its file.
         cluster.admin_token_file.write_text("another-admin-token-of-enough-characters")
-        await until("the client has read it", lambda: client._security.token() != ADMIN_TOKEN)
+        await until(lambda: client._security.token() != ADMIN_TOKEN, "the client has read it")
 
         async def works() -> bool:
             try:
@@ -338,9 +332,7 @@ async def test_a_revoked_token_ends_what_it_had_opened_everywhere(started: Any) 
             except PermissionDenied:
                 return False
 
-        async with asyncio.timeout(LONG):
-            while not await works():
-                await asyncio.sleep(0.05)
+        await until(works)
     for node in cluster.nodes.values():  # each node watches its file by itself
         def former(node: NodeProcess = node) -> bool:
             channel = grpc.secure_channel(node.address, cluster.clients.credentials(), OPTIONS)
@@ -351,7 +343,7 @@ async def test_a_revoked_token_ends_what_it_had_opened_everywhere(started: Any) 
                 return error.code() is grpc.StatusCode.UNAUTHENTICATED
             return False
 
-        await until("it refuses the former one", former)
+        await until(former, "it refuses the former one")
 
 
 async def test_a_cluster_goes_on_while_all_certificates_are_replaced_and_leaders_die(started: Any) -> None:
@@ -393,11 +385,11 @@ async def test_a_cluster_goes_on_while_all_certificates_are_replaced_and_leaders
         async with Client(cluster.addresses, **cluster.trust, token_file=str(cluster.admin_token_file)) as admins:
             _, secret = await admins.admin.create_token("app", [TokenScope("produce", "d"), TokenScope("lease", "d")])
             token_file.write_text(secret)
-            await until("the client has read it", lambda: client._security.token() == secret)
+            await until(lambda: client._security.token() == secret, "the client has read it")
             await admins.admin.revoke_token(first.token_id)
             await send(20)
-            await until("all have the new ones", lambda: all(
-                node.text().count("reloaded TLS files") >= before[n] + 2 for n, node in cluster.nodes.items()))
+            await until(lambda: all(
+                node.text().count("reloaded TLS files") >= before[n] + 2 for n, node in cluster.nodes.items()), "all have the new ones")
             await send(20)
             victim = cluster.leader(2)
             victim.kill()
@@ -405,7 +397,7 @@ async def test_a_cluster_goes_on_while_all_certificates_are_replaced_and_leaders
             victim.start()
             cluster.wait_ready()
             await send(20)
-            await until("all is consumed", lambda: len(got) >= sent)
+            await until(lambda: len(got) >= sent, "all is consumed")
             status = await admins.cluster.status()
             assert all(node.reachable for node in status.nodes)
         taking.cancel()
@@ -466,7 +458,7 @@ async def test_a_dispatcher_that_is_refused_is_not_ready(started: Any) -> None:
             processes.append(await asyncio.create_subprocess_exec(
                 sys.executable, "-m", "spillway.cli.main", "dispatch", "--address", cluster.nodes["n1"].address,
                 "--tls-ca", str(cluster.clients.path), "--probe-listen", f"127.0.0.1:{port}", env={**os.environ, "SPILLWAY_TOKEN": token}))
-            await until(f"it answers {wanted}", lambda port=port, wanted=wanted: ready(port) == wanted)
+            await until(lambda port=port, wanted=wanted: ready(port) == wanted, f"it answers {wanted}")
         assert ready(ports[0]) == 503  # it was started before the other one
     finally:
         for process in processes:
@@ -528,9 +520,7 @@ async def test_limits_of_connections_and_tokens(started: Any) -> None:
                 call.cancel()
             return True
 
-        async with asyncio.timeout(LONG):
-            while not await room():
-                await asyncio.sleep(0.02)
+        await until(room)
     # One second's worth of records passes at once, and one more request, which is paid for afterwards. So at least 300 of 800 records have
     # to wait.
     loop = asyncio.get_running_loop()
@@ -655,9 +645,9 @@ async def test_a_node_joins_with_certificates(started: Any) -> None:
     cluster = started()
     cluster.rotate("n2")
     node = cluster.join("n2", *cluster.security("n2"), "--auth", "tokens", "--admin-token-file", str(cluster.admin_token_file))
-    await until("it joins", lambda: "connected to node n2" in cluster.nodes["n1"].text())
+    await until(lambda: "connected to node n2" in cluster.nodes["n1"].text(), "it joins")
     cluster.wait_ready()
-    await until("it knows all nodes", lambda: {n.id for n in cluster.topology(node).nodes} == {"n1", "n2"})
+    await until(lambda: {n.id for n in cluster.topology(node).nodes} == {"n1", "n2"}, "it knows all nodes")
 
 
 def test_a_cluster_without_any_of_it_works_as_before(tmp_path: Path) -> None:

@@ -3,13 +3,13 @@ from __future__ import annotations
 
 import asyncio
 import os
-import time
 from collections.abc import Callable
 
 from spillway.client import Client, Record
 from spillway.cluster.state_store import StateStore
 
 from tests.integration.cluster_process import ClusterProcesses, NodeProcess
+from tests.waiting import until
 
 Make = Callable[..., ClusterProcesses]
 GROUP = 1
@@ -17,14 +17,6 @@ SLOW, FAST = 1 << 20, 256 << 20  # bytes of snapshots per second
 LARGE, SMALL, QUEUES = 192, 500, 10  # messages of 128 KiB, more than the log keeps for slow followers, and of 100 bytes
 MIDDLE_BYTES = 2 << 20  # some of a snapshot's many chunks
 WAIT_SECONDS = 60.0
-
-
-def wait(what: str, condition: Callable[[], bool], *nodes: NodeProcess) -> None:
-    """Polls until a condition holds."""
-    deadline = time.monotonic() + WAIT_SECONDS
-    while not condition():
-        assert time.monotonic() < deadline, f"not within {WAIT_SECONDS} s: {what}\n" + "\n".join(node.text() for node in nodes)
-        time.sleep(0.02)
 
 
 def fetches(node: NodeProcess) -> int:
@@ -60,7 +52,7 @@ async def test_a_shard_moves_though_either_side_is_killed_in_the_middle(cluster:
             await producer.send_many([Record("d", body, key=key) for body in bodies], timeout=60)
 
     receiver = processes.join("n2")
-    await asyncio.to_thread(wait, "the receiver is in the middle", in_the_middle(receiver, 1, 0), receiver)
+    await until(in_the_middle(receiver, 1, 0), receiver.text)
     receiver.kill()
     assert f"group {GROUP}: installed a snapshot" not in receiver.text()
 
@@ -71,19 +63,19 @@ async def test_a_shard_moves_though_either_side_is_killed_in_the_middle(cluster:
     left = state_bytes(receiver)
 
     receiver.start()
-    await asyncio.to_thread(wait, "it is there again", in_the_middle(receiver, 2, left), receiver)
+    await until(in_the_middle(receiver, 2, left), receiver.text)
     sender.kill()
     assert f"group {GROUP}: installed a snapshot" not in receiver.text()
-    await asyncio.to_thread(wait, "the receiver notices",
-                            lambda: f"group {GROUP}: fetching a snapshot from node n1 failed" in receiver.text(), receiver)
+    await until(lambda: f"group {GROUP}: fetching a snapshot from node n1 failed" in receiver.text(), receiver.text)
     sender.argv[sender.argv.index(str(SLOW))] = str(FAST)
     sender.start()
-    await asyncio.to_thread(wait, "it has come", lambda: f"group {GROUP}: installed a snapshot" in receiver.text(), sender, receiver)
+    await until(lambda: f"group {GROUP}: installed a snapshot" in receiver.text(), lambda: sender.text() + receiver.text())
 
     async with Client(processes.addresses) as client:
-        async with asyncio.timeout(WAIT_SECONDS):
-            while "n2" not in next(g.voters for g in (await client.cluster.status()).groups if g.group == GROUP):
-                await asyncio.sleep(0.05)
+
+        async def votes():
+            return "n2" in next(g.voters for g in (await client.cluster.status()).groups if g.group == GROUP)
+        await until(votes)
     assert sender.stop() == receiver.stop() == 0
     stores = [StateStore(node.data_dir / "state") for node in (sender, receiver)]
     rows = [list(store.group(GROUP).scan(b"m", b"n")) for store in stores]

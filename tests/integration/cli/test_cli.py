@@ -20,6 +20,7 @@ from spillway.client import Client, sync
 from demo.ports import free_ports
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.terminal import Terminal
+from tests.waiting import block_until
 
 pytestmark = pytest.mark.xdist_group("cli")  # one process runs all tests that share the node
 
@@ -469,13 +470,11 @@ def test_the_dispatcher_reaches_the_cluster_by_a_context(run: Run, node: str, tm
     env = {"XDG_CONFIG_HOME": str(tmp_path / "config"), "SPILLWAY_ADDRESS": "127.0.0.1:1"}
     process = started("dispatch", "--context", "here", "--destination", "none", "--status-port", str(port), env=env)
     try:
-        deadline = time.monotonic() + SECONDS_MAX
-        while True:
+        def listens():
+            assert process.poll() is None
             with socket.socket() as probe:
-                if probe.connect_ex(("127.0.0.1", port)) == 0:
-                    break
-            assert process.poll() is None and time.monotonic() < deadline
-            time.sleep(0.05)  # polls another process; no outcome depends on how long it takes
+                return probe.connect_ex(("127.0.0.1", port)) == 0
+        block_until(listens)
     finally:
         code, _, err = ended(process)
     assert code == 0, err

@@ -10,7 +10,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
@@ -24,6 +23,7 @@ from demo.ports import free_ports
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.ingest.mock_kafka import mock_kafka
 from tests.scripts import load
+from tests.waiting import block_until
 
 pytestmark = pytest.mark.xdist_group("cli-examples")  # one process runs all tests that share the cluster
 
@@ -128,10 +128,9 @@ class World:
         with log.open("wb") as out:
             process = subprocess.Popen(["bash", "-c", f"exec {line}"], cwd=self.directory, env=env, stdout=out, stderr=out)
         try:
-            deadline = time.monotonic() + SECONDS_MAX
-            while SAYS[line.split()[1]] not in log.read_text():
-                assert process.poll() is None and time.monotonic() < deadline, f"{line}\n{log.read_text()}"
-                time.sleep(0.05)  # polls another process; no outcome depends on how long it takes
+            says = SAYS[line.split()[1]]
+            block_until(lambda: says in log.read_text() or process.poll() is not None, lambda: f"{line}\n{log.read_text()}")
+            assert says in log.read_text(), f"{line}\n{log.read_text()}"
             process.send_signal(signal.SIGINT)
             assert process.wait(SECONDS_MAX) in (0, 130), f"{line}\n{log.read_text()}"
         finally:
@@ -153,19 +152,22 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
 def test_examples_of_help_work(world: World, group: str) -> None:
     """All examples in the help of a command or group work, one after the other."""
     if group == "destination":
-        world.type("spillway destination apply -f policy.toml && spillway destination apply crm")
+        world.type("spillway destination apply -f policy.toml")
+        world.type("spillway destination apply crm")
     if group == "route":
         world.fill()
-        world.type("spillway destination apply -f policy.toml && spillway route apply -f policy.toml")
+        world.type("spillway destination apply -f policy.toml")
+        world.type("spillway route apply -f policy.toml")
     if group == "find":
         world.type("""echo '{"payload": "x", "tenant": "acme", "id": "evt-17"}' | spillway produce billing --json""")
     if group == "tenant":
         world.type("spillway destination apply hooks --url-per-tenant")
     if group in ("map", "secret"):
-        world.type("spillway destination apply hooks --url-per-tenant && spillway destination apply billing --url https://billing.example/")
+        world.type("spillway destination apply hooks --url-per-tenant")
+        world.type("spillway destination apply billing --url https://billing.example/")
     if group in ("subscribe", "unsubscribe"):
-        world.type("spillway destination apply hooks --url-per-tenant && "
-                   "(spillway route show track || spillway route create track hooks --by-subscription)")
+        world.type("spillway destination apply hooks --url-per-tenant")
+        world.type("spillway route show track || spillway route create track hooks --by-subscription")
     if group == "replay":
         world.type("spillway destination apply billing --keep-delivered 3d")
     if group in ("replay", "scrub"):

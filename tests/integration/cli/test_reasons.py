@@ -3,7 +3,6 @@ from __future__ import annotations
 
 import re
 import shutil
-import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -12,6 +11,7 @@ from spillway.client import DeliveryPolicy, Destination, HttpTarget, Limit, Reco
 from spillway.contract.hashing import queue_key, shard_of
 
 from tests.integration.cluster_process import ClusterProcesses
+from tests.waiting import block_until
 
 Make = Callable[..., ClusterProcesses]
 Run = Callable[..., tuple[int, str, str]]
@@ -28,13 +28,8 @@ class Operator:
 
     def reads(self, says: str, *command: str, code: int = 0) -> None:
         """Repeats a command until it prints this, as nodes need a moment to learn of each other's changes."""
-        deadline = time.monotonic() + SECONDS_MAX
-        while True:
-            found = self.run(*command)
-            if found[0] == code and re.search(says, found[1], re.DOTALL):
-                return
-            assert time.monotonic() < deadline, found
-            time.sleep(0.1)  # polls other processes; no outcome depends on how long it takes
+        block_until(lambda: (found := self.run(*command))[0] == code and re.search(says, found[1], re.DOTALL),
+                    lambda: f"{says}, but {self.run(*command)}")
 
     def send(self, destination: str, *keys: str, policy: DeliveryPolicy | None = None, http: HttpTarget | None = None,
              delay: float | None = None) -> None:

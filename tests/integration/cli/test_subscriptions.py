@@ -36,7 +36,8 @@ from spillway.v1.admin_service_pb2_grpc import AdminServiceStub
 
 from tests.integration.doc_page import ROOT, blocks
 from tests.integration.http_receiver import SECONDS_MAX, Receiver
-from tests.web.server import running, until
+from tests.waiting import block_until
+from tests.web.server import running
 
 pytestmark = pytest.mark.xdist_group("subscriptions")  # one process runs all tests that share the cluster
 
@@ -80,7 +81,7 @@ def known_everywhere(server, route):
     for address in server.nodes.addresses:
         with grpc.insecure_channel(address) as channel:
             ask = AdminServiceStub(channel).GetRoute
-            until(lambda ask=ask: ask(GetRouteRequest(source=route.source), timeout=SECONDS_MAX).route.etag == route.etag)
+            block_until(lambda ask=ask: ask(GetRouteRequest(source=route.source), timeout=SECONDS_MAX).route.etag == route.etag)
 
 
 def subscriptions(admin, source):

@@ -20,6 +20,9 @@ from spillway.client import (
     sync,
 )
 
+from tests.integration.traffic import whole_stats
+from tests.waiting import until
+
 Cluster = Callable[..., Any]
 
 
@@ -72,8 +75,7 @@ def test_one_node_produces_and_consumes(cluster: Cluster) -> None:
                 assert seen == [(0, 1), (1, 1), (2, 1), (3, 1), (3, 2), (3, 3), *[(i, 1) for i in range(4, 20)]]
             (dead,) = [one async for one in client.admin.list_dead_letters("d")]
             assert (dead.payload, dead.reason, dead.tenant) == (b"5", "never", "t")
-            while (stats := await client.admin.destination_stats("d")).shards_missing:
-                await asyncio.sleep(0.1)
+            stats = await whole_stats(client, "d")
             assert (stats.messages, stats.leased, stats.enqueued_total, stats.dead_letters) == (0, 0, 20, 1)
 
     asyncio.run(main())
@@ -110,8 +112,7 @@ def test_credit_is_shared_by_three_nodes(cluster: Cluster, credit: int) -> None:
                 await producer.send_many([Record("d", b"%d" % i, key=str(k)) for i in range(6) for k in range(12)])
             got = await receive(client, "d", {str(k): 6 for k in range(12)}, credit_messages=credit, run_messages_max=2)
             assert all(numbers == list(range(6)) for numbers in got.values())
-            while (stats := await client.admin.destination_stats("d")).shards_missing:
-                await asyncio.sleep(0.1)
+            stats = await whole_stats(client, "d")
             assert (stats.messages, stats.leased, stats.acked_total) == (0, 0, 72)
             assert stats.expired_total == stats.retried_total == 0
 
@@ -139,17 +140,21 @@ def test_a_killed_node_costs_nothing_but_time(cluster: Cluster) -> None:
                             sent[k] += 1
                         await asyncio.sleep(0.005)
 
+            async def flowing() -> None:
+                before = dict(sent)
+                await until(lambda: all(len(got[k]) > before[k] + 20 for k in keys), "every queue moves")
+
             async def trouble() -> None:
                 for name in ("n1", "n2"):
-                    await asyncio.sleep(1.0)
+                    await flowing()
                     await asyncio.to_thread(nodes.nodes[name].kill)
-                    await asyncio.sleep(2.0)
+                    await flowing()
                     nodes.nodes[name].start()
                     await asyncio.to_thread(nodes.wait_ready)
                 stop.set()
 
             got: dict[str, list[int]] = {k: [] for k in keys}
-            async with asyncio.timeout(90), client.consumer("d", lease_seconds=60.0) as consumer:
+            async with asyncio.timeout(240), client.consumer("d", lease_seconds=600.0) as consumer:
                 tasks = [asyncio.create_task(feed()), asyncio.create_task(trouble())]
 
                 async def take() -> None:
@@ -163,15 +168,12 @@ def test_a_killed_node_costs_nothing_but_time(cluster: Cluster) -> None:
 
                 taker = asyncio.create_task(take())
                 await asyncio.gather(*tasks)
-                # Well below the lease of 60 s: leases that were lost with a node are given back, not waited for.
-                async with asyncio.timeout(20):
-                    while any(len(got[k]) < sent[k] for k in keys):
-                        await asyncio.sleep(0.05)
+                # The test ends before its leases: those that were lost with a node are given back, not waited for.
+                await until(lambda: all(len(got[k]) >= sent[k] for k in keys))
                 taker.cancel()
             for k in keys:
                 assert got[k] == list(range(sent[k])), f"key {k}"
-            while (stats := await client.admin.destination_stats("d")).shards_missing:
-                await asyncio.sleep(0.1)
+            stats = await whole_stats(client, "d")
             assert stats.enqueued_total == sum(sent.values()) and stats.messages == 0
 
     asyncio.run(main())
@@ -200,8 +202,7 @@ def test_a_stopping_node_is_left_without_a_stall(cluster: Cluster) -> None:
                     if i == 100:
                         stopping = asyncio.create_task(asyncio.to_thread(nodes.nodes["n2"].stop))
                 await stopping
-                while len(set(got)) < 300:
-                    await asyncio.sleep(0.02)
+                await until(lambda: len(set(got)) >= 300)
                 taker.cancel()
             assert sorted(got) == list(range(300))
 

@@ -13,8 +13,8 @@ from spillway.client import AwsLogin, Client, DeliveryPolicy, Destination, Endpo
 
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.dispatcher.aws_server import PRINCIPAL, REGION, aws_server, role_arn
-from tests.integration.traffic import until
 from tests.upgrade.processes import SPILLWAY
+from tests.waiting import until
 
 pytestmark = pytest.mark.xdist_group("aws")  # one process runs all tests that share the servers
 
@@ -39,7 +39,7 @@ class Site:
         async def some():
             found.extend((await asyncio.to_thread(self.sqs.receive_message, QueueUrl=queue, VisibilityTimeout=600)).get("Messages", ()))
             return bool(found)
-        await until("a message in SQS", some)
+        await until(some, "a message in SQS")
         return found[0]["Body"]
 
 
@@ -81,7 +81,7 @@ async def parked(client, destination, tenant, words):
     """Waits until a tenant is parked for a reason with some words."""
     async def found():
         return any([gate.tenant == tenant and words in str(gate.last_failure) async for gate in client.admin.list_gates(destination)])
-    await until(f"{tenant} is parked: {words}", found)
+    await until(found, f"{tenant} is parked: {words}")
 
 
 async def test_the_dispatchers_own_credentials_sign(site, client):

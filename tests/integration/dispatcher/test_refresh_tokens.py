@@ -12,9 +12,9 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from spillway.client import Client, Record
 
-from tests.integration.traffic import until
 from tests.token_server import TokenServer
 from tests.upgrade.processes import SPILLWAY
+from tests.waiting import until
 
 
 class Api(TokenServer):
@@ -72,7 +72,7 @@ async def test_a_login_outlasts_dispatchers_nodes_its_own_file_and_a_restore(clu
 
         async def over():
             return api.taken.items() >= wanted.items() or any(grant.revoked for grant in api.grants.values())
-        await until("the events are delivered", over)
+        await until(over, "the events are delivered")
         assert [(grant.number, grant.revoked) for grant in api.grants.values()] == [(refreshes, False)] * 2
 
     def login(name):

@@ -5,7 +5,6 @@ import asyncio
 import json
 import os
 import subprocess
-import time
 from base64 import b64encode
 from contextlib import contextmanager
 from dataclasses import replace
@@ -18,10 +17,10 @@ from spillway.contract.http.seal_keys import PrivateKeys, PublicKey
 from spillway.contract.http.sealed import Owner
 from standardwebhooks import Webhook, WebhookVerificationError
 
-from tests.integration.traffic import until
 from tests.marked_secrets import MARKED, MARKER
 from tests.upgrade.processes import SPILLWAY
 from tests.upgrade.release import RELEASES, Release
+from tests.waiting import until
 
 POLICY = DeliveryPolicy(backoff_base=0.05, backoff_cap=0.2)
 CUSTOMERS = 60
@@ -215,7 +214,7 @@ async def test_messages_wait_with_a_reason_for_a_dispatcher_that_has_the_key(clu
             async def explained(reason=reason):
                 return all([reason in (await client.admin.explain(name, "acme")).sentence for name in events])
             with site.dispatcher(env=env):
-                await until(f"explain says {reason}", explained)
+                await until(explained, f"explain says {reason}")
                 await site.deliver(client, "own", "neighbour")
         assert not receiver.bodies("acme")
 
@@ -232,7 +231,7 @@ async def test_both_secrets_sign_during_the_overlap_and_then_only_the_new_one(cl
     async def signed_by(tenant, secrets, others=()):
         async def so():
             return signers(await site.deliver(client, "hooks", tenant), *secrets, *others) == list(secrets)
-        await until("the dispatcher follows", so)
+        await until(so, "the dispatcher follows")
 
     async with Client(site.nodes.addresses) as client:
         await configure(client, receiver.url)
@@ -243,8 +242,7 @@ async def test_both_secrets_sign_during_the_overlap_and_then_only_the_new_one(cl
                 assert round((end - datetime.now(UTC)).total_seconds() / 3600) == 24
                 await signed_by(tenant, (new, old))
 
-                shortened = await client.admin.rotate_signing_secret("hooks", *named, overlap=1.5, signing_secret=new)
-                await asyncio.sleep(shortened.overlap_end_time.timestamp() - time.time())
+                await client.admin.rotate_signing_secret("hooks", *named, overlap=1.5, signing_secret=new)
                 await signed_by(tenant, (new,), (old,))
 
             last = new_signing_secret()

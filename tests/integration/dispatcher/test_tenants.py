@@ -18,6 +18,7 @@ from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.doc_page import ROOT
 from tests.integration.doc_page import blocks as blocks_of
 from tests.integration.http_receiver import SECONDS_MAX
+from tests.waiting import until
 
 pytestmark = pytest.mark.xdist_group("tenants")  # one process runs all tests that share the cluster
 
@@ -59,13 +60,6 @@ async def send(client, records):
         await producer.send_many(records)
 
 
-async def eventually(ask):
-    async with asyncio.timeout(SECONDS_MAX):
-        while not (found := await ask()):
-            await asyncio.sleep(0.05)
-    return found
-
-
 @pytest.mark.parametrize("processed", ["all or nothing", "each by itself"])
 async def test_batches_with_random_answers_lose_double_and_reorder_nothing(client, receiver, processed):
     chance, applied, partial = random.Random(1), defaultdict(list), processed == "each by itself"
@@ -88,7 +82,7 @@ async def test_batches_with_random_answers_lose_double_and_reorder_nothing(clien
     await client.admin.create_destination(Destination(name, POLICY, HttpTarget(
         receiver.url, allow_private_addresses=True, batch=Batch(20, wait=0.02, partial=partial))))
     await send(client, [Record(name, b"%d" % n, f"t{n % 2}", f"k{n % 100}") for n in range(2000)])
-    await eventually(drained)
+    await until(drained)
     assert applied == {(f"t{key % 2}", key): [n for n in range(key, 2000, 100) if n % 97] for key in range(100)}
     assert sorted([int(one.payload) async for one in client.admin.list_dead_letters(name)]) == list(range(0, 2000, 97))
     assert 1 < max(len(json.loads(body)) for body, _ in receiver.requests) <= 20
@@ -151,19 +145,19 @@ async def test_a_customer_breaks_its_endpoint_mends_it_and_asks_for_a_replay(nod
     await admin.create_destination(Destination(name, POLICY, HttpTarget(url_per_tenant=True, allow_private_addresses=True)))
     await admin.update_tenants(name, [tenant("good", receiver.url), tenant("broken", f"http://127.0.0.1:{free_ports(1)[0]}/")])
     await send(client, [Record(name, f"{key} {n}".encode(), "broken", key) for key in keys for n in range(3)])
-    failed = (await eventually(lambda: admin.attempts(name, "broken")))[0]
+    failed = (await until(lambda: admin.attempts(name, "broken")))[0]
     assert (failed.status, failed.outcome) == (None, "down") and "connection refused" in failed.answer
     assert {gate.tenant async for gate in admin.list_gates(name)} == {"broken"}
 
     await send(client, [Record(name, b"{}", "good", id="evt-1")])
-    passed, = await eventually(lambda: admin.attempts(name, "good"))
+    passed, = await until(lambda: admin.attempts(name, "good"))
     assert (passed.status, passed.outcome, passed.answer, passed.message_id) == (200, "ack", "thanks", "evt-1")
 
     async def all_kept():
         return await admin.replay(name, "broken", dry_run=True) == 36
 
     await admin.update_tenants(name, [tenant("broken", receiver.url)])
-    await eventually(all_kept)
+    await until(all_kept)
     assert "thanks" in await asyncio.to_thread(spillway, *["attempts", name, "good"])
     assert "good" in await asyncio.to_thread(spillway, *["attempts", name])
     said = await asyncio.to_thread(spillway, *["replay", name, "--id evt-1 --since 1h --dry-run"])
@@ -209,9 +203,10 @@ async def test_a_full_tenant_stops_no_replay_of_others_on_any_node(nodes):
                 if (count := count + 1) == 60:
                     break
         await admin.update_destination(Destination("full", DeliveryPolicy(keep_delivered=3600, tenant_retention=Retention(bytes_max=1500))))
-        async with asyncio.timeout(SECONDS_MAX):
-            while await admin.replay("full", dry_run=True) != 60:
-                await asyncio.sleep(0.05)
+
+        async def all_back():
+            return await admin.replay("full", dry_run=True) == 60
+        await until(all_back)
         with pytest.raises(ResourceExhausted, match="incomplete: tenant 'a'"):
             await admin.replay("full")
         assert len([queue async for queue in admin.list_queues("full", "b", longest_waiting_first=True)]) == 30

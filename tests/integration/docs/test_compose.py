@@ -12,7 +12,8 @@ import yaml
 
 from demo.ports import free_ports
 from tests.integration.doc_page import ROOT, blocks
-from tests.web.server import Server, is_settled, until
+from tests.waiting import block_until
+from tests.web.server import Server, is_settled
 
 SERVICES = yaml.safe_load((ROOT / "compose.yaml").read_text())["services"]
 PROGRAMS = {"spillway": [sys.executable, "-m", "spillway.cli.main"], "python": [sys.executable]}
@@ -38,14 +39,14 @@ def test_the_services_form_a_cluster_and_deliver_an_event(tmp_path):
     with ExitStack() as stack:
         for name, service in SERVICES.items():
             stack.callback(stack.enter_context(start(name, "spillway", *service["command"].split())).kill)
-        until(lambda: server.answers("/readyz") and is_settled(server))
-        until(lambda: all(healthy(*SERVICES)))
+        block_until(lambda: server.answers("/readyz") and is_settled(server))
+        block_until(lambda: all(healthy(*SERVICES)))
         server.call("CreateDestination", destination={
             "name": "out", "http": {"url": f"http://{server.address}/v1/send/in", "allow_private_addresses": True}})
         assert server.request("/v1/send/out", b"around")[0] == 200
         assert server.take("in", 1)[0]["message"]["text"] == "around"
         assert server.request("/v1/send/archive", b"kept")[0] == 200
-        until(lambda: list((tmp_path / "archiver" / "spillway-archive" / "events").rglob("*.jsonl.gz")))
+        block_until(lambda: list((tmp_path / "archiver" / "spillway-archive" / "events").rglob("*.jsonl.gz")))
 
 
 def test_the_lines_of_the_page_start_the_same_and_ports_stay_on_loopback():

@@ -8,7 +8,6 @@ import shutil
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -19,10 +18,10 @@ import pytest
 from demo.ports import free_ports
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.doc_page import ROOT
+from tests.waiting import block_until
 
 APPS = Path(__file__).with_name("frameworks")
 PAGES = ("README.md", "docs/start/quickstart.md")
-SECONDS_MAX = 60.0  # limit for everything that must happen; a test that reaches it fails
 _COMMAND = re.compile(r"^(?:\$ )?((?:printf .* \| )?(?:\.venv/bin/)?spillway (?:destination apply|produce) billing .*)$", re.MULTILINE)
 _ARRIVED = re.compile(r"\border\W+1\b")
 
@@ -42,14 +41,6 @@ def running(argv: list[str], directory: Path, log: Path, environment: dict[str, 
             yield
         finally:
             process.terminate()
-
-
-def until(condition: Callable[[], bool], log: Path) -> None:
-    """Waits for another process."""
-    deadline = time.monotonic() + SECONDS_MAX
-    while not condition():
-        assert time.monotonic() < deadline, log.read_text()
-        time.sleep(0.02)
 
 
 def listens(port: int) -> bool:
@@ -99,11 +90,11 @@ def test_the_first_event(cluster: Callable[..., ClusterProcesses], tmp_path: Pat
     log = tmp_path / "receiver.log"
     with (running(argv, directory if framework == "express" else APPS, log, {"PORT": str(port)}),
           running([sys.executable, "-m", "spillway.cli.main", "dispatch"], ROOT, tmp_path / "dispatcher.log", environment)):
-        until(lambda: listens(port), log)
+        block_until(lambda: listens(port), log.read_text)
         for number, page in enumerate(PAGES, 1):
             for command in commands(page):
                 typed = command.replace(".venv/bin/", "").replace("127.0.0.1:8080", f"127.0.0.1:{port}")
                 done = subprocess.run(["bash", "-c", typed], capture_output=True, text=True, timeout=60, check=False,
                                       env={**os.environ, **environment})
                 assert done.returncode == 0, f"{page}: {typed}: {done.stderr}"
-            until(partial(arrived, log, number), log)
+            block_until(partial(arrived, log, number), log.read_text)

@@ -12,7 +12,8 @@ import pytest
 
 from demo.ports import free_ports
 from tests.integration.doc_page import ROOT
-from tests.web.server import Server, until
+from tests.waiting import block_until
+from tests.web.server import Server
 
 
 @pytest.mark.skipif(not shutil.which("curl"), reason="curl is not installed: apt-get install curl")
@@ -22,14 +23,14 @@ def test_curl_alone_sends_receives_and_settles_and_the_console_ends_with_the_nod
     with subprocess.Popen([sys.executable, ROOT / "scripts" / "run.py", "--listen", f"127.0.0.1:{port}", "--peer-listen",
                            f"127.0.0.1:{peer_port}"], cwd=tmp_path, env=os.environ | {"SPILLWAY_WEB_LISTEN": server.address}) as node:
         try:
-            until(lambda: server.answers("/readyz"))
+            block_until(lambda: server.answers("/readyz"))
             said = subprocess.check_output(["bash", "-ec", commands.replace("127.0.0.1:8070", server.address)], cwd=tmp_path, timeout=60)
             _, received, settled = map(json.loads, said.splitlines())
             assert (received["messages"][0]["message"]["text"], settled) == ("first event", {"errors": []})
             assert server.stats("jobs")["acked_total"] == "1"
         finally:
             node.kill()
-    until(lambda: not server.answers("/livez"))
+    block_until(lambda: not server.answers("/livez"))
 
 
 @pytest.mark.parametrize(("flags", "said"), [

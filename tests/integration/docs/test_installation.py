@@ -24,7 +24,7 @@ import pytest
 from demo.ports import free_ports
 from tests import checkout
 from tests.integration.doc_page import ROOT
-from tests.web.server import until
+from tests.waiting import block_until
 
 pytestmark = pytest.mark.xdist_group("installation")  # one process runs all tests that share the installations
 
@@ -131,14 +131,14 @@ def test_one_command_runs_the_main_job(installed: Installation, tmp_path: Path) 
           socket.create_server(("127.0.0.1", 0)) as taken,
           running([installed.program, "dev", "--apply", "policy.toml", "--listen", f"127.0.0.1:{port}", "--peer-listen",
                    f"127.0.0.1:{peer_port}", "--web-listen", f"127.0.0.1:{taken.getsockname()[1]}", "--log-level", "info"], log) as dev):
-        until(lambda: "stop:" in log.read_text() or dev.poll() is not None)
+        block_until(lambda: "stop:" in log.read_text() or dev.poll() is not None)
         said = log.read_text()
         assert "looking for a free port" in said and "gcc and python3-dev" in said and "make native" not in said, said
         web = re.search(r"console: +http://(\S+)", said)[1]
-        until(lambda: listens(web))
+        block_until(lambda: listens(web))
         urllib.request.build_opener(urllib.request.ProxyHandler({})).open(
             f"http://{web}/v1/send/events?tenant=acme&key=user-1", b"first event", timeout=60).close()
-        until(lambda: "acme/user-1: first event" in received.read_text())
+        block_until(lambda: "acme/user-1: first event" in received.read_text())
 
         status = shlex.split(re.search(r"status: +(.*)", said)[1])
         assert status[0] == installed.program

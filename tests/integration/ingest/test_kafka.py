@@ -28,6 +28,7 @@ from spillway.ingest.sender import Sender
 
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.ingest.mock_kafka import MockKafka, mock_kafka
+from tests.waiting import until
 
 pytestmark = pytest.mark.xdist_group("ingest")
 SECONDS_MAX = 120.0
@@ -85,10 +86,10 @@ class Program:
 
     async def until(self, done: Callable[[], Awaitable[Any]]) -> None:
         """Waits for a condition while the program runs."""
-        deadline = time.monotonic() + SECONDS_MAX
-        while not await done():
-            assert self.process is not None and self.process.poll() is None and time.monotonic() < deadline, self.log.read_text()
-            await asyncio.sleep(0.1)  # polls another process; no outcome depends on how long it takes
+        def look():
+            assert self.process is not None and self.process.poll() is None, self.log.read_text()
+            return done()
+        await until(look, self.log.read_text, SECONDS_MAX)
 
     def page(self, what: str) -> str:
         """Returns the page of the probes or the metrics."""

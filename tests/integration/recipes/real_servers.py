@@ -15,7 +15,8 @@ from spillway.client.files.recipes import recipe
 from demo.ports import free_ports
 from tests.integration.dispatcher.aws_server import REGION, role_arn
 from tests.integration.recipes.tool_server import Request, Response, Tool
-from tests.web.server import SECONDS_MAX, until
+from tests.waiting import block_until
+from tests.web.server import SECONDS_MAX
 
 CLICKHOUSE = shutil.which("clickhouse-server") or shutil.which("clickhouse-server", path="/usr/sbin")
 CLICKHOUSE_CONFIG = """<yandex>
@@ -54,7 +55,7 @@ class ClickHouse(Tool):
         command = [CLICKHOUSE, f"--config-file={config}"]
         with log.open("w") as out, subprocess.Popen(command, cwd=directory, stdout=out, stderr=out) as process:
             try:
-                until(lambda: process.poll() is not None or self._is_up())
+                block_until(lambda: process.poll() is not None or self._is_up())
                 assert process.poll() is None, log.read_text()
                 yield
             finally:

@@ -18,7 +18,8 @@ from tests.integration.dispatcher.aws_server import aws_server
 from tests.integration.recipes import real_servers, stand_ins
 from tests.integration.recipes.events import EVENTS, MARKS, MILLISECONDS, ORDER_ID, track
 from tests.integration.recipes.tool_server import Response, Tool
-from tests.web.server import running, until
+from tests.waiting import block_until
+from tests.web.server import running
 
 pytestmark = pytest.mark.xdist_group("recipes")  # one process runs all tests that share the servers
 
@@ -102,7 +103,7 @@ def world(tmp_path_factory):
             apply(server, directory, name, tool)
         server.call("CreateRoute", route={"source": "events", "targets": [{"destination": name} for name in tools]})
         send(server, "events", "acme", EVENTS)
-        until(lambda: all(int(server.stats(name)["messages"]) == len(EVENTS) for name in tools))
+        block_until(lambda: all(int(server.stats(name)["messages"]) == len(EVENTS) for name in tools))
 
         stack.enter_context(program(directory / "dispatcher.log", "-m", "spillway.cli.main", "dispatch", "-a", server.nodes.addresses[0],
                                     "--aws-access", "all", env=aws.environment))
@@ -115,7 +116,7 @@ def world(tmp_path_factory):
                     del left[name]
             return not left
 
-        until(is_done)
+        block_until(is_done)
         yield SimpleNamespace(server=server, tools=tools, directory=directory, stored={name: one.stored() for name, one in tools.items()})
 
 
@@ -205,11 +206,11 @@ def test_a_tenant_has_its_own_key(world, command_line):
                             tool.origin + tool.path, "--allow-private", *PATIENT, "-a", address)[0] == 0
         for tenant in ("acme", "beta"):
             send(world.server, "for-customers", tenant, [track(f"ada.of-{tenant}", "Signed Up")])
-        until(lambda: "set http.values.api_key" in command_line("explain", "for-customers", "beta", "-a", address)[1])
+        block_until(lambda: "set http.values.api_key" in command_line("explain", "for-customers", "beta", "-a", address)[1])
 
         for tenant, key in zip(("acme", "beta"), tool.projects, strict=True):
             assert command_line("tenant", "apply", "for-customers", tenant, "--value", f"api_key={key}", "-a", address)[0] == 0
-        until(lambda: world.server.stats("for-customers")["messages"] == "0")
+        block_until(lambda: world.server.stats("for-customers")["messages"] == "0")
     assert list(tool.projects.values()) == [{"ada.of-acme"}, {"ada.of-beta"}]
 
 
@@ -231,14 +232,14 @@ def test_the_example_of_a_program_passes_failures_back(world, command_line):
     crm, port, server = Crm(), free_ports(1)[0], world.server
     log = world.directory / "relay.log"
     with crm.serving(), program(log, "-u", str(ROOT / "examples" / "relay.py"), crm.origin, "--port", str(port)):
-        until(lambda: "Running on" in log.read_text())
+        block_until(lambda: "Running on" in log.read_text())
         assert command_line("destination", "apply", "crm", "--url", f"http://127.0.0.1:{port}", "--allow-private", *PATIENT, "-a",
                             server.nodes.addresses[0])[0] == 0
         server.call("UpdateTenants", destination="crm", tenants=[{"name": "acme", "http": {"headers": {
             "X-Api-Authorization": "Bearer of-acme"}}}])
         send(server, "crm", "acme", [*(track(f"ada.{n}", f"Step {n}") for n in range(3)), track("zoe.0", "Unknown"),
                                      track("anonymous.0", "Skipped")])
-        until(lambda: server.stats("crm")["messages"] == "0")
+        block_until(lambda: server.stats("crm")["messages"] == "0")
     assert crm.stored() == [(f"ada.{n}", {"text": f"Step {n}"}) for n in range(3)] and not crm.forbidden
     assert dead_letters(server, "crm") == ["zoe.0"]
 

@@ -11,7 +11,7 @@ from spillway.system.stores import open_store
 
 from tests.integration.doc_page import ROOT, Page
 from tests.integration.docs.test_documentation import ENVIRONMENT
-from tests.integration.traffic import until
+from tests.waiting import until
 
 pytestmark = pytest.mark.xdist_group("s3")
 
@@ -30,7 +30,7 @@ async def test_the_page_brings_back_the_backup_and_the_gap(s3, cluster, tmp_path
             async def archived() -> bool:
                 return archiver.events >= total and not (await client.admin.destination_stats("archive")).messages
             await asyncio.gather(*(producer.send("track", payload, tenant="acme", key=key) for key in ("ada", "bob")))
-            await until("the events are archived", archived)
+            await until(archived, "the events are archived")
 
         try:
             await send(b"before", 2)

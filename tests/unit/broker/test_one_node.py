@@ -3,7 +3,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
@@ -133,27 +132,26 @@ class Stream:
         self.answers.append(data)
 
 
-async def test_a_client_that_does_not_read_its_answers_costs_nothing(world: World) -> None:
+async def test_a_client_that_does_not_read_its_answers_costs_nothing(world: World, time) -> None:
     """If a client does not read its answers, its stream waits without using the processor."""
     request = ProduceRequest(records=[ProduceRecord(destination="d", message=Message(payload=b"x"))]).SerializeToString()
     stream = Stream([request] * 200)
     task = asyncio.create_task(world.service.produce(aiter(stream), stream))
     for _ in range(5):
-        await asyncio.sleep(0.01)
+        await time.run(0.01)
         world.host.turn()
     assert stream.read < 100
-    used = time.process_time()
-    await asyncio.sleep(0.3)
-    assert time.process_time() - used < 0.1
+    await time.run(0.3)
+    assert not asyncio.get_running_loop()._ready, "a task spins"
     stream.reading.set()
     while len(stream.answers) < 200:
-        await asyncio.sleep(0.001)
+        await time.run(0.001)
         world.host.turn()
     task.cancel()
     await asyncio.wait([task])
 
 
-async def test_settlements_under_way_are_bounded_by_their_bytes(world: World) -> None:
+async def test_settlements_under_way_are_bounded_by_their_bytes(world: World, time) -> None:
     """A stream of large AckRequests is read at most 1 MiB ahead of its answers. What producers have under way does not hold back
     settlements."""
     world.ingest(ProduceRecord(destination="d", message=Message(payload=b"x")))
@@ -167,13 +165,13 @@ async def test_settlements_under_way_are_bounded_by_their_bytes(world: World) ->
         world.node.load.ingress_bytes = 1 << 30
         stream = Stream([request.SerializeToString()] * 200)
         task = asyncio.create_task(world.service.ack(aiter(stream), stream))
-        await asyncio.sleep(0.2)
+        await time.run(0.2)
         assert least <= stream.read <= most
         task.cancel()
         await asyncio.wait([task])
 
 
-async def test_a_producer_that_hangs_up_while_a_destination_is_created_leaves_nothing(world: World) -> None:
+async def test_a_producer_that_hangs_up_while_a_destination_is_created_leaves_nothing(world: World, time) -> None:
     """If a producer hangs up while its destination is being created, its bytes are given back to the node's budget. The budget would
     otherwise shrink with each such call."""
     world.host.leader = None
@@ -182,23 +180,21 @@ async def test_a_producer_that_hangs_up_while_a_destination_is_created_leaves_no
     for role in (Role.LEADER, Role.FOLLOWER):
         world.node.meta.role_changed(role, 1, None)
         task = asyncio.create_task(world.service.produce(aiter(stream), stream))
-        await asyncio.sleep(0.05)
+        await time.run(0.05)
         assert world.node.load.ingress_bytes > 0
         task.cancel()
         await asyncio.wait([task])
-        await asyncio.sleep(0.01)
+        await time.run(0.01)
         assert world.node.load.ingress_bytes == 0
 
 
-async def test_destinations_are_created_together(world: World) -> None:
+async def test_destinations_are_created_together(world: World, time) -> None:
     """All new destinations of a request are created together, in one round. Without a quorum of the meta group, one after the other would
     take hours."""
     world.node.meta.leading = False
     with patched(meta_leader, "WAIT_SECONDS", 0.1):
-        began = time.monotonic()
-        call = await world.service._intake.ingest(1, ProduceRequest(records=[
-            ProduceRecord(destination=f"new{i}", message=Message(payload=b"x")) for i in range(50)]).SerializeToString())
-        assert time.monotonic() - began < 2
+        call = await time.finish(world.service._intake.ingest(1, ProduceRequest(records=[
+            ProduceRecord(destination=f"new{i}", message=Message(payload=b"x")) for i in range(50)]).SerializeToString()), 2)
     assert [e[1] for e in call.errors] == [ERROR_CODE_UNAVAILABLE] * 50 and call.done.done()
 
 

@@ -2,7 +2,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from spillway.client import Client
@@ -21,10 +21,3 @@ async def serving(nodes: int = 1, shards: int = 4) -> AsyncIterator[tuple[FakeCl
                 yield cluster, client
         finally:
             await cluster.stop()
-
-
-async def until(condition: Callable[[], object], seconds: float = 60.0) -> None:
-    """Waits for a condition that other tasks of this loop bring about."""
-    async with asyncio.timeout(seconds):
-        while not condition():
-            await asyncio.sleep(0.001)

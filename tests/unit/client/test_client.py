@@ -142,7 +142,7 @@ def test_a_loop_of_its_own_is_closed_in_order() -> None:
 
     async def linger() -> None:
         try:
-            await asyncio.sleep(60)
+            await asyncio.Event().wait()
         finally:
             await asyncio.sleep(0)
             ended.append(True)

@@ -13,6 +13,8 @@ from spillway.cluster.exports import KEPT_MAX, RUNNING_MAX, Exports, Pace
 from spillway.cluster.snapshots import Exporter, Installer
 from spillway.cluster.state_store import StateStore
 
+from tests.waiting import until
+
 FAST = 1 << 40
 ROWS = [(b"%03d" % n, bytes(100_000)) for n in range(20)]
 
@@ -174,9 +176,7 @@ async def test_few_run_at_once(made: Made, monkeypatch: pytest.MonkeyPatch) -> N
         raise AssertionError("nothing")
 
     waiting = [asyncio.ensure_future(first_chunk(peer)) for peer in ("n2", "n3", "n4")]
-    async with asyncio.timeout(60):
-        while signs < 10:
-            await asyncio.sleep(0.001)
+    await until(lambda: signs >= 10)
     assert len(made.all) == RUNNING_MAX and not any(task.done() for task in waiting)
     waiting[0].cancel()
     made.store.group(6).commit(11, 2, [], [], [])
@@ -204,9 +204,7 @@ async def test_broken_ones_are_kept_within_bounds(made: Made, monkeypatch: pytes
     for group in range(1, KEPT_MAX + 3):
         await broken(group)
     assert [e.ended for e in made.all] == [True, True] + [False] * KEPT_MAX
-    async with asyncio.timeout(60):
-        while not all(e.ended for e in made.all):
-            await asyncio.sleep(0.001)
+    await until(lambda: all(e.ended for e in made.all))
     await broken(1)
     sending.close()
     assert made.all[-1].ended
@@ -220,9 +218,7 @@ async def test_a_receiver_that_takes_nothing_has_no_place(made: Made, monkeypatc
     installer = Installer(target, 1)
     call = sending.send(1, "n2", None)
     installer.feed(await anext(call))
-    async with asyncio.timeout(60):
-        while repr(sending) != "<exports: 0 running, 1 kept>":
-            await asyncio.sleep(0.001)
+    await until(lambda: repr(sending) == "<exports: 0 running, 1 kept>")
     monkeypatch.undo()
     await rest(sending.send(1, "n2", installer.rewind()), installer)
     assert installer.finish() == (10, 2) and len(made.all) == 1

@@ -19,6 +19,8 @@ from spillway.cluster.transport.grpc import PROTOCOL, GrpcTransport
 from spillway.peer.v1.peer_service_pb2 import ExchangeResponse, Hello
 from spillway.peer.v1.peer_service_pb2_grpc import PeerServiceServicer, add_PeerServiceServicer_to_server
 
+from tests.waiting import until
+
 LONG = 30.0  # seconds: a test that waits this long has failed
 FRAME = bytes(1 << 20)
 
@@ -149,8 +151,7 @@ async def test_a_sender_that_vanishes_ends_the_fetch(tmp_path: Path, monkeypatch
         with pytest.raises(SnapshotBroken, match="silent"):
             while True:
                 await anext(chunks)
-        while repr(source._exports) != "<exports: 0 running, 1 kept>":  # the sender has noticed, too
-            await asyncio.sleep(0.01)
+        await until(lambda: repr(source._exports) == "<exports: 0 running, 1 kept>")  # the sender has noticed, too
     for task in pipes:
         task.cancel()
     await asyncio.gather(*pipes, return_exceptions=True)

@@ -17,6 +17,8 @@ from spillway.cluster.snapshots import CHUNK_ROWS_MAX, Installer, Position
 from spillway.cluster.state_store import StateStore
 from spillway.contract.snapshot import CHUNK_BYTES_MAX
 
+from tests.waiting import until
+
 GROUP = 3
 Rows = dict[bytes, bytes]
 Fetch = Callable[[Position | None], AsyncIterator[bytes]]
@@ -327,9 +329,7 @@ async def test_what_came_is_no_good_any_more(tmp_path: Path, snapshot: list[byte
     assert len(generations(store)) == 1
     if forgotten:
         store.forget(GROUP)
-    async with asyncio.timeout(60):
-        while sleep and store.installers:
-            await asyncio.sleep(0.001)
+    await until(lambda: not (sleep and store.installers))
     assert len(generations(store)) == (not sleep and not forgotten)
 
     async def fetch(position: Position | None) -> AsyncIterator[bytes]:

@@ -14,6 +14,8 @@ from spillway.cluster.transport.grpc import PROTOCOL, GrpcTransport
 from spillway.cluster.transport.tls import TlsFiles, TlsInvalid, certified_names, speaks_tls
 from spillway.peer.v1.peer_service_pb2 import Hello
 
+from tests.waiting import until
+
 LONG = 30.0  # seconds: a test that waits this long has failed
 NAMES = ("cert", "key", "ca")
 
@@ -196,18 +198,14 @@ async def test_connections_move_to_new_certificates_before_the_old_ones_end(auth
             a.rotate()
             await asyncio.wait_for(again.wait(), LONG)
         assert said == [("up", "b"), *[("down", "b"), ("up", "b")] * 3]
-        async with asyncio.timeout(LONG):
-            while len(a._dialing) > 1:  # the former ones end
-                await asyncio.sleep(0.01)
+        await until(lambda: len(a._dialing) <= 1)  # the former ones end
         assert len(a._channels) == 1
 
         # b does not take the next one: the connection that is up goes on.
         before, kept = a._connections["b"], len(said)
         a._tls = Authority(authority.directory / "..").files("a", file="stranger")
         a.rotate()
-        async with asyncio.timeout(LONG):
-            while a._probed.get("b") is None:  # it was refused
-                await asyncio.sleep(0.01)
+        await until(lambda: a._probed.get("b") is not None)  # it was refused
         assert a._connections["b"] is before and len(said) == kept and not before.closed
     finally:
         await a.close()

@@ -56,7 +56,8 @@ from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1 import message_pb2 as m
 from spillway.v1 import token_pb2
 
-from tests.unit.client.serving import serving, until
+from tests.unit.client.serving import serving
+from tests.waiting import until
 
 FULL = Destination("full", DeliveryPolicy(
     run_messages_max=3, lease_seconds=1.5, backoff_base=0.25, backoff_cap=9.0, nack_policy=NackPolicy.BLOCK_UNTIL, attempts_max=4,

@@ -34,7 +34,8 @@ from spillway.v1 import message_pb2 as m
 from spillway.v1 import queue_service_pb2 as q
 
 from tests.unit.client.fake_broker import FakeCluster
-from tests.unit.client.serving import serving, until
+from tests.unit.client.serving import serving
+from tests.waiting import until
 
 
 async def send(client: Client, count: int, keys: int = 1, size: int = 0) -> None:
@@ -413,7 +414,7 @@ async def test_what_is_on_its_way_to_a_consumer_that_closes_is_given_back(greets
         node.greets = greets
         async with client.consumer("d") as consumer:
             await until(lambda: bool(node.streams))
-            assert not greets or await until(lambda: consumer.state is ConsumerState.CONSUMING) is None
+            await until(lambda: not greets or consumer.state is ConsumerState.CONSUMING)
             node.flowing.clear()
             await send(client, 3)
             await until(lambda: bool(cluster.leases))

@@ -14,7 +14,8 @@ from spillway.v1 import cluster_service_pb2 as pb
 from spillway.v1 import message_pb2 as m
 
 from tests.unit.client.fake_broker import FakeCluster
-from tests.unit.client.serving import serving, until
+from tests.unit.client.serving import serving
+from tests.waiting import until
 
 
 def heard(*shards: tuple[str, int], nodes: str = "abc", cluster: str = "x") -> pb.Topology:
@@ -128,8 +129,12 @@ async def test_a_node_that_tells_no_topology_is_left(mute: str, joined: bool, mo
         node.answers.clear()
         async with Client(cluster.addresses) as client:
             await client.wait_ready(10)
+            await cluster.move(1, "n2")
+            await cluster.move(2, "n1")
+            await until(lambda: client.topology.leaders[:2] == ("n2", "n1"))  # only a watch hears of that
+            watch, call = client._watch, client._watch._call
             await asyncio.sleep(0.5)  # the one that told it is stayed with
-            assert client._router is not None and client._router.watch._watched != node.address
+            assert watch._call is call and watch._watched != node.address
         node.answers.set()
         await cluster.stop()
 
@@ -142,7 +147,5 @@ async def test_a_suspicion_asks_another_node() -> None:
         silent = watch._watched
         cluster.leaders[1] = "n3"  # nobody is told
         cluster.terms[1] += 1
-        await asyncio.sleep(0.11)  # failures ask at most ten times a second
-        watch.suspect(silent)
-        await until(lambda: client.topology.leaders[0] == "n3")
+        await until(lambda: watch.suspect(silent) or client.topology.leaders[0] == "n3")  # failures ask at most ten times a second
         await until(lambda: watch._watched != silent)

@@ -24,7 +24,8 @@ from spillway.contract.hashing import queue_key, shard_of
 from spillway.v1 import message_pb2 as m
 
 from tests.unit.client.fake_broker import FakeCluster
-from tests.unit.client.serving import serving, until
+from tests.unit.client.serving import serving
+from tests.waiting import until
 
 
 def shard(destination: str, key: str = "", shards: int = 4) -> int:
@@ -489,9 +490,9 @@ async def test_a_cancelled_send_that_never_went_out_is_forgotten() -> None:
     """A cancelled send that never went out is forgotten, and leaves no gap in the numbers."""
     async with serving() as (cluster, client), client.producer() as producer:
         cluster.nodes["n1"].hang.clear()
-        for _ in range(2):
+        for batches in (1, 2):
             producer.send_nowait("d", b"x").add_done_callback(lambda f: f.exception())
-            await asyncio.sleep(0.01)
+            await until(lambda batches=batches: sum(track.in_flight for track in producer._tracks.values()) == batches)
         waiting = asyncio.create_task(producer.send("d", b"cancelled"))
         await asyncio.sleep(0)
         waiting.cancel()

@@ -29,6 +29,7 @@ from tests.simulation.raft.disk import SimDisk
 from tests.simulation.raft.mutations import SEEN
 from tests.simulation.raft.world import Options, World
 from tests.unit.cluster.raft.bench import Machine
+from tests.waiting import until
 
 QUICK = Timing(heartbeat=0.01, election_min=0.05, election_max=0.1, fallback=0.1, lost_min=0.005, lost_max=0.02)
 
@@ -555,12 +556,6 @@ class Running:
             host.add_group(0, self.names, self.machines[name])
             self.tasks[name] = asyncio.get_running_loop().create_task(host.run())
 
-    async def until(self, condition: Callable[[], object]) -> None:
-        """Waits for a condition, for a limited time."""
-        async with asyncio.timeout(60):
-            while not condition():
-                await asyncio.sleep(0.001)
-
     def leader(self) -> str | None:
         """Returns the node that leads."""
         return next((n for n, h in self.hosts.items() if 0 in h.groups and h.groups[0].serving and not self.tasks[n].done()),
@@ -568,12 +563,12 @@ class Running:
 
     async def put(self, *commands: bytes) -> None:
         """Proposes commands, and waits until the leader has applied them."""
-        await self.until(self.leader)
+        await until(self.leader)
         name = self.leader()
         assert name is not None
         self.machines[name].waiting.extend(commands)
         self.hosts[name].wake(0)
-        await self.until(lambda: commands[-1] in self.machines[name].commands)
+        await until(lambda: commands[-1] in self.machines[name].commands)
 
     async def stop(self) -> None:
         """Stops all hosts."""
@@ -590,7 +585,7 @@ async def test_hosts_run(names: str, threshold: int, monkeypatch: pytest.MonkeyP
     running = Running(names)
     running.start()
     await running.put(b"x", b"y")
-    await running.until(lambda: all(m.commands == [b"x", b"y"] for m in running.machines.values()))
+    await until(lambda: all(m.commands == [b"x", b"y"] for m in running.machines.values()))
     await running.stop()
     assert running.errors == []
 
@@ -605,7 +600,7 @@ async def test_stopping_hands_leadership_over() -> None:
     await running.hosts[old].stop()
     await running.tasks[old]
     assert not running.hosts[old].groups[0].serving
-    await running.until(lambda: running.leader() not in (None, old))
+    await until(lambda: running.leader() not in (None, old))
     await running.put(b"y")
     await running.stop()
     assert running.errors == []
@@ -624,17 +619,17 @@ async def test_a_follower_behind_the_log_fetches_a_snapshot() -> None:
     running.network.leave(running.hosts[late].transport)  # type: ignore[arg-type]
     await running.put(*[b"%d" % i for i in range(20)])
     others = [n for n in running.names if n != late]  # it does not matter which of them leads
-    await running.until(lambda: all(running.machines[n].commands[-1:] == [b"19"] for n in others))
+    await until(lambda: all(running.machines[n].commands[-1:] == [b"19"] for n in others))
     for name in others:
         running.machines[name].durable = running.hosts[name].groups[0].engine.applied
-    await running.until(lambda: all(running.hosts[n].groups[0].journal.first > 10 for n in others))
+    await until(lambda: all(running.hosts[n].groups[0].journal.first > 10 for n in others))
     saved = running.machines[late].seen
     running.machines[late] = running.snapshots[late].machine = Machine()
     running.machines[late].seen, running.machines[late].durable = saved, running.hosts[late].groups[0].engine.applied
     running.start(late)
-    await running.until(lambda: running.snapshots[late].installed)
+    await until(lambda: running.snapshots[late].installed)
     await running.put(b"last")
-    await running.until(lambda: running.machines[late].commands == running.machines[leader].commands)
+    await until(lambda: running.machines[late].commands == running.machines[leader].commands)
     assert running.machines[late].reloads == 1
     await running.stop()
     assert running.errors == []
@@ -690,9 +685,7 @@ async def _one_life(path: Path, machine: Machine, command: bytes, count: int) ->
     task = loop.create_task(host.run())
     machine.waiting.append(command)
     host.wake(0)
-    async with asyncio.timeout(60):
-        while len(machine.seen) < count:
-            await asyncio.sleep(0.001)
+    await until(lambda: len(machine.seen) >= count)
     await host.stop()
     await task
     store.close()

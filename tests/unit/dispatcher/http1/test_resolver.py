@@ -4,7 +4,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -12,6 +12,8 @@ from spillway.dispatcher.http1 import resolver
 from spillway.dispatcher.http1.read_shares import Receiver
 from spillway.dispatcher.http1.resolver import FRESH_SECONDS, REMEMBERED_SECONDS_MAX, Address, Resolver, numeric
 from spillway.dispatcher.http1.timeouts import Ticks
+
+from tests.waiting import until
 
 WAIT_SECONDS_MAX = 20.0
 RECEIVER = Receiver("d", "http://host.example/")
@@ -47,11 +49,6 @@ class World:
     async def where(self) -> str:
         return (await self._resolver.resolve("host.example", 80, self._ticks, RECEIVER))[0].host
 
-    async def until(self, condition: Callable[[], bool]) -> None:
-        async with asyncio.timeout(WAIT_SECONDS_MAX):
-            while not condition():
-                await asyncio.sleep(0.001)
-
 
 @pytest.fixture
 def world() -> Iterator[World]:
@@ -82,9 +79,10 @@ async def test_slow(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     world.now += FRESH_SECONDS + 1
     assert await world.where() == "192.0.2.1" and world.server.asked == 2, "nobody asks twice at a time"
     world.server.open.set()
-    async with asyncio.timeout(WAIT_SECONDS_MAX):
-        while await world.where() != "192.0.2.2":
-            await asyncio.sleep(0.001)
+
+    async def renewed():
+        return await world.where() == "192.0.2.2"
+    await until(renewed)
 
 
 @pytest.mark.parametrize("error", [socket.gaierror(socket.EAI_AGAIN, "try again"), OSError("no name server")])

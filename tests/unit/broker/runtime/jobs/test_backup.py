@@ -18,6 +18,7 @@ from spillway.system.backup import Chain
 from spillway.v1 import cluster_service_pb2 as pb
 
 from tests.unit.broker.node_world import Context, Refused, World
+from tests.waiting import until
 
 
 @pytest_asyncio.fixture
@@ -131,8 +132,7 @@ async def test_who_takes_nothing_holds_nothing(world: World, monkeypatch: pytest
         world.host.turn()
     await anext(reader)
     assert world.node.backups._open
-    while world.node.backups._open:
-        await asyncio.sleep(0.001)
+    await until(lambda: not world.node.backups._open)
     with pytest.raises(Unavailable, match="the client has read nothing for"):
         await anext(reader)
 

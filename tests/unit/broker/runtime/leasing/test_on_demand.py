@@ -1,7 +1,6 @@
 """Tests Lease streams on demand: what they are told, which leases they get, and what happens to these when the stream ends."""
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -259,7 +258,7 @@ async def test_what_a_stream_that_ends_knew_is_told_to_another(world: World) -> 
     assert not world.node.scheduler.demands and not world.node.on_demand._told
 
 
-async def test_leases_of_a_consumer_that_does_not_come_back_are_given_back(world: World) -> None:
+async def test_leases_of_a_consumer_that_does_not_come_back_are_given_back(world: World, time) -> None:
     """If a consumer does not come back within the time that it set, its leases are given back, and no attempt is counted."""
     stream = Stream(world, release_after={"nanos": 100_000_000})
     produce(world, "d")
@@ -269,16 +268,15 @@ async def test_leases_of_a_consumer_that_does_not_come_back_are_given_back(world
     await stream.close()
     other = Stream(world, "s2")
     assert await other.ready() == {}
-    async with asyncio.timeout(5):
-        while not await other.ready():
-            await asyncio.sleep(0.01)
+    await time.run(0.15)
+    assert await other.ready()
     other.ask("d", 1)
     (again,) = (await other.take()).runs
     assert (again.messages[0].sequence, again.messages[0].attempt) == (run.messages[0].sequence, 1)
     await other.close()
 
 
-async def test_leases_stay_if_the_consumer_comes_back(world: World) -> None:
+async def test_leases_stay_if_the_consumer_comes_back(world: World, time) -> None:
     """If a consumer comes back in time and names its leases, it keeps them. So a broken connection costs nothing."""
     stream = Stream(world, release_after={"nanos": 100_000_000})
     produce(world, "d")
@@ -287,13 +285,13 @@ async def test_leases_stay_if_the_consumer_comes_back(world: World) -> None:
     (run,) = (await stream.take()).runs
     await stream.close()
     again = Stream(world, stream=2, held=[pb.HeldLease(shard=run.shard, fencing_token=run.fencing_token)])
-    await asyncio.sleep(0.15)
+    await time.run(0.15)
     await turns(world)
     assert run.fencing_token in world.node.shards[run.shard].state.leases
     await again.close()
 
 
-async def test_the_time_to_come_back_counts_from_the_last_stream(world: World) -> None:
+async def test_the_time_to_come_back_counts_from_the_last_stream(world: World, time) -> None:
     """Consumers reopen their streams whenever leaders change. The time of an earlier stream must not run out in such a gap."""
     first = Stream(world, release_after={"nanos": 100_000_000})
     produce(world, "d")
@@ -304,7 +302,7 @@ async def test_the_time_to_come_back_counts_from_the_last_stream(world: World) -
     await turns(world)
     await first.close()
     await second.close()
-    await asyncio.sleep(0.15)
+    await time.run(0.15)
     await turns(world)
     assert run.fencing_token in world.node.shards[run.shard].state.leases
 

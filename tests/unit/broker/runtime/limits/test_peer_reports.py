@@ -181,6 +181,26 @@ async def test_a_limit_is_divided_as_others_tell_their_demand(world: World) -> N
     assert world.node.scheduler.leases_limit(b"d") == 1
 
 
+@pytest.mark.parametrize("others", [0, 1, 2])
+async def test_a_rate_is_for_all_nodes_together(world, others):
+    """A node tells how much work it has, and takes its part of the rate beside others that have as much."""
+    world.know("d", policy=Policy(limit=Limit(per_second=25, burst=1), run_messages_max=1))
+    for key in range(100):
+        await world.put("d", b"x", key=str(key))
+    consumer, leased = world.consumer(1000), 0
+    for number in range(1, 201):
+        own, = (await world.node.reports.report()).subjects
+        assert own.demand > 0
+        for node in ("n2", "n3")[:others]:
+            tell(world, number, own, node=node)
+        await world.node.reports.divide_limits()
+        world.tick(10)
+        for run in await world.take(consumer):
+            leased += 1
+            world.settle(run)
+    assert leased == pytest.approx(50 / (1 + others), abs=2)
+
+
 async def test_a_node_without_news_says_so_once_a_second(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """A node without news reports once a second, so an idle cluster costs little. News is sent at once, and so is the first report that
     there is none any more."""

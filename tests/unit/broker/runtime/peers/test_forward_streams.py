@@ -32,6 +32,7 @@ from spillway.v1.queue_service_pb2_grpc import QueueServiceServicer, add_QueueSe
 from demo.ports import free_ports
 from tests.unit.broker.demand_stream import turns
 from tests.unit.broker.node_world import World
+from tests.waiting import until
 
 
 async def test_what_is_sent_over_a_closed_link_fails() -> None:
@@ -284,7 +285,9 @@ async def test_who_waits_for_an_answer_of_a_node_that_moves_gets_it(leaders: tup
     asking = asyncio.ensure_future(node.links.to("n2").cluster.GetNodeStatus(GetNodeStatusRequest(), timeout=30))
     await asyncio.wait_for(here.asked.wait(), 30)
     node.members.know(n2=there.address)
-    await asyncio.sleep(0.1)
+    there.answer.set()
+    await node.links.to("n2").cluster.GetNodeStatus(GetNodeStatusRequest(), timeout=30)
+    assert there.asked.is_set()
     here.answer.set()
     assert (await asking).node == "n2"
     await node.links.close()
@@ -359,16 +362,12 @@ async def test_a_node_that_hangs_keeps_no_credit_from_others(monkeypatch: pytest
                        LeaseBuffer(consumer), give_local)
     proxy.start()
     for _ in range(20):  # the client takes all that this node has, and gives new credit for it
-        async with asyncio.timeout(10):
-            while given[0] < 2:
-                await asyncio.sleep(0.001)
+        await until(lambda: given[0] >= 2)
         taken, given[0] = given[0], 0
         assert proxy._admit("n1", taken, taken)
         proxy.credit(taken, taken)
     full.room.set()
-    async with asyncio.timeout(10):
-        while len(full.written) < 2:
-            await asyncio.sleep(0.001)
+    await until(lambda: len(full.written) >= 2)
     assert full.written[0].HasField("subscribe") and 0 < sum(w.credit.messages for w in full.written[1:]) <= 8
     proxy.stop()
     await node.links.close()

@@ -15,7 +15,7 @@ from spillway.contract.credits import CreditSplitter
 from spillway.contract.limits import CREDIT_BYTES_MAX, CREDIT_MESSAGES_MAX
 from spillway.v1.queue_service_pb2 import Credit, LeasedMessage, LeasedRun, LeaseRequest, LeaseResponse, Subscribe
 
-from tests.unit.client.serving import until
+from tests.waiting import until
 
 
 def run(token: int, messages: int = 1) -> LeasedRun:
@@ -224,7 +224,7 @@ async def test_a_node_that_does_not_come_to_an_end_is_left(monkeypatch: pytest.M
     await asyncio.wait_for(asyncio.wait(tasks), 10)
 
 
-async def test_a_client_without_credit_costs_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_client_without_credit_costs_nothing(monkeypatch: pytest.MonkeyPatch, time) -> None:
     """While a client has no credit, nothing has to be divided among nodes, and no task wakes up for it."""
     asked = []
     wake_time = CreditSplitter.wake_time
@@ -234,14 +234,14 @@ async def test_a_client_without_credit_costs_nothing(monkeypatch: pytest.MonkeyP
     proxy = LeaseProxy(network, Subscribe(destinations=["d"], credit=Credit(messages=1, bytes=99)), False, consumer, LeaseBuffer(consumer),
                        lambda consumer, messages, size: None)
     proxy.start()
-    await asyncio.sleep(0.02)
+    await time.run(0.02)
     assert asked
     assert proxy._admit("n1", 1, 10)
     await asyncio.sleep(0)
     asked.clear()
-    await asyncio.sleep(0.05)
+    await time.run(1)
     assert not asked
     proxy.credit(1, 10)
-    await asyncio.sleep(0.02)
+    await time.run(0.02)
     assert asked
     proxy.stop()

@@ -130,7 +130,7 @@ async def test_a_producers_retry_makes_no_second_copy(world: World) -> None:
 
 
 @pytest.mark.parametrize("lost", range(12))
-async def test_a_change_of_leader_makes_no_second_copy_and_loses_none(world: World, lost: int) -> None:
+async def test_a_change_of_leader_makes_no_second_copy_and_loses_none(world: World, lost: int, time) -> None:
     """Wherever the copier was when its node lost the shard and led it again, every target gets every copy once and in order."""
     world.route("s", "a", "b", "c")
     calls = [world.ingest(ProduceRecord(destination="s", tenant="t", key="k", producer_sequence=i + 1,
@@ -144,7 +144,7 @@ async def test_a_change_of_leader_makes_no_second_copy_and_loses_none(world: Wor
     world.host.term[shard] = 3
     for _ in range(100):
         world.host.turn()
-        await asyncio.sleep(0.001)
+        await time.run(0.005)
     # Requests that were certainly not stored, or that may be repeated, were passed on. The other calls ask again, as clients do.
     again = [world.ingest(ProduceRecord(destination="s", tenant="t", key="k", producer_sequence=i + 1,
                                         message=Message(payload=b"%d" % i)), producer_id="p") for i in range(30)]

@@ -117,6 +117,31 @@ async def test_a_parking_ends_by_itself_or_by_hand(world: World) -> None:
     assert payloads(await world.take(consumer)) == [b"2"]
 
 
+@pytest.mark.parametrize(("outcome", "elsewhere"), [(OUTCOME_THROTTLED, "d"), (OUTCOME_DOWN, "other")])
+async def test_a_failure_parks_its_subject_alone_until_a_probe_succeeds(world, outcome, elsewhere):
+    """THROTTLED parks a tenant, and DOWN a destination. Neither counts an attempt. After the delay one message goes out first."""
+    consumer = world.consumer(100, 1 << 20, "d", "other")
+    await world.put("d", b"a", key="a")
+    world.settle(*await world.take(consumer), outcome, 0, delay=Duration(seconds=4))
+    for key in "bc":
+        await world.put("d", key.encode(), key=key)
+    await world.put(elsewhere, b"calm", tenant="u")
+    calm, = await world.take(consumer)
+    assert payloads([calm]) == [b"calm"]
+    world.settle(calm)
+    world.tick(3999)
+    assert await world.take(consumer) == [] and len(await listed(world)) == 1
+
+    world.tick(1)
+    probe, = await world.take(consumer)
+    world.tick(300)
+    assert await world.take(consumer) == []
+    world.settle(probe)
+    runs = [probe, *await world.take(consumer)]
+    assert sorted(payloads(runs)) == [b"a", b"b", b"c"] and {run.messages[0].attempt for run in runs} == {1}
+    assert await listed(world) == []
+
+
 async def test_what_failures_closed_can_be_opened(world: World) -> None:
     """Unparking opens gates that failures closed, of the tenant after THROTTLED and of the destination after DOWN. Deliveries go on at
     once, without a probe."""

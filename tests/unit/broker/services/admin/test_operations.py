@@ -218,9 +218,8 @@ async def test_a_redrive_goes_on_as_deliveries_make_room(world: World) -> None:
     assert (await running)[-1].done and payloads(runs + await world.drain(consumer)) == many
 
 
-async def test_redrive_waits_for_a_leased_queue_and_keeps_its_order(world: World) -> None:
+async def test_redrive_waits_for_a_leased_queue_and_keeps_its_order(world: World, time) -> None:
     """A redrive waits for a leased queue, and then keeps its order. Other queues do not wait."""
-    world.clock_runs = True
     await kill(world, "d", b"0", b"1", b"2", key="busy")
     await kill(world, "d", b"9", key="free")
     await world.put("d", b"3", b"4", key="busy")
@@ -229,54 +228,51 @@ async def test_redrive_waits_for_a_leased_queue_and_keeps_its_order(world: World
     assert payloads([run]) == [b"3"]
     redriving = asyncio.ensure_future(world.admin("RedriveDeadLetters", pb.RedriveDeadLettersRequest(
         destination="d", messages_per_second=1e5)))
-    for _ in range(50):
-        await asyncio.sleep(0.002)
+    await time.run(1)
     assert not redriving.done() and world.totals("d").dead == 3
     world.settle(run)
-    answers = await redriving
+    answers = await time.finish(redriving)
     assert answers[-1].redriven == 4
     runs = await world.take(world.consumer(10))
     assert {r.key: payloads([r]) for r in runs} == {"busy": [b"0", b"1", b"2", b"4"], "free": [b"9"]}
 
 
-async def test_redrive_keeps_the_order_of_a_queue_that_was_leased_for_a_moment(world: World) -> None:
+async def test_redrive_keeps_the_order_of_a_queue_that_was_leased_for_a_moment(world: World, time) -> None:
     """If a queue is leased only for a moment, its first dead letter is refused and tried again. The second one waits for it, so the order
     stays."""
-    world.clock_runs = True
     await kill(world, "d", b"0", b"1", b"2", key="busy")
     await world.put("d", b"3", key="busy")
     consumer = world.consumer(1)
     run, = await world.take(consumer)
     redriving = asyncio.ensure_future(world.admin("RedriveDeadLetters", pb.RedriveDeadLettersRequest(
         destination="d", messages_per_second=20)))  # one at a time
-    await asyncio.sleep(0.02)
+    await time.run(0.02)
     world.settle(run)
     got = []
     for _ in range(300):
         world.node.scheduler.credit(consumer, 1 - consumer.messages, 1 << 20)
-        for run in await world.take(consumer):
+        for run in await time.finish(world.take(consumer)):
             got += payloads([run])
             world.settle(run)
         if redriving.done():
             break
-    await redriving
-    got += payloads(await world.take(world.consumer(10)))
+    await time.finish(redriving)
+    got += payloads(await time.finish(world.take(world.consumer(10))))
     assert got == [b"0", b"1", b"2"]
 
 
-async def test_redrive_keeps_its_rate(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_redrive_keeps_its_rate(world: World, monkeypatch: pytest.MonkeyPatch, time) -> None:
     """A redrive at 10 messages a second puts back at most four in three tenths of a second."""
     monkeypatch.setattr(redrive, "SLICE_SECONDS", 0.01)
-    world.clock_runs = True
     await kill(world, "d", *[b"%d" % i for i in range(20)])
     redriving = asyncio.ensure_future(world.admin("RedriveDeadLetters", pb.RedriveDeadLettersRequest(
         destination="d", messages_per_second=10)))
-    await asyncio.sleep(0.3)
-    assert 1 <= world.totals("d").redriven <= 4
+    await time.run(0.3)
+    assert 3 <= world.totals("d").redriven <= 4
     redriving.cancel()
     await asyncio.gather(redriving, return_exceptions=True)
     before = world.totals("d").redriven
-    await asyncio.sleep(0.2)
+    await time.run(0.2)
     world.host.turn()
     assert world.totals("d").redriven <= before + 1
 
