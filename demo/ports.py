@@ -1,6 +1,7 @@
 """Finds free ports on loopback, for the demo, the benchmarks and the tests."""
 from __future__ import annotations
 
+import atexit
 import random
 import socket
 
@@ -56,4 +57,5 @@ def _claim(block: int) -> bool:
         claim.close()
         return False
     _blocks[block] = claim
+    atexit.register(claim.close)
     return True

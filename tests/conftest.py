@@ -21,6 +21,10 @@ from spillway.client.programs.connecting import OPTIONS, Option
 
 from tests.two_ends import NICENESS, TwoEnds, begins_at_the_end
 
+# Tests stop servers under open channels, and gRPC's threads remark on that, also between tests, where nothing captures it. So they get the
+# level that the command line sets for itself. It must stay set: gRPC does not keep what it has read.
+os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
+
 # Tests run the interpreted modules, and so do the nodes that they start, unless `make test-native` asks for the compiled ones.
 if os.environ.setdefault("SPILLWAY_NATIVE", "0") == "1" and (why := importlib.import_module("spillway.broker").WHY_INTERPRETED):
     raise pytest.UsageError(f"the compiled modules cannot be tested: {why}")

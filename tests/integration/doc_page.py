@@ -131,8 +131,8 @@ class Shell:
     def __init__(self, directory: Path, environment: Mapping[str, str]) -> None:
         self._scratch = directory / ".page"
         self._scratch.mkdir(parents=True)
-        # These were set by a make that runs the tests. They would change what a make of the page does.
-        outside = {name: value for name, value in os.environ.items() if not name.startswith(("MAKE", "MFLAGS"))}
+        # These were set by a make that runs the tests, or by conftest.py. They would change what the commands of the page do.
+        outside = {name: value for name, value in os.environ.items() if not name.startswith(("MAKE", "MFLAGS", "GRPC_VERBOSITY"))}
         self._process = subprocess.Popen(["bash", "--noprofile", "--norc"], cwd=directory, stdin=subprocess.PIPE, text=True,
                                          env={**outside, **environment})
         self._number = 0

@@ -20,7 +20,7 @@ from typing import Any, NoReturn
 
 SERVERS = 3  # each takes 60 MB
 AT_LOADING = ("PYTHON", "GRPC_", "LD_", "MALLOC_", "SPILLWAY_NATIVE")  # variables that begin so count when the code is loaded
-OF_COMMANDS = "GRPC_VERBOSITY"  # the command line sets it for itself when a test runs that in this process
+OF_COMMANDS = "GRPC_VERBOSITY"  # conftest.py sets it for this process, and a node must do without
 
 
 class Forked:
@@ -65,7 +65,8 @@ class ForkServer:
         self.news = threading.Condition()
         self._started: list[Forked] = []
         self._process = subprocess.Popen([sys.executable, __file__], stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment)
-        threading.Thread(target=self._read, daemon=True).start()
+        self._reader = threading.Thread(target=self._read, daemon=True)
+        self._reader.start()
         atexit.register(self._end)
 
     def _read(self) -> None:
@@ -90,9 +91,11 @@ class ForkServer:
             return self._started.pop()
 
     def _end(self) -> None:
-        assert self._process.stdin is not None
+        assert self._process.stdin is not None and self._process.stdout is not None
         self._process.stdin.close()
         self._process.wait()
+        self._reader.join()
+        self._process.stdout.close()
 
 
 _servers: dict[Any, ForkServer] = {}
