@@ -127,7 +127,7 @@ async def test_a_plan_finds_what_nodes_refuse(tofu, client):
         "mapping": "http.mapping.body", "late": "http.mapping.body", "rule": "nack_policy", "route": "name", "star": "name",
         "filter": "targets[0].filter", "cycle": "targets", "weight": "weight", "url": "http.url", "own_mapping": "http.mapping.body",
         "own_filter": "filter", "no_http": "http", "no_target": 'subscriptions["other"]', "subscription": 'subscriptions["new"].filter'}
-    assert "is a cycle of routes: c -> c\n" in tofu.said() + "\n"
+    assert "cycle of routes: c -> c\n" in tofu.said() + "\n"
     assert "'missing' is neither a destination nor" in warned(tofu)
     assert not await admin.get_destinations(["new", "m", "l"])
 

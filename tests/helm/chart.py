@@ -8,6 +8,8 @@ from typing import Any
 import helm_python
 import yaml
 
+from tests.golden import golden
+
 PATH = Path(__file__).resolve().parents[2] / "helm" / "spillway"
 Values = dict[str, Any]
 Object = dict[str, Any]
@@ -33,6 +35,11 @@ def render(values: Values | None = None, name: str = "queue", namespace: str = "
     rendered = loaded.render(complete(values), name=name, namespace=namespace)
     return [document for path, text in sorted(rendered.items()) if path.endswith(".yaml")
             for document in yaml.load_all(text, Loader=yaml.CSafeLoader) if document]
+
+
+def golden_refusal(error: Exception) -> str:
+    """Notes why the chart refuses values, without the place in a template, which moves with every edit, and without Helm's own words."""
+    return golden(error, hide=r"(?s)spillway/templates/\S+:\d+:\d+|^spillway:\n.*")
 
 
 def find(objects: list[Object], kind: str, name: str = "") -> Object:

@@ -11,7 +11,7 @@ import yaml
 from spillway.broker.config import load, settings
 from spillway.broker.main import restore_parser
 
-from tests.helm.chart import PATH, Object, Values, find, kinds, render
+from tests.helm.chart import PATH, Object, Values, find, golden_refusal, kinds, render
 from tests.helm.test_alerts import firing, needs_promtool, rules, target
 from tests.helm.test_chart import CASES, pods
 from tests.helm.test_tokens import scopes_by_secret
@@ -114,7 +114,7 @@ def test_a_restore_fills_the_volume_of_the_first_node_while_none_runs(tmp_path: 
 @pytest.mark.parametrize(("values", "why"), [
     ({"backup": {"enabled": True}}, "set backup.url"),
     ({"backup": {"url": "bucket/backups"}}, "backup/url"),
-    ({**RESTORE, "founders": 0}, "a restore founds a new cluster")])
+    ({**RESTORE, "founders": 0}, "founds a new cluster")])
 def test_values_that_cannot_work_are_refused(values: Values, why: str) -> None:
-    with pytest.raises(helm_python.HelmError, match=why):
+    with pytest.raises(helm_python.HelmError, match=why, check=golden_refusal):
         render(values)

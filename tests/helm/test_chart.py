@@ -25,7 +25,7 @@ from spillway.contract.http.seal_keys import new_key
 from spillway.contract.processes import PORT_STEP
 from spillway.contract.version import VERSION
 
-from tests.helm.chart import PATH, Values, chart, complete, find, kinds, render
+from tests.helm.chart import PATH, Values, chart, complete, find, golden_refusal, kinds, render
 
 ROOT = PATH.parents[1]
 utils.schema_contents = cache(utils.schema_contents)  # otherwise it reads megabytes for each object
@@ -409,7 +409,7 @@ def test_the_schema_refuses(values: Values, why: str) -> None:
 
 
 @pytest.mark.parametrize(("values", "why"), [
-    ({"replicas": 2}, "replicas is 2 and founders is 3.*set both to 1.*set founders to 0"),
+    ({"replicas": 2}, "replicas is 2.*founders is 3"),
     ({"removedNodes": ["other-3"]}, 'removedNodes has "other-3".*queue-spillway-0'),
     ({"removedNodes": ["queue-spillway-2"]}, "replicas: 3 runs it.*data-queue-spillway-2"),
     ({"tls": {"clients": {"enabled": True}}}, "tls.clients.secretName.*issuerRef"),
@@ -418,7 +418,7 @@ def test_the_schema_refuses(values: Values, why: str) -> None:
     ({"auth": {"jwt": {"jwksSecret": "a"}}}, "set auth.mode to tokens"),
     ({"config": {"peers": "a"}}, "config.peers: the chart sets it itself"),
     ({"config": {"listen": "a"}}, "config.listen: the chart sets it itself"),
-    ({"terminationGracePeriodSeconds": 60}, "with preStop.waitSeconds 60 it must be at least 80"),
+    ({"terminationGracePeriodSeconds": 60}, "preStop.waitSeconds 60 .* at least 80"),
     ({"preStop": {"waitSeconds": 1}}, "settleSeconds is more"),
     ({"metrics": {"serviceMonitor": {"enabled": True}}}, "set metrics.enabled"),
     ({"allowInsecure": False}, "tls.clients is not enabled.*tls.clients.enabled.*allowInsecure"),
@@ -429,7 +429,7 @@ def test_the_schema_refuses(values: Values, why: str) -> None:
 ])
 def test_the_templates_refuse(values: Values, why: str) -> None:
     """The templates refuse values that are valid alone but make no sense together. The error says what to change."""
-    with pytest.raises(helm_python.HelmRenderError, match=re.compile(why, re.DOTALL)):
+    with pytest.raises(helm_python.HelmRenderError, match=re.compile(why, re.DOTALL), check=golden_refusal):
         render(values)
 
 

@@ -13,7 +13,8 @@ from spillway.broker.core.access import described
 from spillway.broker.services.auth.tokens_file import TokensFile
 from spillway.broker.services.rpc.principal import digest_of
 
-from tests.helm.chart import Object, Values, find, kinds, render
+from tests.golden import golden
+from tests.helm.chart import Object, Values, find, golden_refusal, kinds, render
 from tests.helm.test_chart import CASES, SIGNED
 
 ALL = CASES["all in one step"]
@@ -80,7 +81,7 @@ def test_with_secrets_of_ones_own_each_render_is_the_same(tmp_path: Path) -> Non
 def test_what_differs_between_renders_says_so() -> None:
     """Only generated secrets differ between two renders without a cluster, and each names the value that avoids it."""
     changed = [one["metadata"]["annotations"] for one, other in zip(render(ALL), render(ALL), strict=True) if one != other]
-    assert [re.findall(r"each `helm template` makes a new one.* set ([\w.]+)", one["spillway/generated"]) for one in changed] == [
+    assert [re.findall(r"makes a new one.* set ([\w.]+)", golden(one["spillway/generated"])) for one in changed] == [
         ["auth.adminTokenSecret"], *([f"auth.tokens.{name}.secret"] for name in ("dispatcher", "hooks", "shop"))]
 
 
@@ -107,8 +108,8 @@ def test_other_scopes_restart_no_node() -> None:
     ({"auth": {"tokens": {"a": {"scopes": SCOPES}}}}, "auth.tokens.a is set and auth.mode is none"),
     (with_tokens(a={}), "auth.tokens.a allows nothing: set its scopes"),
     (with_tokens(admin={"scopes": SCOPES}), "auth.tokens.admin.*auth.adminTokenSecret"),
-    (with_tokens(dispatcher={"secret": "queue-spillway-admin-token"}), "auth.tokens.dispatcher has the same secret as the admin token"),
-    (with_tokens(a={"secret": "s", "scopes": SCOPES}, b={"secret": "s", "scopes": SCOPES}), "b has the same secret as auth.tokens.a"),
+    (with_tokens(dispatcher={"secret": "queue-spillway-admin-token"}), "auth.tokens.dispatcher .* the admin token"),
+    (with_tokens(a={"secret": "s", "scopes": SCOPES}, b={"secret": "s", "scopes": SCOPES}), "b has .* auth.tokens.a"),
     (with_tokens(A_b={"scopes": SCOPES}), "A_b"), (with_tokens(a={"token": "in the open", "scopes": SCOPES}), "token"),
     (with_tokens(a={"scopes": [{"action": "write"}]}), "action"),
     (with_tokens(a={"scopes": [{"action": "produce", "destination": "a"}]}), "destination"),
@@ -116,5 +117,5 @@ def test_other_scopes_restart_no_node() -> None:
     (with_tokens(a={"scopes": [{"action": "lease", "tenants": "acme"}]}), "tenants")])
 def test_the_chart_refuses(values: Values, why: str) -> None:
     """The chart refuses tokens that nodes would refuse, or that would allow more than was meant."""
-    with pytest.raises(helm_python.HelmError, match=why):
+    with pytest.raises(helm_python.HelmError, match=why, check=golden_refusal):
         render(values)

@@ -12,7 +12,7 @@ from spillway.web.incoming.hook_file import Hook, load_hooks
 from spillway.web.incoming.signatures import SENDERS
 from spillway.web.program import CLOSE_SECONDS, GRACE_SECONDS, parser
 
-from tests.helm.chart import Object, Values, chart, complete, find, render
+from tests.helm.chart import Object, Values, chart, complete, find, golden_refusal, render
 from tests.helm.test_chart import ALL_TLS, CASES, SECURE, SIGNED, WEB_CASES
 
 NAME = "queue-spillway-web"
@@ -172,26 +172,26 @@ def test_network_policies_let_calls_through() -> None:
 
 @pytest.mark.parametrize(("values", "why"), [
     (with_web({}, ingress=INGRESS), "web.ingress.enabled is set and auth.mode is none.*auth.mode to tokens.*port-forward"),
-    (with_web({}, service={"type": "NodePort"}), "web.service.type: NodePort is set and auth.mode is none.*auth.mode to tokens"),
-    (with_web({}, behindProxy=True), "web.behindProxy is set and auth.mode is none.*auth.mode to tokens"),
-    (with_web(ALL_TLS, tlsSecret="a"), "web.enabled is set and auth.mode is none.*client certificate.*auth.mode to tokens"),
-    (with_web({}, tokenSecret="a"), "web.tokenSecret is set and auth.mode is none.*auth.mode to tokens"),
+    (with_web({}, service={"type": "NodePort"}), "web.service.type: NodePort .*auth.mode to tokens"),
+    (with_web({}, behindProxy=True), "web.behindProxy .*auth.mode to tokens"),
+    (with_web(ALL_TLS, tlsSecret="a"), "web.enabled .*client certificate.*auth.mode to tokens"),
+    (with_web({}, tokenSecret="a"), "web.tokenSecret .*auth.mode to tokens"),
     (with_web(SECURE), "unencrypted.*web.tlsSecret.*web.ingress.*web.behindProxy"),
     (with_web(SECURE, ingress=INGRESS, tlsSecret="a"), "web.ingress has no certificate.*web.ingress.tlsSecret"),
     (with_web(SECURE, ingress={**INGRESS, "tlsSecret": "a"}, service={"type": "LoadBalancer"}), "type LoadBalancer: set web.tlsSecret"),
     (with_web(SECURE, ingress={"enabled": True}), "set web.ingress.host"),
-    ({"web": {"ingress": INGRESS}}, "web.ingress is enabled and web is not: set web.enabled"),
-    (with_web({}, httpRoute=ROUTE), "web.httpRoute.enabled is set and auth.mode is none.*auth.mode to tokens"),
+    ({"web": {"ingress": INGRESS}}, "web.ingress .*set web.enabled"),
+    (with_web({}, httpRoute=ROUTE), "web.httpRoute.enabled .*auth.mode to tokens"),
     (with_web(SECURE, httpRoute=ROUTE, tlsSecret="a"), "cannot see whether the gateway encrypts.*sectionName.*web.behindProxy"),
     (with_web(SECURE, behindProxy=True, httpRoute={"enabled": True}), "set web.httpRoute.parentRefs"),
-    ({"web": {"httpRoute": ROUTE}}, "web.httpRoute is enabled and web is not: set web.enabled"),
+    ({"web": {"httpRoute": ROUTE}}, "web.httpRoute .*set web.enabled"),
     (with_web(SECURE, behindProxy=True, tokenSecret="queue-spillway-admin-token"), "web.tokenSecret names the admin token.*take .* out"),
     (with_web({}, hooks=[SIGNED, SIGNED]), 'web.hooks has the name "pushes" twice'),
     (with_web({}, hooks=[{"name": "a", "destination": "b", "secrets": SIGNED["secrets"]}]), '"a" has secrets and no sender.*github'),
 ])
 def test_the_templates_refuse(values: Values, why: str) -> None:
     """The templates refuse unsafe and contradictory values. The error names the value and the remedy."""
-    with pytest.raises(helm_python.HelmRenderError, match=re.compile(why, re.DOTALL)):
+    with pytest.raises(helm_python.HelmRenderError, match=re.compile(why, re.DOTALL), check=golden_refusal):
         render(values)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import hmac
 import json
+import re
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -300,7 +301,7 @@ def test_probes_and_the_stop_hook_while_others_are_away(cluster: Kubelet) -> Non
     first, second, third = (pods[name] for name in cluster.replicas())
     third.container.end()
     hook = first.container.execute(first.main["lifecycle"]["preStop"]["exec"]["command"], 60)
-    assert hook.returncode == 4 and "should not be stopped now: no majority without it: the meta group" in hook.stdout, hook
+    assert hook.returncode == 4 and re.search("not be stopped.*no majority.*meta group", hook.stdout), hook
     second.container.end()
     until("without a majority it is not ready", lambda: cluster.probe(first, "readinessProbe") == "NOT_SERVING")
     assert cluster.probe(first, "livenessProbe") == cluster.probe(first, "startupProbe") == "SERVING"

@@ -1,10 +1,9 @@
 """Runs the transcripts beside this file. If you change what a shard does on purpose, write them again and read the diff:
 
-    SCENARIOS_REGENERATE=1 pytest tests/scenarios
+    pytest --rewrite-golden tests/scenarios
 """
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 import pytest
@@ -15,9 +14,9 @@ SCENARIOS = sorted(Path(__file__).parent.glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: path.stem)
-def test_scenario(path: Path) -> None:
+def test_scenario(path: Path, pytestconfig: pytest.Config) -> None:
     """The shard does exactly what the transcript says."""
-    if os.environ.get("SCENARIOS_REGENERATE"):
+    if pytestconfig.getoption("rewrite_golden"):
         transcript.regenerate(path)
     assert transcript.run(path.read_text()) == path.read_text()
 

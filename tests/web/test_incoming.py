@@ -12,6 +12,7 @@ from spillway.client import InvalidArgument
 from spillway.web.incoming.hook_file import load_hooks
 from standardwebhooks import Webhook
 
+from tests.golden import golden
 from tests.web.server import serving
 
 pytestmark = pytest.mark.xdist_group("web-incoming")
@@ -90,13 +91,13 @@ def test_the_servers_own_token_is_for_signed_webhooks_only(server, hooks):
 
 
 @pytest.mark.parametrize(("more", "said"), [
-    ('secret = "hush"', "secret: is not a field; valid fields: name,"), ('secrets = "hush"', "secrets: must be an array, not a string"),
+    ('secret = "hush"', "secret: is not a field"), ('secrets = "hush"', "secrets: must be an array"),
     ('secrets = ["env:PATH"]', r"hook\[0\].sender"), ('sender = "x"', r"hook\[0\].sender"), ('key_field = "$.id"', "key_field"),
     ('key_field = ".id"', "key_field"), ('tenant = "a\\nb"', "tenant"), ('[[hook]]\nname = "b"\ndestination = ""', "destination"),
     ('sender = "github"\nsecrets = ["hush"]', "env:VARIABLE"), ('sender = "github"\nsecrets = ["env:NOT_SET"]', "missing or empty"),
     ('sender = "standard"\nsecrets = ["env:PATH"]', "whsec_"), ('[[hook]]\nname = "a"\ndestination = "d"', "unique")])
 def test_a_wrong_file_of_hooks_is_refused(tmp_path, more, said):
     (tmp_path / "hooks.toml").write_text(f'[[hook]]\nname = "a"\ndestination = "d"\n{more}')
-    with pytest.raises(InvalidArgument, match=said) as refused:
+    with pytest.raises(InvalidArgument, match=said, check=golden) as refused:
         load_hooks(tmp_path / "hooks.toml")
     assert "hush" not in refused.value.description

@@ -18,6 +18,7 @@ from spillway.web.incoming.cors import Cors
 from spillway.web.incoming.segment_api import TYPES
 
 from demo.ports import free_ports
+from tests.golden import golden
 from tests.web.browser import CHROMIUM
 from tests.web.server import SECONDS_MAX, running, serving
 
@@ -162,7 +163,7 @@ def test_the_operator_hears_of_rejected_events(server):
         assert measured.request("/v1/b", {"batch": [None, {}, 7]}, token=key_for(server, "heard"))[0] == 200
         connection.request("GET", "/metrics")
         assert b"\nspillway_web_events_rejected_total 2\n" in connection.getresponse().read()
-    assert "2; the latest for destination 'heard', tenant 'acme': is not a JSON object" in measured.log.read_text()
+    golden(measured.log.read_text(), "2; the latest .*'heard'.*object")
 
 
 def test_a_batch_over_a_budget_is_to_be_repeated_though_it_has_an_odd_event(server):

@@ -26,6 +26,7 @@ from spillway.client import (
     verify_backup,
 )
 
+from tests.golden import golden
 from tests.integration.cluster_process import ClusterProcesses, NodeProcess
 from tests.integration.traffic import until
 
@@ -287,9 +288,9 @@ async def test_wrong_use_is_refused(cluster: Make, tmp_path: Path) -> None:
 
     assert "is not a complete backup" in await refused("restore", str(tmp_path), "--data-dir", str(tmp_path / "x"))
     assert (await spillway("backup", backup, "-a", node.address))[0] == 0
-    assert "is not empty, and a backup never overwrites anything; name a new one" in await refused("backup", backup, "-a", node.address)
+    golden(await refused("backup", backup, "-a", node.address), "is not empty.*")
     text = await refused("restore", backup, "--data-dir", str(node.data_dir))
-    assert "has the data of a node, and a restore never replaces any; name another directory" in text
+    golden(text, "has the data.*")
     assert node.running and not (tmp_path / "x").exists()
     file = tmp_path / "b" / "meta.group"
     content = bytearray(file.read_bytes())
@@ -299,4 +300,4 @@ async def test_wrong_use_is_refused(cluster: Make, tmp_path: Path) -> None:
     code, _, err = await spillway("backup", "--verify", backup)
     assert code == 1 and "meta.group is damaged" in err
     code, _, err = await spillway("serve", "--data-dir", str(tmp_path / "x"), *FLAGS)
-    assert code == 3 and "holds an unfinished restore; run `spillway restore` again" in err
+    assert code == 3 and golden(err, "holds an unfinished restore.*")

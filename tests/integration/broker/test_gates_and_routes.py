@@ -13,6 +13,7 @@ from spillway.v1.admin_service_pb2_grpc import AdminServiceStub
 from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, Credit, LeasedRun, LeaseRequest, Settlement, Subscribe
 from spillway.v1.queue_service_pb2_grpc import QueueServiceStub
 
+from tests.golden import golden
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.plain_client import CALL_SECONDS, Open, produce, record, settle
 
@@ -128,7 +129,7 @@ def test_routes_are_made_by_any_node_and_followed_by_all(channels: list[grpc.Cha
         with pytest.raises(grpc.RpcError) as refused:
             ask(channel, "CreateRoute", route=pb.Route(source="r", targets=[pb.RouteTarget(destination="a", filter="key")]))
         assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-        assert "route.targets[0].filter: gives string, and must give bool" in (refused.value.details() or "")
+        assert "route.targets[0].filter: " in golden(refused.value.details())
         with pytest.raises(grpc.RpcError) as unknown:
             ask(channel, "CreateRoute", route=pb.Route(source="r", targets=[pb.RouteTarget(destination="none")]))
         assert "route.targets[0].destination: 'none' is neither" in (unknown.value.details() or "")

@@ -13,6 +13,7 @@ import pytest
 from spillway.client import Client, InvalidArgument, NodeNotFound, NodeState, Unavailable
 
 from demo.ports import free_ports
+from tests.golden import golden
 from tests.integration.cluster_process import ClusterProcesses, NodeProcess
 from tests.integration.traffic import settled, traffic, until
 
@@ -58,7 +59,7 @@ async def test_a_cluster_grows_and_shrinks_under_load(cluster: Make) -> None:
         await ended(processes.nodes["n2"])
         processes.nodes["n2"].start()
         assert processes.nodes["n2"].wait() == 3
-        assert "node 'n2' was removed from cluster 'spillway'; its data can no longer be used" in processes.nodes["n2"].text()
+        golden(processes.nodes["n2"].text(), "node 'n2' was removed.*used")
         before = flow.received
         processes.nodes["n3"].kill()
 
@@ -138,8 +139,8 @@ async def test_a_founder_that_lost_its_disk_founds_no_second_cluster(cluster: Ma
             return not first.running
         await until("the rogue ends", ended)
         assert first.process is not None and first.process.returncode == 3
-        assert f"this node belonged to cluster 'spillway' with the identity {identity}" in first.text()
-        assert "start it with --join and an empty data_dir" in first.text()
+        assert identity in golden(first.text(), "this node belonged.*", hide=identity)
+        assert f"identity {identity}" in first.text() and "--join" in first.text()
         assert (client.topology.cluster_id, client.topology.nodes.keys()) == (identity, {"n1", "n2", "n3"})
         shutil.rmtree(first.data_dir)
         first.argv += ["--join", processes.nodes["n2"].peer_address]
@@ -231,23 +232,23 @@ async def test_what_must_not_be_is_refused_with_a_remedy(cluster: Make) -> None:
             return not node.running
         await until(f"{node.node_id} gives up", ended)
         assert node.process is not None and node.process.returncode == 2
-        assert says in node.text(), node.text()
+        golden(node.text(), says)
 
     async with Client(processes.addresses) as client:
-        with pytest.raises(InvalidArgument, match="without node 'n1' there are 2 nodes, and shards have 3 replicas; let another node join"):
+        with pytest.raises(InvalidArgument, match="without node 'n1'", check=golden):
             await client.cluster.drain("n1")
-        with pytest.raises(NodeNotFound, match="there is no node 'n9'; there are n1, n2, n3"):
+        with pytest.raises(NodeNotFound, match="no node 'n9'", check=golden):
             await client.cluster.remove("n9")
 
         twin = processes.join("n2 twin")
         twin.kill()
         twin.argv[twin.argv.index("n2 twin")] = "n2"
         twin.start()
-        await ends(twin, "a node 'n2' is running already; choose another node_id")
+        await ends(twin, "a node 'n2' is running.*?node_id")
         del processes.nodes["n2 twin"]
 
         await ends(processes.join("n4", "--cluster", "other"), "this is cluster 'spillway', not 'other'")
-        await ends(processes.join("n6", "--shards", "5"), "is 5, but 4 in this cluster, and cannot change; start the node with --shards 4")
+        await ends(processes.join("n6", "--shards", "5"), "is 5, but 4 .*?--shards 4")
 
         processes.join("n5")
 
@@ -262,7 +263,7 @@ async def test_what_must_not_be_is_refused_with_a_remedy(cluster: Make) -> None:
         left = processes.nodes["n5"]
         await ended(left)
         left.start()
-        await ends(left, "has the data of a cluster, but is not a node of this one")
+        await ends(left, "has the data .*?this one")
 
 
 def test_the_status_of_a_cluster_is_for_people_and_programs(cluster: Make) -> None:
@@ -287,7 +288,7 @@ def test_the_status_of_a_cluster_is_for_people_and_programs(cluster: Make) -> No
     assert code == 3 and "no node 'n9'" in error
     processes.nodes["n3"].kill()
     code, text, _ = spillway("status")
-    assert code == 4 and "wrong: node n3 does not answer\n  do:  start it again" in text
+    assert code == 4 and golden(text, r"wrong: node n3.*\n.*?good")
     processes.join("n4")
     deadline = time.monotonic() + 60
     while "4 nodes" not in spillway("status")[1]:

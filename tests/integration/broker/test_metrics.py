@@ -18,6 +18,7 @@ from aiohttp.test_utils import TestServer
 from spillway.client import Client, DeliveryPolicy, Destination, HttpTarget, Record
 
 from demo.ports import free_ports
+from tests.golden import golden
 from tests.integration.ingest.mock_kafka import mock_kafka
 
 Cluster = Callable[..., Any]
@@ -208,7 +209,7 @@ async def test_shards_whose_leaders_died_are_counted(cluster: Cluster) -> None:
             nodes.nodes[name].kill()
         await until(f"127.0.0.1:{port}", lambda found: found["spillway_raft_leaderless_groups"] == shards)
         explained = await client.admin.explain("d")
-        assert f"Shards without a leader, whose messages are not counted: {', '.join(map(str, range(1, shards + 1)))}" in explained.sentence
+        assert f"not counted: {', '.join(map(str, range(1, shards + 1)))}" in golden(explained.sentence, "Shards without.*?:")
 
 
 async def test_a_port_that_is_taken_is_said(cluster: Cluster) -> None:

@@ -15,6 +15,7 @@ from spillway.v1.queue_service_pb2 import OUTCOME_ACK, Settlement
 
 from demo import signals
 from demo.ports import free_ports
+from tests.golden import golden
 from tests.integration.certificates import SecureCluster
 from tests.integration.plain_client import lease, produce, record, settle
 from tests.integration.stops import stop_times
@@ -88,7 +89,7 @@ async def test_a_process_that_dies_is_started_again_without_the_others(cluster) 
     assert not any(Path(f"/proc/{pid}").exists() for pid in last.values())
     lines = [json.loads(line) for line in node.text().splitlines() if line.startswith("{")]
     assert {line.get("process") for line in lines if line["message"] == "stopped"} == {None, *"01234"}
-    assert "process n1/2 was killed by signal 9; starting it again in 0.1 s" in [line["message"] for line in lines]
+    golden("\n".join(line["message"] for line in lines), "(?m)^process n1/2 was killed.*")
 
     shutil.rmtree(node.data_dir / "process-3")
     node.start()

@@ -29,6 +29,7 @@ from spillway.client import (
 )
 from spillway.client.files.policy_defaults import filled
 
+from tests.golden import golden
 from tests.integration.cluster_process import ClusterProcesses
 
 Make = Callable[..., ClusterProcesses]
@@ -94,7 +95,7 @@ def test_the_example_of_the_page_is_applied(run: Run, tmp_path: Path) -> None:
     assert [one["changes"] for one in changed] == [[{"field": "limit.burst", "old": "100", "new": "50"}], []]
     for form in ("toml", "json"):
         code, exported, err = run("export", "-o", form)
-        assert code == 0 and "keep the file as a secret" in err
+        assert code == 0 and golden(err, "keep the file.*")
         file.write_text(exported)
         for kind in ("destination", "route"):
             assert {one["result"] for one in done(run(kind, "apply", "-f", str(file), "-o", "json"))} == {"unchanged"}
@@ -142,7 +143,7 @@ def test_a_destination_of_a_typing_error_is_removed(run: Run) -> None:
     be used again."""
     assert run("produce", "bililng", "oops")[0] == 0
     code, _, err = run("destination", "delete", "bililng", "--yes")
-    assert code == 2 and "has 1 messages and 0 dead letters; purge them first" in err
+    assert code == 2 and golden(err, "has 1 messages.*")
     assert run("purge", "bililng", "--yes")[0] == 0
     assert run("destination", "delete", "bililng", stdin="n\n")[0] == 1
     assert run("destination", "rm", "bililng", "--yes")[:2] == (0, "deleted 'bililng'\n")
@@ -212,7 +213,7 @@ def test_a_message_is_found_by_its_id(run: Run, node: str) -> None:
     assert copies() == copies("both") == ["one/acme waiting", "two/acme waiting", "two/beta waiting"]
     assert copies("*", "acme") == copies("both", "acme", "k", "--first") == copies()[:2]
     code, out, _ = run("find", "one", "--id", "evt-17")
-    assert code == 0 and out.startswith("'one', tenant 'acme', key 'k'\n  Message ") and " waits in its queue. " in out
+    assert code == 0 and out.startswith("'one', tenant 'acme', key 'k'\n  Message ") and golden(out, r" waits in .*?\. ")
     code, out, err = run("find", "--id", "evt-1")
     assert (code, out) == (3, "") and "no message has the id 'evt-1'" in err
     for wrong in (), ("one", "--id", "a", "--receipt", "1/2"), ("--receipt", "1/2"), ("one", "--receipt", "1/2", "--first"), ("--id", ""):
@@ -237,9 +238,9 @@ def test_what_became_of_a_message(run: Run, node: str) -> None:
     first, second = produced(), produced("--dedup-id", "7")
     assert fate(first)[0] == "waiting" and fate(second, "d", "acme", "k")[0] == "waiting"
     code, out, _ = run("find", "d", "acme", "--receipt", second)
-    assert code == 0 and " waits in its queue, behind 1 other. Queue d/acme/k: no consumer subscribes to the destination; 2 " in out
-    assert "\n  do:  start the program that consumes it" in out
-    assert fate(produced("--dedup-id", "7"))[1].startswith("This message was not stored, as one with its dedup_id was there before.")
+    assert code == 0 and golden(out, " waits in .* behind 1 .*?; 2 ")
+    golden(out, r"\n  do:  start.*")
+    golden(fate(produced("--dedup-id", "7"))[1], r"^This message was not stored.*?\.")
 
     with sync.Client(node) as client, client.consumer("d", name="worker-7", run_messages_max=1) as consumer:
         message = consumer.next_message(10)
@@ -270,10 +271,10 @@ def test_dead_letters_are_redriven_and_purged(run: Run, node: str) -> None:
     assert run("dead-letter", "redrive", "d")[0] == 3
     reject(node, "d", 6)
     assert len(done(run("dead-letter", "list", "d", "acme", "-o", "json"))) == 3
-    assert run("dead-letter", "redrive", "d", "acme", "k", "--dry-run")[:2] == (
-        0, "would be put back: 3 dead letters of 'd', tenant 'acme', key 'k'\n")
-    assert run("dead-letter", "redrive", "d", "acme", "--rate", "1000")[:2] == (
-        0, "put back: 3 dead letters of 'd', tenant 'acme'\n")
+    code, out, _ = run("dead-letter", "redrive", "d", "acme", "k", "--dry-run")
+    assert code == 0 and "would be put back: 3" in golden(out)
+    code, out, _ = run("dead-letter", "redrive", "d", "acme", "--rate", "1000")
+    assert code == 0 and "put back: 3" in golden(out)
     assert run("consume", "d", "-n", "3", "--idle", "10")[1] == "1\n2\n3\n"
     assert run("dead-letter", "purge", "d", "-y")[:2] == (0, "removed: 3 dead letters of 'd'\n")
 
@@ -341,9 +342,9 @@ def test_users_and_tenants_are_erased(run: Run, node: str) -> None:
         return sum(one["messages"] for one in done(run("erase", "acme", "--dry-run", "-o", "json")))
 
     send()
-    assert "would be erased: key 'ada' of tenant 'acme' (2 messages, " in run("erase", "acme", "ada", "--dry-run")[1]
+    golden(run("erase", "acme", "ada", "--dry-run")[1], r"would be erased: key 'ada'.*?\(2 messages, ")
     code, _, err = run("erase", "acme", stdin="n\n")
-    assert code == 1 and "erase the whole tenant 'acme' (3 messages, " in err
+    assert code == 1 and golden(err, r"erase the whole .*?\(3 messages, ")
     assert run("erase", "acme", "", "--yes")[0] == 2 and waiting() == 3
 
     assert "future messages are dropped" in run("erase", "acme", "ada", "eve", "--suppress", "--yes")[1]
@@ -376,8 +377,8 @@ def test_no_list_of_users_widens_to_the_tenant(run: Run, node: str, tmp_path) ->
 
     (users := tmp_path / "users").write_bytes(f"ada\r\nbob\r\n{long}\r\ntypo\r\n".encode("utf-16"))
     code, out, err = run("erase", "lists", "--key=--yes", "--key=cr\r", "--file", str(users), "--yes")
-    assert code == 0 and "erased 6 keys of tenant 'lists' (5 messages" in out and waiting() == 1
-    assert err == "spillway: warning: 1 key matched nothing in the cluster: 'typo'\n"
+    assert code == 0 and golden(out, r"erased 6 keys.*?\(5 messages") and waiting() == 1
+    assert "warning: 1 key" in golden(err)
 
     code, _, err = run("erase", "lists", "--yes")
     assert code == 0 and "--whole-tenant" in err and waiting() == 0
@@ -392,7 +393,7 @@ def test_linked_ids_are_named_and_erased_on_request(run: Run, node: str) -> None
             *[("robot", {"type": "identify", "anonymousId": f"device-{n}"}) for n in range(101)])])
 
     code, out, said = run("erase", "links", "--key=mallory", "--linked", "--yes", "-o", "json")
-    assert not code and [one["key"] for one in json.loads(out)] == ["mallory"] and "left out, as it is a userId itself: 'eve'" in said
+    assert not code and [one["key"] for one in json.loads(out)] == ["mallory"] and golden(said, "left out, .*'eve'")
     code, _, said = run("erase", "links", "--key=robot", "--linked", "--yes")
     assert code and "more than 100 ids" in said
 

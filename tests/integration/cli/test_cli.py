@@ -18,6 +18,7 @@ import pytest
 from spillway.client import Client, sync
 
 from demo.ports import free_ports
+from tests.golden import golden
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.terminal import Terminal
 
@@ -136,7 +137,8 @@ def test_a_tenant_is_shown_with_the_reason_why_it_waits(run: Run, node: str) -> 
 def test_limits_of_a_tenant_change_one_by_one(run: Run, node: str) -> None:
     """`tenant limits` changes only the limits that it is given. The tenant's other limits and the destination's policy stay."""
     assert run("destination", "apply", "d3", "--lease-seconds", "7")[0] == 0
-    assert run("tenant", "limits", "d3", "acme")[:2] == (0, "'d3', tenant 'acme': like every other tenant\n")
+    code, out, _ = run("tenant", "limits", "d3", "acme")
+    assert code == 0 and "like every other tenant" in golden(out)
     assert run("tenant", "limits", "d3", "acme", "--weight", "2")[0] == 0
     assert run("tenant", "limits", "d3", "acme", "--bytes-max", "10MiB", "--age-max", "1h")[0] == 0
     changed = done(run("tenant", "limits", "d3", "acme", "--burst", "9", "--rate", "3", "-o", "json"))["policy"]
@@ -249,8 +251,8 @@ def test_progress_is_drawn_on_a_terminal_only(node: str, tmp_path: Path) -> None
         terminal.wait_for("sending")
         assert terminal.end() == 0
     assert len(lines((tmp_path / "out").read_text())) == 20_000
-    quiet = subprocess.run([*PROGRAM, "bench", "consume", "-d", "large", "--idle", "2s", "--yes", "-a", node], capture_output=True,
-                           text=True, check=True, timeout=SECONDS_MAX)
+    quiet = subprocess.run(["env", "-u", "GRPC_VERBOSITY", *PROGRAM, "bench", "consume", "-d", "large", "--idle", "2s", "--yes", "-a",
+                            node], capture_output=True, text=True, check=True, timeout=SECONDS_MAX)
     assert quiet.stderr == "" and quiet.stdout.startswith("consume: 20,000 messages")
 
 
@@ -537,13 +539,13 @@ def test_nodes_are_drained_taken_back_and_removed(run: Run, tmp_path: Path) -> N
         assert json.loads(run("cluster", "stoppable", "n2", *at, "-o", "json")[1])["stoppable"]
         assert run("cluster", "undrain", "n2", *at)[:2] == (0, "node n2 gets replicas again\n")
         processes.nodes["n3"].kill()
-        assert run("cluster", "stoppable", "n1", *at)[:2] == (
-            4, "node n1 should not be stopped now: no majority without it: the meta group\n")
+        code, out, _ = run("cluster", "stoppable", "n1", *at)
+        assert code == 4 and "no majority" in golden(out)
         processes.nodes["n3"].start()
         assert run("cluster", "stoppable", "n1", *at, "--wait", "60s")[:2] == (0, "node n1 can be stopped\n")
         assert run("cluster", "remove", "n3", *at, stdin="n\n")[0] == 1
         code, out, err = run("cluster", "remove", "n3", "--yes", *at)
-        assert code == 0 and out == "node n3 has left the cluster; stop it\n", err
+        assert code == 0 and "n3 has left" in golden(out), err
         found = json.loads(run("cluster", "status", *at, "-o", "json")[1])
         assert [one["id"] for one in found["nodes"]] == ["n1", "n2"]
     finally:

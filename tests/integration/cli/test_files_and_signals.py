@@ -17,6 +17,7 @@ from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.admin_service_pb2_grpc import AdminServiceStub
 
 from demo.ports import free_ports
+from tests.golden import golden
 from tests.integration.cluster_process import ClusterProcesses
 
 pytestmark = pytest.mark.xdist_group("files-and-signals")  # one process runs all tests that share the nodes
@@ -88,7 +89,7 @@ def test_exports_of_many_and_of_none_are_applied(run: Run, nodes: list[str], tmp
     ("route", 'source = "dry-b"\ntargets = ["dry-b"]', "is a cycle"),
     ("route", 'source = "dry"\ntargets = ["dry-other"]', "is a destination"),
     ("destination", 'name = "dry-c"\nattempts_max = 3', "destination[0].nack_policy"),
-    ("destination", 'name = "dry-route"', "is the source of a route")])
+    ("destination", 'name = "dry-route"', "source of a route")])
 def test_a_dry_run_refuses_what_the_real_one_does(run: Run, nodes: list[str], tmp_path: Path, kind: str, text: str, says: str) -> None:
     """In the same words, at each node. A file with a wrong route changes no other route."""
     with sync.Client(nodes[0]) as client:
@@ -97,7 +98,7 @@ def test_a_dry_run_refuses_what_the_real_one_does(run: Run, nodes: list[str], tm
     good = '[[route]]\nsource = "dry-a"\ntargets = ["dry-other"]\n' if kind == "route" else ""
     (tmp_path / "f").write_text(f"{good}[[{kind}]]\n{text}")
     real = run(kind, "apply", "-f", str(tmp_path / "f"))
-    assert real[0] != 0 and says in real[2] and run("route", "show", "dry-a")[0] == 3
+    assert real[0] != 0 and says in golden(real[2]) and run("route", "show", "dry-a")[0] == 3
     for node in nodes:
         assert run(kind, "apply", "-f", str(tmp_path / "f"), "--dry-run", "-a", node) == real
 

@@ -4,6 +4,7 @@ import json
 import pytest
 from spillway.client import Endpoint, Tenant, sync
 
+from tests.golden import golden
 from tests.integration.cluster_process import ClusterProcesses
 
 pytestmark = pytest.mark.xdist_group("cli-map")
@@ -63,9 +64,7 @@ def test_secrets_are_placeholders_unless_asked_for(run, node):
 def test_each_event_gets_its_fate(run, tmp_path):
     (tmp_path / "event.json").write_text('{"n": "ü"}', encoding="utf-16")
     code, out, _ = run("map", "crm", "-f", str(tmp_path / "event.json"), "-e", '{"skip": 1}', "-e", "{}", "--response-header", "X-Wait=9")
-    assert code == 1 and '["ü",' in out and out.splitlines()[-3:] == [
-        "# outcome of event 1: throttle for 9 s (HTTP 200, throttled)", "# event 2 is not sent: mapping.filter skips it",
-        "# event 3 is not sent: mapping.body: line 1, column 7: there is no field n; use .?n if it may be missing"]
+    assert code == 1 and '["ü",' in out and golden(out, r"(?s)# outcome of event 1: throttle.*")
 
 
 def test_a_batch_and_a_response_that_takes_it_in_part(run):

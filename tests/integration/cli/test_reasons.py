@@ -11,6 +11,7 @@ import pytest
 from spillway.client import DeliveryPolicy, Destination, HttpTarget, Limit, Record, sync
 from spillway.contract.hashing import queue_key, shard_of
 
+from tests.golden import golden
 from tests.integration.cluster_process import ClusterProcesses
 
 Make = Callable[..., ClusterProcesses]
@@ -27,11 +28,15 @@ class Operator:
         self.node = node
 
     def reads(self, says: str, *command: str, code: int = 0) -> None:
-        """Repeats a command until it prints this, as nodes need a moment to learn of each other's changes."""
+        """Repeats a command until it prints this, as nodes need a moment to learn of each other's changes.
+
+        The groups of the pattern go to the golden file."""
         deadline = time.monotonic() + SECONDS_MAX
         while True:
             found = self.run(*command)
-            if found[0] == code and re.search(says, found[1], re.DOTALL):
+            if found[0] == code and (said := re.search(says, found[1], re.DOTALL)):
+                for sentence in said.groups():
+                    golden(sentence)
                 return
             assert time.monotonic() < deadline, found
             time.sleep(0.1)  # polls other processes; no outcome depends on how long it takes
@@ -57,42 +62,43 @@ def test_every_cause_is_told_with_what_helps(cluster: Make, command_line: Run, m
     too."""
     you = Operator(cluster().addresses[0], command_line, monkeypatch)
     you.send("d")
-    assert you.run("stuck", "d")[:2] == (0, "no queue of 'd' is stuck\n")
-    you.reads("it has no messages; nothing waits", "explain", "d")
+    code, out, _ = you.run("stuck", "d")
+    assert code == 0 and "no queue" in golden(out)
+    you.reads("(it has no messages.*? waits)", "explain", "d")
     you.reads("it is empty; nothing waits", "explain", "d", "acme", "k")
     you.send("d", "k")
-    you.reads(r"no consumer subscribes to the destination; 2 messages wait.*do:  start the program .* apply d --url URL", "explain", "d")
+    you.reads("(no consumer .*?; 2 messages wait).*(do:  start .*? --url URL)", "explain", "d")
     you.send("hook", "k", http=HttpTarget("https://127.0.0.1:9/"))
-    you.reads("no dispatcher delivers to its URL.*do:  start one: spillway dispatch", "explain", "hook")
-    you.reads("hook +2 messages wait, and no dispatcher delivers to its URL; start one: spillway dispatch", "check", code=1)
+    you.reads("(no dispatcher .*? URL).*(do:  start .*? dispatch)", "explain", "hook")
+    you.reads("hook +(2 messages .*? spillway dispatch)", "check", code=1)
     you.send("later", "k", delay=3600)
-    you.reads("its head .* is not to be delivered before", "explain", "later", "acme", "k")
+    you.reads("its head .* (is not .*? before)", "explain", "later", "acme", "k")
 
     you.settle("d", lambda message: message.retry(3600, "HTTP 500; oops"))
-    you.reads(r"failed 1 time \(HTTP 500; oops\) and is tried again at .*; 2 messages wait;.*"
-              "do:  retry now: spillway retry d acme k; or skip this message: spillway dead-letter add d acme k",
+    you.reads(r"(failed 1 time \(HTTP 500; oops\) .*? at) .*; 2 messages wait;.*(do:  retry .*? dead-letter add d acme k)",
               "explain", "d", "acme", "k")
-    you.reads(r"all its queues wait for the end of a backoff or a delay \(HTTP 500; oops\).*spillway stuck d", "explain", "d")
+    you.reads(r"(all its queues .*? \(HTTP 500; oops\)).*spillway stuck d", "explain", "d")
     you.reads("acme +k +2 +1 time .*failed .* ago: HTTP 500; oops", "stuck", "d")
     you.reads("last failure +d .*|HTTP 500; oops", "top", "--filter", "d", "--interval", "200ms")
-    assert you.run("retry", "d", "acme", "k")[:2] == (0, "retrying now: 1 queue of 'd', tenant 'acme', key 'k'\n")
+    code, out, _ = you.run("retry", "d", "acme", "k")
+    assert code == 0 and "retrying now: 1 queue" in golden(out)
 
     you.settle("d", lambda message: message.throttled(3600, "HTTP 429"))
-    you.reads(r"the tenant is parked until .* throttled 1 time in a row \(HTTP 429\).*spillway retry d acme", "explain", "d", "acme")
+    you.reads(r"(the tenant .*? until) .* (throttled 1 time .*? \(HTTP 429\)).*spillway retry d acme", "explain", "d", "acme")
     assert you.run("retry", "d", "acme")[0] == 0
     you.settle("d", lambda message: message.down(3600, "HTTP 503"))
-    you.reads(r"the destination is parked until .* down 1 time in a row \(HTTP 503\).*spillway retry d\n", "explain", "d")
-    you.reads(r"d +it is parked for another .*, and 2 messages wait; last failure: down .* ago: HTTP 503", "check", "--filter", "d", code=1)
+    you.reads(r"(the destination .*? until) .* (down 1 time .*? \(HTTP 503\)).*spillway retry d\n", "explain", "d")
+    you.reads(r"d +(it is parked \D+).*, (and 2 .*?: down) .* ago: HTTP 503", "check", "--filter", "d", code=1)
     you.reads("failures .*down .* ago: HTTP 503", "gates", "d")
     assert "opened 1 gate" in you.run("retry", "d")[1]
-    assert you.run("dead-letter", "add", "d", "acme", "k", "--reason", "poison")[:2] == (
-        0, "dead-lettered: 1 message of 'd', tenant 'acme', key 'k'\n")
+    code, out, _ = you.run("dead-letter", "add", "d", "acme", "k", "--reason", "poison")
+    assert code == 0 and "dead-lettered: 1 message" in golden(out)
     you.reads("poison: HTTP 503", "dead-letter", "list", "d")
 
     assert you.run("park", "d", "--for", "1h", "--reason", "their; maintenance")[0] == 0
-    you.reads(r"parked by an operator until .* \(their; maintenance\); 1 message waits;.*spillway unpark d", "explain", "d")
+    you.reads(r"(parked by \D+).* \(their; maintenance\); 1 message waits;.*spillway unpark d", "explain", "d")
     assert you.run("pause", "d", "--reason", "a; b")[0] == 0
-    you.reads(r"paused by an operator \(a; b\); 1 message waits;.*spillway resume d", "explain", "d")
+    you.reads(r"(paused by .*? \(a; b\); 1 message waits);.*spillway resume d", "explain", "d")
 
 
 def test_what_consumers_and_limits_hold_up_is_told(cluster: Make, command_line: Run, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -107,14 +113,12 @@ def test_what_consumers_and_limits_hold_up_is_told(cluster: Make, command_line: 
             assert message is not None
             other = "b" if message.key == "a" else "a"
             if name == "d":
-                you.reads("its head is leased by 'work; er' until .*; 2 messages wait", "explain", name, "acme", message.key)
-                you.reads("its 1 consumer is busy: no credit is left.*do:  start more consumers", "explain", name, "acme", other)
+                you.reads("(its head .*? 'work; er' until) .*; 2 messages wait", "explain", name, "acme", message.key)
+                you.reads("(its 1 consumer .*? left).*(do:  start .*?consumers)", "explain", name, "acme", other)
             elif name == "few":
-                you.reads(r"the destination has reached its concurrency limit \(1 lease\).*"
-                          "do:  see its limits: spillway destination show few",
-                          "explain", name, "acme", other)
+                you.reads(r"(the destination .*? \(1 lease\)).*(do:  see .*? show few)", "explain", name, "acme", other)
             else:
-                you.reads("the rate limit of the destination is used up until", "explain", name, "acme", other)
+                you.reads("(the rate limit .*? until)", "explain", name, "acme", other)
 
 
 def test_a_full_disk_is_critical_and_stands_wherever_operators_look(cluster: Make, command_line: Run, monkeypatch: pytest.MonkeyPatch,
@@ -122,7 +126,7 @@ def test_a_full_disk_is_critical_and_stands_wherever_operators_look(cluster: Mak
     """A node with a full disk refuses every message. `check` calls that critical, and `cluster status` and `explain` report it, too."""
     wanted = shutil.disk_usage(tmp_path).free * 2
     you = Operator(cluster(flags=["--disk-free-bytes-min", str(wanted)]).addresses[0], command_line, monkeypatch)
-    says = "the disk of node n1 is full: .*; it refuses all new messages"
+    says = "(the disk .*? full): .*; (it refuses .*? messages)"
     assert you.run("destination", "apply", "d")[0] == 0
     you.reads(f"critical.*{says}; free some space", "check", code=2)
     you.reads(f"wrong: {says}.*do:  free some space", "cluster", "status", code=4)
@@ -135,8 +139,8 @@ def test_streams_that_run_out_are_critical(cluster: Make, command_line: Run, mon
     you = Operator(cluster(flags=["--streams-max", "1"]).addresses[0], command_line, monkeypatch)
     assert you.run("destination", "apply", "d")[0] == 0
     with sync.Client(you.node) as client, client.consumer("d"):
-        says = "node n1 has 1 open streams, its limit: it refuses new producers and consumers"
-        you.reads(f"{says}; close clients that are not needed", "check", code=2)
+        says = "(node n1 has 1 open .*? consumers)"
+        you.reads(f"{says}; (close .*? needed)", "check", code=2)
         you.reads(f"also: {says}", "explain", "d")
 
 
@@ -147,8 +151,7 @@ def test_shards_without_a_majority_are_told(cluster: Make, command_line: Run, mo
     you.send("d", "k")
     for name in ("n2", "n3"):
         processes.nodes[name].kill()
-    you.reads("has no leader, as a majority of its replicas is not up; its messages are safe and wait.*do:  see which nodes to start",
-              "explain", "d", "acme", "k")
+    you.reads("(has no leader, .*? and wait).*(do:  see .*? start)", "explain", "d", "acme", "k")
     you.reads("critical.*has no leader", "check", code=2)
 
 

@@ -10,6 +10,7 @@ from spillway.client.files.policy_file import load_destinations
 from spillway.contract.http.fields import FIELDS, KEY, PEM, SECRETS, has_secrets, secrets_in
 from spillway.dispatcher.ports import Target
 
+from tests.golden import golden
 from tests.integration.cluster_process import ClusterProcesses
 from tests.marked_secrets import ALL_MARKED, MARKED, MARKER
 
@@ -79,7 +80,7 @@ def test_commands_and_the_audit_log_hide_secrets(node, run, written, name, http,
         printed = run(*words)
         assert MARKER not in (printed.replace(MARKED["url"], "") if words[-1] == "json" else printed), words
     assert MARKER in run("destination", "show", name, "--secrets") and MARKER in run("tenant", "export", name)
-    assert "keep the file as a secret" in run("export", name)
+    golden(run("export", name), "keep the file.*")
 
     with sync.Client(node.address) as client:
         assert MARKER not in repr((client.admin.get_destination(name), client.admin.get_tenant(name, "acme")))
@@ -122,6 +123,6 @@ def test_a_key_in_the_place_of_references_is_not_repeated(written):
 def test_what_was_shown_without_secrets_cannot_replace_them(run, written, tmp_path):
     run("destination", "apply", "-f", written("shown", WITH_PASSWORD))
     (path := tmp_path / "shown.json").write_text(run("destination", "show", "shown", "-o", "json"))
-    assert "http.url: has … in place of a secret" in run("destination", "apply", "-f", path, code=2)
+    golden(run("destination", "apply", "-f", path, code=2), "http.url: has ….*")
     path.write_text(run("destination", "show", "shown", "--secrets", "-o", "json"))
     assert "unchanged" in run("destination", "apply", "-f", path)

@@ -14,6 +14,8 @@ from typing import Any
 
 from spillway.client import DeliveryPolicy, Destination, NackPolicy, Record, sync
 
+from tests.golden import golden
+
 PROGRAM = [sys.executable, "-m", "spillway.cli.main", "produce"]
 
 
@@ -47,9 +49,9 @@ def test_an_import_that_fails_says_how_to_go_on(cluster: Callable[..., Any], tmp
         file.write_text("\n".join([*lines[:1700], wrong, *lines[1701:]]))
         failed = subprocess.run([*PROGRAM, "import", "-a", address, "--json", "-f", str(file)], capture_output=True, text=True, timeout=60,
                                 check=False)
-        said = re.fullmatch(rf"spillway: line 1701: {field}.*\. (\d+) messages are stored: lines 1 to (\d+)\. Fix this, then send the "
-                            r"rest: tail -n \+(\d+) FILE\n", failed.stderr)
+        said = re.fullmatch(rf"spillway: line 1701: {field}.*\. (\d+) messages .* 1 to (\d+)\..* tail -n \+(\d+) FILE\n", failed.stderr)
         assert failed.returncode == 1 and said is not None, failed
+        golden(failed.stderr[said.start(1):], hide=r"\d+")
         stored, upto, rest = map(int, said.groups())
         assert 0 < stored == upto == rest - 1 < 1700
         subprocess.run([*PROGRAM, "import", "-a", address, "--json"], input="\n".join(lines[upto:]).encode(), timeout=60, check=True)

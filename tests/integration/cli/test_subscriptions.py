@@ -34,6 +34,7 @@ from spillway.dispatcher.dispatcher import Dispatcher
 from spillway.v1.admin_service_pb2 import GetRouteRequest
 from spillway.v1.admin_service_pb2_grpc import AdminServiceStub
 
+from tests.golden import golden
 from tests.integration.doc_page import ROOT, blocks
 from tests.integration.http_receiver import SECONDS_MAX, Receiver
 from tests.web.server import running, until
@@ -289,7 +290,7 @@ def test_mappings_and_values_come_by_file_and_command_and_survive_exports(spillw
     file = f"name = 'mapped'\nhttp.url = 'https://tool.example/'\nhttp.values.region = 'eu'\nhttp.mapping.body = '''\n{body}'''"
     for words in ((), ("--dry-run",)):
         refused = spillway("destination", "apply", *words, file=file.replace("values.key", "key"), code=2)
-        assert "file: http.mapping.body: line 2, column 9: there is no variable" in refused
+        golden(refused, "file: http.mapping.body: line 2, column 9: .*")
     spillway("destination", "apply", file=file)
     exported = spillway("export", "mapped").partition("1 destination with secrets")[0]
     assert 'body = """\n{\n' in exported and "unchanged" in spillway("destination", "apply", file=exported)

@@ -18,6 +18,7 @@ from spillway.contract.http.seal_keys import PrivateKeys, PublicKey
 from spillway.contract.http.sealed import Owner
 from standardwebhooks import Webhook, WebhookVerificationError
 
+from tests.golden import golden
 from tests.integration.traffic import until
 from tests.marked_secrets import MARKED, MARKER
 from tests.upgrade.processes import SPILLWAY
@@ -159,7 +160,7 @@ async def test_deliveries_go_on_from_clear_secrets_through_two_keys(cluster, com
             assert "n2 has none" in (await site.run("secret", "reseal", site.keys, code=2))[1]
             await site.restart(first, "n2")
             assert f"{CUSTOMERS + 6} secrets still in clear" in (await site.run("secret", "reseal", site.keys, "--dry-run"))[0]
-            assert f"all secrets are sealed with key {first_id}" in (await site.run("secret", "reseal", site.keys))[0]
+            golden((await site.run("secret", "reseal", site.keys))[0], f"all secrets .* key {first_id}", hide=first_id)
             await check_deliveries(site, client)
             stale = await client.admin.get_tenant("hooks", "acme")
 
@@ -181,7 +182,8 @@ async def test_deliveries_go_on_from_clear_secrets_through_two_keys(cluster, com
                 except Conflict:
                     pass
             said, warned = await resealing
-            assert f"key {first_id} opens no stored secret" in said and "tenant 'damaged': http.headers has sealed text that is" in warned
+            golden(said, f"key {first_id} opens no.*?secret", hide=first_id)
+            golden(warned, "tenant 'damaged': http.headers has sealed.*? is")
             with pytest.raises(InvalidArgument, match=first_id):
                 await client.admin.update_tenants("hooks", [stale])
             await check_deliveries(site, client)  # this dispatcher began with the first key alone

@@ -14,6 +14,7 @@ from spillway.dispatcher.broker import ClientBroker
 from spillway.dispatcher.dispatcher import Dispatcher
 
 from demo.ports import free_ports
+from tests.golden import golden
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.doc_page import ROOT
 from tests.integration.doc_page import blocks as blocks_of
@@ -167,7 +168,7 @@ async def test_a_customer_breaks_its_endpoint_mends_it_and_asks_for_a_replay(nod
     assert "thanks" in await asyncio.to_thread(spillway, *["attempts", name, "good"])
     assert "good" in await asyncio.to_thread(spillway, *["attempts", name])
     said = await asyncio.to_thread(spillway, *["replay", name, "--id evt-1 --since 1h --dry-run"])
-    assert "1 message would be queued again; kept messages reach back to 20" in said
+    golden(said, "1 message would be.* to 20")
     killed = nodes.leader(passed.shard)
     killed.kill()
     replayed = await admin.replay(name, "broken")

@@ -26,6 +26,7 @@ from spillway.ingest.kafka_settings import KafkaSettings
 from spillway.ingest.records import Place, Rules
 from spillway.ingest.sender import Sender
 
+from tests.golden import golden
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.ingest.mock_kafka import MockKafka, mock_kafka
 
@@ -250,7 +251,7 @@ async def test_a_batch_that_was_cut_off_is_stored_once_or_named(client: Client, 
     await program.until(all_repeated)
     await program.stop()
     assert await has(client, "once", enqueued_total=10)()
-    assert re.findall(r"offsets .* may be stored twice", program.log.read_text()) == ["offsets 1 to 4 of t/1 may be stored twice"]
+    assert re.findall(r"offsets (.*) may be stored twice", program.log.read_text()) == ["1 to 4 of t/1"]
 
 
 def test_a_batch_is_handed_out_only_after_kafka_has_noted_it(kafka: MockKafka, program: Program) -> None:
@@ -281,7 +282,7 @@ def test_it_is_ready_only_with_all_its_topics(kafka, program):
     try:
         while not reader.read().records:
             pass
-        assert reader.problem == "cannot read late: Broker: Unknown topic or partition"
+        assert "cannot read late" in golden(reader.problem)
         kafka.producer.produce("late", b"x", partition=0)
         kafka.producer.flush()
         while reader.problem:
@@ -342,11 +343,11 @@ def test_a_record_is_gone_with_its_topic_or_partition(kafka: MockKafka) -> None:
 
 async def test_destinations_are_checked_first(client: Client) -> None:
     """A missing target and an overflow that could lose records are refused. A route has the longest dedup window of its targets."""
-    with pytest.raises(DestinationNotFound, match="--to: there is no destination or route 'typo'"):
+    with pytest.raises(DestinationNotFound, match=r"--to: .* 'typo'", check=golden):
         await prepare(client.admin, "typo", "kafka.g.typo")
     await client.admin.create_destination(Destination("lossy", DeliveryPolicy(ordered=False, ttl=60, dedup_window=7200,
                                                                               tenant_retention=Retention(bytes_max=1000))))
-    with pytest.raises(InvalidArgument, match="remove ordered = false, ttl, tenant_retention from it"):
+    with pytest.raises(InvalidArgument, match="remove ordered = false, ttl, tenant_retention", check=golden):
         await prepare(client.admin, "lossy", "lossy")
     await client.admin.create_destination("plain")
     await client.admin.create_route(Route("inner", (RouteTarget("lossy"),)))

@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from contextlib import ExitStack, contextmanager
@@ -14,6 +15,7 @@ from spillway.cli import main
 from spillway.client.files.recipes import recipe, recipes
 
 from demo.ports import free_ports
+from tests.golden import golden
 from tests.integration.dispatcher.aws_server import aws_server
 from tests.integration.recipes import real_servers, stand_ins
 from tests.integration.recipes.events import EVENTS, MARKS, MILLISECONDS, ORDER_ID, track
@@ -268,7 +270,7 @@ def test_recipes_are_listed_and_printed(command_line):
 
 
 @pytest.mark.parametrize(("arguments", "said"), [
-    ("--recipe slack --set token=s3cret", "needs --set channel=… (the id of a channel that the bot is in); --set event_names=…"),
+    ("--recipe slack --set token=s3cret", "needs --set channel=…"),
     ("--recipe elasticsearch --set index=a --set authorization=s3cret", "needs --set url="),
     ("-f {printed}", "needs --set token=…"),
     ("--recipe amplitude --set api_key=a --set s3cret==", "amplitude.toml takes only api_key"),
@@ -279,4 +281,4 @@ def test_recipes_are_listed_and_printed(command_line):
 def test_a_wrong_command_says_what_it_needs(world, command_line, arguments, said):
     printed = [one.format(printed=recipe("slack").path) for one in arguments.split()]
     code, _, error = command_line("destination", "apply", *printed, "-a", world.server.nodes.addresses[0])
-    assert code and said in " ".join(error.split()) and "s3cret" not in error
+    assert code and golden(" ".join(error.split()), f"{re.escape(said)}.*") and "s3cret" not in error

@@ -9,6 +9,7 @@ from spillway.client import BackupError, InvalidArgument, Unavailable, verify_ba
 from spillway.client.admin import cluster
 from spillway.system.stores import open_store
 
+from tests.golden import golden
 from tests.integration.s3_server import failing_s3
 from tests.unit.client.serving import serving
 
@@ -42,7 +43,7 @@ async def test_nothing_is_overwritten(backup):
     before = verify_backup(backup)
     async with serving() as (_, client):
         for url in (backup, backup.removesuffix("/1")):
-            with pytest.raises(InvalidArgument, match=f"{url} is not empty, and a backup never overwrites anything"):
+            with pytest.raises(InvalidArgument, match=f"{url} is not empty", check=lambda error: golden(error, hide=r"bucket-\d+")):
                 await client.cluster.back_up(url)
         await client.cluster.back_up(backup.removesuffix("s/1"))
     assert verify_backup(backup) == before
@@ -55,7 +56,7 @@ async def test_a_backup_that_broke_off_has_no_manifest(s3, monkeypatch):
         with pytest.raises(Unavailable):
             await client.cluster.back_up(url, on_progress=lambda done: setattr(fake.nodes["n1"], "break_backups", done.groups_done))
     assert list(await open_store(url).list("")) == ["shard-0001.group"]
-    with pytest.raises(BackupError, match=f"^{url} is not a complete backup: it has no backup.json"):
+    with pytest.raises(BackupError, match=f"^{url} .* no backup.json", check=lambda error: golden(error, hide=r"bucket-\d+")):
         verify_backup(url)
 
 
@@ -73,10 +74,10 @@ async def test_a_store_that_refuses_is_not_taken_for_a_bad_backup(s3, monkeypatc
     with failing_s3(403, "AccessDenied") as endpoint:
         monkeypatch.setenv("AWS_ENDPOINT_URL", endpoint)
         async with serving() as (_, client):
-            with pytest.raises(BackupError, match=r"^s3://b/1 cannot be listed: the login was refused"):
+            with pytest.raises(BackupError, match=r"^s3://b/1 cannot be listed", check=golden):
                 await client.cluster.back_up("s3://b/1")
         assert main.restore(["s3://b/1", "--data-dir", str(tmp_path / "new")]) == 2
-    assert capsys.readouterr().err.startswith("spillway restore: s3://b/1/backup.json cannot be read: the login was refused")
+    assert golden(capsys.readouterr().err).startswith("spillway restore: s3://b/1/backup.json cannot be read")
     assert not (tmp_path / "new").exists()
 
 

@@ -9,6 +9,7 @@ import pytest
 from spillway.client import BackupError, verify_backup
 from spillway.system.stores import Cold, Interrupted, StoreError, bucket, clouds, open_store
 
+from tests.golden import golden
 from tests.integration.s3_server import strict_s3
 from tests.unit.client.serving import serving
 
@@ -138,5 +139,5 @@ async def test_a_reason_names_its_cause(rule, status, error, reason):
 async def test_a_cold_backup_is_not_called_damaged(rule):
     url = rule(lambda request: request.command == "GET" and request.path.endswith(".group") and (403, "<Code>InvalidObjectState</Code>"))
     await back_up(url)
-    with pytest.raises(BackupError, match=r"\.group cannot be read: it is in a cold storage class"):
+    with pytest.raises(BackupError, match=r"\.group .* cold storage class", check=lambda error: golden(error, hide=r"bucket-\d+")):
         verify_backup(url)

@@ -13,6 +13,7 @@ import pytest
 from spillway.system.stores import Bucket, Missing, Store, StoreError, bucket, clouds, open_store
 from spillway.system.stores.directory import ABANDONED_SECONDS, UNFINISHED
 
+from tests.golden import golden
 from tests.integration.s3_server import SECRET, failing_s3
 
 pytestmark = pytest.mark.xdist_group("s3")
@@ -77,7 +78,7 @@ async def test_listings_are_sorted_and_stay_in_their_folder(store):
 async def test_no_path_leaves_the_store(store):
     for path in ("../a", "a/../../b", "/a", "a//b", "a/.", "a\0"):
         for call in (store.get, store.list, store.folders, store.delete, lambda path: store.put(path, b"")):
-            with pytest.raises(ValueError, match="is not a path in a store"):
+            with pytest.raises(ValueError, match="not a path", check=golden):
                 await call(path)
 
 
@@ -129,7 +130,7 @@ async def test_a_full_disk_keeps_the_old_object_and_nothing_else(tmp_path, monke
     store = open_store(str(tmp_path))
     await store.put("a", b"old")
     monkeypatch.setattr(os, "fsync", full)
-    with pytest.raises(StoreError, match=f"^{tmp_path}/a cannot be written: the disk is full$"):
+    with pytest.raises(StoreError, match=f"^{tmp_path}/a .* disk is full$", check=golden):
         await store.put("a", b"new")
     assert await store.get("a") == b"old" and [path.name for path in tmp_path.rglob("*") if path.is_file()] == ["a"]
 
@@ -164,19 +165,21 @@ async def test_a_missing_bucket_is_not_a_missing_object(s3):
 
 
 @pytest.mark.parametrize(("status", "code", "reason"), [
-    (403, "SignatureDoesNotMatch", "the login was refused, or lacks the permission (HTTP 403, SignatureDoesNotMatch)"),
-    (400, "ExpiredToken", "the login was refused, or lacks the permission (HTTP 400, ExpiredToken)"),
+    (403, "SignatureDoesNotMatch", "(HTTP 403, SignatureDoesNotMatch)"),
+    (400, "ExpiredToken", "(HTTP 400, ExpiredToken)"),
     (507, "XMinioStorageFull", "the store is full (HTTP 507, XMinioStorageFull)"),
-    (301, "PermanentRedirect", "the bucket is in another region; set AWS_REGION"),
+    (301, "PermanentRedirect", "set AWS_REGION"),
     (503, "SlowDown", "the store failed (HTTP 503, SlowDown)"),
-    (None, "", "the store is too slow: the request timed out")])
+    (None, "", "timed out")])
 async def test_a_server_that_fails_is_explained(s3, monkeypatch, status, code, reason):
     monkeypatch.setattr(clouds, "RETRY_SECONDS", 0.03)
     if status is None:
         monkeypatch.setattr(clouds, "REQUEST_SECONDS", 0.2)
     with failing_s3(status, code) as endpoint:
         monkeypatch.setenv("AWS_ENDPOINT_URL", endpoint)
-        assert await reasons(open_store("s3://bucket")) == ({reason} if status else {reason, OF_AN_UPLOAD})
+        said = await reasons(open_store("s3://bucket"))
+        (told,) = said - {OF_AN_UPLOAD}
+        assert reason in golden(told) and (OF_AN_UPLOAD in said) == (not status)
 
 
 async def test_a_server_that_is_away_is_explained(s3, monkeypatch):

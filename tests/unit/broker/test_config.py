@@ -11,6 +11,8 @@ from spillway.broker.config import NodeConfig, is_loopback, load, members_of, me
 from spillway.broker.errors import ConfigError
 from spillway.broker.main import EXIT_CONFIG, serve, show_config
 
+from tests.golden import golden
+
 PEERS = "n1=127.0.0.1:7001/127.0.0.1:7002,n2=[::1]:7003/host:7004"
 # This table has another value than the default for every setting, as text for flags and variables.
 OTHER = {
@@ -139,19 +141,18 @@ EVERYWHERE = ["--listen=0.0.0.0:7070", "--peer-listen=[::]:7071"]
 
 
 @pytest.mark.parametrize(("flags", "says"), [
-    (TLS[:1], "tls_key is missing; tls_cert and tls_key must be set together"), (TLS[1:], "tls_cert is missing"),
+    (TLS[:1], "tls_key is missing"), (TLS[1:], "tls_cert is missing"),
     (PEER_TLS[:2], "peer_tls_ca is missing"), (PEER_TLS[1:], "peer_tls_cert is missing"),
     (["--tls-client-ca=/a"], "tls_client_ca is set without tls_cert"),
-    (["--auth=password"], "auth is 'password'; it must be 'none' or 'tokens'"),
-    (["--tokens-file=/t"], "tokens_file is set, but auth is 'none'"),
-    (["--admin-token-file=/t"], "admin_token_file is set, but auth is 'none'"), (JWT, "jwt_jwks_file is set, but auth is 'none'"),
+    (["--auth=password"], "auth is 'password'"),
+    (["--tokens-file=/t"], "tokens_file is set"),
+    (["--admin-token-file=/t"], "admin_token_file is set"), (JWT, "jwt_jwks_file is set"),
     ([*JWT[:2], "--auth=tokens"], "jwt_audience is missing"), (["--jwt-issuer=i"], "jwt_jwks_file is missing"),
-    ([*PEER_TLS, "--node-id=n\u00e9"], "a certificate can only name it if it is ASCII"),
-    (EVERYWHERE[:1], "flag --listen: listen is 0.0.0.0:7070, which other machines can reach, without TLS: set tls_cert and tls_key, "
-                     "listen on"),
-    ([EVERYWHERE[0], *TLS], "flag --listen: listen is 0.0.0.0:7070, which other machines can reach, without authentication: set "),
+    ([*PEER_TLS, "--node-id=n\u00e9"], "if it is ASCII"),
+    (EVERYWHERE[:1], "without TLS: set tls_cert"),
+    ([EVERYWHERE[0], *TLS], "without authentication"),
     ([EVERYWHERE[0], "--auth=tokens"], "without TLS"), (EVERYWHERE[1:], "flag --peer-listen: peer_listen is [::]:7071, which other"),
-    ([*EVERYWHERE, *TLS, "--auth=tokens"], "peer_listen is [::]:7071, which other machines can reach, without TLS: set peer_tls_cert"),
+    ([*EVERYWHERE, *TLS, "--auth=tokens"], "without TLS: set peer_tls_cert"),
     (["--listen=host.example:7070"], "without TLS"),
     ([EVERYWHERE[0], *TLS, "--auth=tokens"], None), ([EVERYWHERE[0], *TLS, "--tls-client-ca=/a"], None),
     ([*EVERYWHERE, *TLS, *PEER_TLS, "--auth=tokens", *JWT, "--admin-token-file=/t"], None), ([*EVERYWHERE, "--allow-insecure"], None),
@@ -161,14 +162,14 @@ def test_a_node_protects_itself_or_stays_at_home(flags: list[str], says: str | N
     if says is None:
         load(flags, {})
     else:
-        assert says in wrong(flags)
+        assert says in golden(wrong(flags))
 
 
 @pytest.mark.parametrize(("flags", "says"), [
-    (["--join=a:1", "--peer-listen=0.0.0.0:7071"], "flag --peer-listen: peer_listen has 0.0.0.0:7071, which other nodes cannot reach"),
-    (["--join=a:1", "--listen=[::]:7070"], "flag --listen: listen has [::]:7070, which other nodes cannot reach; set advertise"),
+    (["--join=a:1", "--peer-listen=0.0.0.0:7071"], "flag --peer-listen: peer_listen has 0.0.0.0:7071"),
+    (["--join=a:1", "--listen=[::]:7070"], "flag --listen: listen has [::]:7070"),
     (["--join=a:1", "--listen=127.0.0.1:0"], "flag --listen: listen has 127.0.0.1:0, which"),
-    (["--advertise=0.0.0.0:1/b:2"], "flag --advertise: advertise has 0.0.0.0:1, which other nodes cannot reach"),
+    (["--advertise=0.0.0.0:1/b:2"], "flag --advertise: advertise has 0.0.0.0:1"),
     (["--join=a:1", "--peer-listen=0.0.0.0:7071", "--listen=0.0.0.0:7070", "--advertise=a:1/b:2", "--allow-insecure"], None),
     (["--listen=0.0.0.0:7070", "--allow-insecure"], None)])
 def test_a_node_that_joins_says_where_it_is(flags: list[str], says: str | None) -> None:
@@ -176,13 +177,13 @@ def test_a_node_that_joins_says_where_it_is(flags: list[str], says: str | None) 
     if says is None:
         load(flags, {})
     else:
-        assert wrong(flags).startswith(says)
+        assert golden(wrong(flags)).startswith(says)
 
 
 def test_a_cluster_is_founded_with_as_many_nodes_as_it_may_have() -> None:
     """A cluster can be founded with up to 128 nodes. Seven of them found the meta group, which then takes in the others."""
     peers = [f"n{n:03}=p:{n}/c:{n}" for n in range(1, 130)]
-    assert wrong(["--node-id=n001", f"--peers={','.join(peers)}"]) == "flag --peers: peers names 129 nodes; a cluster has up to 128"
+    assert "flag --peers: " in golden(wrong(["--node-id=n001", f"--peers={','.join(peers)}"]))
     configs = [load([f"--node-id=n{n:03}", f"--peers={','.join(peers[:128])}"], {}) for n in (1, 7, 8, 128)]
     seven = [f"n{n:03}" for n in range(1, 8)]
     assert [meta_founders(config) for config in configs] == [seven, seven, [], []]
@@ -198,14 +199,13 @@ def test_a_wrong_value_that_is_overridden_by_a_right_one_is_still_refused() -> N
 @pytest.mark.parametrize("text", ["maybe", "2", ""])
 def test_a_switch_is_true_or_false(text: str) -> None:
     """A switch can be set to true, false, yes, no, 1 or 0. The error for anything else says so."""
-    assert wrong(env={"SPILLWAY_AUTO_CREATE": text}) == (
-        f"environment variable SPILLWAY_AUTO_CREATE: auto_create is {text!r}; it must be true or false")
+    assert f"SPILLWAY_AUTO_CREATE: auto_create is {text!r}" in golden(wrong(env={"SPILLWAY_AUTO_CREATE": text}))
     for word, value in (("TRUE", True), ("yes", True), ("1", True), ("No", False), ("0", False)):
         assert load([], {"SPILLWAY_AUTO_CREATE": word}).auto_create is value
 
 
 @pytest.mark.parametrize(("line", "says"), [
-    ("shard = 4", "unknown setting 'shard'; valid names: admin_token_file, admission, advertise,"),
+    ("shard = 4", "unknown setting 'shard'"),
     ("[node]\nshards = 4", "unknown setting 'node'"),
     ("shards = '4x'", "shards is '4x'"), ("shards = true", "shards is True"), ("node_id = 4", "node_id is 4"),
     ("peers = [1]", "peers is [1]")])
@@ -214,19 +214,19 @@ def test_a_file_with_a_wrong_line_is_named_with_it(line: str, says: str, tmp_pat
     file = tmp_path / "node.toml"
     file.write_text(line)
     said = wrong(["--config", str(file)])
-    assert said.startswith(f"file {file}: ") and says in said
+    assert said.startswith(f"file {file}: ") and says in golden(said, hide="(?<=admission, advertise,).*")
 
 
 @pytest.mark.parametrize(("content", "says"), [
-    (None, " cannot be read: No such file"), (b"shards = ", ": it is not TOML: Invalid value"),
+    (None, " cannot be read"), (b"shards = ", ": it is not TOML: Invalid value"),
     (b"\xff", ": line 1: it is not UTF-8")])
 def test_a_file_that_cannot_be_read_names_who_asked_for_it(content: bytes | None, says: str, tmp_path: Path) -> None:
     """If the file cannot be read, the error names the file, and the flag or variable that asked for it."""
     file = tmp_path / "node.toml"
     if content is not None:
         file.write_bytes(content)
-    assert wrong(["--config", str(file)]).startswith(f"flag --config: {file}{says}")
-    assert wrong(env={"SPILLWAY_CONFIG": str(file)}).startswith(f"environment variable SPILLWAY_CONFIG: {file}{says}")
+    assert golden(wrong(["--config", str(file)])).startswith(f"flag --config: {file}{says}")
+    assert golden(wrong(env={"SPILLWAY_CONFIG": str(file)})).startswith(f"environment variable SPILLWAY_CONFIG: {file}{says}")
 
 
 def test_members_are_what_peers_name() -> None:
@@ -270,15 +270,15 @@ def test_a_wrong_setting_is_one_line_and_an_exit_code_of_its_own(
     assert command(["--shards", "0"]) == EXIT_CONFIG == 2
     printed = capsys.readouterr()
     assert not printed.out
-    assert printed.err == f"spillway {name}: flag --shards: shards is 0; it must be 1 to 1024\n"
+    assert f"spillway {name}: flag --shards: " in golden(printed.err)
 
 
 @pytest.mark.parametrize(("argv", "says"), [
-    (["--node-id", "n1", "--peers", PEERS, "--join", "a:1"], "join and peers are both set"),
-    (["--node-id", "n1", "--peers", PEERS, "--advertise", "a:1/b:2"], "advertise and peers are both set")])
+    (["--node-id", "n1", "--peers", PEERS, "--join", "a:1"], "join and peers"),
+    (["--node-id", "n1", "--peers", PEERS, "--advertise", "a:1/b:2"], "advertise and peers")])
 def test_a_node_is_founded_or_joins(argv: list[str], says: str) -> None:
     """Settings for founding a cluster and for joining one cannot be combined."""
-    assert says in wrong(argv)
+    assert says in golden(wrong(argv))
 
 
 def test_a_node_that_joins_knows_itself_only() -> None:

@@ -20,6 +20,8 @@ from spillway.cluster.raft.journal import JournalStore
 from spillway.cluster.state_store import StateStore
 from spillway.contract.processes import Process
 
+from tests.golden import golden
+
 SHARDS = 3
 
 
@@ -143,17 +145,17 @@ def test_other_users_cannot_enter_a_data_directory(tmp_path: Path, before, files
 @pytest.mark.parametrize("value", ["0", "65", "-1", "1.5", "all", ""])
 def test_a_wrong_number_of_processes_is_refused(value: str) -> None:
     """The error says what is allowed."""
-    with pytest.raises(ConfigError, match=r"flag --processes: processes is .*; it must be 1 to 64, or auto"):
+    with pytest.raises(ConfigError, match="flag --processes: ", check=golden):
         load([f"--processes={value}"], {})
 
 
 @pytest.mark.parametrize(("settings", "says"), [
-    ({"peer_listen": "127.0.0.1:7270"}, "peer_listen needs port 7270 for process 0, and so does listen"),
-    ({"metrics_listen": "127.0.0.1:7171"}, "peer_listen needs port 7171 for process 1, and so does metrics_listen"),
+    ({"peer_listen": "127.0.0.1:7270"}, "peer_listen needs port 7270"),
+    ({"metrics_listen": "127.0.0.1:7171"}, "peer_listen needs port 7171"),
     ({"listen": "127.0.0.1:65400"}, "it must be 1 to 65335"), ({"listen": "127.0.0.1:0"}, "listen has port 0")])
 def test_each_process_needs_ports_of_its_own(settings: dict, says: str) -> None:
     """The error names the port and the settings."""
-    with pytest.raises(ConfigError, match=says):
+    with pytest.raises(ConfigError, match=says, check=golden):
         check_ports(NodeConfig(**settings), 3)
 
 

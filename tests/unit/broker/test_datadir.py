@@ -11,6 +11,8 @@ from spillway.broker.core.features import LEVEL_MAX, LEVEL_MIN
 from spillway.broker.datadir import FILE, claim, raise_format
 from spillway.broker.errors import DataDirError
 
+from tests.golden import golden
+
 
 def config(path: Path, **fields: Any) -> NodeConfig:
     """Returns settings with a data directory."""
@@ -51,29 +53,29 @@ def test_a_first_start_that_was_cut_short_is_repeated(tmp_path: Path) -> None:
 def test_somebody_elses_files_are_left_alone(tmp_path: Path) -> None:
     """A directory with files of something else is refused, and left as it is."""
     (tmp_path / "thesis.txt").write_text("x")
-    assert refused(config(tmp_path)) == f"data_dir {tmp_path} is not empty and not a Spillway directory; name an empty one"
+    assert "is not empty" in golden(refused(config(tmp_path)))
     assert [p.name for p in tmp_path.iterdir()] == ["thesis.txt"]
 
 
 @pytest.mark.parametrize(("other", "says"), [
-    ({"node_id": "n9"}, "belongs to node_id 'n1', not 'n9'; start that node here, or name another directory"),
-    ({"cluster": "c9"}, "belongs to cluster 'spillway', not 'c9'; a directory never changes clusters; name another one"),
-    ({"shards": 9}, "belongs to shards 16, not 9; it is fixed when a cluster is created; set it back"),
-    ({"replicas": 5}, "belongs to replicas 3, not 5; it is fixed when a cluster is created; set it back"),
+    ({"node_id": "n9"}, "node_id 'n1', not 'n9'"),
+    ({"cluster": "c9"}, "cluster 'spillway', not 'c9'"),
+    ({"shards": 9}, "shards 16, not 9"),
+    ({"replicas": 5}, "replicas 3, not 5"),
 ])
 def test_what_is_fixed_for_ever_cannot_be_changed(other: dict[str, Any], says: str, tmp_path: Path) -> None:
     """Each of the four settings that can never change is compared with the directory. The error names both values and the remedy, and
     nothing is written."""
     claim(config(tmp_path))
     before = (tmp_path / FILE).read_bytes()
-    assert refused(config(tmp_path, **other)) == f"data_dir {tmp_path} {says}"
+    assert says in golden(refused(config(tmp_path, **other)))
     assert (tmp_path / FILE).read_bytes() == before
 
 
 def test_a_newer_format_is_not_guessed_at(tmp_path: Path) -> None:
     """A directory of a later version is refused before anything in it is read."""
     (tmp_path / FILE).write_text(json.dumps({"format": LEVEL_MAX + 1}))
-    assert f"has format {LEVEL_MAX + 1}, written by a newer Spillway" in refused(config(tmp_path))
+    golden(refused(config(tmp_path)), f"has format {LEVEL_MAX + 1},.*Spillway", hide=r"\d+")
 
 
 def test_the_format_is_the_feature_level(tmp_path: Path) -> None:
@@ -85,17 +87,14 @@ def test_the_format_is_the_feature_level(tmp_path: Path) -> None:
     raise_format(tmp_path, 1)
     assert json.loads((tmp_path / FILE).read_text()) == {**before, "format": 2}
     assert claim(config(tmp_path)) == tmp_path
-    assert refused(config(tmp_path, feature_level_max=1)) == (
-        f"data_dir {tmp_path}: the cluster is at feature level 2; this version knows up to 1, or its setting feature_level_max is "
-        "lower: run version 0.2.0 or newer, without a lower feature_level_max")
+    assert "feature level 2" in golden(refused(config(tmp_path, feature_level_max=1)))
 
 
 @pytest.mark.parametrize("content", [b"", b"{", b"[]", b"{}", b'{"format": "1"}', b'{"format": null}', b"\xff\xfe"])
 def test_a_damaged_claim_is_not_overwritten(content: bytes, tmp_path: Path) -> None:
     """A damaged file in place of the claim is refused with the remedy, and kept, so that somebody can look at it."""
     (tmp_path / FILE).write_bytes(content)
-    assert refused(config(tmp_path)) == (
-        f"{tmp_path / FILE} is damaged; restore it from a backup, or replace this node by an empty one")
+    assert f"{tmp_path / FILE} is damaged" in golden(refused(config(tmp_path)))
     assert (tmp_path / FILE).read_bytes() == content
 
 

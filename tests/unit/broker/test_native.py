@@ -10,6 +10,8 @@ from spillway.broker import WHY_INTERPRETED
 from spillway.broker.native import LIBRARY
 from spillway.system import native
 
+from tests.golden import golden
+
 
 @pytest.fixture
 def library(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> native.Library:
@@ -54,7 +56,7 @@ def test_a_variable_switches_the_libraries_off(library: native.Library, monkeypa
 def test_compiled_and_interpreted_modules_are_never_mixed(library: native.Library, monkeypatch: pytest.MonkeyPatch) -> None:
     """If one module is interpreted already, all are."""
     monkeypatch.setitem(sys.modules, "spillway.nowhere.at_all", spillway)
-    assert library.load() == "spillway.nowhere.at_all was imported before its library was loaded"
+    assert "imported before" in golden(library.load())
 
 
 def test_all_modules_are_what_the_node_says() -> None:

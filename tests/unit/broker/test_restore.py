@@ -28,6 +28,7 @@ from spillway.cluster.state_store import StateStore
 from spillway.system import backup as format_
 from spillway.v1 import cluster_service_pb2 as pb
 
+from tests.golden import golden
 from tests.unit.broker.node_world import World
 
 DAYS = 3
@@ -141,11 +142,10 @@ def test_nothing_is_restored_over_anything(backup: Path, tmp_path: Path, capsys:
     path = tmp_path / "data"
     claim(NodeConfig(data_dir=str(path)))
     text = refused(capsys, str(backup), "--data-dir", str(path))
-    assert (f"data_dir {path} has the data of a node, and a restore never replaces any; name another directory, or move this one away if "
-            "its cluster is gone") in text
+    assert f"data_dir {path} has the data" in golden(text)
     assert [p.name for p in path.iterdir()] == [FILE]
     (path / FILE).rename(path / "log")
-    assert f"data_dir {path} is not empty; name an empty directory" in refused(capsys, str(backup), "--data-dir", str(path))
+    assert f"data_dir {path} is not empty" in golden(refused(capsys, str(backup), "--data-dir", str(path)))
     assert [p.name for p in path.iterdir()] == ["log"]
     assert "cannot be used: File exists" in refused(capsys, str(backup), "--data-dir", str(path / "log"))
     other = tmp_path / "other"
@@ -159,7 +159,7 @@ def test_nothing_is_restored_over_anything(backup: Path, tmp_path: Path, capsys:
     def finish(*_: object) -> None:  # the other restore finishes at the last moment
         (other / FILE).write_text("{}")
     monkeypatch.setattr(fcntl, "flock", finish)
-    assert "has the data of a node" in refused(capsys, str(backup), "--data-dir", str(other))
+    assert "has the data" in golden(refused(capsys, str(backup), "--data-dir", str(other)))
     assert (other / "state").read_text() == "of that one"
 
 
@@ -180,7 +180,7 @@ def test_half_a_restore_is_no_data_directory(backup: Path, tmp_path: Path, monke
     with pytest.raises(KeyboardInterrupt):
         main.restore([str(backup), "--data-dir", str(path)])
     monkeypatch.undo()
-    with pytest.raises(DataDirError, match=r"holds an unfinished restore; run `spillway restore` again, or empty"):
+    with pytest.raises(DataDirError, match="unfinished restore", check=golden):
         claim(load(["--data-dir", str(path), "--shards", "2"], {}))
     assert main.restore([str(backup), "--data-dir", str(path)]) == 0
     assert claim(load(["--data-dir", str(path), "--shards", "2", "--replicas", "1"], {})) == path
@@ -191,13 +191,13 @@ def test_settings_that_do_not_fit_are_refused(backup: Path, tmp_path: Path, caps
     """Settings that do not fit the backup are refused before anything is created."""
     into = ["--data-dir", str(tmp_path / "new")]
     text = refused(capsys, str(backup), *into, "--shards", "4")
-    assert "shards is 4, but 2 in the backup, and cannot change: leave it out, or set it to 2" in text
+    assert "shards is 4, but 2" in golden(text)
     text = refused(capsys, str(backup), *into, "--join", "127.0.0.1:1")
-    assert "join is set; a restore creates the first node of a new cluster, so leave join out" in text
+    assert "join is set" in golden(text)
     assert "node_id is ''" in refused(capsys, str(backup), *into, "--node-id", "")
     assert not (tmp_path / "new").exists()
     text = refused(capsys, str(backup), *into, "--disk-free-bytes-min", str(1 << 60))
-    assert "MiB free" in text and "free some, or name another one" in text
+    assert "MiB free" in golden(text, "free some.*")
 
 
 def test_what_is_no_backup_is_refused(backup: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -206,7 +206,7 @@ def test_what_is_no_backup_is_refused(backup: Path, tmp_path: Path, capsys: pyte
     into = ["--data-dir", str(tmp_path / "new")]
     assert "is not a complete backup" in refused(capsys, str(tmp_path / "nothing"), *into)
     change(backup, format=9)
-    assert "format 9, written by a newer Spillway; this one reads up to 1: use the newer version" in refused(capsys, str(backup), *into)
+    assert "format 9" in golden(refused(capsys, str(backup), *into))
     change(backup, format=1, cluster="a/b")
     assert "cluster is 'a/b'" in refused(capsys, str(backup), *into)
     change(backup, cluster="c", begun="1026-01-01T00:00:00+00:00")
@@ -215,7 +215,7 @@ def test_what_is_no_backup_is_refused(backup: Path, tmp_path: Path, capsys: pyte
     file = backup / "shard-0001.group"
     content = file.read_bytes()
     file.write_bytes(content[:-1] + bytes([content[-1] ^ 1]))
-    assert "shard-0001.group is damaged: the checksum of chunk" in refused(capsys, str(backup), *into)
+    golden(refused(capsys, str(backup), *into), "shard-0001.group is damaged.*?chunk")
     file.write_bytes(content[:-1])
     assert "bytes, not" in refused(capsys, str(backup), *into)
 
@@ -230,7 +230,7 @@ def test_a_directory_row_that_does_not_decode_is_found_here(backup: Path, tmp_pa
         raise restore.CorruptEntry("the row b'd' of the directory does not decode")
     with monkeypatch.context() as patch:
         patch.setattr(restore.Directory, "load", corrupt)
-        assert "meta.group cannot be restored: the row b'd'" in refused(capsys, str(backup), *into)
+        golden(refused(capsys, str(backup), *into), "meta.group cannot be restored.*?b'd'")
 
     def fail(self: object) -> None:
         raise StorageFailed("the state cannot be synced: the disk is on fire")

@@ -1,8 +1,11 @@
 """Tests what a supervisor does about processes that hang, keep dying, or cannot work."""
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
+
+from tests.golden import golden
 
 PROGRAM = """
 import signal, sys
@@ -20,7 +23,5 @@ def test_a_process_is_started_again_until_that_cannot_help() -> None:
     """One that hangs is killed. Pauses grow. Damaged data ends the whole node with its exit code."""
     ran = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=60)
     assert (ran.returncode, ran.stdout) == (3, "steady ended after 4\n")
-    assert list(dict.fromkeys(ran.stderr.splitlines())) == [
-        "moody hangs; killing it", "moody was killed by signal 9; starting it again in 0.1 s",
-        "moody ended with exit code 70; starting it again in 0.2 s", "moody ended with exit code 0; starting it again in 0.2 s",
-        "moody ended with exit code 3; the node stops"]
+    said = golden("\n".join(dict.fromkeys(ran.stderr.splitlines())))
+    assert re.findall(r"hangs|signal \d+|code \d+", said) == ["hangs", "signal 9", "code 70", "code 0", "code 3"]

@@ -2,13 +2,14 @@
 from __future__ import annotations
 
 import dataclasses
-import re
 from datetime import UTC, datetime, timedelta
 
 import pytest
 from spillway.cli.commands.check.formats import nagios, prometheus
 from spillway.cli.commands.check.health import Bounds, Finding, Level, judge, worst
 from spillway.client.model import ClusterStatus, DestinationReport, DestinationStats, Failure, FailureKind, GroupReport, Problem
+
+from tests.golden import golden
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 NONE = Bounds(None, None)
@@ -39,10 +40,8 @@ def test_a_shard_without_a_leader_is_critical_and_comes_first() -> None:
     broken = ClusterStatus("c", (), (group(0, ""), group(1, "n1"), group(2, "")), (
         Problem("node n2 does not answer", "start it again"), Problem("the disk of node n1 is full", "free some", urgent=True)))
     found = judge(broken, {}, NEVER, NOW)
-    assert [(one.level, one.what) for one in found] == [
-        (Level.CRITICAL, "the meta group has no leader"), (Level.CRITICAL, "shard 2 has no leader"),
-        (Level.CRITICAL, "the disk of node n1 is full; free some"),
-        (Level.WARNING, "node n2 does not answer; start it again")]
+    assert [one.level for one in found] == [Level.CRITICAL] * 3 + [Level.WARNING]
+    golden("\n".join(one.what for one in found))
     assert worst(found) is Level.CRITICAL and worst([]) is Level.OK
 
 
@@ -57,20 +56,19 @@ def test_bounds_are_reached_by_their_own_value() -> None:
 
 
 @pytest.mark.parametrize(("change", "http", "says"), [
-    ({}, False, None), ({}, True, "5 messages wait, and no dispatcher delivers to its URL; start one: spillway dispatch"),
+    ({}, False, None), ({}, True, "spillway dispatch"),
     ({"consumers": 1}, True, None), ({"messages": 0}, True, None), ({"paused": True}, True, None),
     ({"parked_until_time": NOW + timedelta(seconds=90), "last_failure": FAILURE}, True,
-     r"it is parked for another 1m 30s, and 5 messages wait; last failure: down \S+ ago: HTTP 503; see spillway explain 'a b'"),
+     "parked for another 1m 30s"),
     ({"consumers": 1, "queues_stuck": 1, "stuck_since_time": NOW - timedelta(seconds=59)}, True, None),
     ({"consumers": 1, "queues_stuck": 2, "stuck_since_time": NOW - timedelta(seconds=300), "last_failure": FAILURE}, False,
-     r"2 queues cannot advance, one of them for 5m: the first message keeps failing; "
-     r"last failure: down \S+ ago: HTTP 503; see spillway stuck 'a b'")])
+     "2 queues cannot advance")])
 def test_what_is_not_delivered_is_a_warning_with_the_reason(change: dict[str, object], http: bool, says: str | None) -> None:
     """There is no warning for what an operator paused, for destinations without a URL, and for what failed a moment ago."""
     report = DestinationReport("a b", dataclasses.replace(STATS, **change), http)  # type: ignore[arg-type]
     found = judge(FINE, {"a b": report}, NEVER, NOW)
     assert [one.level for one in found] == [Level.WARNING] * (says is not None)
-    assert says is None or re.fullmatch(says, found[0].what), found
+    assert says is None or says in golden(found[0].what, hide=r"\S+(?= ago)"), found
 
 
 def test_lines_for_monitors_stay_whole_whatever_names_are() -> None:

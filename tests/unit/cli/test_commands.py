@@ -16,6 +16,7 @@ from spillway.client import Receipt
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1 import message_pb2 as m
 
+from tests.golden import golden
 from tests.unit.client.fake_admin import AdminState
 from tests.unit.client.fake_broker import FakeCluster
 
@@ -64,9 +65,11 @@ def asked(state: AdminState, kind: type) -> list[Any]:
 
 def test_gates_are_closed_opened_and_listed(run: Run, state: AdminState) -> None:
     """A destination or a tenant can be paused, or parked for a time, and `gates` lists both with their reasons."""
-    assert run("gates", "d")[:2] == (0, "nothing of 'd' is paused or parked\n")
+    code, out, _ = run("gates", "d")
+    assert code == 0 and "nothing of 'd'" in golden(out)
     assert run("pause", "d", "--reason", "maintenance")[:2] == (0, "paused 'd'\n")
-    assert run("park", "d", "acme", "--for", "1h30m", "--reason", "loud")[:2] == (0, "parked 'd', tenant 'acme' for 5400 s\n")
+    code, out, _ = run("park", "d", "acme", "--for", "1h30m", "--reason", "loud")
+    assert code == 0 and "for 5400 s" in golden(out)
     assert run("park", "d", "")[0] == 0
     assert [(c.HasField("tenant"), c.tenant, c.duration.seconds) for c in asked(state, pb.ParkDeliveryRequest)] == [
         (True, "acme", 5400), (True, "", 600)]
@@ -99,7 +102,8 @@ def test_explain_prints_the_sentence(run: Run, state: AdminState) -> None:
 
 def test_stuck_queues_are_listed_retried_and_given_up(run: Run, state: AdminState) -> None:
     """Before it dead-letters messages of a whole destination, the command asks."""
-    assert run("stuck", "d")[:2] == (0, "no queue of 'd' is stuck\n")
+    code, out, _ = run("stuck", "d")
+    assert code == 0 and "no queue" in golden(out)
     failure = pb.Failure(fail_time=STAMP, outcome=2, reason="HTTP 500")
     state.stuck = [pb.StuckQueue(tenant="acme", key=key, messages=9, attempts=3, since_time=STAMP, last_failure=failure) for key in "abc"]
     code, out, err = run("stuck", "d", "acme", "-n", "2")
@@ -108,8 +112,8 @@ def test_stuck_queues_are_listed_retried_and_given_up(run: Run, state: AdminStat
     state.shards_missing = [4]
     code, out, err = run("stuck", "d")
     assert code == 4 and "HTTP 500" in out and "shards 4 did not respond" in err
-    assert run("retry", "d", "acme", "a")[:2] == (
-        0, "retrying now: 3 queues of 'd', tenant 'acme', key 'a'; opened 1 gate\n")
+    code, out, _ = run("retry", "d", "acme", "a")
+    assert code == 0 and "retrying now: 3 queues" in golden(out)
     assert run("dead-letter", "add", "d", stdin="n\n")[0] == 1
     assert [one.validate_only for one in asked(state, pb.DeadLetterStuckQueuesRequest)] == [True]
     code, out, err = run("dead-letter", "add", "d", "--stuck-for", "1h", "--attempts", "5", "--reason", "poison", "--yes")
@@ -162,7 +166,7 @@ def test_find_takes_a_receipt_as_it_was_printed(run: Run, state: AdminState) -> 
     state.found = pb.FindMessageResponse(sentence="It waits.", fate=pb.MESSAGE_FATE_WAITING, remedy="wait", tenant="", key="k", ahead=3,
                                          explanation=pb.ExplainResponse(last_failure=pb.Failure(fail_time=STAMP, outcome=4, reason="no")))
     code, out, err = run("find", "d", "", "k", "--receipt", "17/123456789")
-    assert code == 0 and not err and out.startswith("It waits.\n  do:  wait\nlast failure: down ") and out.endswith(" ago: no\n")
+    assert code == 0 and not err and golden(out, hide=r"(?<=down ).*(?= ago)").startswith("It waits.\n")
     assert asked(state, pb.FindMessageRequest)[-1] == pb.FindMessageRequest(
         destination="d", tenant="", key="k", shard=17, sequence=123456789)
     found = json.loads(run("find", "d", "--receipt", '{"shard": 17, "sequence": 5, "duplicate": true}', "-o", "json")[1])
@@ -181,8 +185,10 @@ def test_find_takes_a_receipt_as_it_was_printed(run: Run, state: AdminState) -> 
 
 def test_queues_are_listed_and_their_first_messages_shown(run: Run, state: AdminState) -> None:
     """Queues that have waited longest come first; all of them are sorted by name."""
-    assert run("queues", "d")[:2] == (0, "no queue of 'd' has messages\n")
-    assert run("peek", "d", "t")[:2] == (0, "nothing waits in 'd', tenant 't'\n")
+    code, out, _ = run("queues", "d")
+    assert code == 0 and "no queue" in golden(out)
+    code, out, _ = run("peek", "d", "t")
+    assert code == 0 and "nothing waits" in golden(out)
     state.queues = [pb.WaitingQueue(tenant="acme", key=key, messages=9, message_bytes=2048, enqueue_time=STAMP) for key in "abc"]
     state.peeked = pb.PeekMessagesResponse(count=9, messages=[pb.PeekedMessage(enqueue_time=STAMP, message=m.Message(payload=b"first"))])
     code, out, err = run("queues", "d", "acme", "-n", "2")
@@ -205,14 +211,16 @@ def test_purge_counts_and_asks_first(run: Run, state: AdminState) -> None:
         return [not c.validate_only for c in asked(state, pb.PurgeMessagesRequest)]
 
     code, out, err = run("purge", "d", "t", stdin="n\n")
-    assert code == 1 and not out and "remove 3 messages of 2 queues of 'd', tenant 't' permanently?" in err and not any(purges())
+    assert code == 1 and not out and "remove 3 messages" in golden(err) and not any(purges())
     assert run("purge", "d")[0] == 1 and not any(purges())  # nobody to ask
-    assert run("purge", "d", "--dry-run")[:2] == (0, "would be removed: 3 messages of 2 queues of 'd'\n") and not any(purges())
+    code, out, _ = run("purge", "d", "--dry-run")
+    assert code == 0 and "would be removed: 3 messages" in golden(out) and not any(purges())
     code, out, _ = run("purge", "d", "t", "k", stdin="y\n")
-    assert code == 0 and out == "removed: 3 messages of 2 queues of 'd', tenant 't', key 'k'\n" and sum(purges()) == 1
+    assert code == 0 and "removed: 3 messages" in golden(out) and sum(purges()) == 1
     assert json.loads(run("purge", "d", "--yes", "-o", "json")[1]) == {"messages": 3, "queues": 2, "dry_run": False}
     state.purged = pb.PurgeMessagesResponse()
-    assert run("purge", "d")[:2] == (0, "removed: 0 messages of 0 queues of 'd'\n") and sum(purges()) == 2
+    code, out, _ = run("purge", "d")
+    assert code == 0 and "removed: 0 messages" in golden(out) and sum(purges()) == 2
 
 
 def test_dead_letters_are_listed_and_purged(run: Run, state: AdminState) -> None:
@@ -224,8 +232,9 @@ def test_dead_letters_are_listed_and_purged(run: Run, state: AdminState) -> None
     assert [one["payload"] for one in json.loads(run("dead-letter", "list", "d", "-n", "0", "-o", "json")[1])] == list("01234")
     assert json.loads(run("dead-letter", "list", "d", "other", "-o", "json")[1]) == []
     assert run("dead-letter", "purge", "d", stdin="n\n")[0] == 1 and len(state.dead_letters) == 5
-    assert run("dead-letter", "purge", "d", "--dry-run")[1] == "would be removed: 5 dead letters of 'd'\n"
-    assert run("dead-letter", "purge", "d", "t", "-y")[:2] == (0, "removed: 5 dead letters of 'd', tenant 't'\n")
+    assert "would be removed: 5" in golden(run("dead-letter", "purge", "d", "--dry-run")[1])
+    code, out, _ = run("dead-letter", "purge", "d", "t", "-y")
+    assert code == 0 and "removed: 5 dead letters" in golden(out)
     assert run("dead-letter", "purge", "d")[1] == "removed: 0 dead letters of 'd'\n"
 
 
@@ -235,8 +244,8 @@ def test_redrive_says_how_many_are_back(run: Run, state: AdminState) -> None:
         return pb.RedriveDeadLettersResponse(redriven=count, done=done)
 
     state.redrives = [([answer(3)], None), ([answer(1, False), answer(3)], None)]
-    assert run("dead-letter", "redrive", "d", "t", "k", "--rate", "7")[:2] == (
-        0, "put back: 3 dead letters of 'd', tenant 't', key 'k'\n")
+    code, out, _ = run("dead-letter", "redrive", "d", "t", "k", "--rate", "7")
+    assert code == 0 and "put back: 3" in golden(out)
     first, second = asked(state, pb.RedriveDeadLettersRequest)
     assert first.validate_only and (second.tenant, second.key, second.messages_per_second) == ("t", "k", 7)
     state.redrives = [([answer(3)], None)]
@@ -416,7 +425,7 @@ def test_a_backup_is_written_and_verified(run: Run, cluster: FakeCluster, tmp_pa
     assert code == 0 and (found["cluster"], found["shards"], found["rows"], len(found["groups"])) == ("fake", 4, 10, 5)
     assert found["directory"] == directory and found["bytes"] == sum(g["bytes"] for g in found["groups"])
     code, _, err = run("backup", directory)
-    assert code == 2 and "directory: " in err and "is not empty, and a backup never overwrites anything; name a new one" in err
+    assert code == 2 and "directory: " in err and golden(err, "is not empty.*")
     (tmp_path / "b" / "shard-0003.group").write_bytes(b"")
     code, _, err = run("backup", "--verify", directory)
     assert code == 1 and "shard-0003.group has 0 bytes, not" in err

@@ -17,6 +17,8 @@ from spillway.client.files.policy_file import load_destinations
 from spillway.client.net.security import Security
 from spillway.client.programs.contexts import Contexts
 
+from tests.golden import golden
+
 SECTION = (Path(__file__).resolve().parents[3] / "docs" / "reference/cli.md").read_text().partition("\n## Files\n")[2].partition("\n## ")[0]
 TABLES = [re.findall(r"^\| (.+?) \|", table, re.MULTILINE)[2:] for table in SECTION.split("\n\n") if table.startswith("|")]
 EVENTS = [{"user": {"id": 7, "name": "Zoë"}, "total": 12.5}, {"user": {"id": "b"}, "total": None}]
@@ -105,20 +107,20 @@ def test_files_of_operators(saved: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("content", "form", "says"), [
-    ("a;b,c\n1;2,3", Form.TABLE, "line 1: the header has commas and semicolons: choose one with --delimiter"),
-    ("a,b\n1,2,3", Form.TABLE, "line 2: it has 3 values, and the header has 2 names; values with a comma in them need quotes"),
-    ("a,b\n1", Form.TABLE, "line 2: it has 1 values"), ("a,a\n1,2", Form.TABLE, "line 1: the header has 'a' twice"),
-    ("a,,b\n1,2,3", Form.TABLE, "line 1: column 2 of the header has no name"),
+    ("a;b,c\n1;2,3", Form.TABLE, "line 1: .* --delimiter"),
+    ("a,b\n1,2,3", Form.TABLE, "line 2: it has 3 values"),
+    ("a,b\n1", Form.TABLE, "line 2: it has 1 values"), ("a,a\n1,2", Form.TABLE, "line 1: .* 'a' twice"),
+    ("a,,b\n1,2,3", Form.TABLE, "line 1: column 2"),
     ('a,b\n1,"2\n3', Form.TABLE, "line 2: a quote that opens"),
     ("a,b\r1,2", Form.TABLE, "line 1: it has CR line endings"),
-    ('{"id": "Zo\xeb"}', Form.EVENTS, r"line 1: b'\\xeb' is not UTF-8: save the file as UTF-8"),
-    ('{"id": 1}\n{"i": 1}', Form.EVENTS, "line 2: it has no field 'id'"),
-    ('{"id": {}}', Form.EVENTS, "line 1: its field 'id' is not a text")])
+    ('{"id": "Zo\xeb"}', Form.EVENTS, "line 1: .* not UTF-8"),
+    ('{"id": 1}\n{"i": 1}', Form.EVENTS, "line 2: .* no field 'id'"),
+    ('{"id": {}}', Form.EVENTS, "line 1: .* not a text")])
 def test_what_is_refused(content: str, form: Form, says: str, tmp_path: Path) -> None:
     """The error names the line and the cause."""
     file = tmp_path / "file"
     file.write_bytes(content.encode("cp1252"))
-    with pytest.raises(InvalidArgument, match=says):
+    with pytest.raises(InvalidArgument, match=says, check=golden):
         list(records(file, form, {"id": "id"} if form is Form.EVENTS else {}))
 
 

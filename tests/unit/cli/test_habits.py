@@ -3,6 +3,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections.abc import Callable
 from functools import partial
 
@@ -13,6 +14,7 @@ from spillway.client.programs.connecting import ADDRESS
 from spillway.contract.version import VERSION
 
 from demo.ports import free_ports
+from tests.golden import golden
 from tests.unit.client.serving import serving
 
 Run = Callable[..., tuple[int, str, str]]
@@ -56,8 +58,7 @@ def test_no_node_is_one_plain_sentence(command_line: Run, typed: tuple[str, ...]
     where = f"127.0.0.1:{free_ports(1)[0]}"
     code, out, err = command_line(*typed, "-a", where)
     assert (code, out) == (4, "")
-    assert err == (f"spillway: no node responds at {where} (connection refused). Start one with `spillway serve`, or name another one with "
-                   "--address HOST:PORT\n")
+    assert f"{where} (connection refused)" in golden(err, hide=re.escape(where))
 
 
 def test_ids_below_zero(command_line: Run) -> None:

@@ -10,6 +10,8 @@ import pytest
 from spillway.cli.input.files import Text, values
 from spillway.client import InvalidArgument
 
+from tests.golden import golden
+
 EVENTS = [{"payload": {"name": "Zoë", "total": n}, "key": f"k{n}"} for n in range(5)]
 LINES = "\n".join(json.dumps(one, ensure_ascii=False) for one in EVENTS)
 FORMS: dict[str, bytes] = {
@@ -39,12 +41,12 @@ def test_forms_of_json(form: str, source: Callable[[bytes], io.BytesIO]) -> None
 @pytest.mark.parametrize(("data", "says"), [
     (b'{"a": 1}\n{"a": 2\n', "line 2: it is not JSON"), (b'{"a": 1}\nnull,\n', "line 2: it is not JSON"),
     (b'{\n  "a": 1,\n  "b": x\n}', "line 3: it is not JSON"), (b'[{"a": 1}', "line 1: it is not JSON"),
-    (gzip.compress(LINES.encode(), mtime=0)[:-20], "part of the file is missing"),
+    (gzip.compress(LINES.encode(), mtime=0)[:-20], "file is missing"),
     (gzip.compress(b"x" * 100, mtime=0)[:15] + b"\xff" * 9, "the gzip data is damaged"),
     (b"\xff\xfea\x00b", "it begins like UTF-16")])
 def test_what_is_wrong_is_named(data: bytes, says: str) -> None:
     """The error names the line, or says what is wrong with the file."""
-    with pytest.raises(InvalidArgument, match=says):
+    with pytest.raises(InvalidArgument, match=says, check=lambda error: golden(error, hide="Error -3.*")):
         list(values(Text(io.BytesIO(data))))
 
 

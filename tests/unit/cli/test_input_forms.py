@@ -39,6 +39,8 @@ from spillway.client.model import BulkRecord
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1 import message_pb2, queue_service_pb2
 
+from tests.golden import golden
+
 
 @pytest.fixture
 def file(tmp_path: Path) -> Path:
@@ -116,7 +118,7 @@ def test_records_that_would_be_a_guess_are_refused(file: Path, line: str, says: 
 def test_an_empty_tenant_needs_a_word(file: Path) -> None:
     """A row without a tenant is refused, unless --tenant says whose it is."""
     file.write_text("who,n\nacme,1\n ,2\n")
-    with pytest.raises(InvalidArgument, match="line 3: its field 'who' is empty"):
+    with pytest.raises(InvalidArgument, match=r"line 3: .* 'who'", check=golden):
         list(read(file, Form.TABLE, Record("d", b""), {"tenant": "who"}))
     assert [one.record.tenant for some in read(file, Form.TABLE, Record("d", b"", "rest"), {"tenant": "who"}) for one in some] == [
         "acme", "rest"]
@@ -229,5 +231,5 @@ def test_routes_are_stored_behind_what_they_lead_to() -> None:
         return {source: Route(source, (RouteTarget(target),)) for source, target in targets.items()}
 
     assert targets_first(routes(a="b", c="end"), routes(a="end", b="c", c="a")) == ["c", "a"]
-    with pytest.raises(InvalidArgument, match="is a cycle of routes: a -> b -> c -> a"):
+    with pytest.raises(InvalidArgument, match="a -> b -> c -> a", check=golden):
         targets_first(routes(a="b", b="c"), routes(c="a"))

@@ -12,20 +12,22 @@ from spillway.client.files.policy_text import read_tables
 from spillway.contract.files.text import DIGITS_MAX, KEY_PARTS_MAX, parse_json, parse_toml
 from spillway.contract.text import TEXT_CHARACTERS_MAX, brief
 
+from tests.golden import golden
+
 LONG = "9" * 32_000
 
 
 @pytest.mark.parametrize(("text", "says"), [
-    (".".join("a" * (KEY_PARTS_MAX + 1)) + " = 1", f"line 1: a key has more than {KEY_PARTS_MAX} parts"),
-    ("x = 1\n[" + " . ".join(['"a.b"'] * 5000) + "]", f"line 2: a key has more than {KEY_PARTS_MAX} parts"),
-    ("a = {" + ".".join("b" * 10_000) + " = 1}", "line 1: a key has more than"),
-    ("a = 1\nb = " + LONG, f"line 2: a number has 32000 digits; at most {DIGITS_MAX}"),
+    (".".join("a" * (KEY_PARTS_MAX + 1)) + " = 1", f"line 1: .* {KEY_PARTS_MAX} parts"),
+    ("x = 1\n[" + " . ".join(['"a.b"'] * 5000) + "]", f"line 2: .* {KEY_PARTS_MAX} parts"),
+    ("a = {" + ".".join("b" * 10_000) + " = 1}", "line 1: a key has"),
+    ("a = 1\nb = " + LONG, f"line 2: .* 32000 digits; at most {DIGITS_MAX}"),
     ("a.b = [0x" + LONG + "]", "a.b.0: the number is too large"),
     ("a = " + "[" * 16_000, "nested too deep"),
     ("a = " + "{a=" * 10_000, "nested too deep")])
 def test_toml_that_would_cost_much(text: str, says: str) -> None:
     """TOML that would take much time or memory to parse is refused, with a short error."""
-    with pytest.raises(ValueError, match=says) as caught:
+    with pytest.raises(ValueError, match=says, check=golden) as caught:
         parse_toml(text)
     assert len(str(caught.value)) < 200
 

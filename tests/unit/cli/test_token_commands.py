@@ -7,13 +7,15 @@ import pytest
 from spillway.client import InvalidArgument, TokenScope
 from spillway.client.admin.convert import scope_to_pb
 
+from tests.golden import golden
+
 
 @pytest.mark.parametrize("option", ["--produce", "--lease", "--admin", "--read", "--manage", "--resend"])
 def test_an_unset_variable_makes_no_token(command_line: Any, option: str) -> None:
     """The command refuses an empty pattern, which a shell's unset variable becomes, because it would stand for everything."""
     code, out, err = command_line("token", "create", "ci", "--produce", "billing", option, "")
     assert code == 2 and not out
-    assert f"{option} has an empty pattern: is an environment variable not set?" in " ".join(err.replace("│", " ").split())
+    golden(" ".join(err.replace("│", " ").split()), rf"{option} has an empty pattern.*?\?")
 
 
 def test_a_customers_token_needs_a_tenant(command_line: Any) -> None:

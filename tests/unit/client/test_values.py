@@ -25,6 +25,7 @@ from spillway.client import (
 )
 from spillway.client.outcomes import Outcome
 
+from tests.golden import golden
 from tests.unit.client.serving import serving
 
 SPECIAL: dict[type[Exception], Exception] = {
@@ -98,18 +99,18 @@ def _check_copies(run: LeasedRun) -> None:
     for message in run.messages:
         copied = pickle.loads(pickle.dumps(message))
         assert isinstance(copied, LeasedMessage) and all(getattr(copied, name) == getattr(message, name) for name in FIELDS)
-        with pytest.raises(Closed, match="settle it where it was leased"):
+        with pytest.raises(Closed, match="where it was leased", check=golden):
             copied.ack()
-        with pytest.raises(Closed, match="settle it where it was leased"):
+        with pytest.raises(Closed, match="where it was leased", check=golden):
             copied.conclude(None)  # as `async with` does at its end
     copied_run = pickle.loads(pickle.dumps(run))
     assert copied_run.payloads == run.payloads and copied_run.seconds_left() == pytest.approx(run.seconds_left(), abs=5)
-    with pytest.raises(Closed, match="settle it where it was leased"):
+    with pytest.raises(Closed, match="where it was leased", check=golden):
         copied_run.ack()
     threads = pickle.loads(pickle.dumps(sync.LeasedMessage(run.messages[1], None)))  # type: ignore[arg-type]
     assert isinstance(threads, sync.LeasedMessage) and threads.payload == run.messages[1].payload
-    with pytest.raises(Closed, match="settle it where it was leased"):
+    with pytest.raises(Closed, match="where it was leased", check=golden):
         threads.ack()
-    with pytest.raises(Closed, match="settle it where it was leased"), threads:
+    with pytest.raises(Closed, match="where it was leased", check=golden), threads:
         pass
     assert pickle.loads(pickle.dumps(sync.LeasedRun(run, None))).payloads == run.payloads  # type: ignore[arg-type]

@@ -19,6 +19,8 @@ from spillway.cluster.transport.grpc import PROTOCOL, GrpcTransport
 from spillway.peer.v1.peer_service_pb2 import ExchangeResponse, Hello
 from spillway.peer.v1.peer_service_pb2_grpc import PeerServiceServicer, add_PeerServiceServicer_to_server
 
+from tests.golden import golden
+
 LONG = 30.0  # seconds: a test that waits this long has failed
 FRAME = bytes(1 << 20)
 
@@ -164,7 +166,7 @@ async def test_a_sender_that_vanishes_ends_the_fetch(tmp_path: Path, monkeypatch
 async def test_a_peer_that_is_none_any_more_sends_nothing(tmp_path: Path) -> None:
     """A node may be removed right after it has offered a snapshot. To fetch from it fails as a broken transfer, and not as a bug."""
     node = GrpcTransport(lambda: hello("a"), "c", "a", {}, None)
-    with pytest.raises(SnapshotBroken, match="node b has left the cluster"):
+    with pytest.raises(SnapshotBroken, match="node b has left", check=golden):
         await anext(aiter(node.fetch_snapshot("b", 1, None)))
 
 

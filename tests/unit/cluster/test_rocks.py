@@ -13,6 +13,8 @@ from spillway.cluster.raft.disk import RocksDisk
 from spillway.cluster.rocks import open_files_max
 from spillway.cluster.state_store import StateStore
 
+from tests.golden import golden
+
 STORES = pytest.mark.parametrize("store", [StateStore, RocksDisk])
 
 
@@ -46,7 +48,7 @@ def test_few_files_are_shared_with_connections(monkeypatch: pytest.MonkeyPatch) 
 def test_in_use_is_not_damaged(store: Callable[[Path], Any], tmp_path: Path) -> None:
     """A store that is in use is not called damaged, and a damaged one is not called in use."""
     first = store(tmp_path / "db")
-    with pytest.raises(StoreRefused, match="is in use by another process"):
+    with pytest.raises(StoreRefused, match="is in use", check=golden):
         store(tmp_path / "db")
     first.close()
     manifest, = (tmp_path / "db").glob("MANIFEST*")

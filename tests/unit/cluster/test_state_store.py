@@ -15,6 +15,8 @@ from spillway.cluster import state_store
 from spillway.cluster.errors import StorageDamaged, StorageFailed, StoreRefused
 from spillway.cluster.state_store import BLOB_BYTES_MIN, GroupRows, StateStore
 
+from tests.golden import golden
+
 ALL = b"", b"\xff" * 8
 
 
@@ -179,7 +181,7 @@ def test_a_torn_last_write_is_accepted_and_damage_before_it_is_not(tmp_path: Pat
     [log] = (tmp_path / "crashed").glob("*.log")
     whole = log.read_bytes()
     log.write_bytes(whole[:len(whole) // 2] + bytes([whole[len(whole) // 2] ^ 1]) + whole[len(whole) // 2 + 1:])
-    with pytest.raises(StoreRefused, match=r"cannot be opened.*replace this node by an empty one"):
+    with pytest.raises(StoreRefused, match="cannot be opened", check=lambda error: golden(error, "replace this node.*")):
         StateStore(tmp_path / "crashed")
     log.write_bytes(whole[:-50])
     store = StateStore(tmp_path / "crashed")
@@ -215,7 +217,7 @@ def test_damage_is_an_error_and_not_an_end(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("text", "said"), [
-    ("IO error: No space left on device: While appending", "the disk of .* is full; free space, then start the node again"),
+    ("IO error: No space left on device: While appending", "disk of .* is full"),  # not prose
     ("IO error: While fdatasync: Input/output error", "in .* cannot be .*Input/output error"),
 ])
 @pytest.mark.parametrize("operation", ["write", "flush_wal", "flush"])
@@ -226,7 +228,7 @@ async def test_the_first_failure_is_for_good(tmp_path: Path, operation: str, tex
     rows.commit(1, 1, [(b"a", b"1")], [], [])
     whole: Any = store.db
     store.db = FailingDatabase(whole, operation, text)  # type: ignore[assignment]
-    with pytest.raises(StorageFailed, match=said):
+    with pytest.raises(StorageFailed, match=said, check=golden):
         if operation == "write":
             rows.commit(2, 1, [(b"a", b"2")], [], [])
         elif operation == "flush":
@@ -235,11 +237,11 @@ async def test_the_first_failure_is_for_good(tmp_path: Path, operation: str, tex
             await store.sync()
     store.db = whole
     durable = rows.durable_index
-    with pytest.raises(StorageFailed, match=said):
+    with pytest.raises(StorageFailed, match=said, check=golden):
         rows.commit(2, 1, [(b"a", b"2")], [], [])
-    with pytest.raises(StorageFailed, match=said):
+    with pytest.raises(StorageFailed, match=said, check=golden):
         await store.sync()
-    with pytest.raises(StorageFailed, match=said):
+    with pytest.raises(StorageFailed, match=said, check=golden):
         store.sync_now()
     assert (rows.applied_index, rows.durable_index, rows.get(b"a")) == (1, durable, b"1")
     store.close()
@@ -287,7 +289,7 @@ def test_damage_that_shows_when_it_is_read_is_a_reason_to_look(tmp_path: Path, w
         finally:
             store.close()
 
-    with pytest.raises(StorageDamaged, match=r"cannot be read.*replace this node by an empty one") as raised:
+    with pytest.raises(StorageDamaged, match="cannot be read", check=lambda error: golden(error, "replace this node.*")) as raised:
         read()
     assert isinstance(raised.value, StoreRefused) and isinstance(raised.value, StorageFailed)
 
@@ -308,7 +310,7 @@ def test_what_a_database_says_when_it_is_closed_hides_nothing(tmp_path: Path, mo
     with pytest.raises(StoreRefused, match="format 2"):
         StateStore(tmp_path / "newer")
     StateStore(tmp_path / "other").close()
-    assert f"{tmp_path / 'other'} was closed, but RocksDB reports: Corruption: block checksum mismatch" in caplog.text
+    golden(caplog.text, f"{tmp_path / 'other'} was closed.*block checksum mismatch")
     for db in opened:
         db.close()
 
@@ -321,10 +323,10 @@ def test_a_path_that_is_no_directory_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("key", "value", "said"), [
-    (b"F", b"\x02", "format 2, written by a newer Spillway; this one reads up to 1: start the newer version"),
-    (b"M\0\0\0\x01", b"\x02", "group 1 in .* has format 2, written by a newer Spillway"),
-    (b"M\0\0\0\x01", b"\x01\0", "group 1 in .* is damaged: its meta row has 2 bytes"),
-    (b"M\0\0\0\x01", b"", "group 1 in .* is damaged: its meta row has 0 bytes"),
+    (b"F", b"\x02", "format 2, "),
+    (b"M\0\0\0\x01", b"\x02", "group 1 .* has format 2"),
+    (b"M\0\0\0\x01", b"\x01\0", "group 1 .* has 2 bytes"),
+    (b"M\0\0\0\x01", b"", "group 1 .* has 0 bytes"),
     (b"F", b"", "damaged"),
     (b"M\0", b"\x01", "damaged"),
     (b"R\0", b"", "damaged"),
@@ -336,7 +338,7 @@ def test_a_store_that_cannot_be_read_is_refused(tmp_path: Path, key: bytes, valu
     store.db[key] = value
     store.close()
     for _ in range(2):  # the refused store was closed
-        with pytest.raises(StoreRefused, match=said):
+        with pytest.raises(StoreRefused, match=said, check=lambda error: golden(error, hide="(?<=damaged: )(index|unpack)[^.]*")):
             StateStore(tmp_path)
 
 
@@ -363,7 +365,7 @@ def test_resting_gives_memory_back(tmp_path: Path) -> None:
     assert store.db.property_int_value("rocksdb.cur-size-active-mem-table") > 3_000_000
     store.rest()
     assert store.db.property_int_value("rocksdb.cur-size-active-mem-table") < 100_000
-    assert repr(store.group(1)) == "<rows of group 1: applied 1 of term 1, durable 0, generation 1>"
+    assert repr(store.group(1)) == "<rows of group 1: applied 1 of term 1, durable 0, generation 1>"  # not prose
     store.sync_now()
     assert store.group(1).durable_index == 1
     store.close()

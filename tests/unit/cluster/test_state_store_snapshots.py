@@ -17,6 +17,8 @@ from spillway.cluster.snapshots import CHUNK_ROWS_MAX, Installer, Position
 from spillway.cluster.state_store import StateStore
 from spillway.contract.snapshot import CHUNK_BYTES_MAX
 
+from tests.golden import golden
+
 GROUP = 3
 Rows = dict[bytes, bytes]
 Fetch = Callable[[Position | None], AsyncIterator[bytes]]
@@ -122,7 +124,7 @@ BREAKS: dict[str, tuple[Any, str]] = {
     "one missing": (lambda c: c[:5] + c[6:], "chunk 6 instead of 5"),
     "one twice": (lambda c: c[:5] + c[4:], "chunk 4 instead of 5"),
     "two swapped": (lambda c: [*c[:3], c[4], c[3], *c[5:]], "chunk 4 instead of 3"),
-    "more": (lambda c: [*c, c[-1]], "a chunk after the last one"),
+    "more": (lambda c: [*c, c[-1]], "after the last"),
     "a bit of the checksum": (lambda c: [*c[:3], _changed(c[3], 0), *c[4:]], "checksum of chunk 3"),
     "a bit of a row": (lambda c: [*c[:3], _changed(c[3], len(c[3]) - 1), *c[4:]], "checksum of chunk 3"),
     "a bit of the kind": (lambda c: [*c[:3], _changed(c[3], 4), *c[4:]], "checksum of chunk 3"),
@@ -139,7 +141,7 @@ BREAKS: dict[str, tuple[Any, str]] = {
     "keys out of order": (lambda c: [c[0], _sealed(b"R", 1, b"\1\0\0\0\0\0\0\0b\1\0\0\0\0\0\0\0b", zlib.crc32(c[0][4:]))],
                           "rows are not in order"),
     "an end too early": (lambda c: [c[0], _sealed(b"T", 1, b"\1" + bytes(7), zlib.crc32(c[0][4:]))],
-                         "0 rows have arrived, but not all that were sent"),
+                         "0 rows have arrived"),
 }
 
 
@@ -159,7 +161,7 @@ async def test_a_broken_snapshot_changes_nothing(tmp_path: Path, snapshot: list[
     make, said = BREAKS[name]
     store = StateStore(tmp_path)
     store.group(GROUP).commit(4, 1, [(b"a", b"1")], [], [])
-    with pytest.raises(SnapshotInvalid, match=said) as caught:
+    with pytest.raises(SnapshotInvalid, match=said, check=golden) as caught:
         await store.install(GROUP, "peer", stream(make(snapshot)), 4)
     kept = name == "no end"
     assert isinstance(caught.value, SnapshotBroken) is (kept or name == "nothing")
@@ -173,7 +175,7 @@ async def test_an_older_snapshot_is_refused(tmp_path: Path, snapshot: list[bytes
     """A snapshot must go beyond what is applied here, and beyond what the caller knows to be applied."""
     store = StateStore(tmp_path)
     store.group(GROUP).commit(applied, 1, [(b"a", b"1")], [], [])
-    with pytest.raises(SnapshotInvalid, match=f"as of entry 10, but {max(applied, above)} is applied here"):
+    with pytest.raises(SnapshotInvalid, match=f"entry 10, but {max(applied, above)} is applied", check=golden):
         await store.install(GROUP, "peer", stream(snapshot), above)
     with pytest.raises(SnapshotInvalid, match=f"of group {GROUP + 1}: of group {GROUP}"):
         await store.install(GROUP + 1, "peer", stream(snapshot), 0)

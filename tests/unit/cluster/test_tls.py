@@ -14,6 +14,8 @@ from spillway.cluster.transport.grpc import PROTOCOL, GrpcTransport
 from spillway.cluster.transport.tls import TlsFiles, TlsInvalid, certified_names, speaks_tls
 from spillway.peer.v1.peer_service_pb2 import Hello
 
+from tests.golden import golden
+
 LONG = 30.0  # seconds: a test that waits this long has failed
 NAMES = ("cert", "key", "ca")
 
@@ -54,15 +56,16 @@ def test_what_is_wrong_with_files_is_said(authority: Authority, tmp_path: Path) 
     strangers = Authority(other)
     for paths, node_id, said in (
             ((str(tmp_path / "none"), key, ca), "", "cert .*none cannot be read"),
-            ((cert, str(garbage), ca), "", "are not a certificate and its key"), ((cert, key, str(garbage)), "", "ca .* has no cert"),
-            ((cert, authority.issue("n2")[1], ca), "", "are not a certificate and its key"),
-            ((cert, key, ca), "n2", "does not name this node: it needs the DNS name 'n2' among its subject .* has 'n1', 'n1.example'"),
+            ((cert, str(garbage), ca), "", "are not .* its key"), ((cert, key, str(garbage)), "", "ca .* has no cert"),
+            ((cert, authority.issue("n2")[1], ca), "", "are not .* its key"),
+            ((cert, key, ca), "n2", "does not name .* 'n2' .* has 'n1', 'n1.example'"),
             ((cert, key, ca), "N1", "does not name this node"),
-            ((cert, key, strangers.issue("x")[2]), "n1", "It must be signed by that CA"),
+            ((cert, key, strangers.issue("x")[2]), "n1", "It must .* that CA"),
             (tuple(authority.issue("old", until=2021)), "old", "certificate has expired"),
             (tuple(authority.issue("*.example")), "n1.example", "does not name this node")):
-        with pytest.raises(TlsInvalid, match=said):
+        with pytest.raises(TlsInvalid) as caught:
             TlsFiles(NAMES, *paths, node_id)
+        golden(caught.value, said, hide=r"/\S+/")
 
 
 def test_when_a_certificate_ends_is_known(authority: Authority) -> None:

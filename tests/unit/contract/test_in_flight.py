@@ -6,6 +6,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from spillway.contract.in_flight import DEAD_SECONDS_MAX, MOVED_SECONDS_MAX, InFlight
 
+from tests.golden import golden
+
 DOES_NOT_ANSWER = "does not respond"
 
 
@@ -50,7 +52,7 @@ def test_a_busy_node_is_waited_for() -> None:
     assert not in_flight.given_up(1e6, {"a": "", "b": "n3 leads shard 2 now"}.__getitem__)
     leader = {"a": "n3 leads shard 1 now"}.__getitem__
     assert not in_flight.given_up(10 + MOVED_SECONDS_MAX, leader)
-    assert in_flight.given_up(10.1 + MOVED_SECONDS_MAX, leader) == "does not respond, and n3 leads shard 1 now"
+    assert "n3 leads shard 1" in golden(in_flight.given_up(10.1 + MOVED_SECONDS_MAX, leader))
 
 
 def test_a_node_that_seems_dead_is_left() -> None:
@@ -59,7 +61,7 @@ def test_a_node_that_seems_dead_is_left() -> None:
     assert not in_flight.given_up(10 + DEAD_SECONDS_MAX, stays, alive=False)
     assert in_flight.given_up(10.1 + DEAD_SECONDS_MAX, stays, alive=False) == DOES_NOT_ANSWER
     leader = {"a": "", "b": "n3 leads shard 2 now"}.__getitem__
-    assert in_flight.given_up(10.1 + MOVED_SECONDS_MAX, leader, alive=False) == "does not respond, and n3 leads shard 2 now"
+    assert "n3 leads shard 2" in golden(in_flight.given_up(10.1 + MOVED_SECONDS_MAX, leader, alive=False))
 
 
 def test_no_request_waits_for_ever() -> None:

@@ -29,6 +29,7 @@ from spillway.dispatcher.monitor.status_log import state_of
 from spillway.dispatcher.ports import Target
 from standardwebhooks import Webhook, WebhookVerificationError
 
+from tests.golden import golden
 from tests.unit.dispatcher.broker_model import WAIT_SECONDS_MAX, FakeBroker
 
 
@@ -231,7 +232,8 @@ async def test_refused_connection_parks(receiver: Receiver) -> None:
         broker.put("a", *numbers(3))
         async with dispatching(broker) as dispatcher:
             await broker.until(lambda: bool(broker.settlements))
-            assert broker.settlements == [("t", "down", None, "no connection: connection refused; check host and port")]
+            ((tenant, action, delay, reason),) = broker.settlements
+            assert (tenant, action, delay) == ("t", "down", None) and "connection refused" in golden(reason)
             assert broker.left("a") == 3
             broker.configure(target(receiver, "a"))
             await spin(lambda: urls(dispatcher).get("a") == receiver.url("/a"))
@@ -490,7 +492,7 @@ async def test_subscription_refused(receiver: Receiver, monkeypatch: pytest.Monk
         broker.put("a", *numbers(3))
         await broker.until(lambda: not broker.left("a"))
     assert receiver.bodies("/a") == numbers(3)
-    assert "the broker refuses leases: no lease scope" in caplog.text
+    golden(caplog.text, "the broker refuses leases: .*scope")
 
 
 async def test_the_stand_in_ends_after_its_requests(receiver: Receiver) -> None:
@@ -740,9 +742,8 @@ async def test_change_to_unusable(receiver: Receiver, caplog: pytest.LogCaptureF
         broker.put("a", b"0")
         broker.put("good", b"0")
         await broker.until(lambda: not broker.left("good"))
-        assert dispatcher.status()["not_delivered"] == [{
-            "destination": "a",
-            "reason": "signing_secrets[0] is not 'whsec_' and base64 of 24 to 64 bytes, or 'whsk_' and base64 of an Ed25519 private key"}]
+        (refused,) = dispatcher.status()["not_delivered"]
+        assert refused == {"destination": "a", "reason": golden(refused["reason"])} and "signing_secrets[0] " in refused["reason"]
         broker.configure(target(receiver, "a"), target(receiver, "good"))
         await broker.until(lambda: not broker.left("a"))
     assert len([r for r in caplog.records if r.levelno == logging.ERROR]) == 1
@@ -774,7 +775,7 @@ async def test_circuit(receiver: Receiver, caplog: pytest.LogCaptureFixture) -> 
         one = shown(dispatcher, "a")
         assert (one["circuit"], one["failures_in_a_row"], one["last_status"], one["down"], one["failed"], one["in_flight"]) == (
             "open", 1, None, 1, 1, 0)
-        assert one["last_error"] == "no connection: connection refused; check host and port" and one["last_error_time"] is not None
+        assert "connection refused" in golden(one["last_error"]) and one["last_error_time"] is not None
 
         async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             for _ in range(2):
@@ -798,9 +799,8 @@ async def test_circuit(receiver: Receiver, caplog: pytest.LogCaptureFixture) -> 
         assert (one["circuit"], one["failures_in_a_row"], one["last_status"], one["delivered"]) == ("closed", 0, 204, 2)
         server.close()
     changes = [r.getMessage() for r in caplog.records if "circuit=" in r.getMessage()]
-    assert changes == [
-        "destination=a state=down was=new circuit=open failures_in_a_row=1 until=backoff: "
-        "no connection: connection refused; check host and port",
+    assert [golden(one).partition(": ")[0] for one in changes] == [
+        "destination=a state=down was=new circuit=open failures_in_a_row=1 until=backoff",
         "destination=a state=delivering was=down circuit=closed failures_in_a_row=0 until=-"]
 
 

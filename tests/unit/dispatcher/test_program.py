@@ -17,6 +17,8 @@ from spillway.dispatcher.broker import ClientBroker
 from spillway.dispatcher.ports import Target
 from spillway.dispatcher.program import EXIT_USAGE, parser
 
+from tests.golden import golden
+
 SECRET = "whsec_" + "QUFB" * 8
 
 
@@ -131,4 +133,4 @@ def test_status_port_taken(caplog: pytest.LogCaptureFixture) -> None:
         other.listen()
         port = other.getsockname()[1]
         assert main(["--address", f"127.0.0.1:{port}", "--status-port", str(port)]) == EXIT_USAGE
-    assert f"cannot serve the status on port {port}" in caplog.text
+    golden(caplog.text, f"cannot serve .* port {port}", hide=str(port))

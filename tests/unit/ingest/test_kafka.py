@@ -10,6 +10,8 @@ from spillway.ingest.kafka import LOOK_SECONDS, Lost, Reader
 from spillway.ingest.kafka_settings import KafkaSettings
 from spillway.ingest.readiness import FAILURE_SECONDS
 
+from tests.golden import golden
+
 
 def event(offset, code=None, partition=0):
     return SimpleNamespace(topic=lambda: "t", partition=lambda: partition, offset=lambda: offset, error=lambda: code and KafkaError(code))
@@ -114,11 +116,11 @@ def test_a_loss_counts_once_though_its_batch_is_read_again(world):
 def test_it_is_ready_once_it_has_joined_and_fetched(monkeypatch):
     world = Kafka(monkeypatch)
     world.read(event(-1, KafkaError.GROUP_AUTHORIZATION_FAILED, -1))
-    assert world.reader.problem == "it waits for its group: Broker: Group authorization failed"
+    assert "waits for its group" in golden(world.reader.problem)
     world.assign()
     assert world.reader.problem == ""
     world.assign(0)
-    assert world.reader.problem == "none of its partitions has responded yet"
+    assert "none of its partitions" in golden(world.reader.problem)
     world.read(end(10))
     assert world.reader.problem == ""
     world.lose(0)
@@ -140,7 +142,7 @@ def test_the_newer_protocol_assigns_nothing_to_a_member_that_stands_by(monkeypat
 def test_it_is_not_ready_while_its_commits_are_refused(world):
     world.refusal = KafkaError.GROUP_AUTHORIZATION_FAILED
     world.read(event(10))
-    assert "cannot commit offsets: Broker: Group authorization failed" in world.reader.problem
+    assert "cannot commit offsets" in golden(world.reader.problem)
     world.refusal = None
     world.read(event(10))
     assert world.reader.problem == ""
@@ -160,23 +162,23 @@ def test_it_is_not_ready_while_a_partition_fails(world, code, lasts):
 
 
 @pytest.mark.parametrize(("topics", "problem"), [
-    ({}, "cannot read t: Broker: Unknown topic or partition"), (None, "Kafka is unreachable"),
-    ({"t": KafkaError.TOPIC_AUTHORIZATION_FAILED}, "cannot read t: Broker: Topic authorization failed")])
+    ({}, "Unknown topic or partition"), (None, "Kafka is unreachable"),
+    ({"t": KafkaError.TOPIC_AUTHORIZATION_FAILED}, "Topic authorization failed")])
 def test_it_notices_by_itself_that_its_topic_has_gone_and_is_back(world, topics, problem):
     world.read(end(10))
     world.topics = topics
     world.read(after=LOOK_SECONDS)
-    assert world.reader.problem == problem
+    assert problem in golden(world.reader.problem)
     world.topics = {"t": None}
     world.read(after=1)
     assert world.reader.problem == ""
 
 
 @pytest.mark.parametrize(("topics", "problem"), [
-    (["t", "typo"], "cannot read typo: Broker: Unknown topic or partition"), (["^x.*"], "no topic matches ^x.*"), (["^t.*"], ""),
+    (["t", "typo"], "cannot read typo"), (["^x.*"], "no topic matches ^x.*"), (["^t.*"], ""),
     (["^[[:alpha:]]"], ""), ([r"^\pL"], "")])
 def test_a_member_without_partitions_is_ready_only_if_there_are_topics(monkeypatch, topics, problem):
     world = Kafka(monkeypatch, *topics)
     world.assign()
     world.read()
-    assert world.reader.problem == problem
+    assert problem in golden(world.reader.problem) if problem else world.reader.problem == ""

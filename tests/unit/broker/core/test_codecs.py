@@ -25,6 +25,8 @@ from spillway.broker.core.entry import (
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.message import Message
 
+from tests.golden import golden
+
 UNSIGNED = st.integers(0, (1 << 64) - 1)
 NUMBER = st.integers(0, NUMBER_MAX)
 COUNT = st.integers(0, COUNT_MAX)
@@ -205,10 +207,9 @@ def test_garbage_is_no_id(garbage: bytes) -> None:
 
 def test_what_a_newer_version_wrote_says_what_to_run() -> None:
     """The error about an unknown version says to run a newer one. Otherwise people would take it for damage, and replace the node."""
-    newer = "a newer version wrote it; run that one"
-    with pytest.raises(CorruptEntry, match=rf"a log entry has version 6; this node reads \(1, 2, 3, 4, 5\): {newer}"):
+    with pytest.raises(CorruptEntry, match="log entry has version 6", check=golden):
         decode_entry(msgspec.msgpack.encode([6, 5, "more"]))
-    with pytest.raises(CorruptEntry, match=f"a GateRow has version 2; this node reads 1: {newer}"):
+    with pytest.raises(CorruptEntry, match="GateRow has version 2", check=golden):
         rows.decode_row(rows.GateRow, msgspec.msgpack.encode([2, 5, 6, 7]))
     with pytest.raises(CorruptEntry, match="does not decode"):
         rows.decode_row(rows.GateRow, msgspec.msgpack.encode([1, 5, 6, 7]))

@@ -15,6 +15,8 @@ from spillway.broker.core.directory import directory as directory_module
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.policy import Limit, Nack, Policy, TenantPolicy
 
+from tests.golden import golden
+
 
 def put(name: str, create: bool = True, replace: bool = True, etag: int = 0, **policy: int) -> d.PutDestination:
     """Returns a command that puts a destination."""
@@ -259,12 +261,12 @@ def test_a_route_has_the_released_shape_unless_it_has_a_dedup_window() -> None:
 def test_what_a_newer_version_wrote_is_refused_with_what_to_do() -> None:
     """An unknown kind of command or row, or a later shape of a known one, is refused, and the error says to run a newer version."""
     unknown = msgspec.msgpack.encode([[99, "node", 7, 1]])
-    with pytest.raises(CorruptEntry, match=r"command of kind 99, and this version knows up to \d+: a newer version wrote it; run that one"):
+    with pytest.raises(CorruptEntry, match="command of kind 99", check=lambda error: golden(error, hide=r"(?<=up to )\d+")):
         d.Directory().apply(1, unknown)
-    for key, value, says in ((b"\x01zx", [1, "x"], "of a kind that this version does not know: a newer version wrote it"),
-                             (b"\x01nn1", [2, "n1"], "has version 2, and this node reads up to 1: a newer version wrote it"),
-                             (b"orders", [4, "orders"], "has version 4, and this node reads up to 3: a newer version wrote it")):
-        with pytest.raises(CorruptEntry, match=says):
+    for key, value, says in ((b"\x01zx", [1, "x"], "of a kind"),
+                             (b"\x01nn1", [2, "n1"], "has version 2,"),
+                             (b"orders", [4, "orders"], "has version 4,")):
+        with pytest.raises(CorruptEntry, match=says, check=golden):
             d.Directory().load(iter([(key, msgspec.msgpack.encode(value))]))
 
 

@@ -7,6 +7,8 @@ import pytest
 from spillway.broker.core import features as f
 from spillway.contract.version import VERSION
 
+from tests.golden import golden
+
 Range = f.Range
 
 
@@ -35,13 +37,12 @@ def test_an_operator_holds_a_node_back() -> None:
 
 @pytest.mark.parametrize(("level", "node", "says"), [
     (1, Range(1, 1), ""), (2, Range(1, 2), ""), (2, Range(2, 3), ""),
-    (2, Range(1, 1), "is at feature level 2; this version knows up to 1, or its setting feature_level_max is lower: run version 0.2.0 "
-                     "or"),
-    (99, Range(1, 2), "is at feature level 99; this version knows up to 2, .*: run a newer version, as the other nodes do"),
-    (1, Range(2, 3), "is at feature level 1, and this version works from 2 on: first run a version in between on every node")])
+    (2, Range(1, 1), "level 2;.* run version 0.2.0"),
+    (99, Range(1, 2), "level 99;.* a newer version"),
+    (1, Range(2, 3), "level 1,.* version in between")])
 def test_who_cannot_be_in_a_cluster_is_told_what_to_do(level: int, node: Range, says: str) -> None:
     """A node that is too old, too new or held back is told what to run."""
-    assert re.search(says, f.refusal(level, node)) if says else f.refusal(level, node) == ""
+    assert re.search(says, golden(f.refusal(level, node))) if says else f.refusal(level, node) == ""
 
 
 def test_the_table_is_complete() -> None:

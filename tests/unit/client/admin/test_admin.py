@@ -56,6 +56,7 @@ from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1 import message_pb2 as m
 from spillway.v1 import token_pb2
 
+from tests.golden import golden
 from tests.unit.client.serving import serving, until
 
 FULL = Destination("full", DeliveryPolicy(
@@ -332,7 +333,7 @@ async def test_a_message_is_found_by_its_receipt() -> None:
             with pytest.raises(InvalidArgument):
                 await call
         state.old = True
-        with pytest.raises(Unavailable, match=r"a version before 0\.4\.0, which do not support this call; upgrade them all"):
+        with pytest.raises(Unavailable, match=r"before 0\.4\.0", check=golden):
             await admin.find_message("d", Receipt(17, 5))
 
 

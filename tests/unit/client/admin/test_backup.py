@@ -14,6 +14,7 @@ from spillway.client.admin import cluster
 from spillway.system import backup as b
 from spillway.system.backup import BackupInvalid, GroupFile, decode_manifest, encode_manifest, read_chunks, read_manifest
 
+from tests.golden import golden
 from tests.unit.client.fake_broker import chunks
 from tests.unit.client.serving import serving
 
@@ -53,9 +54,9 @@ async def test_a_group_whose_stream_breaks_is_begun_again(tmp_path: Path, kind: 
         await client.cluster.back_up(tmp_path / "b")
         verify_backup(tmp_path / "b")
         setattr(node, kind, 100)
-        with pytest.raises(Unavailable, match=r"the leader changed|arrived damaged: chunk 3 instead of 2"):
+        with pytest.raises(Unavailable, check=lambda error: golden(error, "the leader changed|arrived damaged.*")):
             await client.cluster.back_up(tmp_path / "c")
-    with pytest.raises(BackupError, match=r"is not a complete backup: it has no backup\.json; name another directory"):
+    with pytest.raises(BackupError, match=r"no backup\.json", check=golden):
         verify_backup(tmp_path / "c")
 
 
@@ -63,7 +64,7 @@ async def test_nothing_is_overwritten(tmp_path: Path) -> None:
     """A backup refuses a directory that is not empty, even if only an earlier backup is in it."""
     (tmp_path / "meta.group").write_text("mine")
     async with serving() as (_, client):
-        with pytest.raises(InvalidArgument, match="is not empty, and a backup never overwrites anything; name a new one"):
+        with pytest.raises(InvalidArgument, match="is not empty", check=golden):
             await client.cluster.back_up(tmp_path)
     assert [p.name for p in tmp_path.iterdir()] == ["meta.group"] and (tmp_path / "meta.group").read_text() == "mine"
 
@@ -75,7 +76,7 @@ async def test_addresses_of_two_clusters_are_no_cluster(tmp_path: Path) -> None:
 
         def rename(progress: BackupProgress) -> None:
             fake.name = "other"
-        with pytest.raises(InternalError, match="belong to two clusters: 'fake' and 'other'"):
+        with pytest.raises(InternalError, match="two clusters: 'fake' and 'other'", check=golden):
             await client.cluster.back_up(tmp_path / "b", on_progress=rename)
 
 
@@ -96,9 +97,9 @@ def changed(**fields: Any) -> bytes:
 
 
 @pytest.mark.parametrize(("text", "says"), [
-    (changed(format=2), "format 2, written by a newer Spillway; this one reads up to 1: use the newer version"),
+    (changed(format=2), "format 2"),
     (changed(format="1"), "it has no format"),
-    (changed(shards=3), "its files are not those of the meta group and 3 shards"),
+    (changed(shards=3), "and 3 shards"),
     (changed(shards=True), "it has no shards"),
     (changed(shards=10**6), "shards is 1000000"),
     (changed(replicas=0), "replicas is 0"),
@@ -107,9 +108,9 @@ def changed(**fields: Any) -> bytes:
     (changed(ended="0001-01-01T00:00:00+23:00"), "ended is 0001"),
     (changed(cluster=None), "it has no cluster"),
     (changed(groups={}), "it has no groups"),
-    (changed(g_group=1, g_file="shard-0001.group"), "not those of the meta group and"),
-    (changed(g_file="../../etc/passwd"), "the file of group 0 is not meta.group"),
-    (changed(g_sha256="x" * 64), "the sha256 of group 0 does not have 64 hexadecimal digits"),
+    (changed(g_group=1, g_file="shard-0001.group"), "its files are not"),
+    (changed(g_file="../../etc/passwd"), "is not meta.group"),
+    (changed(g_sha256="x" * 64), "sha256 of group 0"),
     (changed(g_index=0), "index is 0"),
     (changed(g_bytes=-1), "bytes is -1"),
     (changed(g_rows=1.5), "it has no rows"),
@@ -122,7 +123,7 @@ def test_a_damaged_manifest_says_what_is_wrong(text: bytes, says: str) -> None:
     """The error for a damaged manifest says what is wrong with it."""
     with pytest.raises(BackupInvalid) as caught:
         decode_manifest(text)
-    assert says in str(caught.value), caught.value
+    assert says in golden(caught.value, hide="maximum recursion[^;]*"), caught.value
 
 
 DAMAGES: dict[str, Callable[[bytes], bytes]] = {
@@ -148,7 +149,7 @@ async def test_damage_is_found(tmp_path: Path, damage: str) -> None:
     with pytest.raises(BackupError, match=r"shard-0002\.group has \d+ bytes, not \d+"):
         verify_backup(tmp_path / "b")
     file.unlink()
-    with pytest.raises(BackupError, match=r"shard-0002\.group cannot be read: No such file"):
+    with pytest.raises(BackupError, match=r"shard-0002\.group cannot be read", check=golden):
         verify_backup(tmp_path / "b")
 
 
@@ -159,5 +160,5 @@ async def test_a_file_of_another_backup_is_none_of_this_one(tmp_path: Path) -> N
     manifest = read_manifest(tmp_path / "b")
     other = tuple(replace(g, sha256="0" * 64) if g.group == 2 else g for g in manifest.groups)
     (tmp_path / "b" / b.FILE).write_text(encode_manifest(replace(manifest, groups=other)))
-    with pytest.raises(BackupError, match=r"shard-0002\.group is damaged: its content is not what backup\.json describes"):
+    with pytest.raises(BackupError, match=r"shard-0002\.group is damaged", check=golden):
         verify_backup(tmp_path / "b")

@@ -12,6 +12,8 @@ from spillway.client import InvalidArgument
 from spillway.client.programs.connecting import ADDRESS, OPTIONS, Connection, Option, connect, resolve
 from spillway.client.programs.contexts import KEYS, ContextError, Contexts, default_path
 
+from tests.golden import golden
+
 Run = Callable[..., tuple[int, str, str]]
 
 
@@ -135,7 +137,7 @@ def test_a_file_that_is_none_of_contexts_is_told(tmp_path: Path, text: str) -> N
     file.write_text(text, errors="surrogatepass")
     before = file.read_bytes()
     for touch in (lambda c: c.current(), lambda c: c.add("a", {"address": ["a:1"]}), lambda c: c.select("a")):
-        with pytest.raises(ContextError, match="is not a valid contexts file"):
+        with pytest.raises(ContextError, match="contexts file", check=lambda error: golden(error, "is not .* contexts file")):
             touch(Contexts(file))
     assert file.read_bytes() == before
 
@@ -150,7 +152,7 @@ def test_where_contexts_are(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
 def test_contexts_on_the_command_line(run: Run, tmp_path: Path) -> None:
     """Contexts can be added, selected, shown and removed. A token is shown only on request."""
     code, out, err = run("context", "add", "prod", "-a", "p:1,p:2", "-a", "p:3", "--tls-ca", "ca.pem", "--token", "s3cret", "--select")
-    assert code == 0 and out == "added context 'prod', and selected it\n" and "prefer --token-file" in err and "does not exist yet" in err
+    assert code == 0 and "added context 'prod'" in golden(out) and "prefer --token-file" in err and "does not exist yet" in err
     assert run("context", "add", "prod", "-a", "x:1")[0] == 2
     assert run("context", "add", "dev", "-a", "d:1", "--description", "[mine]")[0] == 0
     code, out, _ = run("context", "ls")

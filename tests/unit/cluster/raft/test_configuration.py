@@ -8,6 +8,8 @@ from hypothesis import strategies as st
 from spillway.cluster.errors import ChangeInvalid
 from spillway.cluster.raft.configuration import LEARNERS_MAX, VOTERS_MAX, Change, ChangeKind, Configuration, decode_configuration
 
+from tests.golden import golden
+
 ADD, PROMOTE, DEMOTE, REMOVE = ChangeKind.ADD_LEARNER, ChangeKind.PROMOTE, ChangeKind.DEMOTE, ChangeKind.REMOVE
 ABC = Configuration.of(["c", "a", "b"])
 
@@ -42,7 +44,7 @@ def test_nonsense_is_refused(before: Configuration, change: Change, why: str) ->
 
 def test_what_a_newer_version_wrote_is_not_read_in_part() -> None:
     """Without its unknown part, the configuration would be another one. So the error says which version to run."""
-    with pytest.raises(ValueError, match=r"3 parts, and this version reads 2: run the newer version that wrote it"):
+    with pytest.raises(ValueError, match="3 parts", check=golden):
         decode_configuration(msgspec.msgpack.encode([["a"], [], ["witness"]]))
 
 

@@ -16,6 +16,7 @@ from spillway.cluster.raft.progress import Limits
 from spillway.cluster.raft.seam import CANDIDATE, FOLLOWER, LEADER, Timing
 from spillway.cluster.snapshots import RESUME_SECONDS
 
+from tests.golden import golden
 from tests.unit.cluster.raft.bench import FAR, Bench, Replica
 
 
@@ -267,7 +268,7 @@ def test_a_state_beyond_the_log_is_refused() -> None:
     bench = _led()
     bench.put("A", b"x")
     bench.settle("A", "B", "C")
-    with pytest.raises(StoreRefused, match=r"its log ends at .*replace this node by an empty one"):
+    with pytest.raises(StoreRefused, match="its log ends at", check=golden):
         _restart(bench, "C", durable=99)
 
 
@@ -276,7 +277,7 @@ def test_a_lost_log_of_a_single_member_is_refused() -> None:
     bench = Bench("A")
     bench["A"].turn()
     bench.nodes["A"].disk.durable.clear()
-    with pytest.raises(StoreRefused, match="its log is lost: restore both from a backup"):
+    with pytest.raises(StoreRefused, match="its log is lost", check=golden):
         _restart(bench, "A", durable=5)
 
 

@@ -16,6 +16,7 @@ from spillway.cluster.raft.disk import RocksDisk
 from spillway.cluster.raft.guard import LogEntry
 from spillway.cluster.raft.journal import GroupJournal, JournalStore, LoggedConfiguration
 
+from tests.golden import golden
 from tests.simulation.raft.disk import SimDisk
 
 FOUNDED = Configuration.of(["a", "b", "c"])
@@ -213,7 +214,7 @@ def test_a_hole_in_the_log_is_refused(store: JournalStore) -> None:
     journal = _filled(store)
     assert isinstance(store.disk, SimDisk)
     del store.disk.rows[journal._key(5)]
-    with pytest.raises(StoreRefused, match="lacks the entries 5 to 5; replace this node"):
+    with pytest.raises(StoreRefused, match="entries 5 to 5", check=golden):
         JournalStore(store.disk, "c", "n").journal(3)
 
 
@@ -240,7 +241,7 @@ def test_a_newer_format_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(journal_module, "FORMAT", 9)
     JournalStore(tmp_path / "log", "c", "n").close()
     monkeypatch.undo()
-    with pytest.raises(StoreRefused, match=r"format 9, written by a newer Spillway.*start the newer version"):
+    with pytest.raises(StoreRefused, match="format 9", check=golden):
         JournalStore(tmp_path / "log", "c", "n")
 
 
@@ -270,7 +271,7 @@ def test_a_flipped_bit_in_the_write_ahead_log_is_refused(tmp_path: Path) -> None
     raw = bytearray(wal.read_bytes())
     raw[len(raw) // 2] ^= 1
     wal.write_bytes(raw)
-    with pytest.raises(StoreRefused, match="replace this node by an empty one"):
+    with pytest.raises(StoreRefused, check=lambda error: golden(error, "replace this node.*")):
         JournalStore(copy, "c", "n")
 
 
@@ -312,7 +313,7 @@ def test_a_log_that_lost_synced_entries_at_its_end_is_refused(tmp_path: Path, cu
         size = wal.stat().st_size
         with wal.open("r+b") as file:
             file.truncate({"last byte": size - 1, "half": size // 2, "everything": 0}[cut])
-    with pytest.raises(StoreRefused, match=r"were synced.*replace this node by an empty one"):
+    with pytest.raises(StoreRefused, match="were synced", check=golden):
         JournalStore(crashed, "c", "n")
 
 
@@ -362,7 +363,7 @@ def test_a_damaged_table_is_no_shorter_log(tmp_path: Path) -> None:
     raw[len(raw) // 2] ^= 1
     table.write_bytes(raw)
     again = JournalStore(tmp_path / "log", "c", "n")
-    with pytest.raises(StoreRefused, match=r"cannot be read.*replace this node by an empty one"):
+    with pytest.raises(StoreRefused, match="cannot be read", check=lambda error: golden(error, "replace this node.*")):
         again.journal(3)
     again.close()
 

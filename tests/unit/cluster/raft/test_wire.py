@@ -13,6 +13,7 @@ from spillway.cluster.machine import ENTRY_BYTES_MAX
 from spillway.cluster.raft import wire
 from spillway.peer.v1.raft_pb2 import RaftFrame, RaftGroupMessage
 
+from tests.golden import golden
 from tests.raft_messages import encoded
 
 MESSAGES: list[dict[str, Any]] = [
@@ -70,12 +71,12 @@ def test_unknown_shapes_are_refused(broken: RaftGroupMessage, text: str) -> None
 
 @pytest.mark.parametrize(("term", "command", "text"), [
     (5, b"", "no known type"), (5, b"\2x", "does not parse"), (5, b"\3x", "no known type"), (4, b"\0", "has term 4, after 5"),
-    (6, b"\0", "message of term 5 has an entry of term 6"), (5, b"\0" + bytes(ENTRY_BYTES_MAX + 1), "at most")])
+    (6, b"\0", "entry of term 6"), (5, b"\0" + bytes(ENTRY_BYTES_MAX + 1), "at most")])
 def test_entries_are_checked(term: int, command: bytes, text: str) -> None:
     """Refused are unknown types of entries, configurations that cannot be read, entries that are too large, and terms out of order."""
     m = _append()
     m.append.entries.add(term=term, command=command)
-    with pytest.raises(WireInvalid, match=text):
+    with pytest.raises(WireInvalid, match=text, check=golden):
         wire.decode(m)
 
 

@@ -15,6 +15,7 @@ from spillway.dispatcher.http.tenant_senders import Shared
 from spillway.dispatcher.ports import Clocks
 from spillway.v1 import http_pb2 as pb
 
+from tests.golden import golden
 from tests.unit.dispatcher import broker_model
 from tests.unit.dispatcher.broker_model import FakeBroker, Gap
 from tests.unit.dispatcher.http.leased import guarded
@@ -120,7 +121,7 @@ async def test_the_content_type_follows_the_body(api, mapping, body, kind):
 async def test_a_failed_mapping_sends_nothing_and_holds_the_queue(api):
     settled = await api.deliver([{"a": 1}, {"skip": True}, {}, {"a": 4}], mapping=HttpMapping("!has(event.skip)", "event.a"))
     assert api.bodies == [b"1"] and api.broker.left("d") == 2
-    assert settled[-1] == ("retry", None, "mapping.body: line 1, column 6: there is no field a; use .?a if it may be missing")
+    assert settled[-1][:2] == ("retry", None) and golden(settled[-1][2]).startswith("mapping.body: line 1, column 6: ")
 
 
 SLACK = HttpMapping(
@@ -132,16 +133,22 @@ SLACK = HttpMapping(
     (200, {"ok": False, "error": "retry"}, ("retry", None, "HTTP 200: it says retry")),
     (400, {"ok": False, "error": "throttle", "wait": 3}, ("throttled", 3.0, "HTTP 400, throttled: it says throttle")),
     (409, {"ok": False, "error": "delivered"}, ("ack", 1)), (400, "bad", ("reject", "HTTP 400: bad")),
-    (200, {"ok": False}, ("retry", None, "mapping.outcome: line 1, column 47: there is no field error; use .?error if it may be missing")),
     (429, {"ok": False}, ("throttled", None, 'HTTP 429: {"ok": false}'))])
 async def test_what_a_response_means(api, status, response, settled):
     api.says(status, response)
     assert await api.deliver([1], mapping=SLACK) == [settled]
 
 
+async def test_an_outcome_that_fails_is_retried(api):
+    api.says(200, {"ok": False})
+    ((action, delay, reason),) = await api.deliver([1], mapping=SLACK)
+    assert (action, delay) == ("retry", None) and golden(reason).startswith("mapping.outcome: line 1, column 47: ")
+
+
 async def test_a_response_that_is_cut_off_is_no_success(api):
     api.says(200, {"padding": "x" * (3 << 20), "ok": False})
-    assert await api.deliver([1], mapping=SLACK) == [("retry", None, "mapping.outcome: the response is cut off, or too large")]
+    ((action, delay, reason),) = await api.deliver([1], mapping=SLACK)
+    assert (action, delay) == ("retry", None) and golden(reason).startswith("mapping.outcome: ")
 
 
 @pytest.mark.parametrize("outcome", ["", '{"outcome": "retry", "reason": text}'])

@@ -14,6 +14,8 @@ from spillway.dispatcher.http.retry_after import retry_after
 from spillway.dispatcher.http.statuses import decide, ruled, rules_of
 from spillway.dispatcher.ports import Action, Outcome
 
+from tests.golden import golden
+
 NOW = 784_111_777.0  # Sun, 06 Nov 1994 08:49:37 GMT, the example of RFC 9110
 IN_A_MINUTE = "Sun, 06 Nov 1994 08:50:37 GMT"
 
@@ -169,9 +171,8 @@ def test_reasons_end_where_the_payload_begins(payload: bytes, text: str, reason:
     (Result(0, failure=Failure.CONNECT), False)])
 def test_headers_that_are_too_large_are_named(answer: Result, named: bool) -> None:
     """If the request has more headers than servers take, the reason says so, because servers hardly do."""
-    said = " (the request has 9001 bytes of headers; web servers take 8192)"
-    assert decide(answer, NOW, sent={"X": "x" * 9000}).reason.endswith(said) is named
-    assert said[-9:] not in decide(answer, NOW, sent={"X": "x" * 8191}).reason
+    assert ("9001 bytes" in golden(decide(answer, NOW, sent={"X": "x" * 9000}).reason)) is named
+    assert "8192" not in decide(answer, NOW, sent={"X": "x" * 8191}).reason
 
 
 @pytest.mark.parametrize(("headers", "seconds"), [

@@ -32,6 +32,7 @@ from spillway.dispatcher.http1.proxy import Proxy
 from spillway.dispatcher.ports import DELIVERED, Action, Clocks
 from spillway.v1.http_pb2 import Endpoint
 
+from tests.golden import golden
 from tests.unit.dispatcher.broker_model import FakeBroker
 from tests.unit.dispatcher.sending import MESSAGE, connecting, local, public
 
@@ -262,7 +263,7 @@ async def test_a_tenant_overrides_some_fields_and_inherits_the_rest(api, method)
 async def test_secrets_are_read_again_and_their_faults_are_named(api, tmp_path, monkeypatch):
     monkeypatch.setenv("SPILLWAY_SECRET_USER", "me")
     sender = api.sender(headers={"X-Key": "${user}:${key}"}, secrets={"key": "file:key", "user": "env:SPILLWAY_SECRET_USER"})
-    assert (await post(sender)).detail == "file:key is missing or empty at the dispatcher"
+    assert "file:key is missing" in golden((await post(sender)).detail)
     for content in (b"one\n", "two\r\n".encode("utf-16"), b"three\nX-Smuggled: 1"):
         (tmp_path / "key").write_bytes(content)
         api.now += SECRETS_SECONDS
@@ -387,7 +388,7 @@ async def test_a_token_response_as_servers_write_it(api, expires_in, tokens):
 
 async def test_a_token_server_is_left_alone_for_as_long_as_it_asks(api):
     sender, api.refusal = api.with_login(), {"status": 429, "headers": {"Retry-After": "600"}}
-    assert (await post(sender)).detail == "token URL, which asked to wait 600 s: HTTP 429"
+    assert "wait 600 s" in golden((await post(sender)).detail)
     api.now, api.refusal = 599, None
     assert (await post(sender)).failure is Failure.LOGIN and len(api.logins) == 1
     api.now = 600
@@ -436,7 +437,8 @@ async def test_private_addresses_can_be_withheld_from_a_tenants_urls(api):
 @pytest.mark.parametrize(("head", "own"), [
     ("500 Unable to connect\r\nServer: tinyproxy/1.11.1", True), ("403 Filtered\r\nServer: tinyproxy/1.11.1", True), ("407 No", True),
     ("504 No\r\nServer: squid\r\nVia: 1.1 a\r\nX-Squid-Error: ERR_CONNECT_FAIL 110", True),
-    ("502 No\r\nProxy-Status: a; error=dns_error", True), ("502 No\r\nX-Smokescreen-Error: Failed to connect to remote host", True),
+    ("502 No\r\nProxy-Status: a; error=dns_error", True),
+    ("502 No\r\nX-Smokescreen-Error: Failed to connect to remote host", True),  # not prose
     ("500 No", False), ("500 No\r\nServer: nginx\r\nVia: 1.1 tinyproxy", False), ("500 No\r\nProxy-Status: a; received-status=500", False),
     ("504 No\r\nServer: squid\r\nX-Squid-Error: ERR_READ_TIMEOUT 0", False)])
 async def test_a_proxy_that_has_not_reached_the_receiver_costs_no_attempt(api, head, own):

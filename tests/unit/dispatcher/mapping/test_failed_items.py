@@ -10,6 +10,8 @@ from spillway.dispatcher.http.batch_response import Refusal, Unreadable, refusal
 from spillway.dispatcher.http.result import Result
 from spillway.dispatcher.mapping.failed_items import FailedItems
 
+from tests.golden import golden
+
 
 def read(body, failed, item="", ids=("a", "2", "x\0y")):
     return refusals_in(Result(200, body=body.encode()), Batch(failed=failed, failed_item=item), 3, lambda: [[one] for one in ids])
@@ -37,7 +39,7 @@ def test_what_cannot_be_read_is_no_success(body):
 
 def test_a_failure_names_the_field_and_the_remedy():
     assert read('[{"why": "no"}, {}, {}]', "body", 'has(item.why) ? {"error": item.why} : false') == {0: Refusal(0, "no")}
-    with pytest.raises(Unreadable, match=r"batch.failed_item fails on the response: line 1, column 5: .* use \.\?at"):
+    with pytest.raises(Unreadable, match=r"batch.failed_item .* line 1, column 5: .* use \.\?at", check=golden):
         read("[{}]", "body", "item.at")
 
 

@@ -11,6 +11,8 @@ from spillway.dispatcher.mapping.runner import BUDGET_SECONDS, LOOP_PART, OWN_SE
 from spillway.dispatcher.ports import Clocks
 from spillway.system.child import MEMORY_BYTES_MAX
 
+from tests.golden import golden
+
 A, B = ("d", "a"), ("d", "b")
 LARGE = json.dumps({"a": 1, "text": "x" * 1_000_000}).encode()
 
@@ -63,15 +65,15 @@ async def test_ten_times_the_memory_fails_that_event_alone(runner, started):
     used = int(Path(f"/proc/{pid}/statm").read_text().split()[0]) * resource.getpagesize()
     assert used < resource.prlimit(pid, resource.RLIMIT_AS)[0] <= used + MEMORY_BYTES_MAX
     resource.prlimit(pid, resource.RLIMIT_AS, (used + (32 << 20),) * 2)  # a slow machine would reach the time limit first
-    assert await runner.evaluate(A, step(f'size(event.text.replace("x", "{"y" * 2700}"))'), LARGE, {}) == Failed(
-        "mapping: takes more than 256 MiB of memory for this event or response")
+    failed = await runner.evaluate(A, step(f'size(event.text.replace("x", "{"y" * 2700}"))'), LARGE, {})
+    assert failed == Failed(golden(failed.reason)) and "256 MiB of memory" in failed.reason
     assert await runner.evaluate(A, step("event.a"), LARGE, {}) == Mapped(b"1")
 
 
 async def test_ten_times_the_time_fails_that_event_alone(runner):
     searches = step('lists.range(9000).all(i, !event.text.matches("[a-w]+y"))')  # 9 GB
-    assert await asyncio.gather(runner.evaluate(A, searches, LARGE, {}), runner.evaluate(B, step("event.a"), LARGE, {})) == [
-        Failed("mapping: takes more than 1 s of CPU time for this event or response"), Mapped(b"1")]
+    failed, mapped = await asyncio.gather(runner.evaluate(A, searches, LARGE, {}), runner.evaluate(B, step("event.a"), LARGE, {}))
+    assert failed == Failed(golden(failed.reason)) and "1 s of CPU time" in failed.reason and mapped == Mapped(b"1")
     # The tenant's next evaluations do not wait for each other, as each would hold a slot.
     assert await asyncio.gather(*(runner.evaluate(A, step("event.a"), LARGE, {}) for _ in range(2))) == [Mapped(b"1"), workers.BUSY]
 

@@ -10,6 +10,8 @@ from opentelemetry import trace
 from spillway.system.telemetry.context import TraceContext, write
 from spillway.system.telemetry.logs import JsonFormatter, NonBlockingHandler, TextFormatter
 
+from tests.golden import golden
+
 
 def line(formatter: JsonFormatter, message: str, *arguments: object, error: bool = False) -> dict[str, str]:
     """Formats a record, and parses the result."""
@@ -68,4 +70,4 @@ def test_a_log_that_nobody_reads_holds_up_nothing() -> None:
         read += pipe.read(1 << 16)
         lines = read.decode().splitlines()
         assert [line.split()[0] for line in lines[:3000 - lost]] == [str(number) for number in range(3000 - lost)]
-        assert lines[-2:] == [f"{lost} log lines were dropped here, because the output was not being read", "again"]
+        assert golden(lines[-2], hide=r"^\d+").startswith(f"{lost} log lines") and lines[-1] == "again"

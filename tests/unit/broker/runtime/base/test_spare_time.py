@@ -20,6 +20,7 @@ from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.message_pb2 import Message
 from spillway.v1.queue_service_pb2 import ProduceRecord, ProduceRequest
 
+from tests.golden import golden
 from tests.unit.broker.node_world import World
 from tests.unit.broker.virtual_time import VirtualTime
 
@@ -217,5 +218,5 @@ async def test_a_routes_filters_cost_what_others_can_bear(tmp_path: Path, filter
     if taken:
         await call
     else:
-        with pytest.raises(Exception, match=f"may take 22 ms for one message.*at most {FILTERS_MICROSECONDS_MAX // 1000}"):
+        with pytest.raises(Exception, match=f"22 ms .*at most {FILTERS_MICROSECONDS_MAX // 1000}", check=golden):
             await call

@@ -17,6 +17,7 @@ from spillway.cluster.state_store import StateStore
 from spillway.system.backup import Chain
 from spillway.v1 import cluster_service_pb2 as pb
 
+from tests.golden import golden
 from tests.unit.broker.node_world import Context, Refused, World
 
 
@@ -113,7 +114,7 @@ async def test_backups_at_a_time_are_bounded(world: World) -> None:
     while not all(first.done() for first in firsts):
         await asyncio.sleep(0)
         world.host.turn()
-    with pytest.raises(Unavailable, match=f"is sending {backup.EXPORTS_MAX} groups to backups already; try again"):
+    with pytest.raises(Unavailable, match=f"sending {backup.EXPORTS_MAX} groups", check=golden):
         await parts(world, 0)
     for reader in readers:
         await reader.aclose()  # type: ignore[attr-defined]
@@ -133,7 +134,7 @@ async def test_who_takes_nothing_holds_nothing(world: World, monkeypatch: pytest
     assert world.node.backups._open
     while world.node.backups._open:
         await asyncio.sleep(0.001)
-    with pytest.raises(Unavailable, match="the client has read nothing for"):
+    with pytest.raises(Unavailable, match="has read nothing", check=golden):
         await anext(reader)
 
 
@@ -198,7 +199,7 @@ async def test_the_call_finds_the_leader(world: World) -> None:
 
     assert (await call(1))[0].cluster.cluster == "spillway" and not asked
     assert [p.chunk for p in await call(2)] == [p.chunk for p in await call(0)] == [b"of n2"] and asked == [2, -1, 0, -1]
-    with pytest.raises(Refused, match="UNAVAILABLE: this node does not lead group 2"):
+    with pytest.raises(Refused, match=r"UNAVAILABLE: .* group 2", check=golden):
         await call(2, peer=True)
-    with pytest.raises(Refused, match="INVALID_ARGUMENT: group: there is no shard 3; there are 2"):
+    with pytest.raises(Refused, match="INVALID_ARGUMENT: group: ", check=golden):
         await call(3)

@@ -15,6 +15,7 @@ from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.history_pb2 import ReplayMessagesRequest
 from spillway.v1.queue_service_pb2 import OUTCOME_REJECT, ProduceRecord
 
+from tests.golden import golden
 from tests.unit.broker.hub import HOME, KEY, stored
 from tests.unit.broker.node_world import Context, Refused, payloads
 
@@ -148,7 +149,7 @@ async def test_only_new_destinations_follow_their_route_by_themselves(hub):
     await hub.ask("UpdateRoute", pb.UpdateRouteRequest(route={"source": "s", "targets": [{"destination": name} for name in "abd"]}))
     await hub.ask("CreateRoute", pb.CreateRouteRequest(route={"source": "outer", "targets": [{"destination": "s"}]}))
     assert await move(hub, validate_only=True) == {"a": ("outer", 0), "b": ("", 0), "d": ("", 0)}
-    with pytest.raises(Refused, match="destinations: the route does not lead to 'x'"):
+    with pytest.raises(Refused, match=r"destinations: .* 'x'", check=golden):
         await move(hub, destinations=["x"])
 
 

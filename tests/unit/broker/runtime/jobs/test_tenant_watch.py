@@ -20,6 +20,7 @@ from spillway.v1.erasure_pb2 import EraseRequest
 from spillway.v1.message_pb2 import Message
 from spillway.v1.queue_service_pb2 import OUTCOME_ACK, OUTCOME_DOWN, OUTCOME_REJECT, OUTCOME_RETRY, OUTCOME_THROTTLED, ProduceRecord
 
+from tests.golden import golden
 from tests.unit.broker.node_world import Refused, World
 
 LOOK_MS = 15_000
@@ -171,7 +172,7 @@ async def test_a_dead_endpoint_is_disabled(scene: Scene, outcome: int, fate: str
     await scene.run(2)
     tenant, totals = await scene.tenant(), scene.world.totals("d")
     assert tenant.disabled and tenant.http.url and 0 <= scene.world.now - tenant.disabled_time.ToMilliseconds() <= 120_000
-    assert tenant.disabled_reason == "all its deliveries have failed since 2001-09-09 01:46:55 UTC (HTTP 404)"
+    assert "2001-09-09 01:46:55 UTC (HTTP 404)" in golden(tenant.disabled_reason)
     assert getattr(totals, counter) == totals.enqueued == 48 and not totals.ttl_expired
     told = await scene.world.admin("Explain", pb.ExplainRequest(destination="d", tenant="t"))
     assert "was disabled at" in told.sentence and tenant.disabled_reason in told.sentence and told.remedy.endswith("d t --enable")

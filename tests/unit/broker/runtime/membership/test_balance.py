@@ -28,6 +28,7 @@ from spillway.peer.v1.member_service_pb2 import ClusterMember, JoinRequest, Join
 from spillway.peer.v1.member_service_pb2_grpc import MemberServiceServicer, add_MemberServiceServicer_to_server
 from spillway.v1 import cluster_service_pb2 as pb
 
+from tests.golden import golden
 from tests.unit.broker.node_world import Refused, World
 from tests.unit.broker.several_nodes import PeersContext, finish
 
@@ -38,8 +39,8 @@ def known(incarnation: str = "i", leaving: int = d.STAYS) -> d.Member:
 
 @pytest.mark.parametrize(("formed", "inside", "member", "running", "refused"), [
     (False, False, None, None, None),  # a new node
-    (True, False, None, None, "the data of a cluster, but is not a node of this one"),
-    (False, True, None, None, "the data of a cluster, but is not a node of this one"),  # it was removed meanwhile
+    (True, False, None, None, "is not a node"),
+    (False, True, None, None, "is not a node"),  # it was removed meanwhile
     (True, False, known(), "i", None),  # a member that reports a change
     (False, False, known(), None, None),
     (False, False, known("old"), None, None),  # it lost its disk
@@ -58,19 +59,19 @@ def test_who_may_join(formed: bool, inside: bool, member: d.Member | None, runni
     if refused is None:
         check_newcomer(new, formed, inside, member, running)
         return
-    with pytest.raises(RequestError, match=refused) as caught:
+    with pytest.raises(RequestError, match=refused, check=golden) as caught:
         check_newcomer(new, formed, inside, member, running)
     assert caught.value.field == "node_id"
 
 
 @pytest.mark.parametrize(("staying", "dead", "replicas", "refused"), [
     ("abcd", "", 3, None), ("ab", "", 1, None),
-    ("abc", "", 3, "there are 2 nodes, and shards have 3 replicas; let another node join first"),
-    ("ab", "", 3, "there are 1 nodes, and shards have 2 replicas"),
+    ("abc", "", 3, "there are 2 nodes"),
+    ("ab", "", 3, "there are 1 nodes"),
     ("a", "", 3, "the last one"), ("a", "", 1, "the last one"),
     ("abcd", "a", 3, None),  # the node itself is dead, and enough others are left
-    ("abcd", "d", 3, "without node 'a' there are 2 reachable nodes, and shards have 3 replicas; start d, or let another node join first"),
-    ("abcd", "cd", 3, "there are 1 reachable nodes, and shards have 3 replicas; start c, d, or let another"),
+    ("abcd", "d", 3, "2 reachable nodes.* start d,"),
+    ("abcd", "cd", 3, "1 reachable nodes.* start c, d,"),
     ("abcd", "ad", 3, "there are 2 reachable nodes"), ("abcde", "ad", 3, None), ("ab", "b", 1, "there are 0 reachable nodes")])
 def test_who_may_leave(staying: str, dead: str, replicas: int, refused: str | None) -> None:
     """No node may leave if fewer nodes than replicas would be left. Its replicas would then wait for ever for nodes that do not answer."""
@@ -78,12 +79,12 @@ def test_who_may_leave(staying: str, dead: str, replicas: int, refused: str | No
     if refused is None:
         check_departure("a", list(staying), there, replicas)
         return
-    with pytest.raises(RequestError, match=refused):
+    with pytest.raises(RequestError, match=refused, check=golden):
         check_departure("a", list(staying), there, replicas)
 
 
 @pytest.mark.parametrize(("peer", "client", "refused"), [
-    ("p:2", "c:2", None), ("p:1", "c:2", "peer_address: is p:1, and so is that of node 'n1': choose another one, or remove that"),
+    ("p:2", "c:2", None), ("p:1", "c:2", "peer_address: is p:1, .* node 'n1'"),
     ("p:2", "c:1", "client_address: is c:1")])
 def test_two_nodes_are_not_at_one_address(peer: str, client: str, refused: str | None) -> None:
     """Two nodes cannot have the same address, or the others would confuse them. A node may keep its own address, or go back to it."""
@@ -93,7 +94,7 @@ def test_two_nodes_are_not_at_one_address(peer: str, client: str, refused: str |
     if refused is None:
         check_addresses(new, members)
     else:
-        with pytest.raises(RequestError, match=refused):
+        with pytest.raises(RequestError, match=refused, check=golden):
             check_addresses(new, members)
 
 
@@ -101,7 +102,7 @@ def test_nobody_joins_whom_it_cannot_reach() -> None:
     """Nobody can join a cluster of one that listens on all addresses and has not said where it can be reached. The error says how to fix
     that."""
     new = ClusterMember(node_id="n4", peer_address="p:4", client_address="c:4")
-    with pytest.raises(Unavailable, match=r"'n1' advertises 0\.0\.0\.0:7071, which other nodes cannot reach"):
+    with pytest.raises(Unavailable, match=r"'n1' advertises 0\.0\.0\.0:7071", check=golden):
         check_addresses(new, [d.Member("n1", 1, "0.0.0.0:7071", "c:1")])
 
 
@@ -136,12 +137,12 @@ async def test_who_is_a_member_already_needs_no_leader(world: World, said: dict[
 
 
 @pytest.mark.parametrize(("said", "refused"), [
-    ({"peer_address": "0.0.0.0:7071"}, "peer_address: is 0.0.0.0:7071, which other nodes cannot reach; start it with --advertise"),
+    ({"peer_address": "0.0.0.0:7071"}, "peer_address: is 0.0.0.0:7071"),
     ({"client_address": "[::]:7070"}, "client_address: is"), ({"client_address": "c:0"}, "client_address: is c:0")])
 async def test_a_node_that_is_nowhere_does_not_join(world: World, said: dict[str, str], refused: str) -> None:
     """A node cannot join with an address that means "this machine", as the others would look for it on their own machines."""
     member = ClusterMember(**{"node_id": "n4", "peer_address": "p:1", "client_address": "c:1", **said})
-    with pytest.raises(Refused, match=f"INVALID_ARGUMENT: {refused}"):
+    with pytest.raises(Refused, match=f"INVALID_ARGUMENT: {refused}", check=golden):
         await member_service(world.node).Join(JoinRequest(cluster="spillway", member=member), PeersContext())
 
 
@@ -235,7 +236,7 @@ async def test_nobody_leaves_a_cluster_that_is_only_forming(world: World) -> Non
         await world.node.joining.leave("n1", d.DRAINS)
     world.node.meta.directory.members.update(n1=d.Member("n1", 1, "p:1", "c:1"))
     world.node.meta.leading = True
-    with pytest.raises(NotFound, match="there is no node 'n2'; there are n1"):
+    with pytest.raises(NotFound, match="no node 'n2'", check=golden):
         await finish(world, world.node.joining.leave("n2", d.DRAINS))
 
 
@@ -497,8 +498,8 @@ async def test_what_is_refused_disables_nothing_else(monkeypatch: pytest.MonkeyP
     for code in (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.UNAVAILABLE):
         why = grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), details="said elsewhere")
         await of.ask()
-    assert [record.getMessage() for record in caplog.records if record.levelname == "WARNING"] == [
-        "cannot introduce this node: node_id: choose another", "cannot introduce this node: INVALID_ARGUMENT: said elsewhere"]
+    warned = [golden(record.getMessage()) for record in caplog.records if record.levelname == "WARNING"]
+    assert [one.partition(": ")[2] for one in warned] == ["node_id: choose another", "INVALID_ARGUMENT: said elsewhere"]
 
 
 async def test_a_bug_where_others_are_asked_ends_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -542,7 +543,7 @@ async def test_a_drain_is_judged_by_who_is_there() -> None:
     async def barrier() -> None:  # an earlier leader had changed it
         members["n4"] = msgspec.structs.replace(members["n4"], revision=9)
     of.meta.put_member, of.meta.barrier = put_member, barrier
-    with pytest.raises(RequestError, match="start n4, or let another node join first"):
+    with pytest.raises(RequestError, match="start n4", check=golden):
         await of.joining.leave("n3", d.DRAINS)
     await of.joining.leave("n4", d.GONE)
     assert put == [("n4", d.GONE, 9)]

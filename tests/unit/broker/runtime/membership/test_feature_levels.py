@@ -16,6 +16,8 @@ from spillway.broker.runtime.membership.feature_levels import Levels
 from spillway.cluster.errors import StoreRefused
 from spillway.cluster.machine import Role
 
+from tests.golden import golden
+
 
 class Rows:
     """Keeps a group's rows in memory, and notes in order what was stored and reported."""
@@ -90,7 +92,7 @@ async def test_nothing_of_a_level_is_proposed_below_it() -> None:
     runtime = meta(Rows())
     member = d.Member("n4", 0, "p:1", "c:1")
     for change in (runtime.put_member(member, True, False), runtime.drop_member("n4"), runtime.settle({1: ["n1"]})):
-        with pytest.raises(Unavailable, match=f"at feature level 1, and this needs {MEMBERS}: upgrade every node"):
+        with pytest.raises(Unavailable, match=f"level 1, .* needs {MEMBERS}", check=golden):
             await change
     assert runtime.collect() is None
 
@@ -99,7 +101,7 @@ async def test_nothing_of_a_level_is_proposed_below_it() -> None:
 async def test_what_older_nodes_would_drop_of_a_destination_waits_for_them(fields: dict[str, Any]) -> None:
     """Fields of a destination that older nodes would drop wait until every node knows them. Everything else can be changed meanwhile."""
     runtime = meta(Rows())
-    with pytest.raises(Unavailable, match=f"at feature level 1, and this needs {TARGETS}: upgrade every node"):
+    with pytest.raises(Unavailable, match=f"level 1, .* needs {TARGETS}", check=golden):
         await runtime.put(d.destination("a", Policy(), d.HttpTarget("http://a/", **fields)), True, True, 0)
     assert runtime.collect() is None
     runtime.check_level(d.destination("a", Policy(), d.HttpTarget("http://a/")))
@@ -166,11 +168,11 @@ async def test_a_level_is_raised_once() -> None:
 
 
 @pytest.mark.parametrize(("peers", "says"), [
-    ({"n2": OLD, "n3": None}, r"first upgrade every node; it waits for n2 \(supports up to level 1\), n3 \(does not respond\)"),
-    ({"n2": NEW}, "it is about to be raised; try again")])
+    ({"n2": OLD, "n3": None}, "waits for n2 .*, n3 "),
+    ({"n2": NEW}, "about to be raised")])
 def test_who_changes_the_nodes_too_early_is_told_what_it_waits_for(peers: dict[str, Range | None], says: str) -> None:
     """Until the cluster has the level that it needs for nodes to join or leave, such changes are refused, and the error says which nodes to
     upgrade."""
-    with pytest.raises(Unavailable, match=f"at feature level 1, and nodes join, drain and leave from {MEMBERS} on: {says}"):
+    with pytest.raises(Unavailable, match=f"level 1, .* from {MEMBERS} on: .*{says}", check=golden):
         levels(peers)[0].require_members()
     levels(peers, level=MEMBERS)[0].require_members()

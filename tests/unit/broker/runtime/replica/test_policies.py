@@ -17,6 +17,7 @@ from spillway.v1.admin_service_pb2 import PauseDeliveryRequest
 from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT, ERROR_CODE_OVER_BUDGET, Message
 from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, OUTCOME_EXTEND, OUTCOME_REJECT, OUTCOME_RETRY, AckRequest, ProduceRecord, Settlement
 
+from tests.golden import golden
 from tests.unit.broker.node_world import Problem, World, payloads
 
 SECOND = 1000
@@ -203,7 +204,7 @@ async def test_headers_that_no_web_server_takes_are_refused_where_they_would_be_
     refused, taken = world.ingest(message(8193)), world.ingest(message(8192))
     ((position, code, field, why),) = refused.errors
     assert (position, code, field) == (0, ERROR_CODE_INVALID_ARGUMENT, "records[0].message.headers")
-    assert told(why).startswith("have 8193 bytes; 'hook' is an HTTP endpoint, and web servers take 8192")
+    assert "have 8193 bytes" in golden(told(why))
     assert not taken.errors
     name = "queue"
     assert not world.ingest(message(60_000)).errors
@@ -219,7 +220,7 @@ async def test_a_destination_over_its_budget_pushes_back(world: World) -> None:
     with pytest.raises(Problem) as refused:
         await world.put("full", bytes(200))
     assert (refused.value.code, refused.value.field) == (ERROR_CODE_OVER_BUDGET, "records[0].destination")
-    assert "destination 'full' is over its retention budget" in refused.value.description
+    assert "'full' is over" in golden(refused.value.description)
     await world.put("d", bytes(5000))
     consumer = world.consumer(2, 1 << 20, "full")
     for run in await world.take(consumer):

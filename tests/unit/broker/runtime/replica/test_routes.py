@@ -19,6 +19,7 @@ from spillway.cluster.machine import Role
 from spillway.v1.message_pb2 import ERROR_CODE_OVER_BUDGET, ERROR_CODE_UNAVAILABLE, Message
 from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, ProduceRecord
 
+from tests.golden import golden
 from tests.unit.broker.node_world import Problem, World, payloads
 
 
@@ -208,7 +209,7 @@ async def test_a_target_over_budget_refuses_or_is_left_out_by_its_rule(world: Wo
     with pytest.raises(Problem) as refused:
         await world.put("strict", bytes(100))
     assert refused.value.code == ERROR_CODE_OVER_BUDGET
-    assert "'full' is over its retention budget" in refused.value.description
+    assert "'full' is over" in golden(refused.value.description)
     await world.put("lax", bytes(100))
     await settle_down(world)
     assert (world.totals("a").enqueued, world.totals("full").enqueued, world.totals("full").overflowed) == (1, 1, 1)

@@ -19,6 +19,7 @@ from spillway.contract.http.customers import ECHO
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.signing_pb2 import RotateSigningSecretRequest
 
+from tests.golden import golden
 from tests.unit.broker.node_world import Refused
 
 OWN, OTHER = "https://acme.example/in", "https://elsewhere.example/in"
@@ -139,7 +140,7 @@ async def test_a_customer_runs_its_integration(leader):
     assert not (await patch(leader, http={"headers": {"X-Key": "1"}, "oauth2": LOGIN}, filter='key != "a"')).warnings
     assert await marks(leader) == ["headers.x-key", "oauth2"]
     unsigned, = (await patch(leader, http={"url": OWN, "headers": {"X-Operator": "mine"}}, disabled=True)).warnings
-    assert "signed only with the tenant's own" in unsigned
+    assert "signed only with" in golden(unsigned)
     await patch(leader, "http.oauth2.token_url", "http.headers.X-Key", "http.signing_secrets", "disabled",
                 http={"oauth2": {"token_url": OTHER}, "signing_secrets": [SECRET], "set_by_customer": ["tls"]})
     now = await stored(leader)
@@ -176,7 +177,7 @@ async def test_marks_outlast_an_operator_who_does_not_know_them(leader):
     await patch(leader, http={"url": OWN, "headers": {"A": "1", "B": "1"}, "oauth2": LOGIN})
     change = await leader.set_tenant(http={"url": OWN + "/2", "headers": {"a": "1", "B": "2"}, "oauth2": LOGIN}, policy={"weight": 2})
     assert await marks(leader) == ["headers.a", "oauth2", "url"]
-    assert change.warnings == ["http.url: a customer chose it, and it gets what an operator set for the tenant (headers.b)"]
+    assert [golden(one).partition(":")[0] for one in change.warnings] == ["http.url"]
     await patch(leader, customer=False, http={"url": OTHER})
     assert await marks(leader) == ["headers.a", "oauth2"]
 

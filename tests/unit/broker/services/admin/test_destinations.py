@@ -35,6 +35,8 @@ from spillway.v1.admin_service_pb2 import (
     HttpTarget,
 )
 
+from tests.golden import golden
+
 HOUR = 3600
 DAY = 24 * HOUR
 NAN, INF = math.nan, math.inf
@@ -88,14 +90,14 @@ def header(name: str, value: str = "v", url: str = "http://host/") -> dict[str, 
     ({"name": "a\tb"}, "name", "control character"),
     ({"name": "a*"}, "name", "patterns are for Lease only"),
     (policy(run_messages_max=1025), "policy.run_messages_max", "is 1025; at most 1024"),
-    (policy(lease_duration=Duration()), "policy.lease_duration", "it must be 1 s to 43200 s"),
+    (policy(lease_duration=Duration()), "policy.lease_duration", "1 s to 43200 s"),
     (policy(lease_duration=ms(999)), "policy.lease_duration", "is 0.999 s"),
     (policy(lease_duration=Duration(seconds=12 * HOUR, nanos=1)), "policy.lease_duration", "to 43200 s"),
     (policy(lease_duration=Duration(seconds=-1)), "policy.lease_duration", "must not be negative"),
-    (policy(backoff=Backoff(base=Duration())), "policy.backoff.base", "it must be 0.001 s to 3600 s"),
+    (policy(backoff=Backoff(base=Duration())), "policy.backoff.base", "0.001 s to 3600 s"),
     (policy(backoff=Backoff(base=Duration(seconds=HOUR, nanos=1))), "policy.backoff.base", "to 3600 s"),
-    (policy(backoff=Backoff(cap=ms(199))), "policy.backoff.cap", "it must be 0.2 s to 86400 s"),
-    (policy(backoff=Backoff(base=ms(500), cap=ms(499))), "policy.backoff.cap", "it must be 0.5 s to 86400 s"),
+    (policy(backoff=Backoff(cap=ms(199))), "policy.backoff.cap", "0.2 s to 86400 s"),
+    (policy(backoff=Backoff(base=ms(500), cap=ms(499))), "policy.backoff.cap", "0.5 s to 86400 s"),
     (policy(backoff=Backoff(cap=Duration(seconds=24 * HOUR + 1))), "policy.backoff.cap", "to 86400 s"),
     (policy(nack_policy=9), "policy.nack_policy", "is 9; it must be 1 to 3"),
     (policy(nack_policy=-1), "policy.nack_policy", "is -1; it must be 1 to 3"),
@@ -108,15 +110,15 @@ def header(name: str, value: str = "v", url: str = "http://host/") -> dict[str, 
     (policy(nack_policy=NACK_POLICY_SKIP, attempts_max=3), "policy.nack_policy", "for BLOCK_UNTIL only"),
     (http(""), "http.url", "is not an http:// or https:// URL"),
     (http("host/path"), "http.url", "is not an http:// or https:// URL"),
-    (http(statuses={"2xx": 1}), 'http.statuses["2xx"]', "from 300 to 999 nor a class such as"),
+    (http(statuses={"2xx": 1}), 'http.statuses["2xx"]', "from 300 to 999"),
     (http(statuses={"teapot": 1}), 'http.statuses["teapot"]', "2xx always means delivered"),
     (http(statuses={"5xx": 1, "5XX": 1}), 'http.statuses["5xx"]', "appears twice"),
-    (http(statuses={"404": 0}), 'http.statuses["404"]', "0 is not the outcome of a status"),
-    (http(statuses={"404": 6}), 'http.statuses["404"]', "6 is not the outcome of a status"),
-    (http(content_type="json"), "http.content_type", "'json' is not a media type such as"),
+    (http(statuses={"404": 0}), 'http.statuses["404"]', "0 is not the outcome"),
+    (http(statuses={"404": 6}), 'http.statuses["404"]', "6 is not the outcome"),
+    (http(content_type="json"), "http.content_type", "not a media type"),
     (http(content_type="a/b\r\nX: 1"), "http.content_type", "is not a media type"),
     (http(content_type="a/" + "b" * 254), "http.content_type", "has more than 255 bytes"),
-    (http(headers={"Content-Type": "a/b"}), 'http.headers["Content-Type"]', "is set by the dispatcher; to choose it"),
+    (http(headers={"Content-Type": "a/b"}), 'http.headers["Content-Type"]', "set by the dispatcher"),
     (http("ftp://host/"), "http.url", "is not an http:// or https:// URL"),
     (http("http://"), "http.url", "is not an http:// or https:// URL"),
     (http("http://host:port/"), "http.url", "is not an http:// or https:// URL"),
@@ -126,27 +128,27 @@ def header(name: str, value: str = "v", url: str = "http://host/") -> dict[str, 
     (http("http://host/a b"), "http.url", "is not an http:// or https:// URL"),
     (http("http://host/a\nb"), "http.url", "is not an http:// or https:// URL"),
     (http("http://host/" + "x" * 2048), "http.url", "more than 2048 bytes"),
-    (http(timeout=ms(99)), "http.timeout", "it must be 0.1 s to 600 s"),
+    (http(timeout=ms(99)), "http.timeout", "0.1 s to 600 s"),
     (http(timeout=Duration(seconds=601)), "http.timeout", "is 601 s"),
     (http(concurrency_max=8193), "http.concurrency_max", "is 8193; at most 8192"),
-    (http(concurrency_max=32, concurrency_auto=True), "http.concurrency_max", "is 32, and cannot be combined with concurrency_auto"),
+    (http(concurrency_max=32, concurrency_auto=True), "http.concurrency_max", "with concurrency_auto"),
     (policy(ordering=3), "policy.ordering", "is 3; it must be 1 to 2"),
     (policy(ordering=-1), "policy.ordering", "is -1; it must be 1 to 2"),
     (policy(dead_letter_policy=3), "policy.dead_letter_policy", "is 3; it must be 1 to 2"),
-    (policy(lease_duration_max=ms(29_999)), "policy.lease_duration_max", "is 29.999 s; it must be 30 s to 43200 s"),
-    (policy(lease_duration=ms(2000), lease_duration_max=ms(1999)), "policy.lease_duration_max", "it must be 2 s to 43200 s"),
+    (policy(lease_duration_max=ms(29_999)), "policy.lease_duration_max", "30 s to 43200 s"),
+    (policy(lease_duration=ms(2000), lease_duration_max=ms(1999)), "policy.lease_duration_max", "2 s to 43200 s"),
     (policy(lease_duration_max=Duration(seconds=12 * HOUR, nanos=1)), "policy.lease_duration_max", "to 43200 s"),
-    (policy(ttl=ms(999)), "policy.ttl", "is 0.999 s; it must be 1 s to 31622400 s"),
+    (policy(ttl=ms(999)), "policy.ttl", "1 s to 31622400 s"),
     (policy(ttl=Duration(seconds=366 * DAY, nanos=1)), "policy.ttl", "it must be 1 s"),
     (policy(message_bytes_max=(1 << 20) + (64 << 10) + 1025), "policy.message_bytes_max", "at most 1115136"),
-    (policy(weight=0.009), "policy.weight", "is 0.009; it must be 0.01 to 100, or 0 for 1"),
+    (policy(weight=0.009), "policy.weight", "0.01 to 100"),
     (policy(weight=100.1), "policy.weight", "it must be 0.01 to 100"),
     (policy(weight=-1.0), "policy.weight", "is -1; it must be"),
     (policy(weight=NAN), "policy.weight", "is nan"),
     (policy(weight=INF), "policy.weight", "is inf"),
-    (policy(dedup_window=ms(999)), "policy.dedup_window", "it must be 1 s to 604800 s"),
-    (policy(dedup_window=Duration(seconds=7 * DAY, nanos=1)), "policy.dedup_window", "it must be 1 s to 604800 s"),
-    (backoff(factor=0.99), "policy.backoff.factor", "is 0.99; it must be 1 to 10, or 0 for 2"),
+    (policy(dedup_window=ms(999)), "policy.dedup_window", "1 s to 604800 s"),
+    (policy(dedup_window=Duration(seconds=7 * DAY, nanos=1)), "policy.dedup_window", "1 s to 604800 s"),
+    (backoff(factor=0.99), "policy.backoff.factor", "1 to 10"),
     (backoff(factor=10.1), "policy.backoff.factor", "it must be 1 to 10"),
     (backoff(factor=NAN), "policy.backoff.factor", "is nan"),
     (backoff(factor=-INF), "policy.backoff.factor", "is -inf"),
@@ -184,21 +186,21 @@ def header(name: str, value: str = "v", url: str = "http://host/") -> dict[str, 
      "is 3, more than limit.leases_max (2)"),
     (policy(adaptive_limit=AdaptiveLimit(pinned=3), limit=pb.Limit(leases_max=2)), "policy.adaptive_limit.pinned",
      "is 3, more than limit.leases_max (2)"),
-    (header(""), 'http.headers[""]', "is not the name of an HTTP header"),
-    (header("a b"), 'http.headers["a b"]', "is not the name of an HTTP header"),
-    (header("a:"), 'http.headers["a:"]', "is not the name of an HTTP header"),
-    (header("ä"), 'http.headers["ä"]', "is not the name of an HTTP header"),
-    (header("a\r\nb"), 'http.headers["a\\r\\nb"]', "is not the name of an HTTP header"),
+    (header(""), 'http.headers[""]', "not the name"),
+    (header("a b"), 'http.headers["a b"]', "not the name"),
+    (header("a:"), 'http.headers["a:"]', "not the name"),
+    (header("ä"), 'http.headers["ä"]', "not the name"),
+    (header("a\r\nb"), 'http.headers["a\\r\\nb"]', "not the name"),
     *((header(name), f'http.headers["{name}"]', "is set by the dispatcher") for name in (
         "content-type", "Content-Length", "HOST", "Connection", "Transfer-Encoding", "TE", "trailer", "Upgrade", "Expect",
         "User-Agent", "Keep-Alive", "webhook-id", "Webhook-Signature", "Webhook-", "spillway-shard", "Spillway-Anything")),
-    *((header("a", value), 'http.headers["a"]', "has a value that is not printable ASCII")
+    *((header("a", value), 'http.headers["a"]', "not printable ASCII")
       for value in ("x\ry", "x\ny", "x\r\ny: z", "\0", "\t", "x\ty", "\x7f", "\x85", "ü", " x", "x ", "x\n")),
-    (http(headers={"X-A": "1", "x-a": "2"}), 'http.headers["x-a"]', "appears twice: 'X-A' differs only in case"),
+    (http(headers={"X-A": "1", "x-a": "2"}), 'http.headers["x-a"]', "appears twice: 'X-A'"),
     (header("Authorization", "Bearer x", "http://me:pw@host/"), 'http.headers["Authorization"]', "the URL already has credentials"),
     (http(headers={str(i): "" for i in range(65)}), "http.headers", "has 65 entries; at most 64"),
-    (http(headers={"a": "x" * 8192}), "http.headers", "has 8193 bytes of names and values; at most 8192"),
-    *((http(signing_secrets=[secret(24), value]), "http.signing_secrets[1]", "is not 'whsec_' and base64 of 24 to 64 bytes")
+    (http(headers={"a": "x" * 8192}), "http.headers", "has 8193 bytes"),
+    *((http(signing_secrets=[secret(24), value]), "http.signing_secrets[1]", "is not 'whsec_'")
       for value in ("", "whsec_", secret(23), secret(65), secret(24)[6:], secret(24).upper(), secret(24) + "!", secret(24)[:-1],
                     "whsec_ " + secret(24)[6:], "whsec_" + "ü" * 32, "whsec_whsec_" + secret(24)[6:])),
     (http(signing_secrets=[secret(24), secret(24)]), "http.signing_secrets[1]", "appears twice"),
@@ -210,7 +212,7 @@ def test_a_wrong_field_is_refused_by_its_path(fields: dict[str, Any], field: str
     with pytest.raises(RequestError) as caught:
         parse_destination(Destination(**{"name": "d", **fields}))
     assert caught.value.field == f"destination.{field}"
-    assert says in caught.value.description
+    assert says in golden(caught.value.description)
 
 
 def test_no_error_repeats_a_secret_nor_outgrows_an_answer() -> None:
@@ -413,5 +415,5 @@ def test_the_etag_that_was_read_is_taken_back() -> None:
 @pytest.mark.parametrize("etag", ["0", "00", "-1", "x", "1 ", "²", "٣", "1" * 20, "1" * 5000])
 def test_an_etag_of_something_else_is_refused(etag: str) -> None:
     """An etag that no destination can have is refused as the caller's error. It is neither ignored nor a failure of the node."""
-    with pytest.raises(RequestError, match=r"^destination.etag: .* is not an etag of this cluster$"):
+    with pytest.raises(RequestError, match=r"^destination.etag: .* not an etag", check=golden):
         parse_etag("destination.etag", etag)

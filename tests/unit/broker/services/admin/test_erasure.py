@@ -27,6 +27,7 @@ from spillway.v1.counts_pb2 import ListDeliveryCountsRequest
 from spillway.v1.message_pb2 import Message
 from spillway.v1.queue_service_pb2 import LANE_BULK, OUTCOME_REJECT, OUTCOME_RETRY, OUTCOME_THROTTLED, ProduceRecord
 
+from tests.golden import golden
 from tests.unit.broker.node_world import Context, Problem, Refused, payloads
 from tests.unit.broker.several_nodes import finish
 
@@ -505,7 +506,7 @@ async def test_a_deleted_destination_leaves_nothing_to_the_next(world, saved):
     if saved:
         stored(world)
     delete = admin.DeleteDestinationRequest(name="d")
-    with pytest.raises(Refused, match="is a target of the route"):
+    with pytest.raises(Refused, match="is a target", check=golden):
         await world.admin("DeleteDestination", delete)
     assert await attempts(world) == ["k"]
 

@@ -15,6 +15,7 @@ from spillway.contract.limits import HTTP_VALUES_BYTES_MAX
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.http_pb2 import Endpoint
 
+from tests.golden import golden
 from tests.unit.broker.demand_stream import Stream
 from tests.unit.broker.node_world import Refused
 from tests.unit.broker.services.admin.test_secrets import OWNERS, URL, get, put, use_key
@@ -126,7 +127,7 @@ async def test_new_variables_wait_for_their_feature_level(leader, tenant):
 
 @OWNERS
 @pytest.mark.parametrize(("http", "error"), [
-    ({"mapping": {"body": "{\n  'a': evnt}"}}, "mapping.body: line 2, column 8: there is no variable"),
+    ({"mapping": {"body": "{\n  'a': evnt}"}}, "mapping.body: line 2, column 8: "),
     ({"mapping": {"action": "{}"}}, "mapping.action: needs batch.lines"),
     ({"mapping": {"format": "xml"}}, "mapping.format: 'xml' is not"),
     ({"mapping": {"body": " " * 20_000}}, "mapping.body: has more than 16384 bytes"),
@@ -138,7 +139,7 @@ async def test_new_variables_wait_for_their_feature_level(leader, tenant):
     ({"values": {f"v{i}": "hush" for i in range(33)}}, "values: has 33 entries")])
 async def test_errors_name_the_place_and_no_value(leader, tenant, http, error):
     before = await get(leader, tenant)
-    with pytest.raises(Refused, match=re.escape(f".http.{error}")) as refused:
+    with pytest.raises(Refused, match=re.escape(f".http.{error}"), check=golden) as refused:
         await put(leader, tenant, {"url": URL, **http})
     assert "hush" not in refused.value.details and await get(leader, tenant) == before
 
@@ -166,7 +167,7 @@ async def test_a_tenants_mapping_must_fit_its_destination(leader):
     await leader.change(http={"url": URL, "mapping": {"body": "{'a': 1}", "format": "form"}})
     await patch(leader, http={"mapping": {"format": "form", "path": "event.path"}})
     await patch(leader, http={"mapping": {"format": "text", "body": "'a'"}})
-    with pytest.raises(Refused, match=r"mapping\.body: gives string, and must give map"):
+    with pytest.raises(Refused, match=r"mapping\.body: gives string", check=golden):
         await patch(leader, "http.mapping.format")
 
     await patch(leader, "http.mapping.format", "http.mapping.body")
@@ -250,7 +251,7 @@ async def test_values_are_sealed_unless_they_refer(leader, tenant):
 
 
 async def test_a_wrapper_takes_values_only_inside_strings(leader):
-    assert "has an entry for ${key}; add one" in await warnings(leader, batch={"wrapper": WRAPPER})
+    assert "${key}" in golden(await warnings(leader, batch={"wrapper": WRAPPER}))
     assert not await warnings(leader, batch={"wrapper": WRAPPER}, **VALUE)
     assert not await warnings(leader, batch={"wrapper": WRAPPER}, secrets={"key": "file:key"})
     assert GUARD in (await get(leader, None)).secrets

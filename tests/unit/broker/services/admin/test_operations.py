@@ -14,6 +14,7 @@ from spillway.broker.services.admin import redrive
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, OUTCOME_REJECT, OUTCOME_RETRY, OUTCOME_THROTTLED
 
+from tests.golden import golden
 from tests.unit.broker.node_world import Refused, World, payloads
 
 
@@ -354,7 +355,7 @@ async def test_explain_says_when_a_destination_will_have_drained(world: World) -
     world.settle(run)
     world.now += 10_000
     told = await explain(world)
-    assert told.messages == 60 and "will be delivered in about 15 s" in told.sentence
+    assert told.messages == 60 and "about 15 s" in golden(told.sentence)
     assert told.drain_time.ToMilliseconds() == world.now + 15_000
 
 

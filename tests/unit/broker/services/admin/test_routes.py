@@ -18,6 +18,7 @@ from spillway.broker.services.rpc import pages
 from spillway.broker.serving import admin_service
 from spillway.v1 import admin_service_pb2 as pb
 
+from tests.golden import golden
 from tests.unit.broker.node_world import Context, Refused, World
 from tests.unit.broker.several_nodes import Asked
 
@@ -73,9 +74,9 @@ async def test_a_destination_is_deleted_once_it_is_empty(world: World) -> None:
     world.node.meta.directory.level = features.DELETION
     await create(world, "s", "b")
     await world.put("a", b"x")
-    for name, why in (("a", "INVALID_ARGUMENT: name: 'a' has 1 messages and 0 dead letters; purge them first"), ("none", "NOT_FOUND: name"),
-                      ("b", "INVALID_ARGUMENT: name: is a target of the route of 's'"), ("*", "INVALID_ARGUMENT: name")):
-        with pytest.raises(Refused, match=re.escape(why)):
+    for name, why in (("a", "INVALID_ARGUMENT: name: 'a' has 1 messages"), ("none", "NOT_FOUND: name"),
+                      ("b", "INVALID_ARGUMENT: name: is a target"), ("*", "INVALID_ARGUMENT: name")):
+        with pytest.raises(Refused, match=re.escape(why), check=golden):
             await world.admin("DeleteDestination", pb.DeleteDestinationRequest(name=name))
     await world.admin("PurgeMessages", pb.PurgeMessagesRequest(destination="a"))
     await world.admin("DeleteDestination", pb.DeleteDestinationRequest(name="a"))
@@ -95,7 +96,6 @@ async def test_updates_may_create(world: World) -> None:
     assert made.route.source == "s" and set(world.node.meta.directory.routes) == {"s"}
 
 
-FILTER_ERROR = "line 1, column 1: there is no variable or function payload"
 
 
 @pytest.mark.parametrize(("wanted", "says"), [
@@ -103,23 +103,23 @@ FILTER_ERROR = "line 1, column 1: there is no variable or function payload"
     (route("s" * 256, "a"), "route.source: has 256 bytes; at most 255"),
     (route("s*", "a"), "route.source: has a '*'"),
     (route("s\n", "a"), "route.source: has the control character"),
-    (route("s"), "route.targets: has 0 targets; it must have 1 to 1000"),
-    (route("s", *[f"d{i}" for i in range(65)]), "route.targets: has 65 targets for all tenants; at most 64"),
+    (route("s"), "route.targets: has 0 targets"),
+    (route("s", *[f"d{i}" for i in range(65)]), "route.targets: has 65 targets"),
     (route("s", *[pb.RouteTarget(destination=f"d{i}", by_subscription=True) for i in range(1001)]), "route.targets: has 1001 targets"),
     (route("s", "a", ""), r"route.targets[1].destination: must not be empty"),
     (route("s", "a", "b*"), r"route.targets[1].destination: has a '*'"),
     (route("s", "a", "b", "a"), "route.targets[2].destination: 'a' appears twice"),
-    (route("s", "a", "b", "none"), "route.targets[2].destination: 'none' is neither a destination nor the source of a route"),
-    (route("s", "a", "b", pb.RouteTarget(destination="c", filter="payload == 'x'")), "route.targets[2].filter: " + FILTER_ERROR),
+    (route("s", "a", "b", "none"), "route.targets[2].destination: 'none'"),
+    (route("s", "a", "b", pb.RouteTarget(destination="c", filter="payload == 'x'")), "route.targets[2].filter: line 1, column 1: "),
     (route("s", pb.RouteTarget(destination="c", filter="timestamp(key).getHours('+01:00') < 8")),
      "route.targets[0].filter: getHours takes no time"),
     (route("s", pb.RouteTarget(destination="c", filter="tenant ==")), "route.targets[0].filter: line 1, column 10: mismatched input"),
     (route("s", pb.RouteTarget(destination="c", filter="x" * 4097)), "route.targets[0].filter: has 4097 bytes; at most 4096"),
     (route("s", pb.RouteTarget(destination="c", filter=" ")), "route.targets[0].filter: is empty"),
     (route("s", pb.RouteTarget(destination="c", over_budget=3)), "route.targets[0].over_budget: 3 is not a rule"),  # type: ignore[arg-type]
-    (route("s", "s"), "route.targets: is a cycle of routes: s -> s"),
+    (route("s", "s"), "route.targets: is a cycle"),
     (route("a", "b"), "route.source: 'a' is a destination"),
-    (route("old", "inner"), "route.targets: is a cycle of routes: old -> inner -> old"),
+    (route("old", "inner"), "route.targets: is a cycle"),
 ], ids=lambda value: str(value)[:40] if isinstance(value, str) else "")
 async def test_a_wrong_route_is_refused_by_its_field(world: World, wanted: pb.Route, says: str) -> None:
     """A wrong route is refused, whether it is created or replaced, and the error names the field. All routes stay as they were."""
@@ -133,7 +133,7 @@ async def test_a_wrong_route_is_refused_by_its_field(world: World, wanted: pb.Ro
         with pytest.raises(Refused) as refused:
             await world.admin(method, request)
         assert refused.value.code in (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.INVALID_ARGUMENT.value[0])
-        assert refused.value.details.startswith(says)
+        assert golden(refused.value.details).startswith(says)
         assert world.node.meta.directory.routes == before
 
 
@@ -148,13 +148,13 @@ async def test_a_wrong_route_is_refused_by_its_field(world: World, wanted: pb.Ro
     ("DeleteRoute", pb.DeleteRouteRequest(source="*"), "INVALID_ARGUMENT: source"),
     ("DeleteRoute", pb.DeleteRouteRequest(source="old", etag="77"), "ABORTED: etag"),
     ("DeleteRoute", pb.DeleteRouteRequest(source="old", etag="-1"), "INVALID_ARGUMENT: etag"),
-    ("DeleteRoute", pb.DeleteRouteRequest(source="old"), "INVALID_ARGUMENT: source: is a target of the route of 'outer'"),
+    ("DeleteRoute", pb.DeleteRouteRequest(source="old"), "INVALID_ARGUMENT: source: is a target"),
     ("ListRoutes", pb.ListRoutesRequest(page_size=1001), "INVALID_ARGUMENT: page_size"),
     ("ListRoutes", pb.ListRoutesRequest(page_size=-1), "INVALID_ARGUMENT: page_size"),
     ("ListRoutes", pb.ListRoutesRequest(page_token="%"), "INVALID_ARGUMENT: page_token"),
     ("ListRoutes", pb.ListRoutesRequest(page_token="_w=="), "INVALID_ARGUMENT: page_token"),
     ("CreateDestination", pb.CreateDestinationRequest(destination=pb.Destination(name="old")),
-     "ALREADY_EXISTS: destination.name: 'old' is the source of a route"),
+     "ALREADY_EXISTS: destination.name: 'old'"),
 ], ids=lambda value: value[:30] if isinstance(value, str) else "")
 async def test_a_refusal_changes_nothing(world: World, method: str, request_: Any, says: str) -> None:
     """Each refusal has its own status and names the field. All routes stay as they were."""
@@ -163,7 +163,7 @@ async def test_a_refusal_changes_nothing(world: World, method: str, request_: An
     before = dict(world.node.meta.directory.routes)
     with pytest.raises(Refused) as refused:
         await world.admin(method, request_)
-    assert str(refused.value).startswith(says)
+    assert golden(refused.value).startswith(says)
     assert world.node.meta.directory.routes == before
 
 
@@ -248,7 +248,7 @@ async def test_changes_go_to_the_meta_groups_leader(tmp_path: Path) -> None:
         await service.CreateRoute(pb.CreateRouteRequest(route=route("s")), Context())
     assert leader.calls == requests
     peer = admin_service(node, peer=True)
-    with pytest.raises(Refused, match="does not lead the meta group"):  # a call is passed on only once
+    with pytest.raises(Refused, match="does not lead", check=golden):  # a call is passed on only once
         await peer.CreateRoute(requests[0][1], Context())
 
 

@@ -14,6 +14,7 @@ from spillway.contract.limits import HTTP_HEADERS_BYTES_MAX
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.signing_pb2 import RotateSigningSecretRequest
 
+from tests.golden import golden
 from tests.marked_secrets import MARKED, MARKER
 from tests.unit.broker.node_world import Refused
 
@@ -122,7 +123,7 @@ async def test_a_customer_keeps_its_parts_and_cannot_bring_an_operators_sealed_t
     await leader.change(http={"url_per_tenant": True})
     operators = (await put(leader, "t", {"headers": {"A": "of the operator"}})).headers["A"]
     own = {"url": "https://own.example/?k=1", "headers": {"A": "of the customer"}}
-    with pytest.raises(Refused, match="sealed text that is not yours"):
+    with pytest.raises(Refused, match="not yours", check=golden):
         await as_customer({**own, "headers": {"A": operators}})
     stored = await as_customer(own)
     assert stored.set_by_customer == ["headers.a", "url"] and "customer" not in stored.headers["A"]

@@ -17,6 +17,7 @@ from spillway.contract.reasons import for_key
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, OUTCOME_RETRY, OUTCOME_THROTTLED
 
+from tests.golden import golden
 from tests.unit.broker.node_world import Context, Refused, World, payloads
 from tests.unit.broker.several_nodes import Peer, finish, service
 
@@ -201,7 +202,7 @@ async def test_older_nodes_get_no_entry_that_they_cannot_read(world: World) -> N
     world.host.hello_of = lambda node_id: None  # type: ignore[attr-defined]
     for method, request in (("RetryStuckQueues", pb.RetryStuckQueuesRequest(destination="d")),
                             ("DeadLetterStuckQueues", pb.DeadLetterStuckQueuesRequest(destination="d"))):
-        with pytest.raises(Refused, match=f"the cluster is at feature level {features.HEADS - 1}, and "):
+        with pytest.raises(Refused, match=f"feature level {features.HEADS - 1},", check=golden):
             await world.admin(method, request)
 
 

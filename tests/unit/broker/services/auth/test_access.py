@@ -16,6 +16,8 @@ from spillway.v1 import queue_service_pb2 as queue
 from spillway.v1 import simple_service_pb2 as simple
 from spillway.v1 import token_pb2
 
+from tests.golden import golden
+
 SERVICES = [module.DESCRIPTOR.services_by_name[name] for module, name in (
     (admin, "AdminService"), (cluster, "ClusterService"), (queue, "QueueService"), (simple, "SimpleService"))]
 METHODS = {f"/{service.full_name}/{method.name}": method for service in SERVICES for method in service.methods}
@@ -83,7 +85,7 @@ def test_destinations_and_tenants_are_looked_at() -> None:
     with pytest.raises(PermissionDenied):
         check(at + "PeekMessages", admin.PeekMessagesRequest(destination="ab"), mine)  # the tenant with the empty name
     route = admin.Route(source="a", targets=[admin.RouteTarget(destination="a1"), admin.RouteTarget(destination="b")])
-    with pytest.raises(PermissionDenied, match="destination 'b' with all its tenants"):
+    with pytest.raises(PermissionDenied, match="destination 'b'", check=golden):
         check(at + "CreateRoute", admin.CreateRouteRequest(route=route), whole)
     del route.targets[1]
     check(at + "CreateRoute", admin.CreateRouteRequest(route=route), whole)

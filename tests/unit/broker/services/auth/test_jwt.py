@@ -14,6 +14,8 @@ from spillway.broker.core.access import ADMIN, LEASE, MANAGE, PRODUCE, READ, Sco
 from spillway.broker.errors import ConfigError, Unauthenticated
 from spillway.broker.services.auth.jwt import LEEWAY_SECONDS, Keys, scopes_of
 
+from tests.golden import golden
+
 KEYS: dict[str, tuple[str, Any]] = {
     "e": ("ES256", ec.generate_private_key(ec.SECP256R1())), "d": ("EdDSA", ed25519.Ed25519PrivateKey.generate()),
     "r": ("RS256", rsa.generate_private_key(65537, 2048)), "other": ("ES256", ec.generate_private_key(ec.SECP256R1()))}
@@ -85,7 +87,7 @@ def test_keys_follow_their_file(path: Path, caplog: pytest.LogCaptureFixture) ->
     assert not keys.poll() and not keys.poll() and "keeping the previous contents" in caplog.text and keys.still(one.mark)
     path.write_bytes(published("d", "other"))
     assert keys.poll() and not keys.still(one.mark) and keys.still(two.mark)
-    with pytest.raises(Unauthenticated, match="a key that is not in"):
+    with pytest.raises(Unauthenticated, match="a key that", check=golden):
         keys.principal(token("e"), 0)
     keys.principal(token("other"), 0)
 
@@ -107,7 +109,7 @@ def test_keys_of_unknown_kinds_are_left_out(path: Path, caplog: pytest.LogCaptur
 def test_a_file_without_public_keys_is_refused(content: bytes, tmp_path: Path) -> None:
     """A file without public keys is refused when the node starts."""
     (path := tmp_path / "jwks").write_bytes(content)
-    with pytest.raises(ConfigError, match="is not a JSON Web Key Set with public keys"):
+    with pytest.raises(ConfigError, match="Web Key Set", check=golden):
         keys_of(path)
 
 

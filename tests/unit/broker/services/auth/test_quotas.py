@@ -8,6 +8,8 @@ from spillway.broker.errors import TooMuch
 from spillway.broker.services.auth.quotas import IDLE_SECONDS, Quotas, share_of
 from spillway.broker.services.rpc.principal import Limits, Principal
 
+from tests.golden import golden
+
 
 class Clock:
     """A clock that the test moves."""
@@ -34,7 +36,7 @@ def test_streams_are_counted_by_connection_and_by_token() -> None:
     room."""
     quotas = Quotas(Limits(streams=2))
     one, two = quotas.open("c", ANYBODY, PRODUCE), quotas.open("c", ANYBODY, PRODUCE)
-    with pytest.raises(TooMuch, match="connection c has 2 open Produce streams"):
+    with pytest.raises(TooMuch, match="connection c has 2", check=golden):
         quotas.open("c", ANYBODY, PRODUCE)
     assert quotas.open("other", ANYBODY, PRODUCE) is not None
     token = Principal("token k", key="k", limits=Limits(streams=1))
@@ -43,7 +45,7 @@ def test_streams_are_counted_by_connection_and_by_token() -> None:
     mine = quotas.open("c", token, PRODUCE)
     two.end()
     for connection in ("c", "d"):
-        with pytest.raises(TooMuch, match="token k has 1 open Produce stream,"):
+        with pytest.raises(TooMuch, match="token k has 1", check=golden):
             quotas.open(connection, token, PRODUCE)
     assert mine is not None
     mine.end()
@@ -103,7 +105,7 @@ async def test_a_token_without_limits_gets_a_share_of_the_node() -> None:
     quotas, token = Quotas(Limits(), share=share_of(4, 100)), Principal("token k", key="k")
     receive, settle = "/spillway.v1.SimpleService/Receive", "/spillway.v1.SimpleService/Settle"
     one, two, _ = (quotas.open("c", token, method) for method in (PRODUCE, PRODUCE, receive))
-    with pytest.raises(TooMuch, match="token k has 3 open streams and calls, its share"):
+    with pytest.raises(TooMuch, match="token k has 3", check=golden):
         quotas.open("c", token, receive)
     other = quotas.open("c", Principal("token o", key="o"), PRODUCE)
     assert one and two and other and quotas.open("c", token, settle) and quotas.open("c", ANYBODY, PRODUCE) is None

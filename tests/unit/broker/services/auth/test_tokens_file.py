@@ -10,6 +10,8 @@ from spillway.broker.errors import ConfigError, Unauthenticated
 from spillway.broker.services.auth.tokens_file import TokensFile
 from spillway.broker.services.rpc.principal import Authenticator, Principal, make_token
 
+from tests.golden import golden
+
 OLD, NEW = "the-old-token-of-the-shop", "the-new-token-of-the-shop"
 SHOP = '''[[token]]
 name = "shop"
@@ -129,7 +131,7 @@ async def test_a_text_that_two_tokens_share_is_valid_for_neither(tmp_path: Path,
     node = Node(tmp_path, token=OLD, spare=OLD, other=NEW, listing=SHOP + ops)
     assert await node.caller(OLD)
     node.change(other=OLD)
-    assert not await node.caller(OLD) and "tokens_file ops has the same token as tokens_file shop" in caplog.text
+    assert not await node.caller(OLD) and golden(caplog.text, "tokens_file ops .* tokens_file shop")
 
 
 @pytest.mark.parametrize(("listing", "why"), [

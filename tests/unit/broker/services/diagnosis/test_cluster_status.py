@@ -5,6 +5,8 @@ import pytest
 from spillway.broker.services.diagnosis.cluster_status import cluster_status, resource_problems
 from spillway.v1 import cluster_service_pb2 as pb
 
+from tests.golden import golden
+
 
 def nodes(*ids: str, **fields: object) -> list[pb.Node]:
     return [pb.Node(id=n, address=f"{n}:1", state=pb.NODE_STATE_ACTIVE, **fields) for n in ids]  # type: ignore[arg-type]
@@ -23,7 +25,7 @@ def answer(**roles: str) -> pb.GetNodeStatusResponse:
 def told(found: pb.GetClusterStatusResponse) -> list[str]:
     """Returns all problems with their remedies."""
     assert all(p.what and p.remedy for p in found.problems)
-    return [f"{p.what}: {p.remedy}" for p in found.problems]
+    return [golden(f"{p.what}: {p.remedy}") for p in found.problems]
 
 
 HEALTHY = {"a": answer(g0="leader abc 5", g1="leader abc 9"), "b": answer(g0="follower abc 5", g1="follower abc 7"),
@@ -43,8 +45,8 @@ def test_a_node_that_is_silent_and_the_groups_that_may_stop() -> None:
     """For a node that does not answer, the status says how to start or remove it, and which groups would stop if one more node failed."""
     found = cluster_status("c", nodes("a", "b", "c"), {1: ["a", "b", "c"]}, levels(2, a=2, b=2))
     said = told(found)
-    assert "node c does not answer: start it again; if it is gone for good: spillway cluster remove c" in said
-    assert "the meta group and shard 1 stop if one more of a, b fails: start the nodes that do not answer" in said
+    assert len(said) == 2 and "spillway cluster remove c" in said[0]
+    assert "one more of a, b" in said[1]
 
 
 def test_groups_in_one_state_are_told_of_together() -> None:
@@ -53,14 +55,14 @@ def test_groups_in_one_state_are_told_of_together() -> None:
         "a": answer(g0="leader abc 5", **{f"g{n}": "leader abc 9" for n in range(1, 26)}),
         "b": answer(g0="follower abc 5", **{f"g{n}": "follower abc 9" for n in range(1, 26)})})
     groups = f"the meta group and shards {', '.join(map(str, range(1, 21)))} and 5 more"
-    assert f"{groups} stop if one more of a, b fails: start the nodes that do not answer" in told(found)
-    assert len(told(found)) == 2
+    assert any(one.startswith(f"{groups} stop") for one in told(found))
+    assert len(found.problems) == 2
 
 
 def test_no_leader() -> None:
     """For a group without a leader, the status names the nodes to start."""
     found = cluster_status("c", nodes("a", "b", "c"), {1: ["a", "b", "c"]}, {"b": HEALTHY["b"]})
-    assert "the meta group and shard 1 have no leader: a majority of a, b, c must run; start a, c" in told(found)
+    assert any("no leader" in one and one.endswith("start a, c") for one in told(found))
     assert found.groups[1].leader == ""
 
 
@@ -93,19 +95,19 @@ def test_who_holds_the_feature_level_back() -> None:
     """In the middle of an upgrade, the status names the nodes that hold back the feature level, and the version to run there."""
     found = cluster_status("c", nodes("a", "b", "c"), {1: ["a", "b", "c"]}, levels(1, a=2, b=0, c=1))
     assert found.feature_level == 1 and [n.feature_max for n in found.nodes] == [2, 1, 1]
-    assert told(found) == ["the cluster stays at feature level 1, the highest supported by: b (version 1), c (version 1): "
-                           "run version 0.2.0 or newer there, without a lower feature_level_max"]
+    (said,) = told(found)
+    assert "level 1" in said and "b (version 1), c (version 1)" in said and "run version 0.2.0" in said
     assert told(cluster_status("c", nodes("a", "b", "c"), {1: ["a", "b", "c"]}, levels(1, a=2, b=2, c=2))) == []
     found = cluster_status("c", nodes("a", "b", "c"), {1: ["a", "b", "c"]}, levels(7, a=9, b=7, c=8))
-    assert told(found) == ["the cluster stays at feature level 7, the highest supported by: b (version 1): "
-                           "run the version of the other nodes there, without a lower feature_level_max"]
+    (said,) = told(found)
+    assert "level 7" in said and ": b (version 1): " in said and "the other nodes" in said
 
 
 def test_a_node_below_the_feature_level() -> None:
     """A node that knows too few feature levels is reported, because all others refuse it, even though it answers."""
     found = cluster_status("c", nodes("a", "b", "c"), {1: ["a", "b", "c"]}, levels(2, a=2, b=2, c=0))
-    assert told(found) == ["node c (version 1) supports feature levels up to 1, and the cluster is at 2: the others refuse it: "
-                           "run version 0.2.0 or newer there, without a lower feature_level_max"]
+    (said,) = told(found)
+    assert said.startswith("node c ") and "run version 0.2.0" in said
 
 
 def test_members_come_from_nodes_that_tell_them() -> None:
@@ -129,24 +131,25 @@ def test_before_nodes_can_leave_nobody_is_told_to_remove_one() -> None:
     """While a cluster is being upgraded from a version without removal, a dead node can only be replaced under its own id, and the status
     says so."""
     found = cluster_status("c", nodes("a", "b", "c"), {1: ["a", "b", "c"]}, levels(1, a=2, b=2))
-    assert "node c does not answer: start it again; if it is gone for good: use an empty data_dir" in told(found)
+    assert any(one.startswith("node c ") and one.endswith("an empty data_dir") for one in told(found))
 
 
 def test_zones_for_all_or_for_none() -> None:
     """The status reports a mistake if some nodes have a zone and others have none."""
     found = cluster_status("c", [*nodes("a", "b", zone="z"), *nodes("c")], {1: ["a", "b", "c"]}, HEALTHY)
-    assert told(found) == ["some nodes have a zone, and some have none: start c with --zone"]
+    (said,) = told(found)
+    assert said.endswith("start c with --zone")
 
 
 @pytest.mark.parametrize(("fields", "says", "urgent"), [
     ({}, "", False), ({"disk_free_bytes": 600 << 20}, "", False),
-    ({"disk_free_bytes": 500 << 20}, "the disk of node a is nearly full: 500", False),
-    ({"disk_free_bytes": 255 << 20}, "the disk of node a is full: 255 MiB are free, and it needs 256", True),
-    ({"streams": 90}, "", False), ({"streams": 91}, "node a has 91 open streams, and at 100 it refuses", False),
-    ({"streams": 100}, "node a has 100 open streams, its limit", True),
+    ({"disk_free_bytes": 500 << 20}, "nearly full: 500", False),
+    ({"disk_free_bytes": 255 << 20}, "is full: 255 MiB", True),
+    ({"streams": 90}, "", False), ({"streams": 91}, "has 91 open streams", False),
+    ({"streams": 100}, "has 100 open streams", True),
     ({"streams": 100, "streams_max": 0, "disk_free_bytes_min": 0}, "", False)])  # an older node does not say how many it takes
 def test_what_runs_out_is_told_before_it_has(fields: dict[str, int], says: str, urgent: bool) -> None:
     """The status warns before disk space or streams run out. Once messages or clients are refused, the problem is urgent."""
     node = pb.GetNodeStatusResponse(**{"disk_free_bytes": 1 << 40, "disk_free_bytes_min": 256 << 20, "streams_max": 100} | fields)
     found = resource_problems({"a": node})
-    assert [(one.what.startswith(says), one.urgent) for one in found] == [(True, urgent)] * bool(says)
+    assert [(says in golden(one.what), one.urgent) for one in found] == [(True, urgent)] * bool(says)

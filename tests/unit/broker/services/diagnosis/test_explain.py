@@ -19,6 +19,8 @@ from spillway.dispatcher.http.result import Failure
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.queue_service_pb2 import OUTCOME_REJECT, OUTCOME_RETRY, OUTCOME_THROTTLED
 
+from tests.golden import golden
+
 HOUR = Duration(seconds=3600)
 AUTO = "--concurrency-max auto"
 
@@ -86,8 +88,8 @@ async def test_nothing_moves_without_a_success(leader, monkeypatch):
         await leader.put("d", b"x", tenant=tenant, key="more")
     monkeypatch.setattr(leader.host, "turn", lambda: None)
     leader.consumer(100)
-    assert [(await explain(leader, tenant)).why for tenant in ("good", "bad", "new")] == [
-        "it is moving", "the last deliveries of the tenant failed (HTTP 500)", "it waits for its turn"]
+    for tenant, why in ("good", "moving"), ("bad", "failed (HTTP 500)"), ("new", "its turn"):
+        assert why in golden((await explain(leader, tenant)).why)
 
 
 def test_deliveries_are_remembered_for_a_while_and_of_a_bounded_number_of_tenants(monkeypatch):
@@ -196,7 +198,7 @@ async def test_auto_is_not_advised_for_a_receiver_that_fails(leader):
     first, *_ = await behind(leader, 16, url="https://h/")
     leader.settle(first, OUTCOME_RETRY, reason="timeout")
     told = await explain(leader)
-    assert told.why == "the last deliveries of the destination failed (timeout)" and AUTO not in told.remedy
+    assert "destination failed (timeout)" in golden(told.why) and AUTO not in told.remedy
 
 
 async def test_a_limit_that_failures_lowered_is_named(leader):
@@ -206,7 +208,7 @@ async def test_a_limit_that_failures_lowered_is_named(leader):
     flow.congestion.limit = 2.0
     flow.look()
     told = await explain(leader)
-    assert told.why == "failures have lowered the limit of the destination to 2 leases at a time" and AUTO not in told.remedy
+    assert "to 2 leases" in golden(told.why) and AUTO not in told.remedy
 
 
 async def test_check_mentions_full_slots_and_warns_if_they_last(leader):

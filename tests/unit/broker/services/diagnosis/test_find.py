@@ -23,6 +23,7 @@ from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.message_pb2 import Message
 from spillway.v1.queue_service_pb2 import OUTCOME_REJECT, OUTCOME_RETRY, LeasedRun, ProduceRecord
 
+from tests.golden import golden
 from tests.unit.broker.node_world import Context, Refused, World
 from tests.unit.broker.several_nodes import Peer, PeersContext, finish, service
 
@@ -78,18 +79,17 @@ async def test_a_message_that_waits(world: World) -> None:
     move."""
     first, *_, last = await world.put("d", *[b"x"] * 4)
     found = await find(world, first)
-    why = "no consumer subscribes to the destination; 4 messages wait; it is not known for how much longer."
     assert found.fate == pb.MESSAGE_FATE_WAITING and (found.tenant, found.key, found.ahead) == ("t", "k", 0)
-    assert found.sentence == f"Message {home()}/{first} waits in its queue. Queue d/t/k: {why}"
+    assert f"{home()}/{first} waits" in golden(found.sentence)
     assert found.explanation.cause == pb.STALL_CAUSE_NO_CONSUMER and found.remedy == found.explanation.remedy != ""
     assert found.explanation == await world.admin("Explain", pb.ExplainRequest(destination="d", tenant="t", key="k"))
     found = await find(world, last)
-    assert found.sentence == f"Message {home()}/{last} waits in its queue, behind 3 others. Queue d/t/k: {why}"
+    assert found.ahead == 3 and f"{home()}/{last} waits" in golden(found.sentence)
     assert found.enqueue_time.ToMilliseconds() == world.now and not found.HasField("deliver_time")
 
     late, = await world.put("d", b"x", delay=Duration(seconds=60))
     found = await find(world, late)
-    assert "behind 4 others. It is not to be delivered before 2001-09-09 01:47:40 UTC. Queue d/t/k: " in found.sentence
+    assert found.ahead == 4 and found.deliver_time.ToMilliseconds() == world.now + 60_000 and golden(found.sentence)
 
 
 async def test_a_message_that_is_leased(world: World) -> None:
@@ -99,17 +99,16 @@ async def test_a_message_that_is_leased(world: World) -> None:
     world.settle(run, OUTCOME_RETRY, reason="HTTP 500")
     found = await find(world, first)
     assert found.fate == pb.MESSAGE_FATE_WAITING and found.attempts == 1
-    assert f"its head (sequence {first}) failed 1 time (HTTP 500) and is tried again at" in found.sentence
+    assert found.explanation.cause == pb.STALL_CAUSE_BACKOFF and f"(sequence {first})" in golden(found.sentence)
 
     world.tick(10_000)
     await lease(world, 2)
     found = await find(world, first)
     assert found.fate == pb.MESSAGE_FATE_LEASED and (found.consumer, found.attempts, found.reason) == ("c", 1, "HTTP 500")
-    assert found.sentence == (f"Message {home()}/{first} is being delivered: 'c' has leased it until 2001-09-09 01:47:20 UTC, unless the "
-                              "lease is extended. It has failed 1 time before (HTTP 500).")
+    assert f"{home()}/{first} " in golden(found.sentence)
     assert found.lease_end_time.ToMilliseconds() == world.now + 30_000 and "restart it" in found.remedy
     found = await find(world, second)
-    assert found.fate == pb.MESSAGE_FATE_LEASED and not found.attempts and "is being delivered, behind 1 other: 'c'" in found.sentence
+    assert (found.fate, found.attempts, found.ahead, found.consumer) == (pb.MESSAGE_FATE_LEASED, 0, 1, "c") and golden(found.sentence)
     assert (await find(world, third)).fate == pb.MESSAGE_FATE_WAITING
 
 
@@ -119,8 +118,7 @@ async def test_a_dead_letter(world: World) -> None:
     world.settle(await lease(world), OUTCOME_REJECT, reason="HTTP 404")
     found = await find(world, sequence)
     assert found.fate == pb.MESSAGE_FATE_DEAD_LETTER and (found.tenant, found.key, found.reason) == ("t", "k", "HTTP 404")
-    assert found.sentence == (f"Message {home()}/{sequence} could not be delivered (HTTP 404). It has been a dead letter since "
-                              "2001-09-09 01:46:40 UTC, after 1 attempt.")
+    assert found.attempts == 1 and f"{home()}/{sequence} " in golden(found.sentence)
     assert found.remedy.endswith("spillway dead-letter redrive d t k")
     await world.admin("RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination="d"))
     assert (await find(world, sequence)).fate == pb.MESSAGE_FATE_WAITING
@@ -141,13 +139,12 @@ async def test_a_message_that_was_delivered(world: World) -> None:
     sequence, = await world.put("d", b"x")
     world.settle(await lease(world))
     found = await find(world, sequence)
-    assert (found.fate, found.sentence) == (
-        pb.MESSAGE_FATE_GONE, f"Message {home()}/{sequence} was delivered: a consumer has acknowledged it.")
-    assert found.remedy == f"look for sequence {sequence} in the log of its consumer"
+    assert found.fate == pb.MESSAGE_FATE_GONE and f"{home()}/{sequence} was delivered" in golden(found.sentence)
+    assert f"sequence {sequence} " in golden(found.remedy)
     world.know("d", url="https://example.com/")
-    assert (await find(world, sequence)).remedy == f"look for the header Spillway-Sequence: {sequence} in the log of its receiver"
+    assert f"Spillway-Sequence: {sequence} " in golden((await find(world, sequence)).remedy)
     found = await find(world, sequence, tenant="t", key="k")
-    assert found.remedy.endswith(f"if tenant or key may be wrong, leave that out: spillway find d --receipt {home()}/{sequence}")
+    assert f"spillway find d --receipt {home()}/{sequence}" in golden(found.remedy)
 
 
 async def test_a_message_that_is_gone_somehow(world: World) -> None:
@@ -161,8 +158,7 @@ async def test_a_message_that_is_gone_somehow(world: World) -> None:
     found = await find(world, sequence)
     assert [(way.kind, way.messages) for way in found.ways_out] == [
         (pb.WAY_OUT_KIND_PURGED, 2), (pb.WAY_OUT_KIND_ACKNOWLEDGED, 1), (pb.WAY_OUT_KIND_DEDUPLICATED, 1)]
-    assert found.sentence == (f"Message {home()}/{sequence} is no longer there. It is one of the messages that have left d in shard "
-                              f"{home()}: 2 purged by an operator, 1 acknowledged by a consumer, 1 not stored, as its dedup_id was known.")
+    assert f"{home()}/{sequence} " in golden(found.sentence)
     assert "audit log" in found.remedy
 
 
@@ -172,13 +168,12 @@ async def test_a_duplicate(world: World) -> None:
     sequence, = await world.put("d", b"x", dedup_id="1")
     assert await world.put("d", b"x", dedup_id="1") == [sequence]
     found = await find(world, sequence, duplicate=True)
-    assert found.fate == pb.MESSAGE_FATE_WAITING and found.sentence.startswith(
-        "This message was not stored, as one with its dedup_id was there before. The receipt is for the earlier one. Message ")
+    assert found.fate == pb.MESSAGE_FATE_WAITING and "was not stored" in golden(found.sentence)
     for repeated in 0, 1:
         found = await find(world, repeated, duplicate=True)
-        assert found.fate == pb.MESSAGE_FATE_REPETITION and found.sentence.startswith("The producer had sent this message before")
-        assert found.remedy.endswith("spillway peek d TENANT KEY; spillway dead-letter list d")
-    assert (await find(world, 0, tenant="t")).remedy.endswith("spillway peek d t KEY; spillway dead-letter list d t")
+        assert found.fate == pb.MESSAGE_FATE_REPETITION and golden(found.sentence)
+        assert "peek d TENANT KEY" in golden(found.remedy)
+    assert "peek d t KEY" in golden((await find(world, 0, tenant="t")).remedy)
 
 
 async def test_a_wrong_receipt(world: World) -> None:
@@ -186,13 +181,12 @@ async def test_a_wrong_receipt(world: World) -> None:
     await world.put("d", b"x")
     here, elsewhere = home(), 3 - home()
     for fields, why, remedy in (
-            ({"shard": 17}, f"The receipt 17/{BEYOND} is for another cluster: this one has 2 shards.", "--address"),
-            ({}, f"Shard {here} has never had this message of d. The receipt {here}/{BEYOND} is for another destination or cluster.", "--"),
-            ({"destination": "other", "sequence": 1 << 20}, f"Shard {here} has never had this message of other.", "--address"),
-            ({"shard": elsewhere, "tenant": "t", "key": "k"}, f"is for another message: queue d/t/k belongs to shard {here}.",
-             f"if tenant or key may be wrong, leave that out: spillway find d --receipt {elsewhere}/{BEYOND}")):
+            ({"shard": 17}, f"17/{BEYOND}", "--address"),
+            ({}, f"{here}/{BEYOND}", "--"),
+            ({"destination": "other", "sequence": 1 << 20}, "message of other", "--address"),
+            ({"shard": elsewhere, "tenant": "t", "key": "k"}, f"belongs to shard {here}", f"find d --receipt {elsewhere}/{BEYOND}")):
         found = await find(world, **{"sequence": BEYOND, "shard": here} | fields)
-        assert found.fate == pb.MESSAGE_FATE_NEVER_STORED and why in found.sentence and remedy in found.remedy
+        assert found.fate == pb.MESSAGE_FATE_NEVER_STORED and why in golden(found.sentence) and remedy in golden(found.remedy)
 
 
 async def test_a_message_that_a_route_copies(world: World) -> None:
@@ -207,15 +201,15 @@ async def test_a_message_that_a_route_copies(world: World) -> None:
     sequence, = call.results
     found = await find(world, sequence, "s")
     assert found.fate == pb.MESSAGE_FATE_COPYING and [*found.targets] == ["d", "other", "small"] and [*found.targets_left_out] == ["small"]
-    assert found.sentence.startswith(f"Message {shard}/{sequence} is still being copied to the targets of the route of 's': d, other. ")
+    assert f"{shard}/{sequence} " in golden(found.sentence)
 
     await copied(world)
     found = await find(world, sequence, "s")
     assert found.fate == pb.MESSAGE_FATE_COPIED and {*found.targets} == {"d", "other", "small"} and [*found.targets_left_out] == ["small"]
-    assert "has copied message" in found.sentence and "no copy for small, where messages were left out" in found.sentence
-    assert found.remedy.startswith("look for the copy: spillway peek d TENANT KEY; spillway dead-letter list d; spillway peek other ")
+    assert "no copy for small" in golden(found.sentence)
+    assert "peek d TENANT KEY" in golden(found.remedy)
     found = await find(world, BEYOND, "other", shard=home("other"))
-    assert found.remedy.endswith(f"by a route, the receipt is from there: spillway find inner --receipt {home('other')}/{BEYOND}")
+    assert f"spillway find inner --receipt {home('other')}/{BEYOND}" in golden(found.remedy)
 
 
 async def test_a_search_that_takes_too_long(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -225,7 +219,7 @@ async def test_a_search_that_takes_too_long(world: World, monkeypatch: pytest.Mo
     monkeypatch.setattr(find_module, "SEARCH_SECONDS", -1.0)
     found = await world.admin("FindMessage", receipt(sequence))
     assert found.fate == pb.MESSAGE_FATE_NOT_FOUND_IN_TIME
-    assert found.remedy == f"give its tenant and key: spillway find d TENANT KEY --receipt {home()}/{sequence}"
+    assert f"TENANT KEY --receipt {home()}/{sequence}" in golden(found.remedy)
     monkeypatch.undo()
     assert (await world.admin("FindMessage", receipt(sequence))).fate == pb.MESSAGE_FATE_WAITING
 
@@ -237,7 +231,7 @@ async def test_a_search_that_takes_too_long(world: World, monkeypatch: pytest.Mo
         monkeypatch.setattr(found_module if name == "AHEAD_MAX" else find_module, name, value)
         found = await world.admin("FindMessage", receipt(sequence, tenant="t", key="k"))
         assert (found.ahead, found.ahead_incomplete) == (ahead, incomplete)
-        assert f"waits in its queue, behind {'more than ' * incomplete}{ahead} others." in found.sentence
+        assert f"behind {'more than ' * incomplete}{ahead} others" in golden(found.sentence)
         monkeypatch.undo()
 
 
@@ -268,10 +262,10 @@ async def test_what_a_token_does_not_cover(world: World) -> None:
     enter(Principal("token", Grants((Scope(ADMIN, "d", "t"),))))
     found = await find(world, delivered, tenant="t")
     assert found.fate == pb.MESSAGE_FATE_GONE and not found.ways_out and "hidden" not in found.remedy
-    assert found.sentence == f"Message {home()}/{delivered} is no longer there: a consumer has acknowledged it, or it was removed."
+    assert f"{home()}/{delivered} " in golden(found.sentence)
     assert "the key may be wrong" in (await find(world, delivered, tenant="t", key="k")).remedy
     found = await find(world, leased, tenant="t", key="k")
-    assert found.fate == pb.MESSAGE_FATE_LEASED and not found.consumer and ": a consumer has leased it until" in found.sentence
+    assert found.fate == pb.MESSAGE_FATE_LEASED and not found.consumer and "a consumer has leased" in golden(found.sentence)
     enter(Principal("token", Grants((Scope(ADMIN, "hidden"),))))
     sequence, = await world.put("hidden", b"x")
     await copied(world)
@@ -287,7 +281,7 @@ async def test_another_node_leads_the_shard(world: World) -> None:
     asked = service(world, {1: "n2", 2: "n2"}, {"n2": peer})
     found = await finish(world, asked.FindMessage(receipt(BEYOND), Context()))
     assert peer.calls[0][:2] == ("FindMessage", receipt(BEYOND))
-    assert found.sentence == f"Message {home()}/{BEYOND} was delivered: a consumer has acknowledged it."
+    assert found.fate == pb.MESSAGE_FATE_GONE and f"{home()}/{BEYOND} was delivered" in golden(found.sentence)
     peer.answers["FindMessage"] = grpc.aio.AioRpcError(grpc.StatusCode.UNIMPLEMENTED, grpc.aio.Metadata(), grpc.aio.Metadata(), "unknown")
     with pytest.raises(Refused, match="UNIMPLEMENTED"):
         await finish(world, asked.FindMessage(receipt(BEYOND), Context()))
@@ -303,7 +297,7 @@ async def test_for_another_node(world: World) -> None:
     found = await finish(world, asked.FindMessage(receipt(sequence), PeersContext()))
     assert found.fate == pb.MESSAGE_FATE_WAITING and found.explanation.why and not found.sentence
     world.node.leaders.in_touch = lambda shard: "n2"  # type: ignore[method-assign]
-    with pytest.raises(Refused, match="UNAVAILABLE: this node does not lead shard"):
+    with pytest.raises(Refused, match="UNAVAILABLE", check=golden):
         await finish(world, asked.FindMessage(receipt(sequence), PeersContext()))
 
 

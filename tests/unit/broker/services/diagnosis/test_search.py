@@ -31,6 +31,7 @@ from spillway.v1 import history_pb2
 from spillway.v1.message_pb2 import Message
 from spillway.v1.queue_service_pb2 import OUTCOME_ACK, OUTCOME_REJECT, OUTCOME_RETRY, ProduceRecord
 
+from tests.golden import golden
 from tests.unit.broker.node_world import Context, Refused, World
 from tests.unit.broker.several_nodes import Peer, PeersContext, finish, service
 
@@ -136,7 +137,7 @@ async def test_a_copy_is_followed_from_its_queue_to_its_replay(world: World) -> 
     world.settle(*await world.take(world.consumer(1)))
     found = await only()  # its row is still in the store
     assert found.fate == pb.MESSAGE_FATE_DELIVERED and found.kept and not found.replayed
-    assert found.remedy == f"to send it again: spillway replay d t --id {shard}-{sequence}"
+    assert f"replay d t --id {shard}-{sequence}" in golden(found.remedy)
     await world.admin("ReplayMessages", history_pb2.ReplayMessagesRequest(destination="d", message_id="evt"))
     assert {(one.fate, one.replayed) for page in await pages(world) for one in page.messages} == {
         (pb.MESSAGE_FATE_DELIVERED, False), (pb.MESSAGE_FATE_WAITING, True)}
@@ -154,7 +155,7 @@ async def test_attempts_say_what_became_of_a_copy_that_is_gone(world: World) -> 
 
     world.settle(*await world.take(world.consumer(1, 1 << 20, "e")))
     found, = (await copies(world, tenant="t", key=key)).values()
-    assert found.fate == pb.MESSAGE_FATE_GONE and "failed (HTTP 503). A later one may have delivered it" in found.sentence
+    assert found.fate == pb.MESSAGE_FATE_GONE and "failed (HTTP 503)" in golden(found.sentence)
     await attempt(world, queue, sequence, OUTCOME_ACK, 1000, status=200)
     save(world)
     for message_id in "evt", f"{home(queue)}-{sequence}":

@@ -15,6 +15,7 @@ from spillway.v1.history_pb2 import RecordAttemptsRequest
 from spillway.v1.http_pb2 import HttpMapping
 from spillway.v1.queue_service_pb2 import OUTCOME_ACK, OUTCOME_REJECT, OUTCOME_RETRY
 
+from tests.golden import golden
 from tests.unit.broker.node_world import Context, Refused, World
 from tests.unit.broker.several_nodes import Myself, Peer, service
 
@@ -86,7 +87,7 @@ async def test_every_trace_lists_a_destination(known: World) -> None:
             "dead/acme": (0, 5), "messages/acme": (5, 0), "messages/acme#3": (5, 0)}
         waiting, own = found["messages/acme"], found["settings/acme"]
         assert waiting.destination_paused and not waiting.paused and found["paused/acme"].paused
-        assert waiting.explanation.sentence.startswith("tenant acme of messages: the destination is paused by an operator (private); 5 ")
+        assert "(private); 5 " in golden(waiting.explanation.sentence)
         assert own.has_settings and own.disabled and own.has_own_url and not own.HasField("explanation")
         assert found["attempts/acme"].last_attempt.start_unix_ms == 2 and found["attempts/acme"].last_attempt.answer.isprintable()
         assert [(one.source, one.subscribed) for one in response.destinations[-2:]] == [("in", True), ("in", False)]

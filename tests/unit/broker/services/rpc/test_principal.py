@@ -11,6 +11,8 @@ from spillway.broker.core.access import ADMIN, LEASE, PRODUCE, Scope, Token
 from spillway.broker.errors import ConfigError, Unauthenticated
 from spillway.broker.services.rpc.principal import AdminFile, Authenticator, Limits, digest_of, make_token, subject_of
 
+from tests.golden import golden
+
 NOW = 1_700_000_000.0
 ADMIN_TOKEN = "an-admin-token-of-enough-characters"
 
@@ -81,7 +83,7 @@ async def test_whatever_is_no_token_is_refused() -> None:
     secret = other.rpartition(other.split("_")[1] + "_")[2]
     assert "no token" in await world.refused()
     for authorization in ((f"Basic {text}",), (text,), ("Bearer ",), (f"Bearer {text}", f"Bearer {text}"), (f"Bearer {'x' * 20_000}",)):
-        assert "must be given once, as: Bearer TOKEN" in await world.refused(*authorization)
+        assert "Bearer TOKEN" in golden(await world.refused(*authorization))
     for wrong in (text + "x", text[:-1], "spw_", f"spw_{token.token_id}_{secret}", "spw_0_0", "a.b.c", ADMIN_TOKEN):
         assert "not valid" in await world.refused(f"Bearer {wrong}")
 

@@ -10,6 +10,8 @@ from google.rpc import error_details_pb2, status_pb2
 from spillway.broker import errors as e
 from spillway.broker.services.rpc.status import abort, status_of
 
+from tests.golden import golden
+
 
 def details(status: status_pb2.Status) -> dict[str, Any]:
     """Returns the details by the name of their type. Each type may be there only once."""
@@ -94,5 +96,5 @@ async def test_abort_sends_code_text_and_details() -> None:
     with pytest.raises(Context.Ended):
         await abort(context, error)
     code, text, metadata = context.args
-    assert (code, text) == (grpc.StatusCode.NOT_FOUND, "name: destination 'd' does not exist")
+    assert code is grpc.StatusCode.NOT_FOUND and golden(text).startswith("name: ")
     assert status_pb2.Status.FromString(dict(metadata)["grpc-status-details-bin"]) == status_of(error)

@@ -15,6 +15,7 @@ from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT, ERROR_CODE_OVER
 from spillway.v1.queue_service_pb2 import LANE_BULK, ProduceRecord, ProduceResponse
 from spillway.v1.simple_service_pb2 import SendRequest, SendResponse
 
+from tests.golden import golden
 from tests.unit.broker.node_world import Context, Problem
 
 
@@ -57,7 +58,7 @@ async def test_only_the_rest_of_its_queue_is_refused_behind_a_record(world, dest
 @pytest.mark.parametrize("destination", ["tight", "hub"])
 async def test_a_record_larger_than_a_budget_is_refused_for_good_and_holds_up_nothing(world, destination):
     assert await codes(world, world.ingest(record(1001, destination), record(1, destination))) == [ERROR_CODE_INVALID_ARGUMENT, 0]
-    with pytest.raises(Problem, match="more than the whole retention budget"):
+    with pytest.raises(Problem, check=lambda error: golden(error, r"has \d+ bytes, .*?retention budget")):
         await world.put(destination, bytes(1001))
 
 

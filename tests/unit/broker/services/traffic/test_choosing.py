@@ -12,6 +12,7 @@ from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT, ERROR_CODE_OVER_BUDGET, ERROR_CODE_UNAVAILABLE
 from spillway.v1.queue_service_pb2 import ProduceRequest
 
+from tests.golden import golden
 from tests.unit.broker.node_world import Problem, Refused
 from tests.unit.broker.several_nodes import finish
 
@@ -116,11 +117,11 @@ async def test_one_call_stores_the_url_and_keeps_the_other_settings(hub):
 
 
 @pytest.mark.parametrize(("bad", "error"), [
-    ({"x": {}}, r'subscriptions\["x"\]: is not a target'), ({"d": {}}, "gets the messages of all tenants"),
+    ({"x": {}}, r'subscriptions\["x"\]: is not a target'), ({"d": {}}, "of all tenants"),
     ({"b#2": {}}, "tenant_endpoints_max"), ({"b": {"filter": "key =="}}, r'subscriptions\["b"\]\.filter'),
     ({"b": {"http": {"url": "ftp://x"}}}, r'tenants\[0\]\.subscriptions\["b"\]\.http\.url')])
 async def test_a_bad_subscription_stores_nothing(hub, bad, error):
-    with pytest.raises(Refused, match=error):
+    with pytest.raises(Refused, match=error, check=golden):
         await subscribe(hub, {"a": {"http": {"url": URL}}, **bad})
     assert await settings(hub, "a") == await settings(hub, "s") == pb.Tenant()
 
@@ -137,12 +138,12 @@ async def test_routes_have_only_subscriptions_and_destinations_none(hub):
 
 async def test_a_missing_url_is_told(hub):
     await hub.admin("UpdateDestination", pb.UpdateDestinationRequest(destination={"name": "a", "http": {"url_per_tenant": True}}))
-    assert (await subscribe(hub, {"a": {}})).warnings == ["subscriptions.a.http.url: nothing will be delivered until the tenant has one"]
+    assert [golden(one).partition(":")[0] for one in (await subscribe(hub, {"a": {}})).warnings] == ["subscriptions.a.http.url"]
     assert await settings(hub, "a") == pb.Tenant()
 
 
 async def test_a_call_about_a_destination_says_that_a_name_is_a_routes(hub):
-    with pytest.raises(Refused, match="source of a route, so name one of its targets"):
+    with pytest.raises(Refused, match="source of a route", check=golden):
         await hub.admin("ListQueues", pb.ListQueuesRequest(destination="s"))
 
 

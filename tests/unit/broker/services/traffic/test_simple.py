@@ -18,6 +18,7 @@ from spillway.cluster.machine import Role
 from spillway.v1 import message_pb2 as codes
 from spillway.v1 import simple_service_pb2 as pb
 
+from tests.golden import golden
 from tests.unit.broker.demand_stream import turns
 from tests.unit.broker.node_world import Context, Refused, payloads
 
@@ -309,7 +310,7 @@ async def test_a_lease_that_ran_out_is_no_sign_of_a_shared_name(leader, call):
     await send(call, "1")
     got = await receive(call, worker="w", lease_duration={"seconds": 1})
     leader.tick(3000)
-    with pytest.raises(Refused, match="its fencing token is not current"):
+    with pytest.raises(Refused, match="fencing token", check=golden):
         await call("Settle", **settling(*got))
 
 

@@ -26,6 +26,7 @@ from spillway.dispatcher.mapping.request_line import RequestLine
 from spillway.dispatcher.ports import Clocks
 from spillway.v1.http_pb2 import Endpoint
 
+from tests.golden import golden
 from tests.integration.dispatcher.aws_server import isolated
 from tests.unit.dispatcher.http.leased import guarded
 from tests.unit.dispatcher.sending import connecting, local
@@ -194,13 +195,13 @@ async def test_a_customer_cannot_choose_the_operation_of_a_login_that_came_later
     ("all", WITHHELD, {"url": True, "aws": {"service": "sqs", "region": "r"}}, "needs a role_arn"),
     ("all", {}, {"url": True, "aws": {"service": "sqs", "region": "r"}, "set_by_customer": ["url"]}, "needs a role_arn"),
     ("all", {}, {"aws": {}}, "needs service and region"),
-    ("roles", {}, {"aws": ROLE}, "accepts any external id; its trust policy must require id-t"),
+    ("roles", {}, {"aws": ROLE}, "accepts any external id"),
     ("all", WITHHELD, {"url": True, "aws": ROLE}, "accepts any external id")])
 async def test_nothing_is_sent_with_credentials_that_are_not_allowed(site, access, fields, own, why):
     site.open_roles.add("acme")
     sender = site.sender(OWN, {**own, "url": site.other_url} if "url" in own else own, access, **fields)
     result = await sender.post(b"", {})
-    assert result.failure is Failure.LOGIN and why in result.detail and not site.requests
+    assert result.failure is Failure.LOGIN and why in golden(result.detail) and not site.requests
     assert sender.cannot_log_in(result) == bool(own)
 
 

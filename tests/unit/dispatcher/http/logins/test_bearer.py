@@ -18,6 +18,7 @@ from spillway.dispatcher.preview.rehearsal import Event, Lease
 from spillway.v1 import http_pb2 as pb
 from spillway.v1.logins_pb2 import SwapLoginStateResponse
 
+from tests.golden import golden
 from tests.unit.dispatcher.http.leased import guarded
 from tests.unit.dispatcher.sending import connecting, local
 
@@ -147,7 +148,7 @@ async def test_the_error_of_a_token_server_is_shown(api, response, shown, again)
     api.target(GRANTS["refresh"])
     api.at_token_url = response
     reason = (await api.send()).reason
-    assert shown in reason and reason.endswith("authorize again, and set the new refresh token") == again and "hush" not in reason
+    assert shown in golden(reason) and ("authorize again" in reason) == again and "hush" not in reason
 
 
 async def test_a_parking_says_why_its_token_was_not_renewed(api):
@@ -155,7 +156,7 @@ async def test_a_parking_says_why_its_token_was_not_renewed(api):
     await api.send()
     api.dead, api.at_token_url = 1, {"text": '{"error": "invalid_code"}'}
     await api.send()
-    assert "; no new token: token URL: HTTP 200: invalid_code; authorize again" in (await api.send()).reason
+    assert "HTTP 200: invalid_code; authorize again" in golden((await api.send()).reason)
 
 
 async def test_a_token_request_can_be_json_and_its_response_a_form(api):
