@@ -18,7 +18,6 @@ from spillway.contract.http.sealed import Owner
 from standardwebhooks import Webhook, WebhookVerificationError
 
 from tests.golden import golden
-from tests.integration.traffic import until
 from tests.marked_secrets import MARKED, MARKER
 from tests.upgrade.processes import SPILLWAY
 from tests.upgrade.release import RELEASES, Release

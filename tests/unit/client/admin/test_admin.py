@@ -57,7 +57,7 @@ from spillway.v1 import message_pb2 as m
 from spillway.v1 import token_pb2
 
 from tests.golden import golden
-from tests.unit.client.serving import serving, until
+from tests.unit.client.serving import serving
 from tests.waiting import until
 
 FULL = Destination("full", DeliveryPolicy(
