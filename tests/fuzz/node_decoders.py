@@ -34,9 +34,9 @@ from spillway.broker.services.rpc import fields as names
 from spillway.broker.services.rpc import pages
 from spillway.broker.services.rpc.pages import shard_position
 from spillway.broker.services.rpc.shard_leaders import SHARDS_METADATA, ShardLeaders
+from spillway.broker.services.traffic.consumers import _check_subscribe
 from spillway.broker.services.traffic.produce import Intake
 from spillway.broker.services.traffic.streams import QueueService, _ack_response, _parse_lease, _produce_response
-from spillway.broker.services.traffic.subscriptions import _check_subscribe
 from spillway.broker.serving import queue_service
 from spillway.cluster.errors import WireInvalid
 from spillway.contract.limits import LEASE_MS_MAX, LEASE_MS_MIN

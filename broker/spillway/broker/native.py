@@ -16,7 +16,7 @@ _PACKAGES = {
     "broker.runtime.leasing": "bundling granting on_demand pacing runs",
     "broker.runtime.peers": "copies",
     "broker.runtime.replica": "arrivals bundle chores fanning holding id_index inbox leases outbox_copier settling shard side_rows",
-    "broker.services.traffic": "acks fast_parse pricing record_checks route_copies rules sorting",
+    "broker.services.traffic": "acks by_shard fast_parse pricing record_checks route_copies rules",
     "cluster.raft": "group guard journal outgoing progress wire",
 }
 LIBRARY = Library(Path(__file__).parent, _PACKAGES, sources=("broker", "cluster", "system", "contract", "primitives"))

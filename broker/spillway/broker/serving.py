@@ -47,13 +47,13 @@ from spillway.broker.services.peer.member import MemberService
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.broker.services.traffic.acks import Acks
+from spillway.broker.services.traffic.consumers import Subscriptions
 from spillway.broker.services.traffic.produce import Intake
 from spillway.broker.services.traffic.receive import Receivers
 from spillway.broker.services.traffic.send import Sending
 from spillway.broker.services.traffic.simple import SimpleService
 from spillway.broker.services.traffic.streams import QueueService, StreamCount
-from spillway.broker.services.traffic.subscriptions import Subscriptions
-from spillway.broker.services.traffic.trial import Trial
+from spillway.broker.services.traffic.test_event import Trial
 
 
 def intake_of(node: Node, peer: bool = False) -> Intake:

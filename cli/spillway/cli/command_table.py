@@ -19,10 +19,10 @@ HEADINGS: dict[str, dict[str, str | Group]] = {  # heading -> command -> its mod
     "Send and receive": {"produce": "messages", "consume": "messages"},
     "Watch and diagnose": {
         "status": "status", "top": "top.command", "check": "check.command", "explain": "operations", "find": "find", "gates": "operations",
-        "stuck": "stuck", "queues": "queues", "peek": "queues", "attempts": "history", "counts": "history"},
+        "stuck": "stuck", "queues": "queues", "peek": "queues", "attempts": "past_deliveries", "counts": "past_deliveries"},
     "Control deliveries": {
-        "pause": "operations", "resume": "operations", "park": "operations", "unpark": "operations", "retry": "stuck", "replay": "history",
-        "purge": "operations", "dead-letter": Group("dead_letters", ("deadletter", "dlq"))},
+        "pause": "operations", "resume": "operations", "park": "operations", "unpark": "operations", "retry": "stuck",
+        "replay": "past_deliveries", "purge": "operations", "dead-letter": Group("dead_letters", ("deadletter", "dlq"))},
     "Erase": {"erase": "erasure", "erasure": "erasure", "unsuppress": "erasure", "scrub": "archive"},
     "Configure": {
         "destination": Group("destinations"), "tenant": Group("tenants"), "route": Group("routes.command"), "token": Group("tokens"),

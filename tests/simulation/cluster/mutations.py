@@ -31,7 +31,7 @@ from spillway.broker.runtime.replica.fanning import Fanning
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.admin import replay
 from spillway.broker.services.rpc.meta_leader import MetaLeader
-from spillway.broker.services.traffic import sorting
+from spillway.broker.services.traffic import by_shard
 from spillway.client.consumer.consumer import Consumer as ClientConsumer
 from spillway.client.consumer.lease_streams import LeaseStream as ClientStream
 from spillway.client.consumer.settlements import Settlement
@@ -108,11 +108,11 @@ def _forget_producers() -> Any:
 
 def _forget_ids() -> Any:
     """I5: dedup ids do not reach the log."""
-    option = sorting.option_of
+    option = by_shard.option_of
 
     def without(record: Any, i: int, now: int, dedup_ms: int) -> Any:
         return replace(option(record, i, now, dedup_ms), digest=b"")
-    return patch.object(sorting, "option_of", without)
+    return patch.object(by_shard, "option_of", without)
 
 
 def _own_clock() -> Any:

@@ -1,7 +1,7 @@
 """Takes in records, from Produce requests and Send calls, and hands them to shards or other nodes.
 
 Most records have short names and a payload, nothing else, and go to a known destination without special rules. A Produce request of only
-such records takes a short way (`fast_parse`). Any other goes through these steps: `choosing`, `sorting`, creating destinations.
+such records takes a short way (`fast_parse`). Any other goes through these steps: `route_targets`, `by_shard`, creating destinations.
 Before either, the request of a client's stream is priced, and waits if it is elastic. What other nodes pass on has waited there.
 """
 from __future__ import annotations
@@ -32,13 +32,13 @@ from spillway.broker.services.rpc.fields import check_name
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.traffic import fast_parse
 from spillway.broker.services.traffic.auto_create import create, without
-from spillway.broker.services.traffic.choosing import Choosing, marked_in
+from spillway.broker.services.traffic.by_shard import Request, Sorter
 from spillway.broker.services.traffic.pricing import Bill, Part, charge_plain
 from spillway.broker.services.traffic.record_checks import check_message, headers_bytes
 from spillway.broker.services.traffic.route_copies import COPIES, Pieces, batch_of_copies, shard_of_copies
+from spillway.broker.services.traffic.route_targets import Choosing, marked_in
 from spillway.broker.services.traffic.rules import UNKNOWN, Rules
 from spillway.broker.services.traffic.slices import take_in_slices
-from spillway.broker.services.traffic.sorting import Request, Sorter
 from spillway.contract.ids import is_unique
 from spillway.contract.limits import (
     HTTP_HEADERS_BYTES_MAX,

@@ -15,9 +15,9 @@ from spillway.broker.core.message import Message
 from spillway.broker.core.queue import Queue
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.peers.members import Members
-from spillway.broker.services.traffic.received import Received, of_local, of_remote
+from spillway.broker.services.traffic.consumers import Subscriptions
+from spillway.broker.services.traffic.receive_response import Received, of_local, of_remote
 from spillway.broker.services.traffic.streams import StreamCount
-from spillway.broker.services.traffic.subscriptions import Subscriptions
 from spillway.contract.limits import CREDIT_MESSAGES_MAX, FRAME_BYTES_MAX, FRAME_BYTES_SOFT_MAX
 from spillway.v1.queue_service_pb2 import LeasedRun, Subscribe
 

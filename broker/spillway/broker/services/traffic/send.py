@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 from spillway.broker.core.access import Grants
 from spillway.broker.runtime.base.calls import REPETITION, Call
+from spillway.broker.services.traffic.by_shard import Request
 from spillway.broker.services.traffic.produce import Intake, call_of, in_doubt_if_repeated
 from spillway.broker.services.traffic.slices import QueueName, queue_of
-from spillway.broker.services.traffic.sorting import Request
 from spillway.contract.hashing import shards_of
 from spillway.contract.ids import unique_id
 from spillway.contract.item_errors import PASSING, behind, moved

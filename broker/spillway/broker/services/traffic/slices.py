@@ -8,8 +8,8 @@ from functools import partial
 from spillway.broker.core.admission.lines import Waiter
 from spillway.broker.runtime.base.admission import Admission
 from spillway.broker.runtime.base.calls import Call
+from spillway.broker.services.traffic.by_shard import Request
 from spillway.broker.services.traffic.pricing import Part, slice_end
-from spillway.broker.services.traffic.sorting import Request
 from spillway.contract.item_errors import PASSING, behind, moved
 from spillway.peer.v1.queue_view_pb2 import ProduceRecordView
 from spillway.v1.queue_service_pb2 import LANE_BULK

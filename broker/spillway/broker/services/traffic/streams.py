@@ -27,8 +27,8 @@ from spillway.broker.services.rpc.principal import current
 from spillway.broker.services.rpc.redaction import tell
 from spillway.broker.services.rpc.status import abort
 from spillway.broker.services.traffic.acks import Acks
+from spillway.broker.services.traffic.consumers import Subscriber, Subscriptions
 from spillway.broker.services.traffic.produce import Intake, in_doubt_if_repeated
-from spillway.broker.services.traffic.subscriptions import Subscriber, Subscriptions
 from spillway.contract.limits import (
     FRAME_BYTES_SOFT_MAX,
 )

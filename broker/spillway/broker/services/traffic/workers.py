@@ -10,7 +10,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 
 from spillway.broker.runtime.base.calls import Call
-from spillway.broker.services.traffic.received import Received
+from spillway.broker.services.traffic.receive_response import Received
 from spillway.broker.services.traffic.settle import Lease
 from spillway.v1.message_pb2 import ERROR_CODE_STALE_TOKEN
 from spillway.v1.queue_service_pb2 import OUTCOME_ACK, OUTCOME_EXTEND, OUTCOME_RETRY, OUTCOME_SKIP, Settlement

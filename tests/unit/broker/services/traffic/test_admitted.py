@@ -20,7 +20,7 @@ from spillway.v1.queue_service_pb2 import LANE_BULK, ProduceRequest
 from spillway.v1.simple_service_pb2 import SendRequest, SendResponse
 
 from tests.unit.broker.node_world import Context
-from tests.unit.broker.services.traffic.test_choosing import hub, subscribe  # noqa: F401
+from tests.unit.broker.services.traffic.test_route_targets import hub, subscribe  # noqa: F401
 
 PRICE = prices.of_records(1, 5, 1)
 SLICE, RATE = 10, 50  # records, and records a second

@@ -12,9 +12,9 @@ from spillway.broker.core.outbox import Choice
 from spillway.broker.runtime.base.spare_time import SpareTime
 from spillway.broker.runtime.peers.leaders import WAIT_SECONDS
 from spillway.broker.runtime.peers.subscription_cache import SubscriptionCache
+from spillway.broker.services.traffic.by_shard import Request
 from spillway.broker.services.traffic.fanout import Fanout
 from spillway.broker.services.traffic.rules import UNKNOWN, Rules
-from spillway.broker.services.traffic.sorting import Request
 from spillway.contract import opt_outs
 from spillway.contract.limits import NAME_BYTES_MAX
 

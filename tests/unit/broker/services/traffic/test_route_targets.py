@@ -5,8 +5,8 @@ import asyncio
 
 import pytest
 from spillway.broker.core import features
-from spillway.broker.services.traffic.choosing import Choosing
 from spillway.broker.services.traffic.produce import call_of
+from spillway.broker.services.traffic.route_targets import Choosing
 from spillway.broker.telemetry.meters import Meters
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT, ERROR_CODE_OVER_BUDGET, ERROR_CODE_UNAVAILABLE
