@@ -57,6 +57,7 @@ from spillway.cluster.rocks import (
     why_not_opened,
 )
 from spillway.cluster.snapshots import Exporter, Installer, Position
+from spillway.primitives.waiting import wait_until
 
 FORMAT = 1
 WRITE_BUFFER_BYTES = 16 << 20  # a row that is deleted before its buffer is full is never written to a file
@@ -68,7 +69,7 @@ _DELETIONS_WINDOW = 4096  # entries of a file, of which half must be deletions f
 _SKIPS_MAX = 2 * _DELETIONS_WINDOW  # a run of deletions that stops `first_rows` is long enough to be compacted
 _FORMAT_KEY = b"F"
 _SCRUBBED_KEY = b"S"
-_FLUSH_SECONDS, _FLUSH_LOOKS_MAX = 0.05, 1200  # a busy store may never be without a flush
+_FLUSH_SECONDS_MAX, _FLUSH_POLL_SECONDS = 60.0, 0.05  # a busy store may never be without a flush
 _COMPACTION_BYTES = 256 << 20  # that one step of a compaction writes before it deletes anything
 _GENERATION_MAX = 0xFFFF_FF00  # each installed snapshot takes one; leaves room in the keys for the next ones
 _META = struct.Struct("<BIQQ")
@@ -185,10 +186,7 @@ class StateStore:
 
         self._write_nothing()
         self._switch()  # for a new MANIFEST
-        for _ in range(_FLUSH_LOOKS_MAX):
-            if not self.db.property_int_value("rocksdb.num-immutable-mem-table"):
-                break
-            await asyncio.sleep(_FLUSH_SECONDS)
+        await wait_until(lambda: not self.db.property_int_value("rocksdb.num-immutable-mem-table"), _FLUSH_SECONDS_MAX, _FLUSH_POLL_SECONDS)
 
     @property
     def scrub_bytes(self) -> int:

@@ -46,6 +46,7 @@ from spillway.cluster.transport.base import Handlers, PeerHello, PeerTransport, 
 from spillway.contract.processes import ONLY, Process, node_of, process_id
 from spillway.peer.v1.raft_pb2 import RaftFrame
 from spillway.primitives.cancelling import cancel_all
+from spillway.primitives.waiting import wait_until
 
 log = logging.getLogger(__name__)
 
@@ -844,13 +845,9 @@ class RaftHost:
     async def hand_over(self, seconds: float = STOP_SECONDS) -> None:
         """Hands all leaderships over; takes at most `seconds`. The replicas go on as followers, so that clients that wait here still learn
         who leads."""
-        loop = asyncio.get_running_loop()
-        until = loop.time() + seconds
         self.step_aside(True)
-        while self._epochs and not self._stopping and loop.time() < until:
-            if not self.transfer_all():
-                break
-            await asyncio.sleep(0.02)
+        if seconds > 0:
+            await wait_until(lambda: not self._epochs or self._stopping or not self.transfer_all(), seconds, 0.02)
 
     async def stop(self, seconds: float = STOP_SECONDS) -> None:
         """Hands all leaderships over, which takes at most `seconds`, then ends `run`. The transport and the store stay open."""

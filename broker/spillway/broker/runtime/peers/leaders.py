@@ -1,7 +1,6 @@
 """Finds the leader of a shard, or of the meta group, and waits for one."""
 from __future__ import annotations
 
-import asyncio
 from collections import deque
 from collections.abc import Callable
 
@@ -10,6 +9,7 @@ from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.cluster.raft.host import RaftHost
+from spillway.primitives.waiting import wait_until
 from spillway.system.backup import META_GROUP
 
 WAIT_SECONDS = 5.0
@@ -66,12 +66,12 @@ class Leaders:
 
     async def find(self, shard: int) -> str:
         """Returns the id of the process that leads a shard as soon as there is one. Raises Unavailable after a while."""
-        deadline = asyncio.get_running_loop().time() + WAIT_SECONDS
-        while (leader := self.of(shard)) is None:
-            if asyncio.get_running_loop().time() > deadline:
-                raise Unavailable(f"shard {shard} has no leader")
-            await asyncio.sleep(POLL_SECONDS)
+        if (leader := await self._waited_for(shard)) is None:
+            raise Unavailable(f"shard {shard} has no leader")
         return leader
+
+    async def _waited_for(self, shard: int) -> str | None:
+        return self.of(shard) or await wait_until(lambda: self.of(shard), WAIT_SECONDS, POLL_SECONDS)
 
     def of_meta(self) -> str:
         """Returns the node id of the meta group's leader. Raises Unavailable."""
@@ -84,14 +84,8 @@ class Leaders:
 
     async def find_meta(self) -> str:
         """Returns the node id of the meta group's leader as soon as there is one. Raises Unavailable after a while."""
-        deadline = asyncio.get_running_loop().time() + WAIT_SECONDS
-        while True:
-            try:
-                return self.of_meta()
-            except Unavailable:
-                if asyncio.get_running_loop().time() > deadline:
-                    raise
-            await asyncio.sleep(POLL_SECONDS)
+        await wait_until(lambda: self._meta.leading or self.seen(META_GROUP)[0] not in (None, self.own), WAIT_SECONDS, POLL_SECONDS)
+        return self.of_meta()
 
     # In order
 
@@ -112,11 +106,6 @@ class Leaders:
     async def wait(self, shard: int) -> None:
         """Waits until a shard has a leader, this node or another one. Then calls everything that `call` has kept: with the leader, or with
         None if there was none for a while."""
-        leader = None
-        for _ in range(int(WAIT_SECONDS / POLL_SECONDS)):
-            leader = self.of(shard)
-            if leader is not None:
-                break
-            await asyncio.sleep(POLL_SECONDS)
+        leader = await self._waited_for(shard)
         for act in self._leaderless.pop(shard):
             act(leader)

@@ -17,6 +17,7 @@ from spillway.broker.runtime.peers.leaders import POLL_SECONDS, WAIT_SECONDS, Le
 from spillway.broker.runtime.peers.links import Links, PeerLink
 from spillway.broker.services.rpc.fields import check_destination, check_name
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS
+from spillway.primitives.waiting import wait_until
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.token_pb2 import RevokeTokenRequest
 
@@ -66,11 +67,7 @@ class MetaLeader:
         Raises grpc.aio.AioRpcError."""
         answer: Answer = await call
         index = next((int(value) for key, value in await call.trailing_metadata() or () if key == INDEX), 0)
-        deadline = asyncio.get_running_loop().time() + BEHIND_SECONDS
-        while self.meta.applied_index < index:
-            if asyncio.get_running_loop().time() > deadline:
-                break
-            await asyncio.sleep(BEHIND_POLL_SECONDS)
+        await wait_until(lambda: self.meta.applied_index >= index, BEHIND_SECONDS, BEHIND_POLL_SECONDS)
         return answer
 
     def made(self, context: Any) -> None:
@@ -139,11 +136,8 @@ class MetaLeader:
                 if error.code() is grpc.StatusCode.NOT_FOUND:
                     return None
                 raise
-        deadline = asyncio.get_running_loop().time() + CALL_SECONDS
-        while self.meta.applied_index < revision:
-            if asyncio.get_running_loop().time() > deadline:
-                raise Unavailable("this node has not caught up with the meta group")
-            await asyncio.sleep(POLL_SECONDS)
+        if not await wait_until(lambda: self.meta.applied_index >= revision, CALL_SECONDS, POLL_SECONDS):
+            raise Unavailable("this node has not caught up with the meta group")
         return self.meta.directory.routes.get(source)
 
     async def check_subject(self, destination: str, tenant: str | None = None, key: str | None = None) -> None:

@@ -5,7 +5,6 @@ random bits: a slow one only helps against guessing secrets that people have mad
 """
 from __future__ import annotations
 
-import asyncio
 import base64
 import hashlib
 import hmac
@@ -22,6 +21,7 @@ from spillway.broker.core.directory import Directory
 from spillway.broker.errors import ConfigError, Unauthenticated
 from spillway.contract.files.changes import stamp_of
 from spillway.contract.files.text import text_of
+from spillway.primitives.waiting import wait_until
 
 log = logging.getLogger(__name__)
 
@@ -231,10 +231,7 @@ class Authenticator:
         if row is None and self._behind() and self._waiting < WAITING_MAX:  # another node may have made it a moment ago
             self._waiting += 1
             try:
-                for _ in range(int(NEWS_SECONDS / POLL_SECONDS)):
-                    await asyncio.sleep(POLL_SECONDS)
-                    if (row := self._row(token_id)) is not None:
-                        break
+                row = await wait_until(lambda: self._row(token_id), NEWS_SECONDS, POLL_SECONDS)
             finally:
                 self._waiting -= 1
         if not hmac.compare_digest(digest_of(secret), row.digest if row else _NOBODY) or row is None:

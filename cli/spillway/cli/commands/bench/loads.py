@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from spillway.cli.commands.bench.histogram import Histogram
+from spillway.primitives.waiting import wait_until
 
 if TYPE_CHECKING:
     from spillway.client import Client, Consumer, LeasedRun, Producer, Record
@@ -248,6 +249,4 @@ async def _sleep_until(due: float) -> None:
 
 async def _until(done: Callable[[], bool]) -> None:
     """Waits until `done`, for at most GRACE_SECONDS."""
-    end = time.perf_counter() + GRACE_SECONDS
-    while not done() and time.perf_counter() < end:  # noqa: ASYNC110  # no single event tells that everything is done
-        await asyncio.sleep(0.005)
+    await wait_until(done, GRACE_SECONDS, 0.005)
