@@ -28,6 +28,7 @@ SCALARS = {Field.CPPTYPE_STRING: TEXT, Field.CPPTYPE_BOOL: {"type": "boolean"}, 
            Field.CPPTYPE_UINT64: {**TEXT, "pattern": "^[0-9]+$"}}
 TIMES = {DURATION: {**TEXT, "examples": ["1.5s"]}, TIMESTAMP: {**TEXT, "format": "date-time"}}
 # The fields without which a request is refused. tests/web/test_openapi.py holds this table against a node, in both directions.
+# A request that is not listed needs its `destination`, if it has one.
 NEEDED = {
     "SendRequest": "records", "ProduceRecord": "destination message", "SettleRequest": "handles", "SettleAndReceiveRequest": "receive",
     "Destination": "name", "UpdateDestinationsRequest": "requests", "ParkDeliveryRequest": "destination duration",
@@ -41,11 +42,9 @@ NEEDED = {
         "route": "CreateRoute UpdateRoute",
         "node_id": "DrainNode RemoveNode UndrainNode",
         "destination tenants": "DeleteTenants PatchTenants UpdateTenants",
-        "destination": """CreateDestination DeadLetterStuckQueues Explain GetTenant ListAttempts ListDeadLetters ListDeliveryCounts
-            ListGates ListQueues ListStuckQueues ListTenants ListTopTenants PauseDelivery PeekMessages PurgeDeadLetters PurgeMessages
-            Receive RedriveDeadLetters ReplayMessages ResumeDelivery RetryStuckQueues RotateSigningSecret UnparkDelivery
-            SendTestEvent SummarizeDeadLetters UpdateDestination""",
     }.items() for call in calls.split()}}
+NEEDED |= {request.name: "destination" for request in (method.input_type for method in (*SIMPLE, *METHODS.values()))
+           if request.name not in NEEDED and "destination" in request.fields_by_name}
 # Responses have every field that cannot be unset (see `json_form.plain`). Of those that can, nodes always set these.
 ALWAYS_SET = {
     "ReceivedMessage": "message enqueue_time lease_end_time", "PeekedMessage": "message enqueue_time",

@@ -32,8 +32,9 @@ from spillway.broker.services.admin.convert.destination import destination_proto
 from spillway.broker.services.admin.routes import parse_route, route_proto
 from spillway.broker.services.rpc import fields as names
 from spillway.broker.services.rpc import pages
+from spillway.broker.services.rpc.local_shards import SHARDS_METADATA, LocalShards, shards_in
 from spillway.broker.services.rpc.pages import shard_position
-from spillway.broker.services.rpc.shard_leaders import SHARDS_METADATA, ShardLeaders
+from spillway.broker.services.rpc.visible_tenants import EVERY_TENANT
 from spillway.broker.services.traffic.consumers import _check_subscribe
 from spillway.broker.services.traffic.produce import Intake
 from spillway.broker.services.traffic.streams import QueueService, _ack_response, _parse_lease, _produce_response
@@ -370,19 +371,11 @@ def _etag(data: bytes) -> None:
 
 def _shards(made: Node) -> Callable[[bytes], Awaitable[object]]:
     node = made.world.node
-    leaders = ShardLeaders(node.context, node.shards, node.leaders, node.links, peer=True)
-
-    class Context:
-        def __init__(self, value: str | None) -> None:
-            self._value = value
-
-        def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
-            return () if self._value is None else ((SHARDS_METADATA, self._value),)
 
     async def one(data: bytes) -> None:
-        context = Context(data[1:].decode("latin-1") if data else None)
-        plan = await leaders.plan(context)
-        expect(set(plan) == {"n1"}, plan)
+        named = shards_in({SHARDS_METADATA: data[1:].decode("latin-1")} if data else {})
+        led = LocalShards(node.shards, node.context.config.shards, named, EVERY_TENANT, ()).whole()
+        expect([runtime.number for runtime in led] == named, named)
 
     return one
 
@@ -500,7 +493,7 @@ def decoders() -> list[Decoder]:
         Decoder("lease-frame-of-peer", _of_node(_frames), peer, (
             LeaseResponse(runs=[_run(), _run()]).SerializeToString(), LeaseResponse(draining=True).SerializeToString()),
                 (runtime + "lease_proxy",)),
-        Decoder("shards-of-peer", _of_node(_shards), (RequestError, Unavailable), (b".1,2", b".2"), (services + "shard_leaders",)),
+        Decoder("shards-of-peer", _of_node(_shards), (RequestError, Unavailable), (b".1,2", b".2"), (services + "local_shards",)),
         Decoder("page-token", plain(_token), request, (pages.token(b"\0\0\0\1dd\0t").encode(), pages.token(b"\1\2tenant").encode(), b""),
                 (services + "pages", services + "gates", services + "dead_letters")),
         Decoder("etag", plain(_etag), request, (b"17", b""), (services + "names",)),

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import grpc
-from spillway.broker.services.rpc.shard_leaders import SHARDS_METADATA
+from spillway.broker.services.rpc.local_shards import SHARDS_METADATA
 from spillway.v1.admin_service_pb2 import PurgeMessagesRequest
 from spillway.v1.message_pb2 import Message
 from spillway.v1.queue_service_pb2 import (

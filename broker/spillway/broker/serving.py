@@ -103,7 +103,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
     sealer = Sealer(node.context.config.seal_public_key, node.meta.require,
                     AwsRoles(lambda: node.meta.directory, node.context.config.aws_principal))
     return AdminService(
-        SigningSecrets(leader, shards, store, sealer, now_ms),
+        shards, SigningSecrets(leader, shards, store, sealer, now_ms),
         Destinations(leader, sealer, node.context.config.payload_bytes_max, destination_list.report, tenants.exist, node.erasure_steps,
                      node.mapping_checks, node.context.searches),
         Erasure(node.context, leader, shards, node.erasure_steps, node.erasure_feed), stats, destination_list,

@@ -12,9 +12,11 @@ import grpc
 from spillway.broker.core import features
 from spillway.broker.core.entry import ACK, Attempted
 from spillway.broker.errors import RequestError, Unavailable
+from spillway.broker.runtime.peers.all_leaders import Need
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.rpc.failures import newest_first, shown
 from spillway.broker.services.rpc.fields import check_name
+from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
 from spillway.contract.hashing import shard_of_tenant
@@ -38,13 +40,27 @@ class Attempts:
         self._now_ms = now_ms
 
     async def RecordAttempts(self, request: pb.RecordAttemptsRequest, context: Any) -> pb.RecordAttemptsResponse:
-        """See admin_service.proto."""
+        """See admin_service.proto. Nothing is sent twice, as the attempts would be listed twice."""
+        elsewhere: defaultdict[str, pb.RecordAttemptsRequest] = defaultdict(pb.RecordAttemptsRequest)
+        for number, one in self._record(request):
+            if (leader := self._shards.of(number)) is not None:
+                elsewhere[leader].tenants.append(one)
+        await asyncio.gather(*(self._pass_on(*part) for part in elsewhere.items()))
+        return pb.RecordAttemptsResponse()
+
+    async def RecordAttemptsHere(self, request: pb.RecordAttemptsRequest, local: LocalShards) -> pb.RecordAttemptsResponse:
+        """Drops the attempts of shards that this node no longer leads."""
+        self._record(request)
+        return pb.RecordAttemptsResponse()
+
+    def _record(self, request: pb.RecordAttemptsRequest) -> list[tuple[int, pb.TenantAttempts]]:
+        """Records attempts in the shards of this node. Returns the others, each with its shard. Raises RequestError."""
         if len(request.tenants) > TENANTS_PER_REQUEST_MAX:
             raise RequestError("tenants", f"has {len(request.tenants)} entries; at most {TENANTS_PER_REQUEST_MAX}")
         meta, shards = self._leader.meta, self._shards
         known = [(one, _attempted(i, one)) for i, one in enumerate(request.tenants) if meta.get(one.destination) is not None]
 
-        elsewhere: defaultdict[str, pb.RecordAttemptsRequest] = defaultdict(pb.RecordAttemptsRequest)
+        others = []
         for one, attempted in known if meta.feature(features.NOTES) else ():
             number = shard_of_tenant(attempted.subject, shards.count)
             if (shard := shards.shards.leading(number)) is not None:
@@ -52,10 +68,9 @@ class Attempts:
                 for attempt in {attempt.outcome == ACK: attempt for attempt in one.attempts}.values():
                     shards.shards.reporters.note(attempted.subject, attempt.outcome == ACK, attempt.start_unix_ms)
                 shard.wake()
-            elif not shards.peer and (leader := shards.of(number)) is not None:
-                elsewhere[leader].tenants.append(one)
-        await asyncio.gather(*(self._pass_on(*part) for part in elsewhere.items()))
-        return pb.RecordAttemptsResponse()
+            else:
+                others.append((number, one))
+        return others
 
     async def _pass_on(self, leader: str, request: pb.RecordAttemptsRequest) -> None:
         with suppress(Unavailable, grpc.aio.AioRpcError):
@@ -64,8 +79,18 @@ class Attempts:
     async def ListAttempts(self, request: pb.ListAttemptsRequest, context: Any) -> pb.ListAttemptsResponse:
         """See admin_service.proto."""
         await self._leader.check_subject(request.destination, request.tenant)
-        if request.all_tenants:
-            return await self._of_all_tenants(request, context)
+        return await (self._of_all_tenants(request) if request.all_tenants else self._of_tenant(request))
+
+    async def ListAttemptsHere(self, request: pb.ListAttemptsRequest, local: LocalShards) -> pb.ListAttemptsResponse:
+        """Returns the attempts of a tenant, or the last ones of all tenants."""
+        if not request.all_tenants:
+            return await self._of_tenant(request)
+        part = pb.ListAttemptsResponse(all_tenants=True)
+        if not await self._shards.look(self._read_last(request.destination.encode(), local.part, part), LOOK_SECONDS):
+            part.shards_missing.extend(runtime.number for runtime in local.part)
+        return part
+
+    async def _of_tenant(self, request: pb.ListAttemptsRequest) -> pb.ListAttemptsResponse:
         subject = f"{request.destination}\0{request.tenant}".encode()
         number = shard_of_tenant(subject, self._shards.count)
         if (leader := await self._shards.find(number)) != self._shards.own:
@@ -75,19 +100,11 @@ class Attempts:
         succeeded, failed = self._shards.led_here(number).state.attempts.of(subject, self._now_ms())
         return pb.ListAttemptsResponse(attempts=newest_first(shown(pb.Attempt.FromString(one), subject) for one in failed + succeeded))
 
-    async def _of_all_tenants(self, request: pb.ListAttemptsRequest, context: Any) -> pb.ListAttemptsResponse:
+    async def _of_all_tenants(self, request: pb.ListAttemptsRequest) -> pb.ListAttemptsResponse:
         if request.tenant:
             raise RequestError("tenant", "must be empty with all_tenants")
-        if not self._shards.peer:
-            self._leader.meta.require(features.OVERVIEWS)
-
-        async def here(led: list[ShardRuntime]) -> pb.ListAttemptsResponse:
-            part = pb.ListAttemptsResponse()
-            if not await self._shards.look(self._read_last(request.destination.encode(), led, part), LOOK_SECONDS):
-                part.shards_missing.extend(runtime.number for runtime in led)
-            return part
-
-        parts, missing = await self._shards.ask_all("ListAttempts", request, context, here)
+        self._leader.meta.require(features.OVERVIEWS)
+        parts, missing = await self._shards.ask_all(self.ListAttemptsHere, request, Need.PART)
         found = newest_first(one for part in parts for one in part.attempts)
         last = [[one for one in found if (one.outcome == ACK) == succeeded][:ATTEMPTS_KEPT] for succeeded in (False, True)]
         return pb.ListAttemptsResponse(attempts=newest_first((last[0] + last[1])[::-1]), all_tenants=True, shards_missing=missing)
@@ -97,10 +114,7 @@ class Attempts:
         shard."""
         now, reporters = self._now_ms(), self._shards.shards.reporters.of(destination)
         lists: tuple[list[_Listed], list[_Listed]] = [], []  # of successes, and of failures
-        for runtime in led:
-            if not runtime.leading:
-                part.shards_missing.append(runtime.number)
-                continue
+        for runtime in (one for one in led if one.leading):
             stored = runtime.state.attempts
             own = [subject for subject in reporters if shard_of_tenant(subject, self._shards.count) == runtime.number]
             for subject in {*own, *stored.first_tenants(destination, TENANTS_SAMPLED)}:

@@ -11,9 +11,13 @@ from spillway.broker.core.bounds import TIME_MS_MAX
 from spillway.broker.core.shard import counts
 from spillway.broker.core.shard.effects import KINDS
 from spillway.broker.errors import RequestError
+from spillway.broker.runtime.peers.all_leaders import Need
+from spillway.broker.runtime.replica.shard import ShardRuntime
+from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import page_size, token, token_bytes
-from spillway.broker.services.rpc.shard_leaders import ShardLeaders, metadata_of
+from spillway.broker.services.rpc.shard_leaders import ShardLeaders
+from spillway.broker.services.rpc.subjects import gate_of, subject_of_request
 from spillway.v1 import counts_pb2 as pb
 
 ROWS_MAX = 512  # that a page reads in each shard, roughly; each has up to 24 hours
@@ -70,29 +74,32 @@ class DeliveryCounts:
 
     async def ListDeliveryCounts(self, request: pb.ListDeliveryCountsRequest, context: Any) -> pb.ListDeliveryCountsResponse:
         """See admin_service.proto. Fails unless every shard answers: a part of the sum would look like the whole."""
-        tenant = request.tenant if request.HasField("tenant") else None
-        size, after, hours = page_size(request.page_size), token_bytes(request.page_token), self._hours(request)
-        await self._leader.check_subject(request.destination, tenant)
+        self._hours(request)  # refuses a wrong span before anything waits
+        await self._leader.check_subject(*subject_of_request(request))
         self._leader.meta.require(features.COUNTS)
-        plan = await self._shards.plan(context)
+        parts, _ = await self._shards.ask_all(self.ListDeliveryCountsHere, request, Need.ALL, LEADER_SECONDS)
+        if len(parts) == 1:
+            return parts[0]
         page = _Page(request.total)
-
-        async def here(number: int) -> None:
-            await self._shards.led_here(number).barrier()
+        for part in parts:
             async with self._shards.page():
-                stored = self._shards.led_here(number).state.counts
-                if tenant is None:
-                    page.add(*stored.between(request.destination.encode() + b"\0", after, hours, ROWS_MAX))
+                page.add(_counted(request.destination, part), token_bytes(part.next_page_token))
+        return await page.response(page_size(request.page_size))
+
+    async def ListDeliveryCountsHere(self, request: pb.ListDeliveryCountsRequest, local: LocalShards) -> pb.ListDeliveryCountsResponse:
+        """Adds up the shards of this node."""
+        page, size, after, hours = _Page(request.total), page_size(request.page_size), token_bytes(request.page_token), self._hours(request)
+
+        async def add(runtime: ShardRuntime) -> None:
+            await runtime.barrier()
+            async with self._shards.page():
+                stored = self._shards.led_here(runtime.number).state.counts
+                if request.HasField("tenant"):
+                    page.add(stored.of(gate_of(request), hours), b"")
                 else:
-                    page.add(stored.of(f"{request.destination}\0{tenant}".encode(), hours), b"")
+                    page.add(*stored.between(request.destination.encode() + b"\0", after, hours, ROWS_MAX))
 
-        async def there(leader: str) -> None:
-            shards = metadata_of(plan[leader])
-            answer = await self._shards.at(leader, "ListDeliveryCounts", request, timeout=LEADER_SECONDS, metadata=shards)
-            async with self._shards.page():
-                page.add(_counted(request.destination, answer), token_bytes(answer.next_page_token))
-
-        await asyncio.gather(*map(here, plan.get(self._shards.own, ())), *(there(one) for one in plan if one != self._shards.own))
+        await asyncio.gather(*map(add, local.whole()))
         return await page.response(size)
 
     async def delivered_after(self, subject: bytes, ms: int) -> bool:

@@ -3,7 +3,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from typing import Any
+from copy import deepcopy
+from typing import Any, NamedTuple
 
 import grpc
 from spillway.broker.core import features
@@ -13,25 +14,16 @@ from spillway.broker.errors import NotFound, RequestError, TooMuch, Unavailable
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.spare_time import SCAN_PAGE
 from spillway.broker.runtime.limits.budgets import Budgets
+from spillway.broker.runtime.peers.all_leaders import RETRY_SECONDS, RETRY_SECONDS_MAX, Need, is_unavailable
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.admin.redrive import Redrive
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.rpc.failures import dead_letter_proto
-from spillway.broker.services.rpc.fields import check_name
+from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import PAGE_BYTES_MAX, page_size, shard_position, shard_token
-from spillway.broker.services.rpc.shard_leaders import (
-    CALL_SECONDS,
-    LONG_CALL_SECONDS,
-    RETRY_SECONDS,
-    RETRY_SECONDS_MAX,
-    ShardLeaders,
-    is_exhausted,
-    is_unavailable,
-    metadata_of,
-)
+from spillway.broker.services.rpc.shard_leaders import LONG_CALL_SECONDS, ShardLeaders, is_exhausted
 from spillway.broker.services.rpc.subjects import subject_of_request
-from spillway.broker.services.rpc.unhurried import take_over
 from spillway.broker.services.rpc.visible_tenants import Seen, seen_in
 from spillway.contract.hashing import PART, queue_key
 from spillway.v1 import admin_service_pb2 as pb
@@ -39,6 +31,14 @@ from spillway.v1 import admin_service_pb2 as pb
 PAGE = 256
 AT_ONCE = 16  # dead letters that are read from the store together; each may be as large as a message
 REDRIVE_PER_SECOND, REDRIVE_PER_SECOND_MIN, REDRIVE_PER_SECOND_MAX = 100.0, 0.1, 100_000.0
+
+
+class _Found(NamedTuple):
+    """Says how many dead letters a leader has for a redrive."""
+
+    leader: str
+    shards: list[int]
+    letters: int
 
 
 class DeadLetters:
@@ -52,39 +52,19 @@ class DeadLetters:
 
     async def ListDeadLetters(self, request: pb.ListDeadLettersRequest, context: Any) -> pb.ListDeadLettersResponse:
         """See admin_service.proto. A page has the dead letters of one shard, so it may be short though others follow."""
-        if not self._shards.peer:
-            await self._leader.known("destination", request.destination)
-        else:
-            take_over(context)
-        tenant = request.tenant if request.HasField("tenant") else None
-        if tenant is not None:
-            check_name("tenant", tenant, empty=True)
-        size = page_size(request.page_size)
+        await self._leader.check_subject(*subject_of_request(request))
+        return await self._shards.list_in_turn(self.ListDeadLettersHere, request, "dead_letters", seen_in(request.destination, RESEND))
+
+    async def ListDeadLettersHere(self, request: pb.ListDeadLettersRequest, local: LocalShards) -> pb.ListDeadLettersResponse:
+        """Returns a page of the shard that the token names. It may be empty."""
+        (_, tenant, _), size, seen = subject_of_request(request), page_size(request.page_size), local.seen
         shard, after = shard_position(request.page_token, self._shards.count)
-        seen = seen_in(request.destination, context, self._shards.peer, RESEND)
-        response = await self._page(request, tenant, seen, size, shard, after)
-        while not response.dead_letters and response.next_page_token and not self._shards.peer:
-            shard, after = shard_position(response.next_page_token, self._shards.count)
-            response = await self._page(request, tenant, seen, size, shard, after)
-        return response
-
-    async def _page(self, request: pb.ListDeadLettersRequest, tenant: str | None, seen: Seen, size: int, shard: int,
-                    after: bytes) -> pb.ListDeadLettersResponse:
-        """Returns one page of one shard, from its leader. It may be empty. Raises Unavailable."""
-        leader = await self._shards.find(shard)
-        if leader != self._shards.own:
-            forwarded = pb.ListDeadLettersRequest()
-            forwarded.CopyFrom(request)
-            forwarded.page_token = shard_token(shard, after)
-            page: pb.ListDeadLettersResponse = await self._shards.at(leader, "ListDeadLetters", forwarded, timeout=CALL_SECONDS,
-                                                                     metadata=seen.metadata)
-            return page
-
+        await self._shards.find(shard)
         response = pb.ListDeadLettersResponse(next_page_token=shard_token(shard + 1) if shard < self._shards.count else "")
         bytes_left = PAGE_BYTES_MAX
         start: bytes | None = after
         while start is not None:
-            found = await self._read(self._shards.shards[shard], request.destination, tenant, start, AT_ONCE)
+            found = await self._read(self._shards.led_here(shard), request.destination, tenant, start, AT_ONCE)
             for key, row in found:
                 if not seen.has(row.queue):
                     continue
@@ -100,45 +80,29 @@ class DeadLetters:
 
     async def PurgeDeadLetters(self, request: pb.PurgeDeadLettersRequest, context: Any) -> pb.PurgeDeadLettersResponse:
         """See admin_service.proto."""
-        total = pb.PurgeDeadLettersResponse()
-
-        async def once() -> None:
-            if request.validate_only:
-                total.Clear()
-            plan = await self._shards.plan(context)
-            for runtime in self._shards.own_part(plan):
-                async for page in self._dead(runtime, request):
-                    if not request.validate_only:
-                        waiting = [runtime.chores.purge_dead(key) for key, _ in page]
-                        self._shards.wake(runtime.number)
-                        await asyncio.gather(*waiting)
-                    total.dead_letters += len(page)
-            async for part in self._shards.others_of(plan, "PurgeDeadLetters", request):
-                total.dead_letters += part.dead_letters
-
         await self._check(request)
-        await self._shards.insist(once)
-        note(dead_letters=total.dead_letters)
-        return total
+        parts, _ = await self._shards.ask_all(self.PurgeDeadLettersHere, request, Need.INSIST, LONG_CALL_SECONDS)
+        note(dead_letters=(total := sum(part.dead_letters for part in parts)))
+        return pb.PurgeDeadLettersResponse(dead_letters=total)
+
+    async def PurgeDeadLettersHere(self, request: pb.PurgeDeadLettersRequest, local: LocalShards) -> pb.PurgeDeadLettersResponse:
+        """Purges or counts in the shards of this node."""
+        part = pb.PurgeDeadLettersResponse()
+        for runtime in local.whole():
+            async for page in self._dead(runtime, request):
+                if not request.validate_only:
+                    waiting = [runtime.chores.purge_dead(key) for key, _ in page]
+                    self._shards.wake(runtime.number)
+                    await asyncio.gather(*waiting)
+                part.dead_letters += len(page)
+        return part
 
     async def RedriveDeadLetters(self, request: pb.RedriveDeadLettersRequest,
                                  context: Any) -> AsyncIterator[pb.RedriveDeadLettersResponse]:
         """See admin_service.proto."""
         await self._check(request)
-        rate = request.messages_per_second or REDRIVE_PER_SECOND
-        if not REDRIVE_PER_SECOND_MIN <= rate <= REDRIVE_PER_SECOND_MAX:
-            raise RequestError("messages_per_second", f"is {rate:g}; it must be {REDRIVE_PER_SECOND_MIN:g} to {REDRIVE_PER_SECOND_MAX:g}")
-        if self._shards.peer:
-            led = self._shards.own_part(await self._shards.plan(context))
-            if request.validate_only:
-                yield pb.RedriveDeadLettersResponse(redriven=await self._count(led, request), done=True)
-            else:
-                async for count in self._redrive(led, request, rate):
-                    yield pb.RedriveDeadLettersResponse(redriven=count)
-                yield pb.RedriveDeadLettersResponse(done=True)
-            return
-
-        total = sum(count for _, count in (await self._find(request)).values())
+        rate = _rate(request)
+        total = sum(one.letters for one in await self._find(request))
         if not total:
             raise NotFound("tenant" if request.HasField("tenant") else "destination", "there is no such dead letter")
         if not request.validate_only:
@@ -147,31 +111,37 @@ class DeadLetters:
                 yield pb.RedriveDeadLettersResponse(redriven=min(count, total))
         yield pb.RedriveDeadLettersResponse(redriven=total, done=True)
 
+    async def RedriveDeadLettersHere(self, request: pb.RedriveDeadLettersRequest,
+                                     local: LocalShards) -> AsyncIterator[pb.RedriveDeadLettersResponse]:
+        """Counts the dead letters of this node's shards, or puts them back at a rate. Raises TooMuch at the end if some did not fit."""
+        redrive = Redrive(self._context, self._budgets, request.destination.encode(), _rate(request))
+        counted = 0
+        for runtime in local.whole():
+            async for page in self._dead(runtime, request):
+                if request.validate_only:
+                    counted += len(page)
+                    continue
+                async for back in redrive.add(runtime, page):
+                    yield pb.RedriveDeadLettersResponse(redriven=back)
+        async for back in redrive.finish():
+            yield pb.RedriveDeadLettersResponse(redriven=back)
+        yield pb.RedriveDeadLettersResponse(redriven=counted, done=True)
+
     async def _check(self, request: pb.PurgeDeadLettersRequest | pb.RedriveDeadLettersRequest) -> None:
         await self._leader.check_subject(*subject_of_request(request))
-        if request.HasField("only") and not self._shards.peer:
+        if request.HasField("only"):
             self._leader.meta.require(features.SINGLE_LETTERS)
 
-    async def _find(self, request: pb.RedriveDeadLettersRequest) -> dict[str, tuple[list[int], int]]:
-        """Returns which shards have dead letters that a request means, and how many, by the node that leads these shards."""
-        counting = pb.RedriveDeadLettersRequest()
-        counting.CopyFrom(request)
+    async def _find(self, request: pb.RedriveDeadLettersRequest) -> list[_Found]:
+        """Returns the leaders that have dead letters which a request means."""
+        counting = deepcopy(request)
         counting.validate_only = True
-        found: dict[str, tuple[list[int], int]] = {}
 
-        async def once() -> None:
-            found.clear()
-            own, plan = self._shards.own, await self._shards.plan(None)
-            found[own] = plan.get(own, []), await self._count(self._shards.own_part(plan), request)
-            for node, shards in plan.items():
-                if node != own:
-                    call = self._shards.stream_at(node, "RedriveDeadLetters", counting, timeout=LONG_CALL_SECONDS,
-                                                  metadata=metadata_of(shards))
-                    async for part in call:
-                        found[node] = shards, part.redriven
+        async def count(leader: str, shards: list[int]) -> _Found:
+            responses = self._shards.stream(leader, shards, self.RedriveDeadLettersHere, counting)
+            return _Found(leader, shards, sum([one.redriven async for one in responses]))
 
-        await self._shards.insist(once)
-        return {node: (shards, count) for node, (shards, count) in found.items() if count}
+        return [one for one in (await self._shards.ask_each(count, Need.INSIST))[0] if one.letters]
 
     async def _redrive_all(self, request: pb.RedriveDeadLettersRequest, rate: float) -> AsyncIterator[int]:
         """Redrives on all nodes. If a leader changes, does the same again for what is left. Yields how many dead letters are back."""
@@ -192,32 +162,22 @@ class DeadLetters:
             before += count
             await asyncio.sleep(RETRY_SECONDS)
 
-    async def _merge(self, request: pb.RedriveDeadLettersRequest, rate: float,
-                     found: dict[str, tuple[list[int], int]]) -> AsyncIterator[int]:
-        """Redrives on all nodes at once, each at its part of the rate. Yields how many are back in all."""
-        total = sum(count for _, count in found.values())
-        counts = dict.fromkeys(found, 0)
+    async def _merge(self, request: pb.RedriveDeadLettersRequest, rate: float, found: list[_Found]) -> AsyncIterator[int]:
+        """Redrives on all nodes at once, each at its part of the rate. Yields how many are back in all. Unlike `ask_each`, it fails as soon
+        as a leader does: the others may take hours."""
+        total = sum(one.letters for one in found)
+        counts = [0] * len(found)
         changed = asyncio.Event()
         refusals: list[Exception] = []
 
-        async def one(node: str, shards: list[int], count: int) -> None:
-            part = pb.RedriveDeadLettersRequest()
-            part.CopyFrom(request)
-            part.messages_per_second = max(REDRIVE_PER_SECOND_MIN, rate * count / total)
-            if node == self._shards.own:
-                async for back in self._redrive(self._shards.own_part({node: shards}), part, part.messages_per_second):
-                    counts[node] = back
-                    changed.set()
-            else:
-                call = self._shards.stream_at(node, "RedriveDeadLetters", part, timeout=LONG_CALL_SECONDS, metadata=metadata_of(shards))
-                async for answer in call:
-                    if not answer.done:
-                        counts[node] = answer.redriven
-                        changed.set()
-
-        async def patient(node: str, shards: list[int], count: int) -> None:
+        async def redrive(i: int, one: _Found) -> None:
+            part = deepcopy(request)
+            part.messages_per_second = max(REDRIVE_PER_SECOND_MIN, rate * one.letters / total)
             try:
-                await one(node, shards, count)
+                async for answer in self._shards.stream(one.leader, one.shards, self.RedriveDeadLettersHere, part):
+                    if not answer.done:
+                        counts[i] = answer.redriven
+                        changed.set()
             except (TooMuch, grpc.aio.AioRpcError) as error:
                 if not is_exhausted(error):
                     raise
@@ -228,25 +188,18 @@ class DeadLetters:
             if not work.cancelled():
                 work.exception()  # marks the error as seen, as the caller may be gone by now
 
-        work = asyncio.gather(*(patient(node, *what) for node, what in found.items()))
+        work = asyncio.gather(*(redrive(i, one) for i, one in enumerate(found)))
         work.add_done_callback(ended)
         try:
             while not work.done():
                 await changed.wait()
                 changed.clear()
-                yield sum(counts.values())
+                yield sum(counts)
             await work
             if refusals:
                 raise refusals[0]
         finally:
             work.cancel()
-
-    async def _count(self, led: list[ShardRuntime], request: Any) -> int:
-        count = 0
-        for runtime in led:
-            async for page in self._dead(runtime, request):
-                count += len(page)
-        return count
 
     async def _dead(self, runtime: ShardRuntime, request: Any) -> AsyncIterator[list[tuple[bytes, DeadRow]]]:
         """Yields the dead letters of a shard that fit a request, in pages."""
@@ -275,16 +228,12 @@ class DeadLetters:
                 raise Unavailable(f"shard {runtime.number}: the leader changed; retry")
             return runtime.state.dead_letters(destination.encode(), None if tenant is None else tenant.encode(), after, size)
 
-    async def _redrive(self, led: list[ShardRuntime], request: pb.RedriveDeadLettersRequest, rate: float) -> AsyncIterator[int]:
-        """Puts back the dead letters of shards that this node leads, at a rate. Yields how many are back. Raises TooMuch at the end if some
-        did not fit."""
-        redrive = Redrive(self._context, self._budgets, request.destination.encode(), rate)
-        for runtime in led:
-            async for page in self._dead(runtime, request):
-                async for back in redrive.add(runtime, page):
-                    yield back
-        async for back in redrive.finish():
-            yield back
+
+def _rate(request: pb.RedriveDeadLettersRequest) -> float:
+    rate = request.messages_per_second or REDRIVE_PER_SECOND
+    if not REDRIVE_PER_SECOND_MIN <= rate <= REDRIVE_PER_SECOND_MAX:
+        raise RequestError("messages_per_second", f"is {rate:g}; it must be {REDRIVE_PER_SECOND_MIN:g} to {REDRIVE_PER_SECOND_MAX:g}")
+    return rate
 
 
 def _following(key: bytes, row: DeadRow, seen: Seen) -> bytes | None:

@@ -9,6 +9,7 @@ import asyncio
 import fnmatch
 import re
 from collections.abc import Callable
+from functools import partial
 from heapq import nsmallest
 from typing import Any
 
@@ -16,17 +17,19 @@ import grpc
 from spillway.broker.core.access import READ
 from spillway.broker.core.queue import Counters
 from spillway.broker.core.scheduler import Scheduler
-from spillway.broker.errors import RequestError, Unavailable
+from spillway.broker.errors import RequestError
 from spillway.broker.runtime.base.meta_group import MetaRuntime
+from spillway.broker.runtime.peers.all_leaders import Need
 from spillway.broker.runtime.replica.gates import Gates
 from spillway.broker.runtime.replica.message_ages import AgesCall
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.admin.destination_stats import Stats, add_stats
 from spillway.broker.services.auth.access import visible
-from spillway.broker.services.rpc.fields import check_name
+from spillway.broker.services.rpc.fields import check_name, count
+from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.pages import PAGE_MAX, page_size, token, token_name
 from spillway.broker.services.rpc.principal import current
-from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders, metadata_of
+from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.v1 import admin_service_pb2 as pb
 
 SLICE = 512  # destinations of a shard that are counted before others get a turn
@@ -60,14 +63,12 @@ class DestinationList:
         self._now_ms = now_ms
 
     async def ListDestinationStats(self, request: pb.ListDestinationStatsRequest, context: Any) -> pb.ListDestinationStatsResponse:
-        """See admin_service.proto. Other nodes get the counts of this node's shards for `names`; without names, totals and ranks."""
+        """See admin_service.proto."""
         size = page_size(request.page_size)
         after = token_name(request.page_token)
         check_name("pattern", request.pattern, empty=True)
         if len(request.names) > PAGE_MAX:
             raise RequestError("names", f"has {len(request.names)} names; at most {PAGE_MAX}")
-        if self._shards.peer:
-            return await (self._own_reports(request) if request.names else self._own_ranks(request))
 
         response = pb.ListDestinationStatsResponse()
         if request.names:
@@ -90,6 +91,13 @@ class DestinationList:
         await self.report(chosen[:size] if not request.names else chosen, response, request.quick)
         return response
 
+    async def ListDestinationStatsHere(self, request: pb.ListDestinationStatsRequest,
+                                       local: LocalShards) -> pb.ListDestinationStatsResponse:
+        """Returns the counts of this node's shards for `names`; without names, totals and ranks."""
+        count("names", len(request.names), PAGE_MAX)
+        check_name("pattern", request.pattern, empty=True)
+        return await (self._own_reports if request.names else self._own_ranks)(request, local.part)
+
     def _fitting(self, pattern: str) -> list[str]:
         """Returns the destinations that match a pattern and that the caller may see."""
         known = self._meta.directory.destinations
@@ -102,19 +110,13 @@ class DestinationList:
 
     async def _ranks(self, request: pb.ListDestinationStatsRequest, totals: pb.DestinationTotals) -> dict[str, float]:
         """Returns the ranks of destinations over all nodes, by what the request orders them. Adds up the totals, too."""
-        leaders = self._shards.others()
-        answers = await asyncio.gather(self._own_ranks(request), *(
-            self._shards.at(node, "ListDestinationStats", request, timeout=CALL_SECONDS) for node in leaders), return_exceptions=True)
+        parts, _ = await self._shards.ask_all(self.ListDestinationStatsHere, request, Need.PART)  # `report` names what is missing
         ranks: dict[str, float] = {}
-        by_age = request.order == pb.DESTINATION_ORDER_AGE
-        for part in answers:
-            if isinstance(part, pb.ListDestinationStatsResponse):
-                for one in part.destinations:
-                    before = ranks.get(one.name, 0.0)
-                    ranks[one.name] = max(before, one.rank) if by_age else before + one.rank
-                _add_totals(totals, part.totals)
-            elif not isinstance(part, grpc.aio.AioRpcError | Unavailable):  # `report` names the shards of those that do not answer
-                raise part
+        for part in parts:
+            for one in part.destinations:
+                before = ranks.get(one.name, 0.0)
+                ranks[one.name] = max(before, one.rank) if request.order == pb.DESTINATION_ORDER_AGE else before + one.rank
+            _add_totals(totals, part.totals)
         return ranks
 
     async def _ranks_of(self, names: list[str], request: pb.ListDestinationStatsRequest, totals: pb.DestinationTotals) -> dict[str, float]:
@@ -129,11 +131,11 @@ class DestinationList:
                 ranks[one.name] = _rank(one.stats, request.order, now)
         return ranks
 
-    async def _own_ranks(self, request: pb.ListDestinationStatsRequest) -> pb.ListDestinationStatsResponse:
+    async def _own_ranks(self, request: pb.ListDestinationStatsRequest, led: list[ShardRuntime]) -> pb.ListDestinationStatsResponse:
         response = pb.ListDestinationStatsResponse()
         levels = {name.encode(): _Levels() for name in self._fitting(request.pattern)}
         now = self._now_ms()
-        for runtime in self._shards.shards.led():
+        for runtime in led:
             found = list(runtime.state.counters.values())
             for start in range(0, len(found), SLICE):
                 _add_totals(response.totals, _count(runtime, found[start:start + SLICE], levels, now))
@@ -197,22 +199,17 @@ class DestinationList:
         for name in names:
             known = self._meta.get(name)
             reports[name] = response.destinations.add(name=name, http=known is not None and known.http is not None)
-        response.shards_missing.extend(self._shards.leaderless())
         if not names:
+            response.shards_missing.extend(self._shards.leaderless())
             return
-        leaders = self._shards.others()
         asked = pb.ListDestinationStatsRequest(names=names, quick=quick)
-        answers = await asyncio.gather(self._own_reports(asked), *(self._reports_of(node, asked) for node in leaders))
-        for node, part in zip((None, *leaders), answers, strict=True):
-            if part is None:
-                self._shards.note_silent(node, response)
-                continue
+        parts, response.shards_missing[:] = await self._shards.ask_each(partial(self._reports_of, asked), Need.PART)
+        for part in parts:
             for one in part.destinations:
                 add_stats(reports[one.name].stats, one.stats)
 
-    async def _own_reports(self, request: pb.ListDestinationStatsRequest) -> pb.ListDestinationStatsResponse:
+    async def _own_reports(self, request: pb.ListDestinationStatsRequest, led: list[ShardRuntime]) -> pb.ListDestinationStatsResponse:
         response = pb.ListDestinationStatsResponse()
-        led = self._shards.shards.led()
         facts = self._stats.facts(0.0 if request.quick else AGES_SECONDS)
         for i, name in enumerate(request.names):
             if i % 16 == 15:
@@ -220,24 +217,17 @@ class DestinationList:
             response.destinations.add(name=name, stats=await self._stats.own(name, led, facts))
         return response
 
-    async def _reports_of(self, node: str, request: pb.ListDestinationStatsRequest) -> pb.ListDestinationStatsResponse | None:
-        """Returns what another leader has counted, or None if it does not answer. A node of an older version is asked for one destination
-        at a time."""
+    async def _reports_of(self, request: pb.ListDestinationStatsRequest, leader: str, shards: list[int]) -> pb.ListDestinationStatsResponse:
+        """Returns what a leader has counted. A node of an older version is asked for one destination at a time."""
         try:
-            answer: pb.ListDestinationStatsResponse = await self._shards.at(node, "ListDestinationStats", request, timeout=CALL_SECONDS)
-            return answer
-        except (Unavailable, grpc.aio.AioRpcError) as error:
-            if isinstance(error, Unavailable) or error.code() is not grpc.StatusCode.UNIMPLEMENTED:
-                return None
+            return await self._shards.ask(leader, shards, self.ListDestinationStatsHere, request)
+        except grpc.aio.AioRpcError as error:
+            if error.code() is not grpc.StatusCode.UNIMPLEMENTED:
+                raise
         response = pb.ListDestinationStatsResponse()
-        shards = metadata_of(self._shards.led_by(node))
-        try:
-            for name in request.names:
-                one = await self._shards.at(node, "GetDestinationStats", pb.GetDestinationStatsRequest(name=name), timeout=CALL_SECONDS,
-                                     metadata=shards)
-                response.destinations.add(name=name, stats=one.stats)
-        except (Unavailable, grpc.aio.AioRpcError):
-            return None
+        for name in request.names:
+            one = await self._shards.ask(leader, shards, self._stats.GetDestinationStatsHere, pb.GetDestinationStatsRequest(name=name))
+            response.destinations.add(name=name, stats=one.stats)
         return response
 
 

@@ -2,22 +2,21 @@
 up."""
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable
 from operator import attrgetter
 from typing import Any
 
-import grpc
 from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.core.scheduler.flows import Subscription
-from spillway.broker.errors import Unavailable
+from spillway.broker.runtime.peers.all_leaders import Need
 from spillway.broker.runtime.replica.gates import Gates
 from spillway.broker.runtime.replica.message_ages import AgesCall
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.rpc.failures import failure_proto, later
+from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
-from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, SHARDS_METADATA, ShardLeaders, metadata_of, parse_shards
+from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.v1 import admin_service_pb2 as pb
 
 _COUNTERS = {  # field of DestinationStats -> field of core.queue.Counters
@@ -33,7 +32,7 @@ AGE_SECONDS_MAX = 2.0  # how long an answer waits for the age of the oldest mess
 
 
 class Stats:
-    """Handles the call. Also counts the shards of this node for other nodes."""
+    """Handles the call."""
 
     def __init__(self, leader: MetaLeader, shards: ShardLeaders, scheduler: Scheduler, gates: Gates, now_ms: Callable[[], int]) -> None:
         self._leader = leader
@@ -44,46 +43,18 @@ class Stats:
 
     async def GetDestinationStats(self, request: pb.GetDestinationStatsRequest,
                                   context: Any) -> pb.GetDestinationStatsResponse:
-        """See admin_service.proto. Other nodes name shards in the call, and get the counts of those that this node leads."""
-        if not self._shards.peer:
-            await self._leader.known("name", request.name)
-        asked = self._shards_asked_for(context)
-
-        response = pb.GetDestinationStatsResponse()
-        led: list[ShardRuntime] = []
-        remote: dict[str, list[int]] = {}
-        for shard in asked:
-            runtime = self._shards.shards.get(shard)
-            leader = self._shards.of(shard)
-            if runtime is not None and runtime.leading:
-                led.append(runtime)
-            elif self._shards.peer or leader is None or leader == self._shards.own:
-                response.shards_missing.append(shard)
-            else:
-                remote.setdefault(leader, []).append(shard)
-
-        calls = asyncio.gather(*(
-            self._shards.at(n, "GetDestinationStats", request, timeout=CALL_SECONDS, metadata=metadata_of(shards))
-            for n, shards in remote.items()), return_exceptions=True)
-        try:
-            response.stats.CopyFrom(await self.own(request.name, led, self.facts(0.0 if request.quick else AGE_SECONDS_MAX)))
-            answers = await calls
-        finally:
-            calls.cancel()
-
-        for shards, answer in zip(remote.values(), answers, strict=True):
-            if isinstance(answer, pb.GetDestinationStatsResponse):
-                add_stats(response.stats, answer.stats)
-                response.shards_missing.extend(answer.shards_missing)
-            elif isinstance(answer, grpc.aio.AioRpcError | Unavailable):
-                response.shards_missing.extend(shards)
-            else:
-                raise answer
+        """See admin_service.proto."""
+        await self._leader.known("name", request.name)
+        parts, missing = await self._shards.ask_all(self.GetDestinationStatsHere, request, Need.PART)
+        response = pb.GetDestinationStatsResponse(stats=pb.DestinationStats(), shards_missing=missing)
+        for part in parts:
+            add_stats(response.stats, part.stats)
         return response
 
-    def _shards_asked_for(self, context: Any) -> list[int]:
-        named = dict(context.invocation_metadata()).get(SHARDS_METADATA) if self._shards.peer else None
-        return parse_shards(named) if named else list(range(1, self._shards.count + 1))
+    async def GetDestinationStatsHere(self, request: pb.GetDestinationStatsRequest, local: LocalShards) -> pb.GetDestinationStatsResponse:
+        """Counts the shards of this node."""
+        facts = self.facts(0.0 if request.quick else AGE_SECONDS_MAX)
+        return pb.GetDestinationStatsResponse(stats=await self.own(request.name, local.part, facts))
 
     def facts(self, seconds: float) -> NodeFacts:
         """Gathers what the counts of many destinations need. `seconds` is for how long their oldest messages may be searched for."""

@@ -25,6 +25,7 @@ from spillway.broker.services.auth.access import visible
 from spillway.broker.services.auth.audit import note, note_one, side_rows
 from spillway.broker.services.rpc.fields import check_destination, parse_etag
 from spillway.broker.services.rpc.hidden_secrets import hide_in_destination
+from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import PAGE_BYTES_MAX, page_size, take_page, token, token_name
 from spillway.broker.services.rpc.principal import current
@@ -146,12 +147,20 @@ class Destinations:
     async def DeleteDestination(self, request: pb.DeleteDestinationRequest, context: Any) -> pb.DeleteDestinationResponse:
         """See admin_service.proto. The node that the client asks checks that the destination is empty."""
         check_destination("name", request.name)
+        parse_etag("etag", request.etag)
+        known = await self._leader.known("name", request.name)
+        await self._check_empty(request.name)
+        if known.traits and await self._has_tenants(request.name):
+            raise RequestError("name", f"{request.name!r} has tenants with settings; delete them first (spillway tenant delete --all)")
+        return await self._delete(request, context)
+
+    async def DeleteDestinationHere(self, request: pb.DeleteDestinationRequest, local: LocalShards) -> pb.DeleteDestinationResponse:
+        """Deletes it, as the meta group's leader."""
+        check_destination("name", request.name)
+        return await self._delete(request, local.context)
+
+    async def _delete(self, request: pb.DeleteDestinationRequest, context: Any) -> pb.DeleteDestinationResponse:
         etag = parse_etag("etag", request.etag)
-        if not self._leader.peer:
-            known = await self._leader.known("name", request.name)
-            await self._check_empty(request.name)
-            if known.traits and await self._has_tenants(request.name):
-                raise RequestError("name", f"{request.name!r} has tenants with settings; delete them first (spillway tenant delete --all)")
         if (stub := await self._leader.stub()) is not None:
             deleted: pb.DeleteDestinationResponse = await self._leader.make(
                 stub.DeleteDestination(request, timeout=FORGET_SECONDS + CALL_SECONDS))

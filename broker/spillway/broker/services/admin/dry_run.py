@@ -12,6 +12,7 @@ from spillway.broker.services.admin.convert.destination import check_replacement
 from spillway.broker.services.admin.convert.http_target import http_proto, warnings
 from spillway.broker.services.admin.convert.sealing import Sealer, builds_on_stored
 from spillway.broker.services.admin.routes import check_copies, parse_route
+from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.redaction import tell
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS
@@ -33,12 +34,20 @@ class DryRun:
 
     async def ValidateDefinitions(self, request: pb.ValidateDefinitionsRequest, context: Any) -> pb.ValidateDefinitionsResponse:
         """See admin_service.proto. The meta group's leader answers, as it would make the changes."""
+        response = await self.ValidateDefinitionsHere(request)
+        for verdict in response.verdicts[-1:]:  # a refusal, as the caller may read it
+            verdict.message = tell(verdict.message)
+        return response
+
+    async def ValidateDefinitionsHere(self, request: pb.ValidateDefinitionsRequest,
+                                      local: LocalShards | None = None) -> pb.ValidateDefinitionsResponse:
+        """Returns the verdicts of the meta group's leader."""
         for field, count in (("destinations", len(request.destinations)), ("routes", len(request.routes))):
             if count > DEFINITIONS_PER_REQUEST_MAX:
                 raise RequestError(field, f"has {count} entries; at most {DEFINITIONS_PER_REQUEST_MAX}")
         if (stub := await self._leader.stub()) is not None:
             answer: pb.ValidateDefinitionsResponse = await stub.ValidateDefinitions(request, timeout=4 * CALL_SECONDS)
-            return self._told(answer)
+            return answer
 
         real, copy = self._leader.meta.directory, d.Directory()
         copy.destinations, copy.routes = dict(real.destinations), dict(real.routes)
@@ -57,13 +66,6 @@ class DryRun:
         except BrokerError as error:
             status = status_of(error)
             response.verdicts.add(code=status.code, message=status.message)
-        return self._told(response)
-
-    def _told(self, response: pb.ValidateDefinitionsResponse) -> pb.ValidateDefinitionsResponse:
-        """Shows a refusal as the caller may read it. Only the client's node knows who that is."""
-        if not self._leader.peer:
-            for verdict in response.verdicts[-1:]:
-                verdict.message = tell(verdict.message)
         return response
 
     async def _try_destination(self, copy: d.Directory, said: pb.Destination) -> pb.DefinitionVerdict:

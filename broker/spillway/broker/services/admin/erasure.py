@@ -16,13 +16,15 @@ from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.jobs.erasure.feed import Feed
 from spillway.broker.runtime.jobs.erasure.linked_keys import share_of
 from spillway.broker.runtime.jobs.erasure.steps import ORDERS_AT_ONCE, Led, Steps
+from spillway.broker.runtime.peers.all_leaders import insist
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.rpc.fields import check_name
+from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, LONG_CALL_SECONDS, ShardLeaders
 from spillway.contract.hashing import digest_of, is_name, shard_of_tenant, where_stored
 from spillway.contract.limits import ERASURES_PER_REQUEST_MAX, NAME_BYTES_MAX
-from spillway.peer.v1.erasure_service_pb2 import STEP_COUNT, FeedCursor, StepOrder, StepResult
+from spillway.peer.v1.erasure_service_pb2 import STEP_COUNT, FeedCursor, StepOrder
 from spillway.v1 import erasure_pb2 as pb
 
 PENDING_MAX = 100_000  # erasures of a tenant that wait; a new leader reads their rows
@@ -48,12 +50,17 @@ class Erasure:
         if request.validate_only:
             return pb.EraseResponse(erasures=await self._count(request.tenant, keys))
         _note(tenant, keys)
-        if request.whole_tenant and not self._shards.peer:  # first, or an open page could store settings again
+        if request.whole_tenant:  # first, or an open page could store settings again
             await asyncio.gather(*(self._end_link(link.token_id) for link in self._meta.directory.links.of(request.tenant)))
-        if (leader := await self._home(tenant)) is not None:
-            answer: pb.EraseResponse = await self._shards.at(leader, "Erase", request, timeout=CALL_SECONDS)
-            return answer
+        number = self._number(tenant)
+        return await self._shards.ask(await self._shards.find(number), [number], self.EraseHere, request)
 
+    async def EraseHere(self, request: pb.EraseRequest, local: LocalShards) -> pb.EraseResponse:
+        """Files the erasures in the tenant's shard."""
+        keys, tenant = self._keys(request), request.tenant.encode()
+        if request.validate_only:
+            raise RequestError("validate_only", "is for the clients' port")
+        await self._home(tenant)
         home = self._led(tenant)
         if not request.whole_tenant and home.state.erasures.pending.get(tenant, 0) + len(keys) > PENDING_MAX:
             raise TooMuch(f"tenant {request.tenant!r} has about {PENDING_MAX} erasures waiting; retry when some are done", 10.0)
@@ -74,11 +81,13 @@ class Erasure:
 
     async def ListErasures(self, request: pb.ListErasuresRequest, context: Any) -> pb.ListErasuresResponse:
         """See admin_service.proto."""
-        if self._shards.peer:
-            raise RequestError("request", "ListErasures is for the clients' port")
         page, cursor = await self._feed.everywhere(_cursor(request.cursor))
         page.cursor = base64.urlsafe_b64encode(cursor.SerializeToString()).decode()
         return page
+
+    async def ListErasuresHere(self, request: pb.ListErasuresRequest, local: LocalShards) -> pb.ListErasuresResponse:
+        """Other nodes use ErasureService."""
+        raise RequestError("request", "ListErasures is for the clients' port")
 
     async def LiftSuppressions(self, request: pb.LiftSuppressionsRequest, context: Any) -> pb.LiftSuppressionsResponse:
         """See admin_service.proto."""
@@ -129,13 +138,8 @@ class Erasure:
 
     async def _count(self, tenant: str, keys: list[bytes]) -> list[pb.Erasure]:
         orders = {key: StepOrder(key=key.decode(), digest=digest_of(tenant.encode(), key)) for key in keys}
-        found: dict[bytes, StepResult] = {}
-
-        async def once() -> None:
-            results = await self._steps.everywhere(STEP_COUNT, tenant, list(orders.values()), LONG_CALL_SECONDS)
-            found.update(zip(orders, results, strict=True))
-
-        await self._shards.insist(once)
+        results = await insist(lambda: self._steps.everywhere(STEP_COUNT, tenant, list(orders.values()), LONG_CALL_SECONDS))
+        found = dict(zip(orders, results, strict=True))
         counted, share = [_counted(key, list(found[key].counts)) for key in keys], share_of(len(keys))
         for key, one in zip(keys, counted, strict=True):
             one.linked_keys.extend(sorted(found[key].linked_keys)[:share])

@@ -12,19 +12,22 @@ from typing import Any
 from google.protobuf.duration_pb2 import Duration
 from spillway.broker.core.directory import HOLDS_MAX
 from spillway.broker.errors import Unavailable
+from spillway.broker.runtime.peers.all_leaders import Need, insist
 from spillway.broker.runtime.replica.gates import Gates
 from spillway.broker.services.rpc.failures import failure_proto
 from spillway.broker.services.rpc.fields import check_reason, duration_ms
+from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
-from spillway.broker.services.rpc.pages import no_token, page_size, take_page, token, token_bytes
-from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, SHARDS_METADATA, ShardLeaders, metadata_of
+from spillway.broker.services.rpc.pages import Pager, no_token, page_size, place_token, token_place
+from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
 from spillway.broker.services.rpc.subjects import gate_of
-from spillway.broker.services.rpc.visible_tenants import seen_in
+from spillway.broker.services.rpc.visible_tenants import Seen, seen_in
 from spillway.v1 import admin_service_pb2 as pb
 
 PARK_MS_MAX = 7 * 86_400_000
 EXPIRED_PER_CALL_MAX = 256
-Key = tuple[bool, str, int]  # of a gate: whether it is a tenant's, which tenant, cause. Gates are listed in this order.
+LAYOUT = ">BB"  # of page tokens: whether it is a tenant's gate, and its cause; then the tenant
+Key = tuple[int, bytes, int]  # of a gate: whether it is a tenant's, which tenant, cause. Gates are listed in this order.
 
 
 class OperatedGates:
@@ -56,29 +59,23 @@ class OperatedGates:
         return pb.ParkDeliveryResponse()
 
     async def UnparkDelivery(self, request: pb.UnparkDeliveryRequest, context: Any) -> pb.UnparkDeliveryResponse:
-        """See admin_service.proto. If another node calls and names shards, this node opens its gates; it must lead these shards. If another
-        node names none, the meta group's leader ends the operator's parking."""
-        if self._shards.peer and SHARDS_METADATA in dict(context.invocation_metadata()):
-            self._shards.own_part(await self._shards.plan(context))
-            self._gates.open(gate_of(request))
-        else:
-            await self._hold("UnparkDelivery", request, context, park_until=0)
-            if not self._shards.peer:
-                await self._shards.insist(lambda: self._open_all(request))
+        """See admin_service.proto. Opens the gates of all leaders that can be reached, even if it then fails."""
+        async def open_all() -> None:
+            if missing := (await self._shards.ask_all(self.UnparkDeliveryHere, request, Need.PART))[1]:
+                raise Unavailable(f"shards {missing} have no leader that responds; the gates that they closed stay closed")
+
+        await self._hold("UnparkDelivery", request, context, park_until=0)
+        await insist(open_all)
         return pb.UnparkDeliveryResponse()
 
-    async def _open_all(self, request: pb.UnparkDeliveryRequest) -> None:
-        """Opens the gates of all leaders that can be reached. Then raises an error if some could not be."""
-        self._gates.open(gate_of(request))
-        missing = self._shards.leaderless()
-        results = await asyncio.gather(*(
-            self._shards.at(node, "UnparkDelivery", request, timeout=CALL_SECONDS, metadata=metadata_of(shards))
-            for node, shards in self._shards.led_elsewhere().items()), return_exceptions=True)
-        for result in results:
-            if isinstance(result, BaseException):
-                raise result
-        if missing:
-            raise Unavailable(f"shards {missing} have no leader; the gates that they closed stay closed")
+    async def UnparkDeliveryHere(self, request: pb.UnparkDeliveryRequest, local: LocalShards) -> pb.UnparkDeliveryResponse:
+        """Opens the gates of this node. A call that names no shards is for the meta group's leader, and ends the operator's parking."""
+        if local.named is None:
+            await self._hold("UnparkDelivery", request, local.context, park_until=0)
+        else:
+            local.whole()  # or a gate could be overlooked while leaders change
+            self._gates.open(gate_of(request))
+        return pb.UnparkDeliveryResponse()
 
     async def _hold(self, method: str, request: Any, context: Any, **change: Any) -> None:
         """Checks the names, then makes a change (see MetaRuntime.hold) or has the meta group's leader make it. Raises RequestError,
@@ -95,33 +92,20 @@ class OperatedGates:
         self._leader.made(context)
 
     async def ListGates(self, request: pb.ListGatesRequest, context: Any) -> pb.ListGatesResponse:
-        """See admin_service.proto. Other nodes get only the gates that this node keeps."""
+        """See admin_service.proto. Fails if a leader does not respond, as the response cannot say that its gates are missing."""
         await self._leader.check_subject(request.destination)
-        size = page_size(request.page_size)
-        after = _key_of_token(request.page_token)
-        seen = seen_in(request.destination, context, self._shards.peer)
-        found: dict[Key, pb.Gate] = {}
-        ends: list[Key] = []
-        for gate in self._closed_by_failures(request.destination):
-            _merge(found, gate)
-        if not self._shards.peer:
-            for gate in self._operators_gates(request.destination):
-                _merge(found, gate)
-            pages: list[pb.ListGatesResponse] = await asyncio.gather(*(
-                self._shards.at(node, "ListGates", request, timeout=CALL_SECONDS, metadata=seen.metadata)
-                for node in self._shards.others()))
-            for page in pages:
-                for gate in page.gates:
-                    _merge(found, gate)
-                if page.next_page_token:  # that node has more behind these, so this page must not go further
-                    ends.append(_key(page.gates[-1]))
-        keys = sorted(key for key, gate in found.items() if (after is None or key > after) and all(key <= end for end in ends)
-                      and (not gate.HasField("tenant") or gate.tenant in seen))
-        gates, more = take_page(keys, size, found.__getitem__)
-        if ends and not gates:  # only an older node, which does not know `seen`, sends a page of others' gates
-            request.page_token = _token_of(found[min(ends)])
-            return await self.ListGates(request, context)
-        return pb.ListGatesResponse(gates=gates, next_page_token=_token_of(gates[-1]) if more or ends else "")
+        response, pager = pb.ListGatesResponse(), _pager(request, seen_in(request.destination))
+        missing = await self._shards.list_all(self.ListGatesHere, request, response, pager,
+                                              further=lambda asked: _after(asked, self._operators_gates(request.destination)))
+        if any(map(self._shards.of, missing)):
+            raise Unavailable("another node does not respond; retry")
+        return response
+
+    async def ListGatesHere(self, request: pb.ListGatesRequest, local: LocalShards) -> pb.ListGatesResponse:
+        """Lists the gates that this node keeps."""
+        response = pb.ListGatesResponse()
+        _pager(request, local.seen).fill(response, _after(request, self._closed_by_failures(request.destination)))
+        return response
 
     def _closed_by_failures(self, destination: str) -> list[pb.Gate]:
         """Returns the gates that THROTTLED or DOWN closed and that this node keeps."""
@@ -157,31 +141,28 @@ class OperatedGates:
         return found
 
 
+def _pager(request: pb.ListGatesRequest, seen: Seen) -> Pager:
+    return Pager("gates", page_size(request.page_size), _key, lambda key: place_token(LAYOUT, key[0], key[2], name=key[1]), seen, _combine)
+
+
 def _key(gate: pb.Gate) -> Key:
-    return gate.HasField("tenant"), gate.tenant, gate.cause
+    return gate.HasField("tenant"), gate.tenant.encode(), gate.cause
 
 
-def _merge(found: dict[Key, pb.Gate], gate: pb.Gate) -> None:
-    """Adds a gate. If several nodes keep the same one, the latest time of opening counts."""
-    known = found.setdefault(_key(gate), gate)
-    step = max(known.step, gate.step)
+def _combine(known: pb.Gate, gate: pb.Gate) -> None:
+    """If several nodes keep the same gate, the latest time of opening counts."""
+    known.step = max(known.step, gate.step)
     if gate.until_time.ToMilliseconds() > known.until_time.ToMilliseconds():
         known.until_time.CopyFrom(gate.until_time)
-    known.step = step
 
 
-def _token_of(gate: pb.Gate) -> str:
-    is_tenant, tenant, cause = _key(gate)
-    return token(bytes((is_tenant, cause)) + tenant.encode())
+def _after(request: pb.ListGatesRequest, gates: list[pb.Gate]) -> list[pb.Gate]:
+    after = _key_of_token(request.page_token)
+    return [gate for gate in gates if _key(gate) > after]
 
 
-def _key_of_token(text: str) -> Key | None:
-    raw = token_bytes(text)
-    if not raw:
-        return None
-    try:
-        if len(raw) < 2 or raw[0] > 1:
-            raise no_token()
-        return bool(raw[0]), raw[2:].decode(), raw[1]
-    except UnicodeDecodeError:
-        raise no_token() from None
+def _key_of_token(text: str) -> Key:
+    is_tenant, cause, tenant = token_place(LAYOUT, text)
+    if is_tenant > 1 or tenant.decode(errors="ignore").encode() != tenant:
+        raise no_token()
+    return is_tenant, tenant, cause

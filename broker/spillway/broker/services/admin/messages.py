@@ -6,11 +6,13 @@ from typing import Any
 
 from spillway.broker.errors import RequestError, Unavailable
 from spillway.broker.runtime.base.spare_time import SCAN_PAGE
+from spillway.broker.runtime.peers.all_leaders import Need
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.rpc.failures import failure_proto
+from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
-from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
+from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, LONG_CALL_SECONDS, ShardLeaders
 from spillway.broker.services.rpc.subjects import parts_of, prefixes_of, subject_of_request
 from spillway.contract.hashing import BULK, queue_key
 from spillway.v1 import admin_service_pb2 as pb
@@ -45,22 +47,18 @@ class Messages:
 
     async def PurgeMessages(self, request: pb.PurgeMessagesRequest, context: Any) -> pb.PurgeMessagesResponse:
         """See admin_service.proto."""
-        total = pb.PurgeMessagesResponse()
-
-        async def once() -> None:
-            if request.validate_only:
-                total.Clear()
-            plan = await self._shards.plan(context)
-            for shard in self._shards.own_part(plan):
-                await self._purge(shard, request, total)
-            async for part in self._shards.others_of(plan, "PurgeMessages", request):
-                total.messages += part.messages
-                total.queues += part.queues
-
         await self._leader.check_subject(*subject_of_request(request))
-        await self._shards.insist(once)
+        parts, _ = await self._shards.ask_all(self.PurgeMessagesHere, request, Need.INSIST, LONG_CALL_SECONDS)
+        total = pb.PurgeMessagesResponse(messages=sum(part.messages for part in parts), queues=sum(part.queues for part in parts))
         note(messages=total.messages, queues=total.queues)
         return total
+
+    async def PurgeMessagesHere(self, request: pb.PurgeMessagesRequest, local: LocalShards) -> pb.PurgeMessagesResponse:
+        """Purges or counts in the shards of this node."""
+        part = pb.PurgeMessagesResponse()
+        for shard in local.whole():
+            await self._purge(shard, request, part)
+        return part
 
     async def _purge(self, shard: ShardRuntime, request: pb.PurgeMessagesRequest, total: pb.PurgeMessagesResponse) -> None:
         await self._shards.show_held([shard], subject_of_request(request), None)
@@ -126,5 +124,3 @@ def _peek(shard: ShardRuntime, name: bytes, limit: int) -> pb.PeekMessagesRespon
             if one.attempts and (failure := state.failures.of(part)) is not None:
                 one.last_failure.CopyFrom(failure_proto(failure))
     return response
-
-

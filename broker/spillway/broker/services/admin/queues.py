@@ -12,15 +12,17 @@ from spillway.broker.runtime.replica.held_queues import held_for
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.admin.messages import PEEK_PARTS_MAX
 from spillway.broker.services.rpc.held_places import AFTER_PARTS, HeldPlaces, Place, merged
+from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
-from spillway.broker.services.rpc.pages import no_token, page_size, token, token_bytes
+from spillway.broker.services.rpc.pages import Pager, page_size, place_token, token_place
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
-from spillway.broker.services.rpc.subjects import parts_of
+from spillway.broker.services.rpc.subjects import parts_of, subject_of_request
 from spillway.broker.services.rpc.visible_tenants import Seen, seen_in
 from spillway.contract.hashing import PART, queue_key
 from spillway.v1 import admin_service_pb2 as pb
 
 LIST_SECONDS = 120.0  # for another node's answer: a million queues take most of a minute, with the pauses
+LAYOUT = ">Q"  # of page tokens: when the first message came; then the queue
 
 
 class Queues:
@@ -31,27 +33,23 @@ class Queues:
         self._shards = shards
 
     async def ListQueues(self, request: pb.ListQueuesRequest, context: Any) -> pb.ListQueuesResponse:
-        """See admin_service.proto. Other nodes get only the queues of this node's shards."""
-        response = pb.ListQueuesResponse()
-        await self._leader.check_subject(request.destination, request.tenant if request.HasField("tenant") else None)
-        size = page_size(request.page_size)
-        after = _place_of_token(request.page_token)
-        seen = seen_in(request.destination, context, self._shards.peer)
-        found: list[pb.WaitingQueue] = []
-        for runtime in await self._with_messages(request):
-            found += await self._listed(runtime, request, seen, after, size + 1)  # one more tells whether there are others
-        elsewhere, more = await self._shards.list_elsewhere("ListQueues", request, response, LIST_SECONDS, seen)
-        found += elsewhere
-        found.sort(key=lambda one: _place(request, one))
-        response.queues.extend(found[:size])
-        if found and (more or len(found) > size):
-            since, name = _place(request, response.queues[-1])
-            response.next_page_token = token(since.to_bytes(8, "big") + name)
+        """See admin_service.proto."""
+        await self._leader.check_subject(*subject_of_request(request))
+        response, pager = pb.ListQueuesResponse(), _pager(request, seen_in(request.destination))
+        response.shards_missing[:] = await self._shards.list_all(self.ListQueuesHere, request, response, pager, LIST_SECONDS)
         return response
 
-    async def _with_messages(self, request: pb.ListQueuesRequest) -> list[ShardRuntime]:
+    async def ListQueuesHere(self, request: pb.ListQueuesRequest, local: LocalShards) -> pb.ListQueuesResponse:
+        """Lists the queues of this node's shards."""
+        response, pager, after = pb.ListQueuesResponse(), _pager(request, local.seen), token_place(LAYOUT, request.page_token)
+        found: list[pb.WaitingQueue] = []
+        for runtime in await self._with_messages(request, local.part):
+            found += await self._listed(runtime, request, local.seen, after, pager.size + 1)  # one more tells whether there are others
+        pager.fill(response, found)
+        return response
+
+    async def _with_messages(self, request: pb.ListQueuesRequest, led: list[ShardRuntime]) -> list[ShardRuntime]:
         """Returns the shards that are worth a scan: a tenant is in few, and each page waits for its turn."""
-        led = self._shards.shards.led()
         if not request.HasField("tenant"):
             return led
         subject, found = f"{request.destination}\0{request.tenant}".encode(), []
@@ -123,12 +121,9 @@ def _described(runtime: ShardRuntime, name: bytes, since: int) -> pb.WaitingQueu
     return one
 
 
-def _place(request: pb.ListQueuesRequest, one: pb.WaitingQueue) -> Place:
-    return one.enqueue_time.ToMilliseconds() if request.longest_waiting_first else 0, queue_key(request.destination, one.tenant, one.key)
+def _pager(request: pb.ListQueuesRequest, seen: Seen) -> Pager:
+    def place(one: pb.WaitingQueue) -> Place:
+        since = one.enqueue_time.ToMilliseconds() if request.longest_waiting_first else 0
+        return since, queue_key(request.destination, one.tenant, one.key)
 
-
-def _place_of_token(text: str) -> Place:
-    raw = token_bytes(text)
-    if raw and len(raw) <= 8:
-        raise no_token()
-    return int.from_bytes(raw[:8], "big"), raw[8:]
+    return Pager("queues", page_size(request.page_size), place, lambda at: place_token(LAYOUT, at[0], name=at[1]), seen)

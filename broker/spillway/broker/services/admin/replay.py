@@ -25,14 +25,16 @@ from spillway.broker.runtime.base.calls import Call, RecordBatch
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.disk import Disk
 from spillway.broker.runtime.limits.budgets import Budgets
+from spillway.broker.runtime.peers.all_leaders import Need
 from spillway.broker.runtime.peers.leaders import WAIT_SECONDS
 from spillway.broker.runtime.peers.subscription_cache import SubscriptionCache
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.auth.quotas import current_quota
 from spillway.broker.services.diagnosis.tenant_search import STEP_BYTES, count_rows
 from spillway.broker.services.rpc.fields import check_name
+from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
-from spillway.broker.services.rpc.shard_leaders import LONG_CALL_SECONDS, ShardLeaders, is_exhausted, metadata_of
+from spillway.broker.services.rpc.shard_leaders import LONG_CALL_SECONDS, ShardLeaders, is_exhausted
 from spillway.broker.services.rpc.subjects import gate_of, subject_of_request
 from spillway.broker.services.rpc.unhurried import UNHURRIED
 from spillway.broker.services.traffic.record_checks import DIGEST_BYTES
@@ -65,51 +67,65 @@ class Replay:
     async def ReplayMessages(self, request: pb.ReplayMessagesRequest, context: Any) -> pb.ReplayMessagesResponse:
         """See admin_service.proto."""
         await self._check(request)
-        if not self._shards.peer:
-            request.name_full_tenants = True
-            request.ClearField("full_tenants")
+        request.name_full_tenants = True
+        request.ClearField("full_tenants")
         request.request_id = request.request_id or str(self._context.random())
         if not request.HasField("end_time"):  # or it would chase new deliveries
             request.end_time.FromMilliseconds(self._context.now_ms() + 1)
-        if request.to_endpoint and not request.validate_only and not self._shards.peer:  # so that it is refused before the first copy
+        if request.to_endpoint and not request.validate_only:  # so that it is refused before the first copy
             await self.ReplayMessages(_counting(request), context)
         total = pb.ReplayMessagesResponse()
-
-        async def once() -> None:
-            total.Clear()
-            refused: Exception | None = None
-            plan = await self._shards.plan(context)
-            for span in self._spans(request):
-                span.full_tenants.extend(total.full_tenants)  # their later messages must not overtake
-                for node, number in [(node, number) for node, numbers in plan.items() for number in numbers]:
-                    try:
-                        _add(total, await (self._replay(number, span) if node == self._shards.own else self._ask(node, number, span)))
-                    except (TooMuch, grpc.aio.AioRpcError) as error:
-                        if not is_exhausted(error):
-                            raise
-                        refused = refused or error  # other shards have other tenants
-                if refused is not None:  # it does not say whose messages are missing
-                    raise refused
-                if len(total.full_tenants) > FULL_TENANTS_MAX:
-                    raise _incomplete(request, total.refusal)
-            if total.refusal and not (self._shards.peer and request.name_full_tenants):
-                raise _incomplete(request, total.refusal)
-
-        left = None if self._shards.peer or request.validate_only else context.time_remaining()
+        left = None if request.validate_only else context.time_remaining()
         try:
             async with asyncio.timeout(left and left - min(EARLY_SECONDS, EARLY_PART * left)):
-                await self._shards.insist(once)
+                for span in self._spans(request):
+                    span.full_tenants.extend(total.full_tenants)  # their later messages must not overtake
+                    await self._replay_span(span, total)
+                    if len(total.full_tenants) > FULL_TENANTS_MAX:
+                        break
         except TimeoutError:
             raise TooMuch("the replay is incomplete: it takes longer than the call's deadline allows. The copies so far stay queued. "
                           f"Repeat it {_how_to_go_on(request)}") from None
+        if total.refusal:
+            raise _incomplete(request, total.refusal)
         note(messages=total.messages)
         total.to_endpoint = request.to_endpoint
         return total
 
+    async def ReplayMessagesHere(self, request: pb.ReplayMessagesRequest, local: LocalShards) -> pb.ReplayMessagesResponse:
+        """Replays the shards of this node."""
+        _check_ids(request)
+        part = pb.ReplayMessagesResponse()
+        for runtime in local.whole():
+            _add(part, await self._replay(runtime.number, request))
+        if part.refusal and not request.name_full_tenants:  # the caller is of an older version, and would take it for a success
+            raise _incomplete(request, part.refusal)
+        return part
+
+    async def _replay_span(self, span: pb.ReplayMessagesRequest, total: pb.ReplayMessagesResponse) -> None:
+        refusals: list[Exception] = []
+
+        async def ask(leader: str, shards: list[int]) -> pb.ReplayMessagesResponse:
+            part = pb.ReplayMessagesResponse()
+            for number in shards:
+                try:
+                    _add(part, await self._ask(leader, number, span))
+                except (TooMuch, grpc.aio.AioRpcError) as error:
+                    if not is_exhausted(error):
+                        raise
+                    refusals.append(error)  # other shards have other tenants
+            return part
+
+        parts, _ = await self._shards.ask_each(ask, Need.INSIST)
+        if refusals:  # they do not say whose messages are missing
+            raise refusals[0]
+        for part in parts:
+            _add(total, part)
+
     def _spans(self, request: pb.ReplayMessagesRequest) -> list[pb.ReplayMessagesRequest]:
         """Cuts a request where the destination was moved, as a key's messages before and after that are kept in different shards."""
         spans = [deepcopy(request)]
-        for moved_ms in () if self._shards.peer else self._context.colocation.moves_of(request.destination.encode()):
+        for moved_ms in self._context.colocation.moves_of(request.destination.encode()):
             if _ms(spans[-1].start_time) < moved_ms < _ms(request.end_time):
                 spans.append(deepcopy(request))
                 spans[-2].end_time.FromMilliseconds(moved_ms)
@@ -118,10 +134,7 @@ class Replay:
 
     async def _check(self, request: pb.ReplayMessagesRequest) -> None:
         await self._leader.check_subject(*subject_of_request(request))
-        check_name("request_id", request.request_id, empty=True)
-        check_name("message_id", request.message_id, empty=True)
-        if self._shards.peer:
-            return
+        _check_ids(request)
         if request.HasField("end_time") and _ms(request.end_time) <= _ms(request.start_time):
             raise RequestError("end_time", "must be after the start")
         policy = self._context.policy(request.destination.encode())
@@ -137,14 +150,12 @@ class Replay:
             raise RequestError("destination", f"{request.destination!r} keeps no delivered messages; set keep_delivered (--keep-delivered) "
                                               "to keep those from now on")
 
-    async def _ask(self, node: str, number: int, request: pb.ReplayMessagesRequest) -> pb.ReplayMessagesResponse:
-        """Replays a shard of another node. That one does not know the caller, so the caller's rate is paid here, in advance."""
+    async def _ask(self, leader: str, number: int, request: pb.ReplayMessagesRequest) -> pb.ReplayMessagesResponse:
+        """Replays one shard. Another node does not know the caller, so the caller's rate is paid here, in advance."""
         async def call(asked: pb.ReplayMessagesRequest) -> pb.ReplayMessagesResponse:
-            part: pb.ReplayMessagesResponse = await self._shards.at(node, "ReplayMessages", asked, timeout=LONG_CALL_SECONDS,
-                                                                    metadata=metadata_of([number]))
-            return part
+            return await self._shards.ask(leader, [number], self.ReplayMessagesHere, asked, LONG_CALL_SECONDS)
 
-        if (quota := current_quota()) is not None and quota.rated and not request.validate_only:
+        if leader != self._shards.own and (quota := current_quota()) is not None and quota.rated and not request.validate_only:
             for left in range((await call(_counting(request))).messages, 0, -PAGE):
                 await quota.wait_for_records(min(left, PAGE))
         return await call(request)
@@ -270,6 +281,11 @@ class Replay:
         await batch.call.done
         if batch.call.errors:
             raise Unavailable(f"shard {number}: the leader changed; retry")
+
+
+def _check_ids(request: pb.ReplayMessagesRequest) -> None:
+    check_name("request_id", request.request_id, empty=True)
+    check_name("message_id", request.message_id, empty=True)
 
 
 def _counting(request: pb.ReplayMessagesRequest) -> pb.ReplayMessagesRequest:

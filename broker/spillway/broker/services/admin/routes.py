@@ -15,6 +15,7 @@ from spillway.broker.services.admin.convert.differences import differences
 from spillway.broker.services.auth.access import visible
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.rpc.fields import check_destination, duration_ms, parse_etag
+from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import page_size, take_page, token, token_name
 from spillway.broker.services.rpc.principal import current
@@ -124,17 +125,27 @@ class Routes:
 
     async def DeleteRoute(self, request: pb.DeleteRouteRequest, context: Any) -> pb.DeleteRouteResponse:
         """See admin_service.proto."""
+        await self._check_deletion(request)
+        if self._meta.feature(features.ROUTES) and await self._has_tenants(request.source):
+            raise RequestError("source", f"{request.source!r} has tenants with subscriptions; delete them first "
+                                         "(spillway tenant delete --all)")
+        return await self._delete(request, context)
+
+    async def DeleteRouteHere(self, request: pb.DeleteRouteRequest, local: LocalShards) -> pb.DeleteRouteResponse:
+        """Deletes it, as the meta group's leader."""
+        await self._check_deletion(request)
+        return await self._delete(request, local.context)
+
+    async def _check_deletion(self, request: pb.DeleteRouteRequest) -> None:
         check_destination("source", request.source)
         parse_etag("etag", request.etag)
         request.etag = await self._replaceable(request.source, request.etag)
-        etag = parse_etag("etag", request.etag)
-        if not self._leader.peer and self._meta.feature(features.ROUTES) and await self._has_tenants(request.source):
-            raise RequestError("source", f"{request.source!r} has tenants with subscriptions; delete them first "
-                                         "(spillway tenant delete --all)")
+
+    async def _delete(self, request: pb.DeleteRouteRequest, context: Any) -> pb.DeleteRouteResponse:
         if (stub := await self._leader.stub()) is not None:
             deleted: pb.DeleteRouteResponse = await self._leader.make(stub.DeleteRoute(request, timeout=CALL_SECONDS))
             return deleted
-        await self._meta.drop_route(request.source, etag)
+        await self._meta.drop_route(request.source, parse_etag("etag", request.etag))
         self._leader.made(context)
         return pb.DeleteRouteResponse()
 

@@ -79,7 +79,7 @@ class SigningSecrets:
         signed = bool(_target(known).signing_secrets)
         request.existing_only |= not may_create(known.name, [request.tenant])
         request.as_customer |= is_customer(known.name)
-        if (SOME | LOGINS) & ~known.traits and not self._shards.peer and not request.validate_only:
+        if (SOME | LOGINS) & ~known.traits and not request.validate_only:
             trial = RotateSigningSecretRequest(validate_only=True)
             trial.MergeFrom(request)
             await self._of_tenant(trial, known, overlap)  # traits stay for ever

@@ -16,6 +16,7 @@ from spillway.broker.core.outcomes import OUTCOMES
 from spillway.broker.core.queue import Queue
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.membership.feature_levels import Levels
+from spillway.broker.runtime.peers.all_leaders import Need
 from spillway.broker.runtime.replica.gates import Gates
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.runtime.replica.stuck_queues import Place
@@ -23,9 +24,10 @@ from spillway.broker.services.admin.messages import PAGE
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.rpc.failures import failure_proto, told
 from spillway.broker.services.rpc.fields import check_reason, duration_ms
+from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
-from spillway.broker.services.rpc.pages import no_token, page_size, token, token_bytes
-from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
+from spillway.broker.services.rpc.pages import Pager, page_size, place_token, token_place
+from spillway.broker.services.rpc.shard_leaders import LONG_CALL_SECONDS, ShardLeaders
 from spillway.broker.services.rpc.subjects import gate_of, prefixes_of, subject_of_request
 from spillway.broker.services.rpc.visible_tenants import Seen, seen_in
 from spillway.contract.hashing import PART, queue_key
@@ -38,6 +40,8 @@ STUCK_MS_MAX = 366 * 86_400_000
 LEASED_SECONDS = 5.0  # how long to wait for a message that is being delivered
 LEASED_POLL_SECONDS = 0.1
 NO_REASON = "given up by an operator"
+MAY_RETRY = "operators can retry stuck queues"
+LAYOUT = ">QQ"  # of page tokens: since when it is stuck, and the sequence of its first message; then the queue
 
 
 class StuckQueues:
@@ -51,48 +55,45 @@ class StuckQueues:
         self._now_ms = now_ms
 
     async def ListStuckQueues(self, request: pb.ListStuckQueuesRequest, context: Any) -> pb.ListStuckQueuesResponse:
-        """See admin_service.proto. Other nodes get only the queues of this node's shards."""
-        response = pb.ListStuckQueuesResponse()
-        await self._leader.check_subject(request.destination, request.tenant if request.HasField("tenant") else None)
-        size = page_size(request.page_size)
-        after = _place_of_token(request.page_token)
-        seen = seen_in(request.destination, context, self._shards.peer)
+        """See admin_service.proto."""
+        await self._leader.check_subject(*subject_of_request(request))
+        response, pager = pb.ListStuckQueuesResponse(), _pager(request, seen_in(request.destination))
+        response.shards_missing[:] = await self._shards.list_all(self.ListStuckQueuesHere, request, response, pager)
+        return response
+
+    async def ListStuckQueuesHere(self, request: pb.ListStuckQueuesRequest, local: LocalShards) -> pb.ListStuckQueuesResponse:
+        """Lists the stuck queues of this node's shards."""
+        response, pager = pb.ListStuckQueuesResponse(), _pager(request, local.seen)
+        since, sequence, queue = token_place(LAYOUT, request.page_token)
         found: list[pb.StuckQueue] = []
-        for runtime in [one for one in self._shards.shards.led() if one.stuck.count(request.destination.encode())]:
+        for runtime in [one for one in local.part if one.stuck.count(request.destination.encode())]:
             async with self._shards.page():
-                if runtime.leading:
-                    found += _listed(runtime, request, seen, after, size + 1)  # one more tells whether there are others
-        elsewhere, more = await self._shards.list_elsewhere("ListStuckQueues", request, response, CALL_SECONDS, seen)
-        found += elsewhere
-        found.sort(key=lambda one: _place(request.destination, one))
-        response.queues.extend(found[:size])
-        if more or len(found) > size:
-            since, queue, number = _place(request.destination, response.queues[-1])
-            response.next_page_token = token(since.to_bytes(8, "big") + number.to_bytes(8, "big") + queue)
+                if runtime.leading:  # one more tells whether there are others
+                    found += _listed(runtime, request, local.seen, (since, queue, sequence), pager.size + 1)
+        pager.fill(response, found)
         return response
 
     async def RetryStuckQueues(self, request: pb.RetryStuckQueuesRequest, context: Any) -> pb.RetryStuckQueuesResponse:
         """See admin_service.proto."""
-        total = pb.RetryStuckQueuesResponse()
-
-        async def once() -> None:
-            plan = await self._shards.plan(context)
-            for runtime in self._shards.own_part(plan):
-                async for page in self._stuck(runtime, request, 1, 0):
-                    now = self._now_ms()
-                    waiting = [queue for queue in page if not queue.token and queue.not_before > now]
-                    heads = [Head(queue.key, KEEP, runtime.state.head_sequence(queue), "") for queue in waiting]
-                    total.queues += sum(await self._treat(self._shards.led_here(runtime.number), heads))
-            total.gates = max(total.gates, self._open_gates(request))
-            async for part in self._shards.others_of(plan, "RetryStuckQueues", request):
-                total.queues += part.queues
-                total.gates = max(total.gates, part.gates)  # nodes keep the same gates, so they must not be added up
-
         await self._leader.check_subject(*subject_of_request(request))
-        self._levels.require(features.HEADS, "operators can retry stuck queues")
-        await self._shards.insist(once)
+        self._levels.require(features.HEADS, MAY_RETRY)
+        parts, _ = await self._shards.ask_all(self.RetryStuckQueuesHere, request, Need.INSIST, LONG_CALL_SECONDS)
+        total = pb.RetryStuckQueuesResponse(queues=sum(part.queues for part in parts),
+                                            gates=max(part.gates for part in parts))  # nodes keep the same gates
         note(queues=total.queues, gates=total.gates)
         return total
+
+    async def RetryStuckQueuesHere(self, request: pb.RetryStuckQueuesRequest, local: LocalShards) -> pb.RetryStuckQueuesResponse:
+        """Retries in the shards of this node, and opens its gates."""
+        self._levels.require(features.HEADS, MAY_RETRY)
+        queues = 0
+        for runtime in local.whole():
+            async for page in self._stuck(runtime, request, 1, 0):
+                now = self._now_ms()
+                waiting = [queue for queue in page if not queue.token and queue.not_before > now]
+                heads = [Head(queue.key, KEEP, runtime.state.head_sequence(queue), "") for queue in waiting]
+                queues += sum(await self._treat(self._shards.led_here(runtime.number), heads))
+        return pb.RetryStuckQueuesResponse(queues=queues, gates=self._open_gates(request))
 
     def _open_gates(self, request: pb.RetryStuckQueuesRequest) -> int:
         """Opens what failures have closed for a destination or a tenant, on this node. Returns how many gates that were. A queue has no
@@ -105,34 +106,30 @@ class StuckQueues:
 
     async def DeadLetterStuckQueues(self, request: pb.DeadLetterStuckQueuesRequest, context: Any) -> pb.DeadLetterStuckQueuesResponse:
         """See admin_service.proto."""
-        total = pb.DeadLetterStuckQueuesResponse()
-        stuck_ms = 0
-
-        async def once() -> None:
-            if request.validate_only:
-                total.Clear()
-            total.leased = 0
-            plan = await self._shards.plan(context)
-            for runtime in self._shards.own_part(plan):
-                async for page in self._stuck(runtime, request, max(1, request.attempts_min), stuck_ms):
-                    if request.validate_only:
-                        total.dead_letters += len(page)
-                    else:
-                        moved = await self._give_up(runtime, page, request.reason)
-                        total.dead_letters += moved
-                        total.leased += len(page) - moved
-            async for part in self._shards.others_of(plan, "DeadLetterStuckQueues", request):
-                total.dead_letters += part.dead_letters
-                total.leased += part.leased
-
         await self._leader.check_subject(*subject_of_request(request))
-        check_reason("reason", request.reason)
-        if request.HasField("stuck_min"):
-            stuck_ms = duration_ms("stuck_min", request.stuck_min, 0, STUCK_MS_MAX)
-        self._levels.require(features.HEADS, "operators can dead-letter stuck messages")
-        await self._shards.insist(once)
+        self._checked_stuck_ms(request)
+        parts, _ = await self._shards.ask_all(self.DeadLetterStuckQueuesHere, request, Need.INSIST, LONG_CALL_SECONDS)
+        total = pb.DeadLetterStuckQueuesResponse(dead_letters=sum(part.dead_letters for part in parts),
+                                                 leased=sum(part.leased for part in parts))
         note(dead_letters=total.dead_letters, leased=total.leased)
         return total
+
+    async def DeadLetterStuckQueuesHere(self, request: pb.DeadLetterStuckQueuesRequest,
+                                        local: LocalShards) -> pb.DeadLetterStuckQueuesResponse:
+        """Dead-letters or counts in the shards of this node."""
+        part, stuck_ms = pb.DeadLetterStuckQueuesResponse(), self._checked_stuck_ms(request)
+        for runtime in local.whole():
+            async for page in self._stuck(runtime, request, max(1, request.attempts_min), stuck_ms):
+                moved = len(page) if request.validate_only else await self._give_up(runtime, page, request.reason)
+                part.dead_letters += moved
+                part.leased += len(page) - moved
+        return part
+
+    def _checked_stuck_ms(self, request: pb.DeadLetterStuckQueuesRequest) -> int:
+        check_reason("reason", request.reason)
+        stuck_ms = duration_ms("stuck_min", request.stuck_min, 0, STUCK_MS_MAX) if request.HasField("stuck_min") else 0
+        self._levels.require(features.HEADS, "operators can dead-letter stuck messages")
+        return stuck_ms
 
     async def _give_up(self, runtime: ShardRuntime, page: list[Queue], reason: str) -> int:
         """Dead-letters the first messages of queues, each as soon as it is not being delivered. Returns how many."""
@@ -230,15 +227,8 @@ def _why(runtime: ShardRuntime, name: bytes, reason: str) -> str:
     return cut(f"{reason or NO_REASON}: {failure}" if failure else reason or NO_REASON, REASON_BYTES_MAX)
 
 
-def _place(destination: str, one: pb.StuckQueue) -> Place:
-    return one.since_time.ToMilliseconds(), queue_key(destination, one.tenant, one.key), one.sequence
+def _pager(request: pb.ListStuckQueuesRequest, seen: Seen) -> Pager:
+    def place(one: pb.StuckQueue) -> Place:
+        return one.since_time.ToMilliseconds(), queue_key(request.destination, one.tenant, one.key), one.sequence
 
-
-def _place_of_token(text: str) -> Place:
-    raw = token_bytes(text)
-    if not raw:
-        return 0, b"", 0
-    if len(raw) <= 16:
-        raise no_token()
-    return int.from_bytes(raw[:8], "big"), raw[16:], int.from_bytes(raw[8:16], "big")
-
+    return Pager("queues", page_size(request.page_size), place, lambda at: place_token(LAYOUT, at[0], at[2], name=at[1]), seen)

@@ -28,6 +28,7 @@ from spillway.broker.services.auth.access import restricted
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.auth.tenant_scopes import check_subscriptions, is_customer, may_create
 from spillway.broker.services.rpc.fields import check_name, count, entry
+from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.principal import current
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
@@ -68,10 +69,14 @@ class TenantChanges:
 
     async def PatchTenants(self, request: pb.PatchTenantsRequest, context: Any) -> pb.PatchTenantsResponse:
         """See admin_service.proto."""
-        if not request.places:
-            return pb.PatchTenantsResponse(changes=await self._patch(request, features.PATCHES))
-        if not self._shards.peer or len(request.places) != count("tenants", len(request.tenants), TENANTS_PER_REQUEST_MAX):
+        if request.places:
             raise RequestError("places", "is used between nodes only; leave it out")
+        return pb.PatchTenantsResponse(changes=await self._patch(request, features.PATCHES))
+
+    async def PatchTenantsHere(self, request: pb.PatchTenantsRequest, local: LocalShards) -> pb.PatchTenantsResponse:
+        """Changes tenants of this node's shards, each in the destination or route that `places` names."""
+        if len(request.places) != count("tenants", len(request.tenants), TENANTS_PER_REQUEST_MAX):
+            raise RequestError("places", "must have an entry for each tenant")
         self._leader.meta.require(features.PATCHES)
         items = []
         for place, tenant in zip(request.places, request.tenants, strict=True):
@@ -106,7 +111,7 @@ class TenantChanges:
             traits = await self._missing_traits(items, paths)
             if not request.validate_only and (traits or len(items) > 1):
                 await self._try(items, request, paths)
-                await self._store.add_traits({} if self._shards.peer else traits)
+                await self._store.add_traits(traits)
             changes = await self._at_leaders(items, request, request.validate_only)
         changed = [f"{tenants[i].name}: {'; '.join(one.differences)}" for i, one in enumerate(changes) if one.differences]
         note(tenants=len(changed), changed=changed)

@@ -43,8 +43,8 @@ class TenantStore:
 
     async def add_traits(self, traits: Mapping[str, int]) -> None:
         """Makes all nodes look for settings of these kinds, by destination. This comes before the first are stored, so a crash cannot leave
-        any unseen."""
-        if not traits:
+        any unseen. The client's node does it, before it asks a leader."""
+        if not traits or self._shards.peer:
             return
         link, left = await self._leader.link(), list(traits.items())
         while some := left[:TRAITS_AT_ONCE]:
@@ -52,7 +52,7 @@ class TenantStore:
             await asyncio.gather(*(
                 self._leader.meta.add_traits(name, bits) if link is None else
                 link.settings.AddTraits(AddTraitsRequest(destination=name, traits=bits), timeout=CALL_SECONDS) for name, bits in some))
-        if link is not None or self._shards.others():
+        if link is not None or not self._shards.leads_alone():
             await asyncio.sleep(SPREAD_SECONDS)
 
     async def at_leaders(self, subjects: Sequence[bytes], here: Callable[[int, list[int]], Awaitable[None]],

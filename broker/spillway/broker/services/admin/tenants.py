@@ -12,11 +12,12 @@ from spillway.broker.services.admin.convert.tenant import etag_of, tenant_proto
 from spillway.broker.services.admin.tenant_store import CHANGE_SECONDS, TenantStore, check_names
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.auth.tenant_scopes import check_subscriptions
-from spillway.broker.services.rpc.fields import check_destination, check_name
+from spillway.broker.services.rpc.fields import check_name
 from spillway.broker.services.rpc.hidden_secrets import hide_in_tenant
+from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import PAGE_BYTES_MAX, page_size, shard_position, shard_token
-from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
+from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.contract.hashing import shard_of_tenant
 from spillway.contract.http.customers import ECHO
 from spillway.contract.http.guard import add_guard, guarded_fields
@@ -53,32 +54,27 @@ class Tenants:
         note(tenants=sum(counts), names=list(request.tenants))
         return pb.DeleteTenantsResponse(tenants=sum(counts))
 
-    async def _check_destination(self, name: str) -> None:
-        check_destination("destination", name)
-        if not self._leader.peer:
-            await self._leader.destination_or_route("destination", name)
-
     async def GetTenant(self, request: pb.GetTenantRequest, context: Any) -> pb.GetTenantResponse:
         """See admin_service.proto."""
         check_name("tenant", request.tenant, empty=True)
-        await self._check_destination(request.destination)
-        subject = f"{request.destination}\0{request.tenant}".encode()
-        number = shard_of_tenant(subject, self._shards.count)
-        if (leader := await self._shards.find(number)) != self._shards.own:
-            answer: pb.GetTenantResponse = await self._shards.at(leader, "GetTenant", request, timeout=CALL_SECONDS)
-        else:
-            row = self._shards.led_here(number).state.settings.get(subject)
-            answer = pb.GetTenantResponse(tenant=self._proto(request.tenant, row) if row else None)
+        await self._leader.destination_or_route("destination", request.destination)
+        number = shard_of_tenant(f"{request.destination}\0{request.tenant}".encode(), self._shards.count)
+        answer = await self._shards.ask(await self._shards.find(number), [number], self.GetTenantHere, request)
         if hide_in_tenant(request.destination, answer.tenant):
             note(secrets_of=[request.tenant])
         return answer
 
+    async def GetTenantHere(self, request: pb.GetTenantRequest, local: LocalShards) -> pb.GetTenantResponse:
+        """Returns the settings, with their secrets."""
+        subject = f"{request.destination}\0{request.tenant}".encode()
+        await self._shards.find(number := shard_of_tenant(subject, self._shards.count))
+        row = self._shards.led_here(number).state.settings.get(subject)
+        return pb.GetTenantResponse(tenant=self._proto(request.tenant, row) if row else None)
+
     async def ListTenants(self, request: pb.ListTenantsRequest, context: Any) -> pb.ListTenantsResponse:
         """See admin_service.proto."""
-        await self._check_destination(request.destination)
-        response = await self._page(request, request.page_token)
-        while not response.tenants and response.next_page_token and not self._shards.peer:
-            response = await self._page(request, response.next_page_token)
+        await self._leader.destination_or_route("destination", request.destination)
+        response = await self._shards.list_in_turn(self.ListTenantsHere, request, "tenants")
         if names := [one.name for one in response.tenants if hide_in_tenant(request.destination, one)]:
             note(secrets_of=names)
         return response
@@ -100,15 +96,11 @@ class Tenants:
         except NotFound:
             return False
 
-    async def _page(self, request: pb.ListTenantsRequest, token: str) -> pb.ListTenantsResponse:
-        """Returns one page of one shard, from its leader. It may be empty."""
+    async def ListTenantsHere(self, request: pb.ListTenantsRequest, local: LocalShards) -> pb.ListTenantsResponse:
+        """Returns a page of the shard that the token names. It may be empty."""
         size = page_size(request.page_size)
-        number, after = shard_position(token, self._shards.count)
-        if (leader := await self._shards.find(number)) != self._shards.own:
-            part = pb.ListTenantsRequest(destination=request.destination, page_size=size, page_token=token, secrets=request.secrets)
-            answer: pb.ListTenantsResponse = await self._shards.at(leader, "ListTenants", part, timeout=CALL_SECONDS)
-            return answer
-
+        number, after = shard_position(request.page_token, self._shards.count)
+        await self._shards.find(number)
         response = pb.ListTenantsResponse(next_page_token=shard_token(number + 1) if number < self._shards.count else "")
         room = PAGE_BYTES_MAX
         for subject, row in self._shards.led_here(number).state.settings.after(request.destination.encode(), after):

@@ -13,6 +13,7 @@ from spillway.broker.errors import RequestError
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.auth.portal_links import NO_TOKENS, checked_ttl_ms, url_of, warnings_of
 from spillway.broker.services.rpc.fields import check_name, duration_ms
+from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import page_size, take_page, token, token_name
 from spillway.broker.services.rpc.principal import current, make_token
@@ -49,12 +50,19 @@ class Tokens:
 
     async def CreatePortalLink(self, request: CreatePortalLinkRequest, context: Any) -> CreatePortalLinkResponse:
         """See admin_service.proto."""
-        ttl_ms = checked_ttl_ms(request, now := self._now_ms())
-        if current().grants is None and not self._leader.peer:
+        if current().grants is None:
+            checked_ttl_ms(request, self._now_ms())
             return CreatePortalLinkResponse(url=url_of(request, ""), warnings=[NO_TOKENS, *warnings_of(request, self._meta.directory)])
+        return await self._link(request, current().credential, context)
+
+    async def CreatePortalLinkHere(self, request: CreatePortalLinkRequest, local: LocalShards) -> CreatePortalLinkResponse:
+        """Stores the link, as the meta group's leader."""
+        return await self._link(request, local.metadata.get(MAKER, ""), local.context)
+
+    async def _link(self, request: CreatePortalLinkRequest, maker: str, context: Any) -> CreatePortalLinkResponse:
+        ttl_ms = checked_ttl_ms(request, now := self._now_ms())
         self._meta.require(features.LINKS)
         token_id, text, digest = make_token()
-        maker = dict(context.invocation_metadata() or ()).get(MAKER, "") if self._leader.peer else current().credential
         link = Link(token_id, digest, request.tenant, tuple(dict.fromkeys(request.destinations)), request.read_only, now + ttl_ms, maker)
         note(scopes=[described(scope) for scope in link.scopes])
         if (stub := await self._leader.stub()) is not None:

@@ -5,18 +5,19 @@ Rows are sorted by tenant and sequence, so both need a scan. Each leader reads i
 from __future__ import annotations
 
 import heapq
-import struct
 from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any
 
 from spillway.broker.core import features, rows
 from spillway.broker.errors import RequestError
+from spillway.broker.runtime.peers.all_leaders import Need
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.diagnosis.tenant_search import ROW_BYTES, STEP_BYTES, count_rows
 from spillway.broker.services.rpc.failures import dead_letter_proto
+from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
-from spillway.broker.services.rpc.pages import no_token, page_size, token, token_bytes
+from spillway.broker.services.rpc.pages import Pager, no_token, page_size, place_token, token_place
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
 from spillway.contract.limits import REASON_BYTES_MAX
 from spillway.contract.reasons import pattern_of
@@ -34,7 +35,7 @@ TURN_BYTES = 192 << 10  # of one shard
 EXAMINED_BYTES_MAX, COUNTED_BYTES_MAX = 10 << 20, 16 << 20  # of one leader, unless it is thorough
 QUICK_SECONDS, THOROUGH_SECONDS, FETCH_SECONDS = 0.25, 10.0, 2.0
 SHOWN = "spillway-groups-bin"  # metadata of a call between nodes that lists the rest: digests of the patterns that are not in it
-_POSITION = struct.Struct(">QIQ")
+LAYOUT = ">QIQ"  # of page tokens: a Position
 
 Position = tuple[int, int, int]
 """When it became a dead letter, its shard and its sequence."""
@@ -158,7 +159,6 @@ class _Scan:
         else:
             response.dead_letters, response.dead_letters_incomplete = self._examined + self._only_counted, bool(self._unread)
         response.groups.extend(self._groups.largest(GROUPS_MAX))
-        response.shards_missing.extend(number for number, runtime in self._led.items() if not runtime.leading)
         return response
 
 
@@ -170,66 +170,60 @@ class DeadLetterSummary:
         self._shards = shards
 
     async def SummarizeDeadLetters(self, request: pb.SummarizeDeadLettersRequest, context: Any) -> pb.SummarizeDeadLettersResponse:
-        """See admin_service.proto. Other nodes get all groups of this node's shards, and one dead letter more than a page has."""
+        """See admin_service.proto."""
         size = page_size(request.page_size)
-        _position(request.page_token)
-        if len(request.reason.encode()) > 2 * REASON_BYTES_MAX:  # the policy puts its own words before a consumer's
-            raise RequestError("reason", "is too long; give the reason of a group")
         await self._leader.check_subject(request.destination, request.tenant if request.HasField("tenant") else None)
-        if self._shards.peer:
-            (part,), missing = await self._ask(request, context, dict(context.invocation_metadata()).get(SHOWN, b""))
-            part.shards_missing[:] = missing
-            return part
-
         self._leader.meta.require(features.OVERVIEWS)
-        response = _added_up(*await self._ask(request, context, b""), size)
+        response = _added_up(*await self._ask(request, b""), size)
         if request.reason == REST:  # only now is it known what that means
             shown = b"".join(_digest(pattern_of(group.reason)) for group in response.groups if not group.rest)
-            response = _added_up(*await self._ask(request, context, shown), size)
+            response = _added_up(*await self._ask(request, shown), size)
         return response
 
-    async def _ask(self, request: pb.SummarizeDeadLettersRequest, context: Any,
-                   shown: bytes) -> tuple[list[pb.SummarizeDeadLettersResponse], list[int]]:
-        seconds = THOROUGH_SECONDS if request.thorough else QUICK_SECONDS
-        only = pattern_of(request.reason) if request.HasField("reason") else None
+    async def SummarizeDeadLettersHere(self, request: pb.SummarizeDeadLettersRequest,
+                                       local: LocalShards) -> pb.SummarizeDeadLettersResponse:
+        """Returns all groups of this node's shards, and one dead letter more than a page has."""
+        if len(request.reason.encode()) > 2 * REASON_BYTES_MAX:  # the policy puts its own words before a consumer's
+            raise RequestError("reason", "is too long; give the reason of a group")
+        only, shown = pattern_of(request.reason) if request.HasField("reason") else None, local.metadata.get(SHOWN, b"")
 
         def wanted(pattern: str) -> bool:
             return _digest(pattern) not in shown if only == REST else only is None or pattern == only
 
-        async def here(led: list[ShardRuntime]) -> pb.SummarizeDeadLettersResponse:
-            scan = _Scan(request, led, wanted)
-            await self._shards.look(scan.steps(), seconds, patient=request.thorough)
-            await self._shards.look(scan.fetch_steps(), FETCH_SECONDS)
-            return scan.response()
+        scan = _Scan(request, local.part, wanted)
+        await self._shards.look(scan.steps(), _seconds(request), patient=request.thorough)
+        await self._shards.look(scan.fetch_steps(), FETCH_SECONDS)
+        return scan.response()
 
-        return await self._shards.ask_all("SummarizeDeadLetters", request, context, here, seconds + CALL_SECONDS, ((SHOWN, shown),))
+    async def _ask(self, request: pb.SummarizeDeadLettersRequest, shown: bytes) -> tuple[list[pb.SummarizeDeadLettersResponse], list[int]]:
+        return await self._shards.ask_all(self.SummarizeDeadLettersHere, request, Need.PART, _seconds(request) + CALL_SECONDS,
+                                          metadata=((SHOWN, shown),))
+
+
+def _seconds(request: pb.SummarizeDeadLettersRequest) -> float:
+    return THOROUGH_SECONDS if request.thorough else QUICK_SECONDS
 
 
 def _added_up(parts: list[pb.SummarizeDeadLettersResponse], missing: list[int], size: int) -> pb.SummarizeDeadLettersResponse:
-    response, groups, letters = pb.SummarizeDeadLettersResponse(shards_missing=missing), _Groups(), {}
+    response, groups = pb.SummarizeDeadLettersResponse(shards_missing=missing), _Groups()
     for part in parts:
         response.dead_letters += part.dead_letters
         response.examined += part.examined
         response.dead_letters_incomplete |= part.dead_letters_incomplete
-        letters.update({(one.dead_time.ToMilliseconds(), one.shard, one.sequence): one for one in part.newest})
     for one in sorted((one for part in parts for one in part.groups), key=lambda one: -one.dead_letters):  # small ones make up the rest
         groups.add(pattern_of(one.reason), one.reason, one.dead_letters, one.first_time.ToMilliseconds(), one.last_time.ToMilliseconds())
     response.groups.extend(groups.largest(GROUPS_SHOWN))
-
-    page = heapq.nlargest(size, letters)
-    response.newest.extend(letters[position] for position in page)
-    if len(letters) > size:
-        response.next_page_token = token(_POSITION.pack(*page[-1]))
+    Pager("newest", size, lambda one: (-one.dead_time.ToMilliseconds(), -one.shard, -one.sequence),
+          lambda key: place_token(LAYOUT, *(-number for number in key))).fill(response, (), parts)
     return response
 
 
 def _position(page_token: str) -> Position | None:
     """Returns where the previous page ended. Raises RequestError."""
-    if not (raw := token_bytes(page_token)):
-        return None
-    if len(raw) != _POSITION.size:
+    dead_ms, shard, sequence, rest = token_place(LAYOUT, page_token)
+    if rest:
         raise no_token()
-    return _POSITION.unpack(raw)
+    return (dead_ms, shard, sequence) if page_token else None
 
 
 def _digest(pattern: str) -> bytes:

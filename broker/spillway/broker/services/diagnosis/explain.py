@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from spillway.broker.core.queue import Queue
+from spillway.broker.runtime.peers.all_leaders import Need
 from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.peers.node_status import NodeStatus
 from spillway.broker.runtime.replica.shard import ShardRuntime
@@ -18,10 +19,11 @@ from spillway.broker.services.diagnosis.cluster_status import resource_problems
 from spillway.broker.services.diagnosis.explain_text import Cause, Causes, command_words, counted
 from spillway.broker.services.diagnosis.progress import Progress
 from spillway.broker.services.rpc.failures import failure_proto, later
+from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.redaction import tell_all
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
-from spillway.broker.services.rpc.subjects import parts_of
+from spillway.broker.services.rpc.subjects import parts_of, subject_of_request
 from spillway.contract.hashing import queue_key
 from spillway.contract.text import printable
 from spillway.v1 import admin_service_pb2 as pb
@@ -47,28 +49,22 @@ class Explain:
 
     async def Explain(self, request: pb.ExplainRequest, context: Any) -> pb.ExplainResponse:
         """See admin_service.proto."""
-        answer = await self.explained(request)
-        if not self._shards.peer:
-            tell_all(answer)
+        await self._leader.check_subject(*subject_of_request(request))
+        problems = asyncio.ensure_future(self._resource_problems())
+        try:
+            answer = await (self._queue(request) if request.HasField("key") else self._subject(request))
+            answer.problems.extend(await problems)
+        finally:
+            problems.cancel()
+        tell_all(answer)
         return answer
 
-    async def explained(self, request: pb.ExplainRequest) -> pb.ExplainResponse:
-        """Returns the answer. Raises RequestError, NotFound, Unavailable, or what another node answers."""
-        tenant = request.tenant if request.HasField("tenant") else None
-        key = request.key if request.HasField("key") else None
-        await self._leader.check_subject(request.destination, tenant, key)
-        problems = None if self._shards.peer else asyncio.ensure_future(self._resource_problems())
-        try:
-            answer = await (self._queue(request) if key is not None else self._subject(request))
-            if problems is not None:
-                answer.problems.extend(await problems)
-        finally:
-            if problems is not None:
-                problems.cancel()
-        return answer
+    async def ExplainHere(self, request: pb.ExplainRequest, local: LocalShards) -> pb.ExplainResponse:
+        """Explains a queue of this node, or its part of a tenant or a destination."""
+        return await self._queue(request) if request.HasField("key") else self.own_part(request)
 
     async def for_event(self, destination: str, tenant: str | None) -> pb.ExplainResponse:
-        """Returns the answer for a destination or a tenant, without the problems of nodes. Raises as `explained` does."""
+        """Returns the answer for a destination or a tenant, without the problems of nodes. Raises RequestError, NotFound or Unavailable."""
         await self._leader.check_subject(destination, tenant)
         return await self._subject(pb.ExplainRequest(destination=destination, tenant=tenant))
 
@@ -121,17 +117,11 @@ class Explain:
     # A tenant or a destination
 
     async def _subject(self, request: pb.ExplainRequest) -> pb.ExplainResponse:
-        own = self.own_part(request)
-        if self._shards.peer:
-            return own
-        answers = await asyncio.gather(*(
-            self._shards.at(n, "Explain", request, timeout=CALL_SECONDS) for n in self._shards.others()), return_exceptions=True)
-        parts = [own, *(a for a in answers if isinstance(a, pb.ExplainResponse))]
+        parts, missing = await self._shards.ask_all(self.ExplainHere, request, Need.PART)
         total = merged(request, parts, self._now_ms())
         if total.queues_stuck and total.cause != pb.STALL_CAUSE_BACKOFF:
             total.problems.add(what=f"{counted(total.queues_stuck, 'queue')} blocked: the first message keeps failing",
                                remedy=f"list them: spillway stuck {command_words(request.destination.encode())}")
-        missing = self._shards.leaderless()
         if missing:
             total.sentence += f" Shards without a leader, whose messages are not counted: {', '.join(map(str, missing))}."
             if not total.messages:

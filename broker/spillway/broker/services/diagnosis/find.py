@@ -34,6 +34,7 @@ from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.diagnosis import found
 from spillway.broker.services.diagnosis.explain import Explain
 from spillway.broker.services.diagnosis.find_text import AskedNode, words
+from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.redaction import sees, tell_all
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
@@ -65,8 +66,6 @@ class Find:
     async def FindMessage(self, request: pb.FindMessageRequest, context: Any) -> pb.FindMessageResponse:
         """See admin_service.proto."""
         await self._check_receipt(request)
-        if self._shards.peer:
-            return await self._found(request)
         asked = self._asked_node(request)
         if asked.colocated and request.sequence > REPEATED and await self._trace(request):
             asked = asked._replace(own_shard=0, colocated=False)
@@ -86,6 +85,11 @@ class Find:
             asked = asked._replace(by_subscription=_only_by_subscription(self._meta.directory, request.destination))
         answer.sentence, answer.remedy = words(request, answer, asked)
         return answer
+
+    async def FindMessageHere(self, request: pb.FindMessageRequest, local: LocalShards) -> pb.FindMessageResponse:
+        """Returns what this node finds, not yet in words."""
+        await self._check_receipt(request)
+        return await self._found(request)
 
     async def _check_receipt(self, request: pb.FindMessageRequest) -> None:
         """Raises RequestError, or NotFound if neither a destination nor a route has the name."""

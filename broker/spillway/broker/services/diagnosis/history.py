@@ -20,6 +20,7 @@ from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.broker.services.auth.access import restricted
 from spillway.broker.services.rpc.fields import check_name
+from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.contract.processes import node_of
 from spillway.v1 import counts_pb2 as pb
@@ -87,15 +88,9 @@ class Histories:
         self._links = links
 
     async def GetHistory(self, request: pb.GetHistoryRequest, context: Any) -> pb.GetHistoryResponse:
-        """See admin_service.proto. Another node gets only what this process has counted."""
+        """See admin_service.proto."""
         response = pb.GetHistoryResponse()
         tenant = request.tenant if request.HasField("tenant") else None
-        if self._leader.peer:
-            told = str(dict(context.invocation_metadata()).get(DELETED, ""))
-            names, deleted_ms = list(request.destinations) or None, int(told) if told.isdecimal() else 0
-            (await self._own(names, tenant, request.day, deleted_ms)).fill(response)
-            return response
-
         names = await self._names(request, response)
         self._leader.meta.require(features.COUNTS)
         others = [one for one in self._members.processes if one != self._members.process_id] if names != [] else []
@@ -112,6 +107,13 @@ class Histories:
             total.add(answer)
         response.nodes_missing.extend(sorted({node_of(one) for one, answer in zip(others, answers, strict=True) if answer is None}))
         total.fill(response)
+        return response
+
+    async def GetHistoryHere(self, request: pb.GetHistoryRequest, local: LocalShards) -> pb.GetHistoryResponse:
+        """Returns what this process has counted."""
+        response, told = pb.GetHistoryResponse(), str(local.metadata.get(DELETED, ""))
+        tenant = request.tenant if request.HasField("tenant") else None
+        (await self._own(list(request.destinations) or None, tenant, request.day, int(told) if told.isdecimal() else 0)).fill(response)
         return response
 
     async def _names(self, request: pb.GetHistoryRequest, response: pb.GetHistoryResponse) -> list[str] | None:

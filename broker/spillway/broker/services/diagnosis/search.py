@@ -9,15 +9,15 @@ The copies of an event have the same tenant and key. If an unfinished sweep has 
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
-from typing import Any
+from copy import deepcopy
+from typing import Any, NamedTuple
 
-import grpc
 from spillway.broker.core import features
 from spillway.broker.core.access import ANY, READ, Grants, Scope
 from spillway.broker.core.policy import owner_of
-from spillway.broker.errors import RequestError, Unavailable
+from spillway.broker.errors import RequestError
 from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.peers.all_leaders import RETRY_SECONDS, Need
 from spillway.broker.services.auth.access import denied
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.diagnosis.explain import Explain
@@ -25,10 +25,11 @@ from spillway.broker.services.diagnosis.find_text import words_of_copy
 from spillway.broker.services.diagnosis.search_leader import PAYLOAD_BYTES, Part, destinations_of
 from spillway.broker.services.diagnosis.search_token import DONE, USERS_MAX, Copy, Cursor, Order, Progress, Report, cursor_of, read, written
 from spillway.broker.services.rpc.fields import check_destination, check_name
+from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.principal import current
 from spillway.broker.services.rpc.redaction import tell_all
-from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, RETRY_SECONDS, ShardLeaders
+from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.contract.hashing import shard_of_tenant
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.queue_service_pb2 import OUTCOME_ACK
@@ -38,7 +39,13 @@ COPIES_MAX = 64  # on a page
 ATTEMPTS_BYTES = 512 << 10  # on a page; its copies share that
 HALF_DONE_MAX = 16  # shards of a sweep. Each leader leaves one, so no more than this many work at once
 
-Answer = tuple[pb.SearchMessagesResponse, Report]
+
+class Answer(NamedTuple):
+    """Holds what a leader has done for some shards."""
+
+    shards: list[int]
+    response: pb.SearchMessagesResponse
+    report: Report
 
 
 class Search:
@@ -51,14 +58,7 @@ class Search:
         self._explain = explain
 
     async def SearchMessages(self, request: pb.SearchMessagesRequest, context: Any) -> pb.SearchMessagesResponse:
-        """See admin_service.proto. Between nodes, the request's token is an Order, and the response's a Report."""
-        if self.shards.peer:
-            order = read(Order, request.page_token)
-            grants = None if order.scopes is None else self._leader.meta.directory.inform(Grants([Scope(*one) for one in order.scopes]))
-            response, report = await self._here(request, order, grants)
-            response.next_page_token = written(report)
-            return response
-
+        """See admin_service.proto."""
         await self._check(request)
         response = await _Page(self, request, cursor_of(request.page_token, self.shards.count)).make()
         if shown := sorted({one.destination for one in response.messages if one.HasField("message")}):
@@ -86,23 +86,21 @@ class Search:
             await self._leader.destination_or_route("destination", name)
         meta.require(features.SEARCHES)
 
-    async def _here(self, request: pb.SearchMessagesRequest, order: Order, grants: Grants | None) -> Answer:
-        part = Part(self.context, self._leader.meta.directory, self.shards, self._explain, request, order, grants)
+    async def SearchMessagesHere(self, request: pb.SearchMessagesRequest, local: LocalShards) -> pb.SearchMessagesResponse:
+        """Carries out an Order, which is the request's token. The response's is a Report."""
+        order, directory = read(Order, request.page_token), self._leader.meta.directory
+        grants = None if order.scopes is None else directory.inform(Grants([Scope(*one) for one in order.scopes]))
+        part = Part(self.context, directory, self.shards, self._explain, request, order, grants)
         await part.run()
-        return part.response, part.report
+        part.response.next_page_token = written(part.report)
+        return part.response
 
-    async def ask(self, leader: str, request: pb.SearchMessagesRequest, order: Order) -> Answer | None:
-        """Has a leader carry out an order. Returns None if it cannot be reached, or no longer leads."""
-        try:
-            if leader == self.shards.own:
-                return await self._here(request, order, current().grants)
-            asked = pb.SearchMessagesRequest()
-            asked.CopyFrom(request)
-            asked.page_token = written(order)
-            response = await self.shards.at(leader, "SearchMessages", asked, timeout=CALL_SECONDS)
-        except (Unavailable, grpc.aio.AioRpcError):
-            return None
-        return response, read(Report, response.next_page_token)
+    async def ask(self, leader: str, shards: list[int], request: pb.SearchMessagesRequest, order: Order) -> Answer:
+        """Has a leader carry out an order. Raises as `ShardLeaders.ask`."""
+        asked = deepcopy(request)
+        asked.page_token = written(order)
+        response = await self.shards.ask(leader, shards, self.SearchMessagesHere, asked)
+        return Answer(shards, response, read(Report, response.next_page_token))
 
 
 class _Page:
@@ -176,20 +174,21 @@ class _Page:
         begun = [leader for leader in leaders if not progress.starts.keys().isdisjoint(plan[leader])]
         leaders = begun + [leader for leader in leaders if leader not in begun][:max(0, HALF_DONE_MAX - len(progress.starts))]
 
-        seconds = self._until - self._context.clock.monotonic()
-        answers = await asyncio.gather(*(self._ask(leader, request, Order(
-            self._scopes, seconds, COPIES_MAX, patient, plan[leader], Progress(bytearray(progress.stages), dict(progress.starts))))
-            for leader in leaders))
-        if not any(answers):
-            await self._give_up(progress, [number for leader in (None, *leaders) for number in plan.get(leader, ())], bool(leaders))
+        async def ask(leader: str, shards: list[int]) -> Answer:
+            seconds, so_far = self._until - self._context.clock.monotonic(), Progress(bytearray(progress.stages), dict(progress.starts))
+            return await self._ask(leader, shards, request, Order(self._scopes, seconds, COPIES_MAX, patient, shards, so_far))
+
+        answers, missing = await self._shards.ask_each(ask, Need.PART, [number for one in (None, *leaders) for number in plan.get(one, ())])
+        if not answers:
+            await self._give_up(progress, missing, bool(leaders))
 
         found: list[Copy] = []
-        for leader, answer in zip(leaders, answers, strict=True):
-            if answer is None or (moved := answer[1].progress) is None or (found and len(found) + len(answer[1].copies) > COPIES_MAX):
+        for shards, response, report in answers:
+            if (moved := report.progress) is None or (found and len(found) + len(report.copies) > COPIES_MAX):
                 continue  # that part is done again
-            found += answer[1].copies
-            self._response.searched += answer[0].searched
-            for number in plan[leader]:
+            found += report.copies
+            self._response.searched += response.searched
+            for number in shards:
                 progress.set(number, moved.stages[number - 1], moved.starts.get(number, b""))
         return found
 
@@ -210,26 +209,18 @@ class _Page:
     async def _describe(self) -> None:
         cursor, count = self._cursor, self._shards.count
         copies, later = cursor.copies[:COPIES_MAX], cursor.copies[COPIES_MAX:]
-        orders: defaultdict[str, Order] = defaultdict(lambda: Order(self._scopes, DESCRIBE_SECONDS, ATTEMPTS_BYTES // len(copies)))
-        silent: set[int] = set()
-        for copy in copies:
-            for number, of_attempts in (copy.shard, False), (shard_of_tenant(copy.subject, count), True):
-                if (leader := self._shards.in_touch(number)) is None:
-                    silent.add(number)
-                else:
-                    (orders[leader].attempted if of_attempts else orders[leader].copies).append(copy)
+        homes = {copy: shard_of_tenant(copy.subject, count) for copy in copies}  # the shards that have their attempts
 
+        async def ask(leader: str, shards: list[int]) -> Answer:
+            return await self._ask(leader, shards, self._request, Order(
+                self._scopes, DESCRIBE_SECONDS, ATTEMPTS_BYTES // len(copies), copies=[copy for copy in copies if copy.shard in shards],
+                attempted=[copy for copy in copies if homes[copy] in shards]))
+
+        answers, silent = await self._shards.ask_each(ask, Need.PART, sorted({*(copy.shard for copy in copies), *homes.values()}))
         entries = {copy: pb.FoundMessage() for copy in copies}
-        undescribed: set[Copy] = set()
-        answers = await asyncio.gather(*(self._ask(leader, self._request, order) for leader, order in orders.items()))
-        for order, answer in zip(orders.values(), answers, strict=True):
-            if answer is None:
-                silent.update(copy.shard for copy in order.copies)
-                silent.update(shard_of_tenant(copy.subject, count) for copy in order.attempted)
-                continue
-            undescribed.update(answer[1].copies)
-            for one in answer[0].messages:
-                entries[Copy(one.destination, one.tenant, one.key, one.shard, one.sequence)].MergeFrom(one)
+        undescribed = {copy for answer in answers for copy in answer.report.copies}
+        for one in (one for answer in answers for one in answer.response.messages):
+            entries[Copy(one.destination, one.tenant, one.key, one.shard, one.sequence)].MergeFrom(one)
 
         size, cursor.copies = 0, []
         for copy, entry in entries.items():
@@ -239,7 +230,7 @@ class _Page:
                 self._response.messages.append(_finished(entry, copy.shard in silent))
                 size += entry.message.ByteSize()
         cursor.copies += later
-        self._missing |= silent
+        self._missing.update(silent)
 
 
 def _finished(entry: pb.FoundMessage, silent: bool) -> pb.FoundMessage:

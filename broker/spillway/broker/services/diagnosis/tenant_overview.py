@@ -16,12 +16,13 @@ from spillway.broker.core.directory import Destination
 from spillway.broker.core.policy import endpoints_of, owner_subject
 from spillway.broker.errors import PermissionDenied, RequestError
 from spillway.broker.runtime.base.meta_group import MetaRuntime
+from spillway.broker.runtime.peers.all_leaders import Need
 from spillway.broker.runtime.replica.gates import Gates, holds_now
-from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.auth.access import restricted
 from spillway.broker.services.diagnosis.explain import Explain, merged
 from spillway.broker.services.diagnosis.tenant_search import SIMILAR_MAX, TenantSearch
 from spillway.broker.services.rpc.fields import check_destination, check_name
+from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.pages import PAGE_BYTES_MAX, PAGE_MAX, take_page
 from spillway.broker.services.rpc.principal import current
 from spillway.broker.services.rpc.redaction import tell_all
@@ -49,25 +50,20 @@ class TenantOverview:
         self._now_ms = now_ms
 
     async def DescribeTenant(self, request: pb.DescribeTenantRequest, context: Any) -> pb.DescribeTenantResponse:
-        """See admin_service.proto. Other nodes name destinations and routes, and get what this one finds there."""
+        """See admin_service.proto."""
         tenant, response = request.tenant, pb.DescribeTenantResponse()
         check_name("tenant", tenant, empty=True)
-        if self._shards.peer:
-            search = dict(context.invocation_metadata()).get(SEARCH, NAMED)
-            response.destinations.extend(await self._ask(tenant, list(request.destinations), search, context, response))
-            return response
-
         self._check(request)
         named = set(request.destinations)
         names, sources = self._places(request, response)
         skipped = self._only_by_subscription(names, sources) if request.quick and not named else set()
         names = [name for name in names if name not in skipped]
         parts: defaultdict[tuple[str, str], list[pb.TenantDestination]] = defaultdict(list)
-        for one in await self._ask(tenant, names + sources, NAMED if named else ALL, context, response):
+        for one in await self._ask(tenant, names + sources, NAMED if named else ALL, response):
             if self._may_read(one.destination, one.tenant) and self._meta.get(one.destination) and (one.destination in named or not named):
                 parts[one.destination, one.tenant].append(one)
         if beyond := sorted({name for name, _ in parts}.difference(names)):
-            for one in await self._ask(tenant, beyond, NAMED, context, response):
+            for one in await self._ask(tenant, beyond, NAMED, response):
                 if self._may_read(one.destination, one.tenant):
                     parts[one.destination, one.tenant].append(one)
         for key in (*self._held(tenant, names), *((name, tenant) for name in names if named)):
@@ -76,7 +72,7 @@ class TenantOverview:
 
         response.truncated |= not await self._shards.look(self._add_entries(parts, sources, response), SEARCH_SECONDS)
         if tenant and not parts and not named:
-            found = await self._ask(tenant, names + sources, SIMILAR, context, pb.DescribeTenantResponse())
+            found = await self._ask(tenant, names + sources, SIMILAR, pb.DescribeTenantResponse())
             similar = {one.tenant for one in found if self._may_read(one.destination, one.tenant)} - {tenant}
             response.similar.extend(sorted(similar)[:SIMILAR_MAX])
         return response
@@ -117,19 +113,20 @@ class TenantOverview:
         found = offered.intersection(names) - others
         return found if len(found) >= SKIPPED_MIN else set()
 
-    async def _ask(self, tenant: str, names: list[str], search: str, context: Any,
-                   response: pb.DescribeTenantResponse) -> list[pb.TenantDestination]:
-        """Returns what all leaders find. Notes in the response what is missing."""
-        async def here(led: list[ShardRuntime]) -> pb.DescribeTenantResponse:
-            run = TenantSearch(self._meta, self._shards, self._explain, self._gates, self._now_ms, led, tenant)
-            done = await (self._shards.look(run.similar_steps(names), SIMILAR_SECONDS) if search == SIMILAR else
-                          self._shards.look(run.steps(names, search == ALL), SEARCH_SECONDS, patient=len(names) > NAMED_MAX))
-            page, more = take_page(sorted(run.found), PAGE_MAX, run.found.__getitem__)
-            return pb.DescribeTenantResponse(destinations=page, truncated=more or not done,
-                                             shards_missing=[runtime.number for runtime in led if not runtime.leading])
+    async def DescribeTenantHere(self, request: pb.DescribeTenantRequest, local: LocalShards) -> pb.DescribeTenantResponse:
+        """Returns what this node finds in the destinations and routes that the request names."""
+        check_name("tenant", request.tenant, empty=True)
+        names, search = list(request.destinations), local.metadata.get(SEARCH, NAMED)
+        run = TenantSearch(self._meta, self._shards, self._explain, self._gates, self._now_ms, local.part, request.tenant)
+        done = await (self._shards.look(run.similar_steps(names), SIMILAR_SECONDS) if search == SIMILAR else
+                      self._shards.look(run.steps(names, search == ALL), SEARCH_SECONDS, patient=len(names) > NAMED_MAX))
+        page, more = take_page(sorted(run.found), PAGE_MAX, run.found.__getitem__)
+        return pb.DescribeTenantResponse(destinations=page, truncated=more or not done)
 
-        parts, missing = await self._shards.ask_all("DescribeTenant", pb.DescribeTenantRequest(tenant=tenant, destinations=names), context,
-                                                    here, metadata=((SEARCH, search),))
+    async def _ask(self, tenant: str, names: list[str], search: str, response: pb.DescribeTenantResponse) -> list[pb.TenantDestination]:
+        """Returns what all leaders find. Notes in the response what is missing."""
+        request = pb.DescribeTenantRequest(tenant=tenant, destinations=names)
+        parts, missing = await self._shards.ask_all(self.DescribeTenantHere, request, Need.PART, metadata=((SEARCH, search),))
         response.shards_missing[:] = sorted({*response.shards_missing, *missing})
         response.truncated |= any(part.truncated for part in parts)
         return [one for part in parts for one in part.destinations]

@@ -36,6 +36,17 @@ def check_destination(field: str, name: str) -> None:
         raise RequestError(field, "has a '*'; patterns are for Lease only")
 
 
+def check_subject_names(destination: str, tenant: str | None, key: str | None) -> None:
+    """Checks the names of a destination, a tenant or a queue. Raises RequestError."""
+    check_destination("destination", destination)
+    if tenant is not None:
+        check_name("tenant", tenant, empty=True)
+    if key is not None:
+        check_name("key", key, empty=True)
+        if tenant is None:
+            raise RequestError("tenant", "is needed with a key")
+
+
 def check_reason(field: str, text: str) -> None:
     """Raises RequestError unless a text can be a reason: up to REASON_BYTES_MAX bytes, no control characters."""
     size = len(text.encode())

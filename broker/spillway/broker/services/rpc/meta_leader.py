@@ -15,7 +15,7 @@ from spillway.broker.errors import AlreadyExists, NotFound, RequestError, Unavai
 from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.peers.leaders import POLL_SECONDS, WAIT_SECONDS, Leaders
 from spillway.broker.runtime.peers.links import Links, PeerLink
-from spillway.broker.services.rpc.fields import check_destination, check_name
+from spillway.broker.services.rpc.fields import check_destination, check_subject_names
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS
 from spillway.primitives.waiting import wait_until
 from spillway.v1 import admin_service_pb2 as pb
@@ -142,13 +142,7 @@ class MetaLeader:
 
     async def check_subject(self, destination: str, tenant: str | None = None, key: str | None = None) -> None:
         """Checks the names of a destination, a tenant or a queue, and whether the destination exists. Raises as `known`."""
-        check_destination("destination", destination)
-        if tenant is not None:
-            check_name("tenant", tenant, empty=True)
-        if key is not None:
-            check_name("key", key, empty=True)
-            if tenant is None:
-                raise RequestError("tenant", "is needed with a key")
+        check_subject_names(destination, tenant, key)
         if not self.peer:
             await self.known("destination", destination)
 

@@ -1,12 +1,16 @@
-"""Splits answers into pages: checks their sizes, makes and reads page tokens, and limits their bytes."""
+"""Splits answers into pages: checks their sizes, makes and reads page tokens, limits their bytes, and merges the pages of leaders."""
 from __future__ import annotations
 
 import base64
 import binascii
-from collections.abc import Callable, Sequence
-from typing import Protocol, TypeVar
+import struct
+from collections.abc import Callable, Iterable, Sequence
+from itertools import chain
+from operator import itemgetter
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from spillway.broker.errors import RequestError
+from spillway.broker.services.rpc.visible_tenants import EVERY_TENANT, Seen
 
 PAGE_DEFAULT = 100
 PAGE_MAX = 1000
@@ -54,6 +58,21 @@ def token_name(text: str) -> str:
         raise no_token() from None
 
 
+def place_token(layout: str, *numbers: int, name: bytes = b"") -> str:
+    """Returns a page token that stands for some numbers, in a layout of `struct`, and a name. Released nodes read the tokens that they
+    are passed, so the layout of a list never changes."""
+    return token(struct.pack(layout, *numbers) + name)
+
+
+def token_place(layout: str, text: str) -> tuple[Any, ...]:
+    """Returns the numbers and the name that `place_token` was given; zeros and b"" for no token. Raises RequestError."""
+    size = struct.calcsize(layout)
+    raw = token_bytes(text) or bytes(size)
+    if len(raw) < size:
+        raise no_token()
+    return *struct.unpack_from(layout, raw), raw[size:]
+
+
 def take_page(keys: Sequence[_Key], size: int, make: Callable[[_Key], _Message]) -> tuple[list[_Message], bool]:
     """Returns the first entries of a sorted list, and whether there are more. A page has at most `size` entries and about
     PAGE_BYTES_MAX."""
@@ -67,17 +86,48 @@ def take_page(keys: Sequence[_Key], size: int, make: Callable[[_Key], _Message])
     return page, len(page) < len(keys)
 
 
+class Pager(NamedTuple):
+    """Makes pages of a list in key order: those of one leader, and those of all together."""
+
+    field: str  # of the response
+    size: int
+    key: Callable[[Any], Any]  # of an entry
+    token_of: Callable[[Any], str]  # a key
+    seen: Seen = EVERY_TENANT
+    combine: Callable[[Any, Any], None] | None = None  # adds an entry to another one with the same key
+
+    def fill(self, response: Any, entries: Iterable[Any], pages: Sequence[Any] = ()) -> str:
+        """Puts the first of some entries, and of the leaders' pages, into a response. Its token names its last entry, and so nothing that
+        the caller may not see.
+
+        A node of an older version may fill a page with such entries. If that leaves none, returns the token with which to ask again."""
+        lists = [getattr(page, self.field) for page in pages]
+        # A leader that has more may have the very next entry, so the page must not go beyond its last one.
+        end = min((self.key(some[-1]) for page, some in zip(pages, lists, strict=True) if page.next_page_token and some), default=None)
+        found: list[tuple[Any, Any]] = []
+        for key, entry in sorted(((self.key(one), one) for one in chain(entries, *lists) if self.seen.shows(one)), key=itemgetter(0)):
+            if self.combine is not None and found and found[-1][0] == key:
+                self.combine(found[-1][1], entry)
+            elif end is None or key <= end:
+                found.append((key, entry))
+        if not found:
+            return "" if end is None else self.token_of(end)
+
+        taken, more = take_page(found, self.size, itemgetter(1))
+        getattr(response, self.field).extend(taken)
+        if more or end is not None:
+            response.next_page_token = self.token_of(found[len(taken) - 1][0])
+        return ""
+
+
 def shard_token(shard: int, after: bytes = b"") -> str:
     """Returns the page token of a list that goes through the shards in turn."""
-    return token(shard.to_bytes(4, "big") + after)
+    return place_token(">I", shard, name=after)
 
 
 def shard_position(text: str, shards: int) -> tuple[int, bytes]:
     """Returns what `shard_token` was given, or the start of the first shard. Raises RequestError."""
-    raw = token_bytes(text)
-    if not raw:
-        return 1, b""
-    shard = int.from_bytes(raw[:4], "big")
-    if len(raw) < 4 or not 1 <= shard <= shards:
+    shard, after = token_place(">I", text) if text else (1, b"")
+    if not 1 <= shard <= shards:
         raise no_token()
-    return shard, raw[4:]
+    return shard, after

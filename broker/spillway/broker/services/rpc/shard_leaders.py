@@ -1,33 +1,39 @@
-"""Asks the leaders of shards, as what operators want to see or do is spread over them.
+"""Asks the leaders of shards for administrative calls, as what operators want to see or do is spread over them.
 
-A call on the clients' port asks every leader. On the peers' port, a node answers only for the shards that it leads, and passes nothing on.
+Such a call has two handlers. `ListThings` serves the client: it checks the request, asks with `ask_all`, and merges the responses.
+`ListThingsHere` responds for some shards of this process, and passes nothing on. It serves the call on the peers' port.
 """
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, suppress
-from typing import Any, TypeVar
+import inspect
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from contextlib import AbstractAsyncContextManager, aclosing, suppress
+from copy import deepcopy
+from typing import Any, TypeVar, cast
 
 import grpc
-from spillway.broker.errors import RequestError, TooMuch, Unavailable
+from spillway.broker.errors import TooMuch, Unavailable
 from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.peers.all_leaders import Ask, Need, ask_leaders, response_of
 from spillway.broker.runtime.peers.leaders import Leaders
 from spillway.broker.runtime.peers.links import Links
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.runtime.replica.shards import Shards
+from spillway.broker.services.rpc.fields import check_subject_names
+from spillway.broker.services.rpc.local_shards import LocalShards, Metadata, metadata_of, shards_in
+from spillway.broker.services.rpc.pages import Pager, shard_position
 from spillway.broker.services.rpc.unhurried import UNHURRIED, passed_on, take_over
-from spillway.broker.services.rpc.visible_tenants import Seen
+from spillway.broker.services.rpc.visible_tenants import EVERY_TENANT, Seen, seen_by_peer
+from spillway.v1.admin_service_pb2 import PatchTenantsRequest, SearchMessagesRequest
 
 CALL_SECONDS = 5.0
 SHOW_SECONDS = 2.0
 LONG_CALL_SECONDS = 3600.0  # a purge of a million queues takes its time
-SHARDS_METADATA = "spillway-shards"  # metadata of a call between nodes: the numbers of the shards that it is for, with commas
-RETRY_SECONDS, RETRY_SECONDS_MAX = 0.2, 20.0  # while leaders change
+HERE = "Here"
 
 Part = TypeVar("Part")
-Plan = dict[str, list[int]]
-"""Node id -> the shards that it leads."""
+Here = Callable[[Any, LocalShards], Awaitable[Part]]
 
 
 class ShardLeaders:
@@ -44,11 +50,19 @@ class ShardLeaders:
         self.peer = peer
         self._leaders = leaders
         self._links = links
-        self._begin = context.searches.begin
 
     def page(self) -> AbstractAsyncContextManager[None]:
         """Gives a scan its turn; see `SpareTime.page`. A customer's yields to traffic."""
         return self._searches.page(patient=UNHURRIED.get())
+
+    async def look(self, steps: Iterator[None], seconds: float, patient: bool = False) -> bool:
+        """Runs the steps of a scan, until about `seconds` have passed. Returns whether all are done."""
+        deadline = asyncio.get_running_loop().time() + seconds
+        while True:
+            async with self._searches.page(patient):
+                done = self._searches.begin(steps)
+            if done or asyncio.get_running_loop().time() > deadline:
+                return done
 
     async def show_held(self, led: list[ShardRuntime], subject: tuple[str, str | None, str | None],
                         seconds: float | None = SHOW_SECONDS) -> None:
@@ -82,57 +96,13 @@ class ShardLeaders:
         if self.peer and leader != self.own:
             raise Unavailable(f"this node does not lead shard {shard}", leader)
 
-    def others(self) -> list[str]:
-        """Returns the other nodes that lead shards. Returns none if another node calls."""
-        return [] if self.peer else sorted(self.led_elsewhere())
-
-    def led_elsewhere(self) -> Plan:
-        """Returns the other nodes that lead shards, each with its shards."""
-        plan: Plan = {}
-        for shard in range(1, self.count + 1):
-            if (leader := self.of(shard)) is not None and leader != self.own:
-                plan.setdefault(leader, []).append(shard)
-        return plan
-
-    def led_by(self, node_id: str | None) -> list[int]:
-        """Returns the shards that a node leads."""
-        return [shard for shard in range(1, self.count + 1) if self.of(shard) == node_id]
+    def leads_alone(self) -> bool:
+        """Returns whether no other process is known to lead a shard."""
+        return all(self.of(shard) in (None, self.own) for shard in range(1, self.count + 1))
 
     def leaderless(self) -> list[int]:
         """Returns the shards whose leader cannot be reached."""
         return [shard for shard in range(1, self.count + 1) if self.in_touch(shard) is None]
-
-    def note_silent(self, node_id: str | None, response: Any) -> None:
-        """Adds the shards of a node that did not answer to a response's `shards_missing`, which may have them as leaderless already."""
-        response.shards_missing[:] = sorted({*response.shards_missing, *self.led_by(node_id)})
-
-    # Asking them
-
-    async def at(self, node_id: str, method: str, request: Any, **options: Any) -> Any:
-        """Returns the answer of another node's AdminService. Raises what that answers, or Unavailable if it cannot be reached."""
-        return await getattr(self._links.to(node_id).admin, method)(request, **passed_on(options))
-
-    def stream_at(self, node_id: str, method: str, request: Any, **options: Any) -> Any:
-        """Returns a call whose answers are a stream. Raises Unavailable."""
-        return getattr(self._links.to(node_id).admin, method)(request, **passed_on(options))
-
-    async def plan(self, context: Any) -> Plan:
-        """Returns who leads which shards, with each shard once. If another node calls, returns those shards of this node that it asks for.
-        Raises RequestError if it asks for none. Raises Unavailable if this node does not lead one of them, or if a shard has no leader for
-        long."""
-        plan: Plan = {}
-        if not self.peer:
-            for shard in range(1, self.count + 1):
-                plan.setdefault(await self._leaders.find(shard), []).append(shard)
-            return plan
-        take_over(context)
-        plan[self.own] = parse_shards(dict(context.invocation_metadata()).get(SHARDS_METADATA, ""))
-        self.own_part(plan)
-        return plan
-
-    def own_part(self, plan: Plan) -> list[ShardRuntime]:
-        """Returns this node's part of a plan. Raises Unavailable if it no longer leads one of the shards."""
-        return [self.led_here(shard) for shard in plan.get(self.own, [])]
 
     def led_here(self, shard: int) -> ShardRuntime:
         """Returns a shard of this node. Raises Unavailable if it no longer leads that."""
@@ -141,98 +111,97 @@ class ShardLeaders:
             raise Unavailable(f"this node does not lead shard {shard}")
         return runtime
 
-    async def others_of(self, plan: Plan, method: str, request: Any) -> AsyncIterator[Any]:
-        """Yields the answers of the other nodes of a plan, one after the other."""
-        for node_id, shards in plan.items():
-            if node_id != self.own:
-                yield await self.at(node_id, method, request, timeout=LONG_CALL_SECONDS, metadata=metadata_of(shards))
+    # Asking all of them
 
-    async def ask_all(self, method: str, request: Any, context: Any, here: Callable[[list[ShardRuntime]], Awaitable[Part]],
-                      timeout: float = CALL_SECONDS, metadata: tuple[tuple[str, Any], ...] = ()) -> tuple[list[Part], list[int]]:
-        """Returns the responses of all leaders at once, and the shards that did not respond. `here` responds for shards of this node. If
-        another node calls, there is only that response, for the shards that it asks for."""
-        plan: dict[str | None, list[int]] = {self.own: []}
-        if self.peer:
-            plan[self.own] = parse_shards(dict(context.invocation_metadata()).get(SHARDS_METADATA, ""))
-        else:
-            for shard in range(1, self.count + 1):
-                plan.setdefault(self.in_touch(shard), []).append(shard)
-        led = [runtime for shard in plan[self.own] if (runtime := self.shards.leading(shard)) is not None]
-        missing = set(plan.pop(self.own)) - {runtime.number for runtime in led}
+    async def ask_all(self, here: Here[Part], request: Any, need: Need, seconds: float = CALL_SECONDS, seen: Seen = EVERY_TENANT,
+                      metadata: Metadata = ()) -> tuple[list[Part], list[int]]:
+        """Returns what `here` responds at each leader, and the shards that are missing; see `ask_leaders`. This process responds first,
+        even if it leads none, as it knows of gates and consumers. Each other one has `seconds`."""
+        return await self.ask_each(lambda leader, shards: self.ask(leader, shards, here, request, seconds, seen, metadata), need)
 
-        async def there(leader: str | None, shards: list[int]) -> Any:
-            with suppress(Unavailable, grpc.aio.AioRpcError):
-                if leader is not None:
-                    return await self.at(leader, method, request, timeout=timeout, metadata=metadata_of(shards) + metadata)
-            missing.update(shards)
-            return None
+    async def ask_each(self, ask: Ask[Part], need: Need, shards: Iterable[int] | None = None) -> tuple[list[Part], list[int]]:
+        """Does the same for a call that asks each leader in its own way, or only the leaders of some `shards`."""
+        return await ask_leaders(self._leaders, range(1, self.count + 1) if shards is None else shards, ask, need, with_own=shards is None)
 
-        parts: list[Any] = [part for part in await asyncio.gather(*(there(*one) for one in plan.items()), here(led)) if part is not None]
-        return parts, sorted(missing.union(*(part.shards_missing for part in parts)))
-
-    async def look(self, steps: Iterator[None], seconds: float, patient: bool = False) -> bool:
-        """Runs the steps of a scan, until about `seconds` have passed. Returns whether all are done."""
-        deadline = asyncio.get_running_loop().time() + seconds
+    async def list_all(self, here: Here[Any], request: Any, response: Any, pager: Pager, seconds: float = CALL_SECONDS,
+                       further: Callable[[Any], Iterable[Any]] = lambda request: ()) -> list[int]:
+        """Fills a response with a page of a list in key order, from all leaders. `further` returns the entries for a request that no
+        leader has. Returns the shards that are missing."""
         while True:
-            async with self._searches.page(patient):
-                done = self._begin(steps)
-            if done or asyncio.get_running_loop().time() > deadline:
-                return done
+            parts, missing = await self.ask_all(here, request, Need.PART, seconds, pager.seen)
+            if not (skipped_to := pager.fill(response, further(request), parts)):
+                return missing
+            request.page_token = skipped_to
 
-    async def insist(self, once: Callable[[], Awaitable[None]]) -> None:
-        """Calls `once`, and for a time calls it again while it fails because leaders change. Raises its last error, at once if that is not
-        UNAVAILABLE."""
-        deadline = asyncio.get_running_loop().time() + RETRY_SECONDS_MAX
+    async def list_in_turn(self, here: Here[Part], request: Any, field: str, seen: Seen = EVERY_TENANT) -> Part:
+        """Returns the next page whose `field` has entries, or the last one, of a list that goes through the shards in turn. Raises
+        Unavailable."""
+        request = deepcopy(request)
         while True:
-            try:
-                await once()
-                return
-            except (Unavailable, grpc.aio.AioRpcError) as error:
-                if self.peer or not is_unavailable(error) or asyncio.get_running_loop().time() > deadline:
-                    raise
-            await asyncio.sleep(RETRY_SECONDS)
+            shard, _ = shard_position(request.page_token, self.count)
+            page: Any = await self.ask(await self.find(shard), [shard], here, request, seen=seen)
+            if getattr(page, field) or not page.next_page_token:
+                return cast(Part, page)
+            request.page_token = page.next_page_token
 
-    async def list_elsewhere(self, method: str, request: Any, response: Any, timeout: float, seen: Seen) -> tuple[list[Any], bool]:
-        """Returns the queues that other leaders list on a page, and whether they have more. Adds the shards that did not answer to the
-        response."""
-        found: list[Any] = []
-        more = False
-        if self.peer:
-            return found, more
-        response.shards_missing.extend(self.leaderless())
-        leaders = self.others()
-        answers = await asyncio.gather(*(self.at(node, method, request, timeout=timeout, metadata=seen.metadata) for node in leaders),
-                                       return_exceptions=True)
-        for leader, answer in zip(leaders, answers, strict=True):
-            if isinstance(answer, type(response)):
-                found += answer.queues
-                more = more or bool(answer.next_page_token)
-            elif isinstance(answer, grpc.aio.AioRpcError | Unavailable):
-                self.note_silent(leader, response)
-            else:
-                raise answer
-        return found, more
+    # Asking one
+
+    async def ask(self, leader: str, shards: list[int], here: Here[Part], request: Any, seconds: float = CALL_SECONDS,
+                  seen: Seen = EVERY_TENANT, metadata: Metadata = ()) -> Part:
+        """Returns what `here` responds at one leader. Raises as `at`."""
+        if leader == self.own:
+            return await _respond(here, request, LocalShards(self.shards, self.count, shards, seen, metadata))
+        part: Part = await self.at(leader, here.__name__.removesuffix(HERE), request, timeout=seconds,
+                                   metadata=metadata_of(shards) + seen.metadata + metadata)
+        return part
+
+    def stream(self, leader: str, shards: list[int], here: Callable[[Any, LocalShards], AsyncIterator[Part]],
+               request: Any) -> AsyncIterator[Part]:
+        """Does the same for a call whose responses are a stream."""
+        if leader == self.own:
+            return here(request, LocalShards(self.shards, self.count, shards, EVERY_TENANT, ()))
+        responses: AsyncIterator[Part] = self._call(leader, here.__name__.removesuffix(HERE), request, timeout=LONG_CALL_SECONDS,
+                                                    metadata=metadata_of(shards))
+        return responses
+
+    async def at(self, node_id: str, method: str, request: Any, **options: Any) -> Any:
+        """Returns the answer of another node's AdminService. Raises what that answers, or Unavailable if it cannot be reached."""
+        return await response_of(node_id, self._call(node_id, method, request, **options))
+
+    def _call(self, node_id: str, method: str, request: Any, **options: Any) -> Any:
+        return getattr(self._links.to(node_id).admin, method)(request, **passed_on(options))
+
+    # Being asked
+
+    def for_peers(self, here: Any) -> Any:
+        """Returns the gRPC handler by which other nodes reach `here`."""
+        async def one(request: Any, context: Any) -> Any:
+            return await _respond(here, request, self._asked(request, context))
+
+        async def many(request: Any, context: Any) -> AsyncIterator[Any]:
+            async with aclosing(here(request, self._asked(request, context))) as responses:
+                async for response in responses:
+                    yield response
+
+        return many if inspect.isasyncgenfunction(here) else one
+
+    def _asked(self, request: Any, context: Any) -> LocalShards:
+        """Raises RequestError. The caller has checked that the destination exists, of which this node may not have heard yet."""
+        if hasattr(request, "destination") and not isinstance(request, SearchMessagesRequest | PatchTenantsRequest):  # may name none
+            given = {field.name: value for field, value in request.ListFields()}
+            check_subject_names(request.destination, given.get("tenant"), given.get("key"))
+        take_over(context)
+        metadata = dict(context.invocation_metadata() or ())
+        return LocalShards(self.shards, self.count, shards_in(metadata), seen_by_peer(metadata), metadata.items(), context)
 
 
-def metadata_of(shards: list[int]) -> tuple[tuple[str, str], ...]:
-    """Returns the metadata of a call to another node, which names the shards that the call is for."""
-    return ((SHARDS_METADATA, ",".join(map(str, shards))),)
-
-
-def parse_shards(asked: object) -> list[int]:
-    """Returns the shards that `metadata_of` has named. Raises RequestError."""
-    numbers = asked.split(",") if isinstance(asked, str) else []
-    if not all(number.isascii() and number.isdigit() and len(number) < 10 for number in numbers) or not numbers:
-        raise RequestError(SHARDS_METADATA, "must name shards by number, with commas, in the call's metadata")
-    return [int(number) for number in numbers]
+async def _respond(here: Here[Part], request: Any, local: LocalShards) -> Part:
+    response = await here(request, local)
+    if local.named is not None and (missing := getattr(response, "shards_missing", None)) is not None:
+        missing[:] = sorted({*missing, *local.missing()})
+    return response
 
 
 def is_exhausted(error: Exception) -> bool:
     """Returns whether this node or another one has refused something as too much."""
     return isinstance(error, TooMuch) or (isinstance(error, grpc.aio.AioRpcError) and error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED)
-
-
-def is_unavailable(error: Exception) -> bool:
-    """Returns whether it may help to ask again."""
-    return isinstance(error, Unavailable) or (
-        isinstance(error, grpc.aio.AioRpcError) and error.code() is grpc.StatusCode.UNAVAILABLE)

@@ -41,19 +41,29 @@ class Seen:
                 return destination + b"\0" + max(prefix, tenant + b"\1")
         return None
 
+    def shows(self, entry: Any) -> bool:
+        """Returns whether an entry of a list may be seen."""
+        return self.all or entry.tenant in self or _is_whole(entry)
+
     @property
     def metadata(self) -> tuple[tuple[str, bytes], ...]:
         """What passes the patterns on to another node."""
         return () if self.all else ((METADATA, "\0".join(pattern.text for pattern in self._patterns).encode()),)
 
 
-def seen_in(destination: str, context: Any, peer: bool, action: int = READ) -> Seen:
-    """Returns what the caller of a list may see. `peer`: it is another node, which has checked the token."""
-    if peer:
-        told = dict(context.invocation_metadata() or ()).get(METADATA)
-        return Seen() if told is None else Seen(told.decode(errors="replace").split("\0"))
+EVERY_TENANT = Seen()
+
+
+def seen_by_peer(metadata: dict[str, Any]) -> Seen:
+    """Returns what another node has passed on, after it has checked the token."""
+    told = metadata.get(METADATA)
+    return EVERY_TENANT if told is None else Seen(told.decode(errors="replace").split("\0"))
+
+
+def seen_in(destination: str, action: int = READ) -> Seen:
+    """Returns what the caller of a list may see."""
     grants = current().grants
-    return Seen() if grants is None or grants.allows(action, destination) else Seen(grants.tenants(action, destination))
+    return EVERY_TENANT if grants is None or grants.allows(action, destination) else Seen(grants.tenants(action, destination))
 
 
 SEARCH_SECONDS = 4.0  # how long pages without such entries are skipped; after that, an empty page goes out, with the token of the next one

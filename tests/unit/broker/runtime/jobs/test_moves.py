@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 from spillway.broker.core import rows
@@ -9,14 +10,15 @@ from spillway.broker.core.directory import Colocated
 from spillway.broker.core.shard import Shard, queues
 from spillway.broker.errors import TooMuch
 from spillway.broker.runtime.jobs.moves.restored import fit
-from spillway.broker.services.rpc.shard_leaders import ShardLeaders, parse_shards
+from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.broker.serving import admin_service
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.history_pb2 import ReplayMessagesRequest
 from spillway.v1.queue_service_pb2 import OUTCOME_REJECT, ProduceRecord
 
 from tests.unit.broker.hub import HOME, KEY, stored
-from tests.unit.broker.node_world import Context, Refused, payloads
+from tests.unit.broker.node_world import Refused, payloads
+from tests.unit.broker.several_nodes import PeersContext
 
 BODY = b"x" * 1000
 
@@ -88,14 +90,9 @@ async def test_a_full_budget_before_a_move_holds_up_only_its_own_tenants_replay(
     await hub.ask("UpdateDestination", pb.UpdateDestinationRequest(destination={
         "name": "a", "policy": {"keep_delivered": {"seconds": 3600}, "tenant_endpoints_max": 2, "tenant_retention": {"bytes_max": 3500}}}))
 
-    async def plan(self, context):
-        return {self.own: context.numbers} if self.peer else {"n2": [1, 2]}
-
     async def at(self, node, method, request, timeout, metadata):
-        context = Context()
-        context.numbers = parse_shards(metadata[0][1])
         try:
-            return await admin_service(hub.node, peer=True).ReplayMessages(request, context)
+            return await admin_service(hub.node, peer=True).ReplayMessages(request, PeersContext(*metadata))
         except Refused as error:
             raise TooMuch(str(error)) from None
 
@@ -104,7 +101,7 @@ async def test_a_full_budget_before_a_move_holds_up_only_its_own_tenants_replay(
         return [payloads([run for run in runs if run.tenant == tenant]) for tenant in ("full", "t")]
 
     if elsewhere:
-        monkeypatch.setattr(ShardLeaders, "plan", plan)
+        monkeypatch.setattr(hub.node.leaders, "find", AsyncMock(return_value="n2"))
         monkeypatch.setattr(ShardLeaders, "at", at)
     with pytest.raises(Refused, match=r"RESOURCE_EXHAUSTED.*tenant 'full'.*'once'"):
         await hub.ask("ReplayMessages", ReplayMessagesRequest(destination="a", request_id="once"))

@@ -10,6 +10,7 @@ from spillway.broker.errors import PermissionDenied
 from spillway.broker.services.auth.access import check
 from spillway.broker.services.rpc.principal import Principal
 from spillway.broker.serving import admin_service
+from spillway.contract.hashing import shard_of_tenant
 from spillway.v1.history_pb2 import ListAttemptsRequest, RecordAttemptsRequest
 from spillway.v1.queue_service_pb2 import OUTCOME_ACK, OUTCOME_RETRY
 
@@ -39,6 +40,13 @@ async def test_the_last_of_many_tenants(leader: World) -> None:
     leader.node.shards.reporters = last_reporters.Reporters()
     part = await service(leader, {1: None, 2: "n1"}, {}).ListAttempts(ALL, Context())
     assert part.attempts and part.shards_missing == [1]
+
+
+async def test_a_tenants_attempts_from_another_node_miss_no_shard(leader: World) -> None:
+    await record(leader, OUTCOME_ACK, {"t": [1]})
+    leader.node.shards[3 - shard_of_tenant(b"d\0t", 2)].leading = False
+    found = await admin_service(leader.node, peer=True).ListAttempts(ListAttemptsRequest(destination="d", tenant="t"), Context())
+    assert found.attempts and not found.shards_missing
 
 
 async def test_what_is_refused(leader: World) -> None:

@@ -111,12 +111,11 @@ async def test_several_nodes_add_up_and_an_older_one_is_asked_for_each(world: Wo
     older = Peer({"ListDestinationStats": grpc.aio.AioRpcError(grpc.StatusCode.UNIMPLEMENTED, grpc.aio.Metadata(), grpc.aio.Metadata()),
                   "GetDestinationStats": pb.GetDestinationStatsResponse(stats=pb.DestinationStats(messages=5))})
     gone = Peer({"ListDestinationStats": grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata())})
-    asked = service(world, {1: "n2", 2: "n3"}, {"n2": older, "n3": gone})
-    answer = await finish(world, asked.ListDestinationStats(pb.ListDestinationStatsRequest(pattern="a"), Context()))
-    assert [one.stats.messages for one in answer.destinations] == [6] and list(answer.shards_missing) == [2]
-    world.node.leaders.in_touch = {1: "n2"}.get  # so shard 2 is missing for two reasons
-    answer = await finish(world, asked.ListDestinationStats(pb.ListDestinationStatsRequest(pattern="a"), Context()))
-    assert list(answer.shards_missing) == [2]
+    own = world.node.context.shard_of(b"a\0t\0k")
+    for other, messages, missing in ("n2", 6, []), ("n3", 1, [3 - own]), (None, 1, [3 - own]):
+        asked = service(world, {own: "n1", 3 - own: other}, {"n2": older, "n3": gone})
+        answer = await finish(world, asked.ListDestinationStats(pb.ListDestinationStatsRequest(pattern="a"), Context()))
+        assert [one.stats.messages for one in answer.destinations] == [messages] and list(answer.shards_missing) == missing
 
 
 async def test_ages_of_what_has_many_queues_are_searched_in_slices(world: World, monkeypatch: pytest.MonkeyPatch) -> None:

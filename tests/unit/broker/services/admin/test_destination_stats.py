@@ -11,6 +11,7 @@ import pytest
 from google.protobuf.duration_pb2 import Duration
 from spillway.broker.core.directory import Target
 from spillway.broker.core.policy import Adaptive, Limit, Policy, Retention
+from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.replica import message_ages
 from spillway.broker.services.admin import dead_letters, destination_stats
 from spillway.broker.services.rpc import pages
@@ -215,6 +216,12 @@ async def test_shards_that_are_not_counted_are_named(world: World) -> None:
     assert list(found.shards_missing) == [1, 2]
     found = await finish(world, asked.ListTopTenants(pb.ListTopTenantsRequest(destination="d"), Context()))
     assert list(found.shards_missing) == [1, 2]
+
+
+async def test_a_destination_is_not_called_empty_while_a_leader_is_silent(world: World) -> None:
+    asked = service(world, {1: "n1", 2: "n2"}, {"n2": Peer({"Explain": Unavailable("down")})})
+    told = await finish(world, asked.Explain(pb.ExplainRequest(destination="d"), Context()))
+    assert told.cause == pb.STALL_CAUSE_NO_QUORUM
 
 
 async def test_top_tenants_names_shards_whose_leader_has_just_changed(world: World) -> None:

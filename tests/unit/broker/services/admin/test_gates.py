@@ -10,8 +10,8 @@ import pytest
 from google.protobuf.duration_pb2 import Duration
 from spillway.broker.core.directory import directory
 from spillway.broker.core.policy import Policy
+from spillway.broker.runtime.peers import all_leaders
 from spillway.broker.services.admin import gates
-from spillway.broker.services.rpc import shard_leaders
 from spillway.broker.serving import admin_service
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, OUTCOME_THROTTLED
@@ -291,7 +291,7 @@ async def test_a_peer_opens_its_gates_or_ends_the_parking(world: World) -> None:
 
 async def test_a_shard_without_a_leader_keeps_no_other_gate_closed(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """If a shard has no leader, unparking still opens all gates that can be reached. The error says which shards are left."""
-    monkeypatch.setattr(shard_leaders, "RETRY_SECONDS_MAX", 0.0)
+    monkeypatch.setattr(all_leaders, "RETRY_SECONDS_MAX", 0.0)
     n2 = Peer()
     asked = service(world, {1: None, 2: "n2"}, {"n2": n2})
     world.node.gates.failed[b"d"] = (world.now + 5000, 1)

@@ -7,8 +7,11 @@ from typing import Any
 
 import grpc
 import pytest
+from spillway.broker.core.access import READ, Grants, Scope
 from spillway.broker.core.policy import Policy
 from spillway.broker.services.admin import queues
+from spillway.broker.services.rpc.pages import token_bytes
+from spillway.broker.services.rpc.principal import Principal, enter
 from spillway.broker.services.rpc.subjects import parts_of
 from spillway.v1 import admin_service_pb2 as pb
 
@@ -98,9 +101,25 @@ async def test_other_nodes_queues_are_there_too(world: World) -> None:
     theirs = [pb.WaitingQueue(tenant="t", key=key, messages=1) for key in "ac"]
     peer = Peer({"ListQueues": pb.ListQueuesResponse(queues=theirs)})
     gone = Peer({"ListQueues": grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata())})
-    asked = service(world, {1: "n2", 2: "n3"}, {"n2": peer, "n3": gone})
+    own = world.node.context.shard_of(b"d\0t\0b")
+    for other, keys, missing in ("n2", ["a", "b"], []), ("n3", ["b"], [3 - own]):
+        asked = service(world, {own: "n1", 3 - own: other}, {"n2": peer, "n3": gone})
+        answer = await finish(world, asked.ListQueues(pb.ListQueuesRequest(destination="d", page_size=2), Context()))
+        assert [one.key for one in answer.queues] == keys and list(answer.shards_missing) == missing
+        assert bool(answer.next_page_token) == (not missing)
+
+
+async def test_no_token_names_a_tenant_that_an_older_node_should_have_left_out(world: World) -> None:
+    theirs = [pb.WaitingQueue(tenant=tenant, key="k") for tenant in ("a-rival", "b-rival", "mine", "z-rival")]
+
+    def page(request: pb.ListQueuesRequest) -> pb.ListQueuesResponse:
+        rest = [one for one in theirs if f"d\0{one.tenant}\0k".encode() > token_bytes(request.page_token)[8:]]
+        return pb.ListQueuesResponse(queues=rest[:2], next_page_token="more" if rest[2:] else "")
+
+    asked = service(world, {1: "n2", 2: "n2"}, {"n2": Peer({"ListQueues": page})})
+    enter(Principal("customer", Grants([Scope(READ, "d", "mine")])))
     answer = await finish(world, asked.ListQueues(pb.ListQueuesRequest(destination="d", page_size=2), Context()))
-    assert [one.key for one in answer.queues] == ["a", "b"] and answer.next_page_token and list(answer.shards_missing) == [2]
+    assert [one.tenant for one in answer.queues] == ["mine"] and not answer.next_page_token
 
 
 async def test_wrong_questions(world: World) -> None:

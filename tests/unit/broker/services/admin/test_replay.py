@@ -3,17 +3,18 @@ from __future__ import annotations
 
 import asyncio
 from types import SimpleNamespace
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import pytest
 from spillway.broker.services.auth.quotas import enter_quota
-from spillway.broker.services.rpc.shard_leaders import ShardLeaders, parse_shards
+from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.broker.services.rpc.unhurried import UNHURRIED
 from spillway.broker.serving import admin_service
 from spillway.v1.history_pb2 import ReplayMessagesRequest
 from spillway.v1.queue_service_pb2 import LANE_BULK, OUTCOME_REJECT
 
 from tests.unit.broker.node_world import Context, Refused, payloads
+from tests.unit.broker.several_nodes import PeersContext
 
 START = 1_000_000_000  # of a World's clock, in seconds
 
@@ -187,19 +188,16 @@ async def test_copies_count_towards_the_rate_of_the_caller(leader, consumer, mon
         assert leader.totals("d").messages <= sum(paid)
         paid.append(count)
 
-    async def plan(self, context):
-        return {"n2": [1, 2]} if not isinstance(context, list) else {self.own: context}
-
     async def at(self, node, method, request, timeout, metadata):
         async def there():
             enter_quota(None)
-            return await admin_service(leader.node, peer=True).ReplayMessages(request, parse_shards(metadata[0][1]))
+            return await admin_service(leader.node, peer=True).ReplayMessages(request, PeersContext(*metadata))
         return await asyncio.create_task(there())
 
     await leader.put("d", *[b"x"] * 700, tenant="v")
     await leader.drain(consumer)
     if elsewhere:
-        monkeypatch.setattr(ShardLeaders, "plan", plan)
+        monkeypatch.setattr(leader.node.leaders, "find", AsyncMock(return_value="n2"))
         monkeypatch.setattr(ShardLeaders, "at", at)
     enter_quota(SimpleNamespace(rated=True, wait_for_records=pay))
     assert await replay(leader, tenant="v", validate_only=True) == 700 and not paid

@@ -212,9 +212,12 @@ async def test_pages_of_several_nodes_are_one(world: World) -> None:
     far.since_time.FromMilliseconds(5)
     peer = Peer({"ListStuckQueues": pb.ListStuckQueuesResponse(queues=[far])})
     gone = Peer({"ListStuckQueues": grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata())})
-    asked = service(world, {1: "n2", 2: "n3"}, {"n2": peer, "n3": gone})
-    answer = await finish(world, asked.ListStuckQueues(pb.ListStuckQueuesRequest(destination="d", page_size=2), Context()))
-    assert answer.queues[0] == far and len(answer.queues) == 2 and answer.next_page_token and list(answer.shards_missing) == [2]
+    own = max((1, 2), key=lambda number: world.node.shards[number].stuck.count(b"d"))
+    request = pb.ListStuckQueuesRequest(destination="d", page_size=2)
+    answer = await finish(world, service(world, {own: "n1", 3 - own: "n2"}, {"n2": peer}).ListStuckQueues(request, Context()))
+    assert answer.queues[0] == far and len(answer.queues) == 2 and answer.next_page_token and not answer.shards_missing
+    answer = await finish(world, service(world, {own: "n1", 3 - own: "n3"}, {"n3": gone}).ListStuckQueues(request, Context()))
+    assert len(answer.queues) == 2 and list(answer.shards_missing) == [3 - own]
 
 
 async def test_reasons_are_one_printable_line_everywhere(world: World) -> None:
@@ -226,5 +229,3 @@ async def test_reasons_are_one_printable_line_everywhere(world: World) -> None:
     for reason in (one.last_failure.reason, peeked.messages[0].last_failure.reason, told.last_failure.reason):
         assert reason.startswith("\\x1b[31m; no \\u202exxx") and len(reason) <= 256
     assert told.sentence.isprintable() and "2 messages wait" in told.sentence
-
-

@@ -8,10 +8,12 @@ import msgspec
 import pytest
 from spillway.broker.core import features
 from spillway.broker.core.rows import decode_settings
+from spillway.broker.serving import admin_service
 from spillway.contract.hashing import shard_of_tenant
 from spillway.v1 import admin_service_pb2 as pb
 
-from tests.unit.broker.node_world import Refused
+from tests.unit.broker.node_world import Context, Refused
+from tests.unit.broker.several_nodes import finish
 
 SECRET = "whsec_" + "A" * 32
 LOGIN = {"token_url": "https://own.example/token", "client_id": "me", "client_secret": "one"}
@@ -109,3 +111,9 @@ async def test_level_4_has_the_released_row_and_no_patches(leader):
 async def test_clients_cannot_name_other_places(leader):
     with pytest.raises(Refused, match="places: "):
         await leader.admin("PatchTenants", pb.PatchTenantsRequest(destination="x", tenants=[{"name": "t"}], places=[{"destination": "d"}]))
+
+
+async def test_another_node_names_the_destination_of_each_tenant(leader):
+    request = pb.PatchTenantsRequest(tenants=[{"name": "t", "disabled": True}], places=[{"destination": "d", "field": "tenants[0]"}])
+    await finish(leader, admin_service(leader.node, peer=True).PatchTenants(request, Context()))
+    assert (await stored(leader)).disabled

@@ -23,8 +23,9 @@ from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.spare_time import SCAN_PAGE
 from spillway.broker.runtime.jobs.erasure.steps import Led
+from spillway.broker.runtime.peers.all_leaders import Need, ask_leaders, response_of
 from spillway.broker.runtime.peers.leaders import Leaders
-from spillway.broker.runtime.peers.links import Links, raise_own_cancellation
+from spillway.broker.runtime.peers.links import Links
 from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.cluster.raft.host import RaftHost
@@ -59,21 +60,18 @@ class Feed:
         cluster_id, places = self._members.cluster_id, list(cursor.places)
         if cursor.cluster_id != cluster_id or [place.shard for place in places] != numbers:
             places = [pb.FeedPlace(shard=number, scanning=True) for number in numbers]
-        plan: dict[str, list[pb.FeedPlace]] = {}
-        for number, place in zip(numbers, places, strict=True):
-            plan.setdefault(self._leaders.of(number) or await self._leaders.find(number), []).append(place)
 
-        limit = max(1, LISTED_MAX // len(plan))
-        calls = [asyncio.create_task(self._at(leader, pb.ReadFeedRequest(places=some, limit=limit))) for leader, some in plan.items()]
+        async def ask(leader: str, shards: list[int]) -> pb.ReadFeedResponse:
+            limit = max(1, LISTED_MAX * len(shards) // len(numbers))
+            return await self._at(leader, pb.ReadFeedRequest(places=[places[number - 1] for number in shards], limit=limit))
+
         try:
-            answers = await asyncio.gather(*calls)
+            answers, _ = await ask_leaders(self._leaders, numbers, ask, Need.ALL)
             await self._prove(answers)
         except _TooOld:
             if self._context.feature(features.ERASURE):
                 raise
             return ListErasuresResponse(), cursor  # checked only after asking, because this node's feature level may be out of date
-        finally:
-            await cancel_all(calls)
 
         page = ListErasuresResponse.FromString(b"".join(answer.page for answer in answers))  # merges them: `more` if any has it
         moved = sorted((place for answer in answers for place in answer.places), key=lambda place: place.shard)
@@ -102,14 +100,10 @@ class Feed:
         if process == self._leaders.own:
             return await self.here(request)
         try:
-            answer: pb.ReadFeedResponse = await self._links.to(process).erasure.ReadFeed(request, timeout=CALL_SECONDS)
-        except asyncio.CancelledError:
-            raise_own_cancellation()
-            raise Unavailable(f"the link to {process} has closed; retry") from None
+            return await response_of(process, self._links.to(process).erasure.ReadFeed(request, timeout=CALL_SECONDS))
         except grpc.aio.AioRpcError as error:
             kind = _TooOld if error.code() is grpc.StatusCode.UNIMPLEMENTED else Unavailable
             raise kind(f"{process} did not list its erasures: {error.details()}") from None
-        return answer
 
     async def here(self, request: pb.ReadFeedRequest) -> pb.ReadFeedResponse:
         """Reads some shards of this process. Raises Unavailable if it does not lead one."""

@@ -22,8 +22,9 @@ from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.jobs.erasure.finder import LOOKS, Finder, Found
 from spillway.broker.runtime.jobs.erasure.linked_keys import add_linked, identifies, keys_in, share_of
+from spillway.broker.runtime.peers.all_leaders import Need, ask_leaders, response_of
 from spillway.broker.runtime.peers.leaders import Leaders
-from spillway.broker.runtime.peers.links import Links, raise_own_cancellation
+from spillway.broker.runtime.peers.links import Links
 from spillway.broker.runtime.peers.subscription_cache import SubscriptionCache
 from spillway.broker.runtime.replica.gates import Gates
 from spillway.broker.runtime.replica.shard import ShardRuntime
@@ -98,20 +99,17 @@ class Steps:
     async def everywhere(self, step: pb.Step.ValueType, name: str, orders: list[pb.StepOrder], seconds: float) -> list[pb.StepResult]:
         """Takes a step in all shards, each leader within `seconds`. Returns a result for each order."""
         known_ms = self._context.now_ms()
-        plan: dict[str, list[int]] = {}
-        if step == pb.STEP_RELEASE:
-            plan[await self._leaders.find_meta()] = []
-        else:
-            for number in range(1, self._context.config.shards + 1):
-                plan.setdefault(await self._leaders.find(number), []).append(number)
 
-        answers = await asyncio.gather(*(
-            self._at(leader, pb.TakeStepRequest(step=step, shards=numbers, name=name, orders=orders, known_unix_ms=known_ms), seconds)
-            for leader, numbers in plan.items()), return_exceptions=True)
+        async def ask(leader: str, shards: list[int]) -> pb.TakeStepResponse:
+            return await self._at(leader, pb.TakeStepRequest(step=step, shards=shards, name=name, orders=orders, known_unix_ms=known_ms),
+                                  seconds)
+
+        if step == pb.STEP_RELEASE:
+            answers = [await ask(await self._leaders.find_meta(), [])]
+        else:
+            answers, _ = await ask_leaders(self._leaders, range(1, self._context.config.shards + 1), ask, Need.ALL)
         results = [pb.StepResult(counts=x.no_counts()) for _ in orders]
         for answer in answers:
-            if isinstance(answer, BaseException):
-                raise answer
             for total, part in zip(results, answer.results, strict=False):
                 total.counts[:] = [a + b for a, b in zip(total.counts, part.counts, strict=True)]
                 total.wait_ms = max(total.wait_ms, part.wait_ms)
@@ -122,12 +120,7 @@ class Steps:
 
     async def _at(self, leader: str, request: pb.TakeStepRequest, seconds: float) -> pb.TakeStepResponse:
         if leader != self._leaders.own:
-            try:
-                answer: pb.TakeStepResponse = await self._links.to(leader).erasure.TakeStep(request, timeout=seconds)
-            except asyncio.CancelledError:
-                raise_own_cancellation()
-                raise Unavailable(f"the link to {leader} has closed; retry") from None
-            return answer
+            return await response_of(leader, self._links.to(leader).erasure.TakeStep(request, timeout=seconds))
         try:
             async with asyncio.timeout(seconds):
                 return await self.here(request)

@@ -2,15 +2,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Iterable
+from collections.abc import Iterable
+from functools import partial
 
 import grpc
 from spillway.broker.core.shard import Shard
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.jobs.erasure.steps import Led
+from spillway.broker.runtime.peers.all_leaders import Need, ask_leaders, response_of
 from spillway.broker.runtime.peers.leaders import Leaders
-from spillway.broker.runtime.peers.links import Links, raise_own_cancellation
+from spillway.broker.runtime.peers.links import Links
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.peer.v1 import move_service_pb2 as pb
 
@@ -31,33 +33,28 @@ class MoveSteps:
 
     async def everywhere(self, request: pb.TakeMoveStepRequest) -> pb.TakeMoveStepResponse:
         """Takes a step in the shards that it names, or else in all."""
-        plan: dict[str, list[int]] = {}
+        shards = request.shards or range(1, self._context.config.shards + 1)
         try:
             async with asyncio.timeout(STEP_SECONDS):
-                for number in request.shards or range(1, self._context.config.shards + 1):
-                    plan.setdefault(await self._leaders.find(number), []).append(number)
-                return await _together(self._at(leader, numbers, request) for leader, numbers in plan.items())
+                answers, _ = await ask_leaders(self._leaders, shards, partial(self._at, request), Need.ALL)
         except TimeoutError:
             raise Unavailable("a shard does not respond; see spillway cluster status") from None
+        return _together(answers)
 
-    async def _at(self, leader: str, shards: list[int], whole: pb.TakeMoveStepRequest) -> pb.TakeMoveStepResponse:
+    async def _at(self, whole: pb.TakeMoveStepRequest, leader: str, shards: list[int]) -> pb.TakeMoveStepResponse:
         request = pb.TakeMoveStepRequest()
         request.CopyFrom(whole)
         request.shards[:] = shards
         if leader == self._leaders.own:
             return await self.here(request)
         try:
-            answer: pb.TakeMoveStepResponse = await self._links.to(leader).moves.TakeMoveStep(request, timeout=STEP_SECONDS)
-        except asyncio.CancelledError:
-            raise_own_cancellation()
-            raise Unavailable(f"the link to {leader} has closed; retry") from None
+            return await response_of(leader, self._links.to(leader).moves.TakeMoveStep(request, timeout=STEP_SECONDS))
         except grpc.aio.AioRpcError as error:
             raise Unavailable(f"{leader}: {error.details()}") from None
-        return answer
 
     async def here(self, request: pb.TakeMoveStepRequest) -> pb.TakeMoveStepResponse:
         """Takes a step in some shards of this process."""
-        return await _together(self._take(number, request) for number in request.shards)
+        return _together(await asyncio.gather(*(self._take(number, request) for number in request.shards), return_exceptions=True))
 
     async def _take(self, number: int, request: pb.TakeMoveStepRequest) -> pb.TakeMoveStepResponse:
         led, response = Led(self._context, self._shards, number), pb.TakeMoveStepResponse()
@@ -95,10 +92,10 @@ def _list_tenants(state: Shard, count: pb.MoveCount) -> None:
     count.tenants[:], count.crowded = sorted(tenants), bool(more)
 
 
-async def _together(steps: Iterable[Awaitable[pb.TakeMoveStepResponse]]) -> pb.TakeMoveStepResponse:
+def _together(answers: Iterable[pb.TakeMoveStepResponse | BaseException]) -> pb.TakeMoveStepResponse:
     total = pb.TakeMoveStepResponse()
     parts: dict[str, list[pb.MoveCount]] = {}
-    for one in await asyncio.gather(*steps, return_exceptions=True):
+    for one in answers:
         if isinstance(one, BaseException):
             raise one
         total.sequence, total.unix_ms = max(total.sequence, one.sequence), max(total.unix_ms, one.unix_ms)
