@@ -35,10 +35,11 @@ from spillway.client.net.connection import Health
 from spillway.client.net.topology import Router, Topology, TopologyWatch, merged
 from spillway.client.producer import producer
 from spillway.client.producer.sequencing import Entry
+from spillway.contract import snapshot
 from spillway.contract.http import addresses
 from spillway.dispatcher.http import excerpt, headers, result, retry_after, signing, statuses
 from spillway.dispatcher.http1 import response, url
-from spillway.system import backup, snapshot
+from spillway.system import backup
 from spillway.system.backup import Manifest
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.cluster_service_pb2 import GetClusterStatusResponse, Node, Shard
