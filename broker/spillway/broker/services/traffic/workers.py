@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from spillway.broker.runtime.base.calls import Call
-from spillway.broker.services.traffic.received import Received
+from spillway.broker.services.traffic.receive_response import Received
 from spillway.broker.services.traffic.settle import Lease
 from spillway.primitives.bounded_map import BoundedMap
 from spillway.v1.message_pb2 import ERROR_CODE_STALE_TOKEN
