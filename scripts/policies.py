@@ -21,12 +21,14 @@ from spillway.contract.policy import Field, duration_text
 
 ROOT = Path(__file__).resolve().parents[1]
 PAGE = ROOT / "docs/reference/policies.md"
-ELSEWHERE = {"Batch": ROOT / "docs/deliver/batches.md", "OAuth2": ROOT / "docs/deliver/logins.md",
-             "Certificates": ROOT / "docs/deliver/logins.md", "AwsLogin": ROOT / "docs/deliver/logins.md",
-             "HttpMapping": ROOT / "docs/deliver/mapping.md"}  # tables that stand on the page about their subject
+LOGINS = [field.kind for field in http.FIELDS["HttpTarget"] if field.name in http.AUTHENTICATION]
+# Tables that stand on the page about their subject.
+ELSEWHERE = {"Batch": ROOT / "docs/deliver/batches.md", "HttpMapping": ROOT / "docs/deliver/mapping.md",
+             **dict.fromkeys(("Certificates", *LOGINS), ROOT / "docs/deliver/logins.md")}
 CLASSES = {ROOT / "client/spillway/client/policy.py": kinds.FIELDS, ROOT / "client/spillway/client/endpoints.py": http.FIELDS}
 FORMS = ROOT / "web/spillway/web/console/fields.js"
-NOT_IN_FORMS = ("tenants", "http.signing_secret_ends", "http.aws.external_id")  # tenant settings replace the first; nodes write the others
+NOT_IN_FORMS = ("tenants", "http.signing_secret_ends",  # tenant settings replace the first; nodes write the others
+                *(f"http.{name}.{one}" for name, kind in http.AUTHENTICATION.items() for one in kind.assigned))
 LINE_CHARACTERS = 140
 OPTIONAL = {kinds.COUNT: "int", kinds.BYTES: "int", kinds.NUMBER: "float", kinds.SECONDS: "float", kinds.SWITCH: "bool",
             kinds.COUNT_OR_AUTO: 'int | Literal["auto"]'}  # kind -> type, of fields that may be None

@@ -146,7 +146,7 @@ class App:
         self.telemetry: Telemetry | None = None
         if config.metrics_listen or config.otlp_endpoint:
             self.telemetry = Telemetry(node.context, Collector(node.context, node.meta, self.host, node.shards, node.scheduler, node.gates,
-                                                               node.members, node.leaders, node.load, node.disk, node.linger),
+                                                               node.members, node.leaders, node.load, node.disk, node.rounds),
                                        node.members, node.links)
 
         node.members.connect, node.members.suggest = self.transport.set_peers, self.transport.suggest
@@ -167,7 +167,7 @@ class App:
         node.meta.tokens_changed = self._sessions.recheck
 
         self._authenticate = Authenticate(authenticator, self._sessions, quotas, audit)
-        checks = Wrappers([self._authenticate.guarded, with_parse_errors, Authorize(audit).guarded],
+        checks = Wrappers([self._authenticate.guarded, with_parse_errors, Authorize(quotas, audit).guarded],
                           Admission(node.freshness, config.auth == "tokens").guarded)
         self.server = grpc.aio.server(options=[*CLIENT_OPTIONS, at_most(client_connections_max())], interceptors=[checks])
         named = [PeerNames(node.members)] if self.peer_tls else []
@@ -271,7 +271,7 @@ class App:
         self.peer_server.add_generic_rpc_handlers((forwarded.handler(), forwarded.forward_handler()))
         admin_service(self.node, peer=True).add_to(self.peer_server)
         add_ClusterServiceServicer_to_server(cluster_service(self.node, peer=True), self.peer_server)
-        add_SettingsServiceServicer_to_server(SettingsService(self.node.settings, self.node.subscribed, self.node.meta), self.peer_server)
+        add_SettingsServiceServicer_to_server(SettingsService(self.node.settings.promises, self.node.meta), self.peer_server)
         add_ErasureServiceServicer_to_server(ErasureService(self.node.erasure_steps, self.node.erasure_feed, self.node.meta),
                                              self.peer_server)
         add_MoveServiceServicer_to_server(MoveService(self.node.move_steps, self.node.meta), self.peer_server)

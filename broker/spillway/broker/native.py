@@ -11,12 +11,13 @@ _PACKAGES = {
     "broker.core.scheduler": "demands flows index limits names scheduler",
     "broker.core.shard": "chores dedup effects fans intake leases queues shard usage",
     "broker.core.shard.routed": "bodies copiers",
-    "broker.runtime.base": "calls lease_buffers lease_frames linger",
+    "broker.runtime.base": "calls lease_buffers lease_frames rounds",
     "broker.runtime.jobs": "releasing",
     "broker.runtime.leasing": "bundling granting on_demand pacing runs",
     "broker.runtime.peers": "copies",
     "broker.runtime.replica": "arrivals bundle chores fanning holding id_index inbox leases outbox_copier settling shard side_rows",
-    "broker.services.traffic": "acks fast_parse pricing record_checks route_copies rules sorting",
+    "broker.services.traffic": "acks by_shard fast_parse pricing record_checks route_copies rules",
     "cluster.raft": "group guard journal outgoing progress wire",
+    "primitives": "token_bucket",
 }
 LIBRARY = Library(Path(__file__).parent, _PACKAGES, sources=("broker", "cluster", "system", "contract", "primitives"))

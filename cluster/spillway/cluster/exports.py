@@ -12,6 +12,8 @@ from typing import NamedTuple
 
 from spillway.cluster.errors import SnapshotInvalid
 from spillway.cluster.snapshots import RESUME_SECONDS, Exporter, Position
+from spillway.primitives.bounded_map import BoundedMap
+from spillway.primitives.token_bucket import TokenBucket
 
 SNAPSHOT_BYTES_PER_SECOND = 64 << 20  # leaves room for other traffic
 RUNNING_MAX = 4  # more at a time would make each slower, and more log would have to be kept for it
@@ -21,20 +23,6 @@ TAKEN_SECONDS = 15.0  # a receiver that takes no chunk for this long is gone, or
 BURST_SECONDS = 0.05  # unused time that may be made up for, because an event loop wakes late
 
 Key = tuple[int, str]  # group, who receives it
-
-
-class Pace:
-    """Keeps all senders together within a rate. They go on in the order in which they ask."""
-
-    def __init__(self, bytes_per_second: int) -> None:
-        self._bytes_per_second = bytes_per_second
-        self._due = 0.0  # when the bytes of all who have asked are sent, at this rate
-
-    async def take(self, size: int) -> None:
-        """Waits until `size` bytes may be sent."""
-        now = asyncio.get_running_loop().time()
-        self._due = max(self._due, now - BURST_SECONDS) + size / self._bytes_per_second
-        await asyncio.sleep(max(0.0, self._due - now))
 
 
 class _Call:
@@ -50,6 +38,10 @@ class _Kept(NamedTuple):
     exporter: Exporter
     timer: asyncio.TimerHandle  # ends it
 
+    def close(self) -> None:
+        self.timer.cancel()
+        self.exporter.close()
+
 
 class Exports:
     """Runs all exports of a node."""
@@ -57,10 +49,16 @@ class Exports:
     def __init__(self, begin: Callable[[int], Exporter], bytes_per_second: int) -> None:
         """`begin(group)` returns an Exporter of the group's present state."""
         self._begin = begin
-        self.pace = Pace(bytes_per_second).take
+        self._rate = TokenBucket(bytes_per_second, bytes_per_second * BURST_SECONDS, 0.0)
         self._slots = asyncio.Semaphore(RUNNING_MAX)
         self._running: dict[Key, _Call] = {}
-        self._kept: dict[Key, _Kept] = {}
+        self._kept: BoundedMap[Key, _Kept] = BoundedMap(KEPT_MAX, evicted=lambda _, kept: kept.close())
+
+    async def pace(self, size: int) -> None:
+        """Waits until `size` bytes may be sent. All senders share the rate, and go on in the order in which they ask."""
+        now = asyncio.get_running_loop().time()
+        self._rate.charge(size, now)
+        await asyncio.sleep(self._rate.wait(now))
 
     async def send(self, group: int, peer: str, position: Position | None) -> AsyncGenerator[bytes, None]:
         """Yields the chunks of a group's state for a peer. Goes on from `position` if that snapshot is still kept, and begins a new one
@@ -137,14 +135,10 @@ class Exports:
 
     def _keep(self, key: Key, exporter: Exporter) -> None:
         """Keeps an exporter for a while, because its receiver may come back."""
-        while len(self._kept) >= KEPT_MAX:
-            self._drop(next(iter(self._kept)))
         self._kept[key] = _Kept(exporter, asyncio.get_running_loop().call_later(RESUME_SECONDS, self._drop, key))
 
     def _drop(self, key: Key) -> None:
-        exporter, timer = self._kept.pop(key)
-        timer.cancel()
-        exporter.close()
+        self._kept.pop(key).close()
 
     def close(self) -> None:
         """Closes the exporters that are kept."""

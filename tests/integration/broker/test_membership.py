@@ -13,8 +13,10 @@ import pytest
 from spillway.client import Client, InvalidArgument, NodeNotFound, NodeState, Unavailable
 
 from demo.ports import free_ports
+from tests.golden import golden
 from tests.integration.cluster_process import ClusterProcesses, NodeProcess
-from tests.integration.traffic import settled, traffic, until
+from tests.integration.traffic import settled, traffic
+from tests.waiting import until
 
 Make = Callable[..., ClusterProcesses]
 
@@ -23,7 +25,7 @@ async def ended(node: NodeProcess) -> None:
     """Waits until a removed node ends by itself."""
     async def gone() -> bool:
         return not node.running
-    await until(f"{node.node_id} ends", gone)
+    await until(gone, f"{node.node_id} ends")
     assert node.process is not None and node.process.returncode == 0 and "this node was removed" in node.text()
 
 
@@ -36,7 +38,7 @@ async def test_a_cluster_grows_and_shrinks_under_load(cluster: Make) -> None:
         async def is_settled(*node_ids: str) -> None:
             async def condition() -> bool:
                 return settled(await client.cluster.status(), *node_ids)
-            await until(f"{node_ids} have what belongs to them", condition)
+            await until(condition, f"{node_ids} have what belongs to them")
 
         processes.join("n4")
         processes.join("n5")
@@ -50,7 +52,7 @@ async def test_a_cluster_grows_and_shrinks_under_load(cluster: Make) -> None:
             found = await client.cluster.status()
             own = next(n for n in found.nodes if n.id == "n2")
             return own.state is NodeState.DRAINING and (own.replicas, own.leads) == (0, 0) and not found.moving
-        await until("n2 has nothing", drained)
+        await until(drained, "n2 has nothing")
         await client.cluster.undrain("n2")
         await is_settled("n1", "n2", "n3", "n4", "n5")
         await client.cluster.remove("n2")
@@ -58,21 +60,21 @@ async def test_a_cluster_grows_and_shrinks_under_load(cluster: Make) -> None:
         await ended(processes.nodes["n2"])
         processes.nodes["n2"].start()
         assert processes.nodes["n2"].wait() == 3
-        assert "node 'n2' was removed from cluster 'spillway'; its data can no longer be used" in processes.nodes["n2"].text()
+        golden(processes.nodes["n2"].text(), "node 'n2' was removed.*used")
         before = flow.received
         processes.nodes["n3"].kill()
 
         async def replaced() -> bool:
             found = await client.cluster.status()
             return all("n3" not in g.voters for g in found.groups if g.group) and not found.moving
-        await until("the dead one's replicas are elsewhere", replaced)
+        await until(replaced, "the dead one's replicas are elsewhere")
         await client.cluster.remove("n3")
         await is_settled("n1", "n4", "n5")
         assert flow.received > before
 
         async def told() -> bool:
             return client.topology.nodes.keys() == {"n1", "n4", "n5"}
-        await until("the client knows, too", told)
+        await until(told, "the client knows, too")
         assert (await client.cluster.status()).problems == ()
 
 
@@ -86,7 +88,7 @@ async def test_all_nodes_are_restarted_one_by_one(cluster: Make) -> None:
 
             async def back() -> bool:
                 return settled(await client.cluster.status(), "n1", "n2", "n3")
-            await until(f"{node.node_id} is back", back)
+            await until(back, f"{node.node_id} is back")
 
 
 async def test_a_cluster_of_one_grows(cluster: Make) -> None:
@@ -98,19 +100,19 @@ async def test_a_cluster_of_one_grows(cluster: Make) -> None:
 
         async def grown() -> bool:
             return settled(await client.cluster.status(), "n1", "n2", "n3", "n4")
-        await until("there are four", grown)
+        await until(grown, "there are four")
         assert all(len(g.voters) == 3 for g in (await client.cluster.status()).groups if g.group)
         await client.cluster.remove("n1")
 
         async def left() -> bool:
             return settled(await client.cluster.status(), "n2", "n3", "n4")
-        await until("the first one is gone", left)
+        await until(left, "the first one is gone")
         await ended(processes.nodes["n1"])
         for node in ("n2", "n3", "n4"):  # they know each other without n1
             processes.nodes[node].kill()
         for node in ("n2", "n3", "n4"):
             processes.nodes[node].start()
-        await until("all are back", left)
+        await until(left, "all are back")
 
 
 async def test_a_founder_that_lost_its_disk_founds_no_second_cluster(cluster: Make) -> None:
@@ -123,29 +125,29 @@ async def test_a_founder_that_lost_its_disk_founds_no_second_cluster(cluster: Ma
     async with Client(processes.addresses) as client, traffic(client) as flow:
         async def whole() -> bool:
             return settled(await client.cluster.status(), "n1", "n2", "n3")
-        await until("there are three", whole)
+        await until(whole, "there are three")
         identity = client.topology.cluster_id
         assert identity
         assert first.stop() == 0
 
         async def led() -> bool:
             return client.topology.ready and "n1" not in client.topology.leaders
-        await until("others lead", led)
+        await until(led, "others lead")
         shutil.rmtree(first.data_dir)
         first.start()
 
         async def ended() -> bool:
             return not first.running
-        await until("the rogue ends", ended)
+        await until(ended, "the rogue ends")
         assert first.process is not None and first.process.returncode == 3
-        assert f"this node belonged to cluster 'spillway' with the identity {identity}" in first.text()
-        assert "start it with --join and an empty data_dir" in first.text()
+        assert identity in golden(first.text(), "this node belonged.*", hide=identity)
+        assert f"identity {identity}" in first.text() and "--join" in first.text()
         assert (client.topology.cluster_id, client.topology.nodes.keys()) == (identity, {"n1", "n2", "n3"})
         shutil.rmtree(first.data_dir)
         first.argv += ["--join", processes.nodes["n2"].peer_address]
         first.start()
         before = flow.received
-        await until("it is back", whole)
+        await until(whole, "it is back")
         assert flow.received > before
         assert {processes.topology(node).cluster_id for node in processes.nodes.values()} == {identity}
 
@@ -158,7 +160,7 @@ async def test_a_node_that_was_away_finds_its_cluster_or_its_end(cluster: Make) 
     async with Client(processes.addresses) as client, traffic(client):
         async def whole() -> bool:
             return settled(await client.cluster.status(), "n1", "n2", "n3", "n4")
-        await until("there are four", whole)
+        await until(whole, "there are four")
         assert moved.stop() == 0
         before = moved.address, moved.peer_address
         moved.address, moved.peer_address = (f"127.0.0.1:{port}" for port in free_ports(2))
@@ -167,14 +169,14 @@ async def test_a_node_that_was_away_finds_its_cluster_or_its_end(cluster: Make) 
 
         async def found() -> bool:
             return client.topology.nodes.get("n4") == moved.address and await whole()
-        await until("n4 is back, elsewhere", found)
+        await until(found, "n4 is back, elsewhere")
 
         assert moved.stop() == 0
         await client.cluster.remove("n4")
 
         async def three() -> bool:
             return settled(await client.cluster.status(), "n1", "n2", "n3")
-        await until("n4 is none of them", three)
+        await until(three, "n4 is none of them")
         moved.start()
         await ended(moved)
         join = moved.argv.index("--join")
@@ -198,10 +200,10 @@ async def test_a_cluster_is_founded_with_more_nodes_than_voters(cluster: Make) -
                 return False
             meta = found.groups[0]
             return settled(found, *processes.nodes) and (len(meta.voters), meta.learners) == (7, ("n8",))
-        await until("all have the meta group", whole, 120)
+        await until(whole, "all have the meta group", 120)
         assert last.stop() == 0
         last.start()
-        await until("the last one is back", whole)
+        await until(whole, "the last one is back")
 
 
 async def test_replicas_are_in_different_zones(cluster: Make) -> None:
@@ -218,7 +220,7 @@ async def test_replicas_are_in_different_zones(cluster: Make) -> None:
             zones = {n.id: n.zone for n in found.nodes}
             return settled(found, "n1", "n2", "n3", "n4") and all(
                 {zones[v] for v in g.voters} == {"a", "b", "c"} for g in found.groups if g.group)
-        await until("every shard is in three zones", apart)
+        await until(apart, "every shard is in three zones")
 
 
 async def test_what_must_not_be_is_refused_with_a_remedy(cluster: Make) -> None:
@@ -229,40 +231,40 @@ async def test_what_must_not_be_is_refused_with_a_remedy(cluster: Make) -> None:
     async def ends(node: NodeProcess, says: str) -> None:
         async def ended() -> bool:
             return not node.running
-        await until(f"{node.node_id} gives up", ended)
+        await until(ended, f"{node.node_id} gives up")
         assert node.process is not None and node.process.returncode == 2
-        assert says in node.text(), node.text()
+        golden(node.text(), says)
 
     async with Client(processes.addresses) as client:
-        with pytest.raises(InvalidArgument, match="without node 'n1' there are 2 nodes, and shards have 3 replicas; let another node join"):
+        with pytest.raises(InvalidArgument, match="without node 'n1'", check=golden):
             await client.cluster.drain("n1")
-        with pytest.raises(NodeNotFound, match="there is no node 'n9'; there are n1, n2, n3"):
+        with pytest.raises(NodeNotFound, match="no node 'n9'", check=golden):
             await client.cluster.remove("n9")
 
         twin = processes.join("n2 twin")
         twin.kill()
         twin.argv[twin.argv.index("n2 twin")] = "n2"
         twin.start()
-        await ends(twin, "a node 'n2' is running already; choose another node_id")
+        await ends(twin, "a node 'n2' is running.*?node_id")
         del processes.nodes["n2 twin"]
 
         await ends(processes.join("n4", "--cluster", "other"), "this is cluster 'spillway', not 'other'")
-        await ends(processes.join("n6", "--shards", "5"), "is 5, but 4 in this cluster, and cannot change; start the node with --shards 4")
+        await ends(processes.join("n6", "--shards", "5"), "is 5, but 4 .*?--shards 4")
 
         processes.join("n5")
 
         async def four() -> bool:
             return settled(await client.cluster.status(), "n1", "n2", "n3", "n5")
-        await until("n5 is one of them", four)
+        await until(four, "n5 is one of them")
         await client.cluster.remove("n5")
 
         async def three() -> bool:
             return settled(await client.cluster.status(), "n1", "n2", "n3")
-        await until("n5 is none of them", three)
+        await until(three, "n5 is none of them")
         left = processes.nodes["n5"]
         await ended(left)
         left.start()
-        await ends(left, "has the data of a cluster, but is not a node of this one")
+        await ends(left, "has the data .*?this one")
 
 
 def test_the_status_of_a_cluster_is_for_people_and_programs(cluster: Make) -> None:
@@ -287,7 +289,7 @@ def test_the_status_of_a_cluster_is_for_people_and_programs(cluster: Make) -> No
     assert code == 3 and "no node 'n9'" in error
     processes.nodes["n3"].kill()
     code, text, _ = spillway("status")
-    assert code == 4 and "wrong: node n3 does not answer\n  do:  start it again" in text
+    assert code == 4 and golden(text, r"wrong: node n3.*\n.*?good")
     processes.join("n4")
     deadline = time.monotonic() + 60
     while "4 nodes" not in spillway("status")[1]:

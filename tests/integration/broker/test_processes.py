@@ -15,17 +15,19 @@ from spillway.v1.queue_service_pb2 import OUTCOME_ACK, Settlement
 
 from demo import signals
 from demo.ports import free_ports
+from tests.golden import golden
 from tests.integration.certificates import SecureCluster
 from tests.integration.plain_client import lease, produce, record, settle
 from tests.integration.stops import stop_times
-from tests.integration.traffic import pids, settled, traffic, until
+from tests.integration.traffic import pids, settled, traffic
+from tests.waiting import until
 
 
 async def well(client: Client, *nodes: str) -> None:
     async def so() -> bool:
         found = await client.cluster.status()
         return settled(found, *nodes) and all(process.reachable for node in found.nodes for process in node.processes)
-    await until("all processes are well", so)
+    await until(so, "all processes are well")
 
 
 async def test_a_directory_opens_with_any_number_of_processes(cluster) -> None:
@@ -78,7 +80,7 @@ async def test_a_process_that_dies_is_started_again_without_the_others(cluster) 
             async with grpc.aio.insecure_channel(probes) as channel:
                 answer = await health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest(service="readiness"))
             return answer.status == answer.SERVING
-        await until("the node is ready", ready)
+        await until(ready, "the node is ready")
         last = await pids(client)
 
     text = urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{metrics}/metrics").read().decode()
@@ -88,7 +90,7 @@ async def test_a_process_that_dies_is_started_again_without_the_others(cluster) 
     assert not any(Path(f"/proc/{pid}").exists() for pid in last.values())
     lines = [json.loads(line) for line in node.text().splitlines() if line.startswith("{")]
     assert {line.get("process") for line in lines if line["message"] == "stopped"} == {None, *"01234"}
-    assert "process n1/2 was killed by signal 9; starting it again in 0.1 s" in [line["message"] for line in lines]
+    golden("\n".join(line["message"] for line in lines), "(?m)^process n1/2 was killed.*")
 
     shutil.rmtree(node.data_dir / "process-3")
     node.start()

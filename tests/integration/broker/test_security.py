@@ -49,9 +49,11 @@ from spillway.v1.queue_service_pb2 import (
 from spillway.v1.queue_service_pb2_grpc import QueueServiceStub
 
 from demo.ports import free_ports
+from tests.golden import golden
 from tests.integration.certificates import ADMIN_TOKEN, Authority, SecureCluster, bearer
 from tests.integration.cluster_process import ClusterProcesses, NodeProcess
 from tests.integration.plain_client import record
+from tests.waiting import until
 
 LONG = 60.0  # seconds: a test that waits this long has failed
 
@@ -70,13 +72,6 @@ def started(tmp_path: Path) -> Iterator[Callable[..., SecureCluster]]:
     yield start
     for cluster in made:
         cluster.end()
-
-
-async def until(what: str, condition: Callable[[], Any]) -> None:
-    """Waits for other processes."""
-    async with asyncio.timeout(LONG):
-        while not condition():
-            await asyncio.sleep(0.02)
 
 
 def audited(node: NodeProcess, **fields: str) -> list[dict[str, Any]]:
@@ -115,19 +110,19 @@ async def test_whoever_has_no_valid_certificate_is_refused_at_the_clients_port(t
             except grpc.RpcError:
                 return False
 
-        await until("it serves", works)
+        await until(works, "it serves")
         for channel, said in ((grpc.insecure_channel(node.address, OPTIONS), "an incoming connection without TLS"),
                               (call(None), "a connection without a certificate"),
                               (call(users.issue("old", "app", expired=True)), "certificate has expired"),
                               (call(Authority(tmp_path, "strangers").issue("stranger", "app")), "unable to get local issuer certificate")):
             assert refused(channel).code() is grpc.StatusCode.UNAVAILABLE
-            await until(said, lambda said=said: said in node.text())
+            await until(lambda said=said: said in node.text(), said)
         assert "clients on" in node.text() and "certificates of tls_client_ca" in node.text()
         # The audit log names a client that is known by its certificate.
         with call(mine) as channel, pytest.raises(grpc.RpcError):
             AdminServiceStub(channel).PauseDelivery(admin.PauseDeliveryRequest(destination="d", reason="r"), timeout=10)
-        await until("it is in the audit log", lambda: audited(node, who="certificate", method="PauseDelivery", target="destination=d",
-                                                              result="NOT_FOUND"))
+        await until(lambda: audited(node, who="certificate", method="PauseDelivery", target="destination=d",
+                                                              result="NOT_FOUND"), "it is in the audit log")
     finally:
         cluster.end()
 
@@ -149,23 +144,23 @@ async def test_a_peer_that_says_it_is_another_one_is_refused(tmp_path: Path, sta
     with peer("n3") as channel:
         calls: list[tuple[Any, str]] = [
             (lambda: list(PeerServiceStub(channel).Exchange(iter([ExchangeRequest(hello=hello)]), timeout=10)),
-             "says that it is node 'n2', but its certificate names 'n3'"),
+             "says that .*? 'n2', .*? names 'n3'"),
             (lambda: list(PeerServiceStub(channel).FetchSnapshot(FetchSnapshotRequest(group=0, cluster="spillway"), timeout=10,
                                                                  metadata=(("spillway-node", "n2"),))), "its certificate names 'n3'"),
             (lambda: ShareServiceStub(channel).Share(ShareRequest(node_id="n2", number=1), timeout=10),
-             "the request says that it comes from 'n2'")]
+             "the request says .*? 'n2'")]
         for call, said in calls:
             with pytest.raises(grpc.RpcError) as caught:
                 call()
             assert caught.value.code() in (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.PERMISSION_DENIED)
-            assert said in caught.value.details()
-            await until(said, lambda said=said: said in node.text())
+            said = re.search(said, golden(caught.value.details(), said))[0]
+            await until(lambda said=said: said in node.text(), said)
     error = refused(peer("app"))
-    assert error.code() is grpc.StatusCode.PERMISSION_DENIED and "not a node of the cluster" in error.details()
+    assert error.code() is grpc.StatusCode.PERMISSION_DENIED and "not a node" in golden(error.details())
     assert refused(peer("n2", authority=Authority(tmp_path, "strangers"))).code() is grpc.StatusCode.UNAVAILABLE
-    await until("stranger", lambda: "unable to get local issuer certificate" in node.text())
+    await until(lambda: "unable to get local issuer certificate" in node.text(), "stranger")
     assert refused(grpc.insecure_channel(node.peer_address, OPTIONS)).code() is grpc.StatusCode.UNAVAILABLE
-    await until("plaintext", lambda: "an incoming connection without TLS" in node.text())
+    await until(lambda: "an incoming connection without TLS" in node.text(), "plaintext")
     # The cluster was not disturbed.
     assert all(s.leader for s in cluster.topology().shards)
 
@@ -182,14 +177,14 @@ async def test_nodes_with_and_without_tls_say_what_is_wrong(tmp_path: Path) -> N
     try:
         for node in (n1, n2):
             node.start()
-        await until("n1 tells", lambda: "n2" in n1.text() and "does not speak TLS" in n1.text())
-        await until("n2 tells", lambda: "speaks TLS, but this node does not: set peer_tls_cert" in n2.text())
+        await until(lambda: "n2" in n1.text() and "does not speak TLS" in n1.text(), "n1 tells")
+        await until(lambda: "speaks TLS, but this node does not: set peer_tls_cert" in n2.text(), "n2 tells")
         # Another node runs at the address of n2.
         n2.kill()
         cluster.peers.issue("n2-peers", "n3", "n2")
         n2.argv += cluster.security("n2")
         n2.start()
-        await until("n2 is n2", lambda: "connected to node n2" in n1.text())
+        await until(lambda: "connected to node n2" in n1.text(), "n2 is n2")
         n2.kill()
         cluster.peers.issue("n2-peers", "n4")
         n2.argv[n2.argv.index("--node-id") + 1] = "n4"
@@ -197,7 +192,7 @@ async def test_nodes_with_and_without_tls_say_what_is_wrong(tmp_path: Path) -> N
         peers = n2.argv.index("--peers")
         del n2.argv[peers:peers + 2]
         n2.start()
-        await until("n1 tells", lambda: "should be node 'n2', but its certificate names 'n4'" in n1.text())
+        await until(lambda: "should be node 'n2', but its certificate names 'n4'" in n1.text(), "n1 tells")
     finally:
         cluster.end()
 
@@ -209,7 +204,7 @@ def test_a_node_with_a_certificate_of_another_one_does_not_start(tmp_path: Path)
     node = cluster.nodes["n1"]
     node.start()
     assert node.wait() == 2
-    assert "peer_tls_cert" in node.text() and "does not name this node: it needs the DNS name 'n1'" in node.text()
+    assert "peer_tls_cert" in node.text() and golden(node.text(), "does not name.*'n1'")
 
 
 def test_a_node_beyond_loopback_without_protection_does_not_start(tmp_path: Path) -> None:
@@ -218,7 +213,7 @@ def test_a_node_beyond_loopback_without_protection_does_not_start(tmp_path: Path
     node = NodeProcess(tmp_path, "n1", f"0.0.0.0:{port}", "127.0.0.1:0", [])
     node.start()
     assert node.wait() == 2
-    assert "without TLS: set tls_cert and tls_key, listen on loopback, or set allow_insecure" in node.text()
+    golden(node.text(), "without TLS: .*allow_insecure")
 
 
 async def test_what_a_token_does_not_allow_is_refused_by_name(started: Any) -> None:
@@ -238,10 +233,10 @@ async def test_what_a_token_does_not_allow_is_refused_by_name(started: Any) -> N
     async with Client(cluster.addresses, **cluster.trust, token=mine) as client, client.producer() as producer:
         await producer.send("mine", b"1", tenant="acme-1")
         for destination, tenant in (("mine", "other"), ("mine", ""), ("theirs", "acme"), ("new", "acme")):
-            with pytest.raises(PermissionDenied, match=f"no produce scope for destination '{destination}', tenant '{tenant}'"):
+            with pytest.raises(PermissionDenied, match=f"produce scope .* '{destination}', tenant '{tenant}'", check=golden):
                 await producer.send(destination, b"2", tenant=tenant)
         assert [d.name async for d in client.admin.list_destinations()] == ["mine", "mine-too"]
-        with pytest.raises(PermissionDenied, match="no admin scope for destination 'theirs'"):
+        with pytest.raises(PermissionDenied, check=lambda error: golden(error, "no admin scope .* 'theirs'")):
             await client.admin.pause("theirs", reason="r")
         with pytest.raises(PermissionDenied, match="no admin scope for everything"):
             await client.admin.create_token("more", [TokenScope("admin")])
@@ -330,7 +325,7 @@ async def test_a_revoked_token_ends_what_it_had_opened_everywhere(started: Any) 
             await client.admin.revoke_token(made.token_id)
         # The admin token is valid as long as it is in its file.
         cluster.admin_token_file.write_text("another-admin-token-of-enough-characters")
-        await until("the client has read it", lambda: client._security.token() != ADMIN_TOKEN)
+        await until(lambda: client._security.token() != ADMIN_TOKEN, "the client has read it")
 
         async def works() -> bool:
             try:
@@ -338,9 +333,7 @@ async def test_a_revoked_token_ends_what_it_had_opened_everywhere(started: Any) 
             except PermissionDenied:
                 return False
 
-        async with asyncio.timeout(LONG):
-            while not await works():
-                await asyncio.sleep(0.05)
+        await until(works)
     for node in cluster.nodes.values():  # each node watches its file by itself
         def former(node: NodeProcess = node) -> bool:
             channel = grpc.secure_channel(node.address, cluster.clients.credentials(), OPTIONS)
@@ -351,7 +344,7 @@ async def test_a_revoked_token_ends_what_it_had_opened_everywhere(started: Any) 
                 return error.code() is grpc.StatusCode.UNAUTHENTICATED
             return False
 
-        await until("it refuses the former one", former)
+        await until(former, "it refuses the former one")
 
 
 async def test_a_cluster_goes_on_while_all_certificates_are_replaced_and_leaders_die(started: Any) -> None:
@@ -393,11 +386,11 @@ async def test_a_cluster_goes_on_while_all_certificates_are_replaced_and_leaders
         async with Client(cluster.addresses, **cluster.trust, token_file=str(cluster.admin_token_file)) as admins:
             _, secret = await admins.admin.create_token("app", [TokenScope("produce", "d"), TokenScope("lease", "d")])
             token_file.write_text(secret)
-            await until("the client has read it", lambda: client._security.token() == secret)
+            await until(lambda: client._security.token() == secret, "the client has read it")
             await admins.admin.revoke_token(first.token_id)
             await send(20)
-            await until("all have the new ones", lambda: all(
-                node.text().count("reloaded TLS files") >= before[n] + 2 for n, node in cluster.nodes.items()))
+            await until(lambda: all(
+                node.text().count("reloaded TLS files") >= before[n] + 2 for n, node in cluster.nodes.items()), "all have the new ones")
             await send(20)
             victim = cluster.leader(2)
             victim.kill()
@@ -405,7 +398,7 @@ async def test_a_cluster_goes_on_while_all_certificates_are_replaced_and_leaders
             victim.start()
             cluster.wait_ready()
             await send(20)
-            await until("all is consumed", lambda: len(got) >= sent)
+            await until(lambda: len(got) >= sent, "all is consumed")
             status = await admins.cluster.status()
             assert all(node.reachable for node in status.nodes)
         taking.cancel()
@@ -427,14 +420,14 @@ def test_tokens_from_the_command_line(started: Any) -> None:
     scripts can store it."""
     cluster = started()
     admins = {"SPILLWAY_TOKEN_FILE": str(cluster.admin_token_file)}
-    assert "no token: this cluster requires authentication" in spillway(cluster, "status", code=5).stderr
+    golden(spillway(cluster, "status", code=5).stderr, "no token: .*?authentication")
     made = spillway(cluster, "token", "create", "ci", "--produce", "hello*", "--lease", "hello", "--expires", "1h", **admins)
     token = made.stdout.strip()
     assert token.startswith("spw_") and "\n" not in token
     mine = {"SPILLWAY_TOKEN": token}
     spillway(cluster, "produce", "hello", stdin="first\n", **mine)
     assert spillway(cluster, "consume", "hello", "--count", "1", **mine).stdout == "first\n"
-    assert "no produce scope for destination 'other'" in spillway(cluster, "produce", "other", stdin="x\n", code=1, **mine).stderr
+    golden(spillway(cluster, "produce", "other", stdin="x\n", code=1, **mine).stderr, "no produce scope.*'other'")
     assert "no read or admin scope" in spillway(cluster, "destination", "list", code=5, **mine).stderr
     (listed,) = json.loads(spillway(cluster, "token", "list", "-o", "json", **admins).stdout)
     assert listed["name"] == "ci" and listed["expire_time"] and [s["action"] for s in listed["scopes"]] == ["lease", "produce"]
@@ -466,7 +459,7 @@ async def test_a_dispatcher_that_is_refused_is_not_ready(started: Any) -> None:
             processes.append(await asyncio.create_subprocess_exec(
                 sys.executable, "-m", "spillway.cli.main", "dispatch", "--address", cluster.nodes["n1"].address,
                 "--tls-ca", str(cluster.clients.path), "--probe-listen", f"127.0.0.1:{port}", env={**os.environ, "SPILLWAY_TOKEN": token}))
-            await until(f"it answers {wanted}", lambda port=port, wanted=wanted: ready(port) == wanted)
+            await until(lambda port=port, wanted=wanted: ready(port) == wanted, f"it answers {wanted}")
         assert ready(ports[0]) == 503  # it was started before the other one
     finally:
         for process in processes:
@@ -528,9 +521,7 @@ async def test_limits_of_connections_and_tokens(started: Any) -> None:
                 call.cancel()
             return True
 
-        async with asyncio.timeout(LONG):
-            while not await room():
-                await asyncio.sleep(0.02)
+        await until(room)
     # One second's worth of records passes at once, and one more request, which is paid for afterwards. So at least 300 of 800 records have
     # to wait.
     loop = asyncio.get_running_loop()
@@ -600,7 +591,7 @@ async def test_tokens_of_an_identity_provider(tmp_path: Path) -> None:
         cluster.start()
         async with Client(node.address, **cluster.trust, token=token(600)) as client, client.producer() as producer:
             await producer.send("d", b"1")
-            with pytest.raises(PermissionDenied, match="no produce scope for destination 'e'"):
+            with pytest.raises(PermissionDenied, match=r"produce scope .* 'e'", check=golden):
                 await producer.send("e", b"2")
         error = refused(grpc.secure_channel(node.address, cluster.clients.credentials(), OPTIONS), token(600, aud="other"))
         assert error.code() is grpc.StatusCode.UNAUTHENTICATED and "Audience" in error.details()
@@ -655,9 +646,9 @@ async def test_a_node_joins_with_certificates(started: Any) -> None:
     cluster = started()
     cluster.rotate("n2")
     node = cluster.join("n2", *cluster.security("n2"), "--auth", "tokens", "--admin-token-file", str(cluster.admin_token_file))
-    await until("it joins", lambda: "connected to node n2" in cluster.nodes["n1"].text())
+    await until(lambda: "connected to node n2" in cluster.nodes["n1"].text(), "it joins")
     cluster.wait_ready()
-    await until("it knows all nodes", lambda: {n.id for n in cluster.topology(node).nodes} == {"n1", "n2"})
+    await until(lambda: {n.id for n in cluster.topology(node).nodes} == {"n1", "n2"}, "it knows all nodes")
 
 
 def test_a_cluster_without_any_of_it_works_as_before(tmp_path: Path) -> None:
@@ -665,7 +656,7 @@ def test_a_cluster_without_any_of_it_works_as_before(tmp_path: Path) -> None:
     cluster = ClusterProcesses(tmp_path, 1)
     try:
         cluster.start()
-        assert "no TLS, no tokens; reachable from this machine only" in cluster.nodes["n1"].text()
+        golden(cluster.nodes["n1"].text(), "no TLS, no tokens.*only")
     finally:
         cluster.end()
 

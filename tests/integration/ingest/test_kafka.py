@@ -26,8 +26,10 @@ from spillway.ingest.kafka_settings import KafkaSettings
 from spillway.ingest.records import Place, Rules
 from spillway.ingest.sender import Sender
 
+from tests.golden import golden
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.ingest.mock_kafka import MockKafka, mock_kafka
+from tests.waiting import until
 
 pytestmark = pytest.mark.xdist_group("ingest")
 SECONDS_MAX = 120.0
@@ -85,10 +87,10 @@ class Program:
 
     async def until(self, done: Callable[[], Awaitable[Any]]) -> None:
         """Waits for a condition while the program runs."""
-        deadline = time.monotonic() + SECONDS_MAX
-        while not await done():
-            assert self.process is not None and self.process.poll() is None and time.monotonic() < deadline, self.log.read_text()
-            await asyncio.sleep(0.1)  # polls another process; no outcome depends on how long it takes
+        def look():
+            assert self.process is not None and self.process.poll() is None, self.log.read_text()
+            return done()
+        await until(look, self.log.read_text, SECONDS_MAX)
 
     def page(self, what: str) -> str:
         """Returns the page of the probes or the metrics."""
@@ -250,7 +252,7 @@ async def test_a_batch_that_was_cut_off_is_stored_once_or_named(client: Client, 
     await program.until(all_repeated)
     await program.stop()
     assert await has(client, "once", enqueued_total=10)()
-    assert re.findall(r"offsets .* may be stored twice", program.log.read_text()) == ["offsets 1 to 4 of t/1 may be stored twice"]
+    assert re.findall(r"offsets (.*) may be stored twice", program.log.read_text()) == ["1 to 4 of t/1"]
 
 
 def test_a_batch_is_handed_out_only_after_kafka_has_noted_it(kafka: MockKafka, program: Program) -> None:
@@ -281,7 +283,7 @@ def test_it_is_ready_only_with_all_its_topics(kafka, program):
     try:
         while not reader.read().records:
             pass
-        assert reader.problem == "cannot read late: Broker: Unknown topic or partition"
+        assert "cannot read late" in golden(reader.problem)
         kafka.producer.produce("late", b"x", partition=0)
         kafka.producer.flush()
         while reader.problem:
@@ -342,11 +344,11 @@ def test_a_record_is_gone_with_its_topic_or_partition(kafka: MockKafka) -> None:
 
 async def test_destinations_are_checked_first(client: Client) -> None:
     """A missing target and an overflow that could lose records are refused. A route has the longest dedup window of its targets."""
-    with pytest.raises(DestinationNotFound, match="--to: there is no destination or route 'typo'"):
+    with pytest.raises(DestinationNotFound, match=r"--to: .* 'typo'", check=golden):
         await prepare(client.admin, "typo", "kafka.g.typo")
     await client.admin.create_destination(Destination("lossy", DeliveryPolicy(ordered=False, ttl=60, dedup_window=7200,
                                                                               tenant_retention=Retention(bytes_max=1000))))
-    with pytest.raises(InvalidArgument, match="remove ordered = false, ttl, tenant_retention from it"):
+    with pytest.raises(InvalidArgument, match="remove ordered = false, ttl, tenant_retention", check=golden):
         await prepare(client.admin, "lossy", "lossy")
     await client.admin.create_destination("plain")
     await client.admin.create_route(Route("inner", (RouteTarget("lossy"),)))

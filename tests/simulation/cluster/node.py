@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -19,7 +18,7 @@ from spillway.broker.core.admission import accounts, controller
 from spillway.broker.core.features import LEVEL_MIN, PROCESSES
 from spillway.broker.core.shard import counts, erasure_changes
 from spillway.broker.core.shard import queues as queues_module
-from spillway.broker.runtime.base import disk, linger
+from spillway.broker.runtime.base import disk, rounds
 from spillway.broker.runtime.jobs import id_indexes, releasing, upkeep
 from spillway.broker.runtime.jobs.erasure import feed
 from spillway.broker.runtime.leasing import pacing
@@ -35,7 +34,7 @@ from spillway.broker.services.peer.moves import MoveService
 from spillway.broker.services.peer.process import ProcessService
 from spillway.broker.services.peer.reports import ShareService
 from spillway.broker.services.peer.tenant_settings import SettingsService
-from spillway.broker.services.traffic import produce, subscriptions, trial, workers
+from spillway.broker.services.traffic import consumers, produce, test_event, workers
 from spillway.broker.serving import admin_service, cluster_service, incident_service, member_service, queue_service, simple_service
 from spillway.cluster import regroup, snapshots, state_store
 from spillway.cluster.errors import StorageFailed, StoreRefused
@@ -357,7 +356,7 @@ class SimNode:
         peers.add_generic_rpc_handlers((forwarded.handler(), forwarded.forward_handler()))
         admin_service(node, peer=True).add_to(peers)
         add_ClusterServiceServicer_to_server(cluster_service(node, peer=True), peers)
-        add_SettingsServiceServicer_to_server(SettingsService(node.settings, node.subscribed, node.meta), peers)
+        add_SettingsServiceServicer_to_server(SettingsService(node.settings.promises, node.meta), peers)
         add_MoveServiceServicer_to_server(MoveService(node.move_steps, node.meta), peers)
         add_ErasureServiceServicer_to_server(ErasureService(node.erasure_steps, node.erasure_feed, node.meta), peers)
         add_ShareServiceServicer_to_server(ShareService(node.reports), peers)
@@ -572,7 +571,7 @@ def system(world: World) -> Iterator[None]:
         stack.enter_context(patch.object(state_store, "_options", lambda size: None))
         stack.enter_context(patch.object(disk, "shutil", Shutil))
         stack.enter_context(patch.object(upkeep, "malloc_trim", None))
-        for module in subscriptions, trial:
+        for module in consumers, test_event:
             stack.enter_context(patch.object(module, "secrets", Secrets(world.rnd)))
         for module in (links, lease_proxy):
             stack.enter_context(patch.object(module, "grpc", world.rpc.module()))
@@ -598,12 +597,13 @@ def underneath(world: World) -> Iterator[None]:
         if not options.shared_names:  # so many faults can make a name look shared, and its leases would then last beyond the run
             stack.enter_context(patch.object(workers, "CLASHES_MIN", 1 << 30))
         # Compiling a filter counts as work once in a process, so an earlier seed would change this one's times.
-        stack.enter_context(patch.multiple(filters.compile_filter.__self__, _filters=OrderedDict(), _room=filters.COMPILED_BYTES_MAX))
+        empty = filters.FilterCache(filters.COMPILED_BYTES_MAX)._filters
+        stack.enter_context(patch.object(filters.compile_filter.__self__, "_filters", empty))
         stack.enter_context(patch.object(host_module, "INLINE_SYNC_BYTES", 0))
         stack.enter_context(patch.object(upkeep, "TICK_SECONDS", 0.04))
         stack.enter_context(patch.object(upkeep, "CHECKPOINT_SECONDS", options.checkpoint_seconds))
         stack.enter_context(patch.object(pacing, "TURN_BYTES", options.turn_bytes))
-        stack.enter_context(patch.object(linger, "FULL_RATE", 1.0))
+        stack.enter_context(patch.object(rounds, "FULL_RATE", 1.0))
         stack.enter_context(patch.object(produce, "BATCH_BYTES_MAX", options.piece_bytes))
         stack.enter_context(patch.object(counts, "HOUR_MS", 500))  # so that hours and days pass
         stack.enter_context(patch.object(queues_module, "CACHE_BYTES_MAX", options.cache_bytes))

@@ -9,9 +9,11 @@ from typing import Any
 
 import pytest
 from spillway.cluster import exports
-from spillway.cluster.exports import KEPT_MAX, RUNNING_MAX, Exports, Pace
+from spillway.cluster.exports import KEPT_MAX, RUNNING_MAX, Exports
 from spillway.cluster.snapshots import Exporter, Installer
 from spillway.cluster.state_store import StateStore
+
+from tests.waiting import until
 
 FAST = 1 << 40
 ROWS = [(b"%03d" % n, bytes(100_000)) for n in range(20)]
@@ -93,15 +95,15 @@ async def test_all_exports_keep_to_one_rate(store: StateStore, monkeypatch: pyte
     assert time.now - 100.0 == pytest.approx(sent / rate - exports.BURST_SECONDS)
 
 
-async def test_a_pause_earns_next_to_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_pause_earns_next_to_nothing(store: StateStore, monkeypatch: pytest.MonkeyPatch) -> None:
     """After an hour without snapshots, the first one does not flood the network."""
     time = Time(monkeypatch)
-    pace = Pace(1_000)
-    await pace.take(1_000)
+    pace = Exports(store.exporter, 1_000).pace
+    await pace(1_000)
     time.now += 3600
     since = time.now
     for _ in range(10):
-        await pace.take(1_000)
+        await pace(1_000)
     assert time.now - since == pytest.approx(10 - exports.BURST_SECONDS)
 
 
@@ -174,9 +176,7 @@ async def test_few_run_at_once(made: Made, monkeypatch: pytest.MonkeyPatch) -> N
         raise AssertionError("nothing")
 
     waiting = [asyncio.ensure_future(first_chunk(peer)) for peer in ("n2", "n3", "n4")]
-    async with asyncio.timeout(60):
-        while signs < 10:
-            await asyncio.sleep(0.001)
+    await until(lambda: signs >= 10)
     assert len(made.all) == RUNNING_MAX and not any(task.done() for task in waiting)
     waiting[0].cancel()
     made.store.group(6).commit(11, 2, [], [], [])
@@ -204,9 +204,7 @@ async def test_broken_ones_are_kept_within_bounds(made: Made, monkeypatch: pytes
     for group in range(1, KEPT_MAX + 3):
         await broken(group)
     assert [e.ended for e in made.all] == [True, True] + [False] * KEPT_MAX
-    async with asyncio.timeout(60):
-        while not all(e.ended for e in made.all):
-            await asyncio.sleep(0.001)
+    await until(lambda: all(e.ended for e in made.all))
     await broken(1)
     sending.close()
     assert made.all[-1].ended
@@ -220,9 +218,7 @@ async def test_a_receiver_that_takes_nothing_has_no_place(made: Made, monkeypatc
     installer = Installer(target, 1)
     call = sending.send(1, "n2", None)
     installer.feed(await anext(call))
-    async with asyncio.timeout(60):
-        while repr(sending) != "<exports: 0 running, 1 kept>":
-            await asyncio.sleep(0.001)
+    await until(lambda: repr(sending) == "<exports: 0 running, 1 kept>")
     monkeypatch.undo()
     await rest(sending.send(1, "n2", installer.rewind()), installer)
     assert installer.finish() == (10, 2) and len(made.all) == 1

@@ -5,13 +5,11 @@ random bits: a slow one only helps against guessing secrets that people have mad
 """
 from __future__ import annotations
 
-import asyncio
 import base64
 import hashlib
 import hmac
 import logging
 import secrets
-from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from pathlib import Path
@@ -22,6 +20,8 @@ from spillway.broker.core.directory import Directory
 from spillway.broker.errors import ConfigError, Unauthenticated
 from spillway.contract.files.changes import stamp_of
 from spillway.contract.files.text import text_of
+from spillway.primitives.bounded_map import BoundedMap
+from spillway.primitives.waiting import wait_until
 
 log = logging.getLogger(__name__)
 
@@ -174,7 +174,7 @@ class Authenticator:
         self._declared = declared
         self._behind = behind
         self._waiting = 0
-        self._known: OrderedDict[str, tuple[Token, Grants]] = OrderedDict()  # by token id; grants remember their decisions
+        self._known: BoundedMap[str, tuple[Token, Grants]] = BoundedMap(KNOWN_MAX)  # by token id; grants remember their decisions
 
     async def identify(self, context: Any) -> Principal:
         """Returns who makes a call, by its metadata and connection. Raises Unauthenticated."""
@@ -231,10 +231,7 @@ class Authenticator:
         if row is None and self._behind() and self._waiting < WAITING_MAX:  # another node may have made it a moment ago
             self._waiting += 1
             try:
-                for _ in range(int(NEWS_SECONDS / POLL_SECONDS)):
-                    await asyncio.sleep(POLL_SECONDS)
-                    if (row := self._row(token_id)) is not None:
-                        break
+                row = await wait_until(lambda: self._row(token_id), NEWS_SECONDS, POLL_SECONDS)
             finally:
                 self._waiting -= 1
         if not hmac.compare_digest(digest_of(secret), row.digest if row else _NOBODY) or row is None:
@@ -246,8 +243,6 @@ class Authenticator:
                              link=row)
         known = self._known.get(token_id)
         if known is None or known[0] is not row:
-            if len(self._known) >= KNOWN_MAX:
-                self._known.popitem(last=False)
             known = self._known[token_id] = row, Grants(row.scopes)
         return Principal(f"token {token_id} ({row.name})" if row.name else f"token {token_id}", known[1], token_id, row.digest,
                          row.expires_ms / 1000, Limits(row.streams_max, row.messages_per_second, row.bytes_in_flight_max))

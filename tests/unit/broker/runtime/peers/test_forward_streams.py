@@ -30,8 +30,10 @@ from spillway.v1.queue_service_pb2 import Credit, LeaseRequest, ProduceRequest, 
 from spillway.v1.queue_service_pb2_grpc import QueueServiceServicer, add_QueueServiceServicer_to_server
 
 from demo.ports import free_ports
+from tests.golden import golden
 from tests.unit.broker.demand_stream import turns
 from tests.unit.broker.node_world import World
+from tests.waiting import until
 
 
 async def test_what_is_sent_over_a_closed_link_fails() -> None:
@@ -284,7 +286,9 @@ async def test_who_waits_for_an_answer_of_a_node_that_moves_gets_it(leaders: tup
     asking = asyncio.ensure_future(node.links.to("n2").cluster.GetNodeStatus(GetNodeStatusRequest(), timeout=30))
     await asyncio.wait_for(here.asked.wait(), 30)
     node.members.know(n2=there.address)
-    await asyncio.sleep(0.1)
+    there.answer.set()
+    await node.links.to("n2").cluster.GetNodeStatus(GetNodeStatusRequest(), timeout=30)
+    assert there.asked.is_set()
     here.answer.set()
     assert (await asking).node == "n2"
     await node.links.close()
@@ -359,16 +363,12 @@ async def test_a_node_that_hangs_keeps_no_credit_from_others(monkeypatch: pytest
                        LeaseBuffer(consumer), give_local)
     proxy.start()
     for _ in range(20):  # the client takes all that this node has, and gives new credit for it
-        async with asyncio.timeout(10):
-            while given[0] < 2:
-                await asyncio.sleep(0.001)
+        await until(lambda: given[0] >= 2)
         taken, given[0] = given[0], 0
         assert proxy._admit("n1", taken, taken)
         proxy.credit(taken, taken)
     full.room.set()
-    async with asyncio.timeout(10):
-        while len(full.written) < 2:
-            await asyncio.sleep(0.001)
+    await until(lambda: len(full.written) >= 2)
     assert full.written[0].HasField("subscribe") and 0 < sum(w.credit.messages for w in full.written[1:]) <= 8
     proxy.stop()
     await node.links.close()
@@ -391,7 +391,7 @@ async def test_nobody_waits_for_a_node_that_hangs_and_leads_no_more(leaders: tup
     if producer:
         assert sent.call.results == [7, 7] and not sent.call.errors
     else:
-        assert "node n2: it does not respond, and node n3 leads shard 1 now; the outcome is unknown" in sent.call.errors[0][3]
+        assert "n3 leads shard 1" in golden(sent.call.errors[0][3])
     await node.links.close()
 
 
@@ -425,7 +425,7 @@ async def test_what_was_not_sent_to_a_node_that_hangs_goes_on(leaders: tuple[Lea
     node.leader[2] = "n3"
     await asyncio.wait_for(asyncio.gather(*(sent.call.done for sent in (first, second, third))), 30)
     for lost in (first, second):
-        assert "node n2: it does not respond, and node n3 leads shard 2 now; the outcome is unknown" in lost.call.errors[0][3]
+        assert "n3 leads shard 2" in golden(lost.call.errors[0][3])
     assert third.call.results == [7, 7] and not third.call.errors
     await node.links.close()
 
@@ -444,7 +444,7 @@ async def test_nobody_waits_for_a_node_that_raft_does_not_hear_of(leaders: tuple
     assert not sent.call.errors
     node.touch = False
     await asyncio.wait_for(sent.call.done, 30)
-    assert "node n2: it does not respond; the outcome is unknown" in sent.call.errors[0][3]
+    assert "the outcome is unknown" in golden(sent.call.errors[0][3])
     await node.links.close()
 
 

@@ -19,6 +19,7 @@ from spillway.cluster.machine import Role
 from spillway.v1.message_pb2 import ERROR_CODE_OVER_BUDGET, ERROR_CODE_UNAVAILABLE, Message
 from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, ProduceRecord
 
+from tests.golden import golden
 from tests.unit.broker.node_world import Problem, World, payloads
 
 
@@ -130,7 +131,7 @@ async def test_a_producers_retry_makes_no_second_copy(world: World) -> None:
 
 
 @pytest.mark.parametrize("lost", range(12))
-async def test_a_change_of_leader_makes_no_second_copy_and_loses_none(world: World, lost: int) -> None:
+async def test_a_change_of_leader_makes_no_second_copy_and_loses_none(world: World, lost: int, time) -> None:
     """Wherever the copier was when its node lost the shard and led it again, every target gets every copy once and in order."""
     world.route("s", "a", "b", "c")
     calls = [world.ingest(ProduceRecord(destination="s", tenant="t", key="k", producer_sequence=i + 1,
@@ -144,7 +145,7 @@ async def test_a_change_of_leader_makes_no_second_copy_and_loses_none(world: Wor
     world.host.term[shard] = 3
     for _ in range(100):
         world.host.turn()
-        await asyncio.sleep(0.001)
+        await time.run(0.005)
     # Requests that were certainly not stored, or that may be repeated, were passed on. The other calls ask again, as clients do.
     again = [world.ingest(ProduceRecord(destination="s", tenant="t", key="k", producer_sequence=i + 1,
                                         message=Message(payload=b"%d" % i)), producer_id="p") for i in range(30)]
@@ -208,7 +209,7 @@ async def test_a_target_over_budget_refuses_or_is_left_out_by_its_rule(world: Wo
     with pytest.raises(Problem) as refused:
         await world.put("strict", bytes(100))
     assert refused.value.code == ERROR_CODE_OVER_BUDGET
-    assert "'full' is over its retention budget" in refused.value.description
+    assert "'full' is over" in golden(refused.value.description)
     await world.put("lax", bytes(100))
     await settle_down(world)
     assert (world.totals("a").enqueued, world.totals("full").enqueued, world.totals("full").overflowed) == (1, 1, 1)

@@ -27,6 +27,7 @@ from spillway.v1.counts_pb2 import ListDeliveryCountsRequest
 from spillway.v1.message_pb2 import Message
 from spillway.v1.queue_service_pb2 import LANE_BULK, OUTCOME_REJECT, OUTCOME_RETRY, OUTCOME_THROTTLED, ProduceRecord
 
+from tests.golden import golden
 from tests.unit.broker.node_world import Context, Problem, Refused, payloads
 from tests.unit.broker.several_nodes import finish
 
@@ -505,7 +506,7 @@ async def test_a_deleted_destination_leaves_nothing_to_the_next(world, saved):
     if saved:
         stored(world)
     delete = admin.DeleteDestinationRequest(name="d")
-    with pytest.raises(Refused, match="is a target of the route"):
+    with pytest.raises(Refused, match="is a target", check=golden):
         await world.admin("DeleteDestination", delete)
     assert await attempts(world) == ["k"]
 
@@ -632,7 +633,7 @@ async def test_a_deletion_waits_for_the_caches_of_all_shards_at_once(world, monk
         waiting.remove(shard.number)
 
     monkeypatch.setattr(steps, "_forget", changed)
-    monkeypatch.setattr(world.node.subscribed, "outlast", outlast)
+    monkeypatch.setattr(world.node.settings.promises, "outlast", outlast)
     world.know("gone")
     await world.admin("DeleteDestination", admin.DeleteDestinationRequest(name="gone"))
     assert max(most) == len(world.node.shards) > 1

@@ -10,12 +10,13 @@ import pytest
 from google.protobuf.duration_pb2 import Duration
 from spillway.broker.core.directory import directory
 from spillway.broker.core.policy import Policy
+from spillway.broker.runtime.peers import all_leaders
 from spillway.broker.services.admin import gates
-from spillway.broker.services.rpc import shard_leaders
 from spillway.broker.serving import admin_service
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, OUTCOME_THROTTLED
 
+from tests.golden import golden
 from tests.unit.broker.node_world import Context, Refused, World, payloads
 from tests.unit.broker.several_nodes import Peer, PeersContext, finish, service
 
@@ -117,6 +118,31 @@ async def test_a_parking_ends_by_itself_or_by_hand(world: World) -> None:
     assert payloads(await world.take(consumer)) == [b"2"]
 
 
+@pytest.mark.parametrize(("outcome", "elsewhere"), [(OUTCOME_THROTTLED, "d"), (OUTCOME_DOWN, "other")])
+async def test_a_failure_parks_its_subject_alone_until_a_probe_succeeds(world, outcome, elsewhere):
+    """THROTTLED parks a tenant, and DOWN a destination. Neither counts an attempt. After the delay one message goes out first."""
+    consumer = world.consumer(100, 1 << 20, "d", "other")
+    await world.put("d", b"a", key="a")
+    world.settle(*await world.take(consumer), outcome, 0, delay=Duration(seconds=4))
+    for key in "bc":
+        await world.put("d", key.encode(), key=key)
+    await world.put(elsewhere, b"calm", tenant="u")
+    calm, = await world.take(consumer)
+    assert payloads([calm]) == [b"calm"]
+    world.settle(calm)
+    world.tick(3999)
+    assert await world.take(consumer) == [] and len(await listed(world)) == 1
+
+    world.tick(1)
+    probe, = await world.take(consumer)
+    world.tick(300)
+    assert await world.take(consumer) == []
+    world.settle(probe)
+    runs = [probe, *await world.take(consumer)]
+    assert sorted(payloads(runs)) == [b"a", b"b", b"c"] and {run.messages[0].attempt for run in runs} == {1}
+    assert await listed(world) == []
+
+
 async def test_what_failures_closed_can_be_opened(world: World) -> None:
     """Unparking opens gates that failures closed, of the tenant after THROTTLED and of the destination after DOWN. Deliveries go on at
     once, without a probe."""
@@ -159,7 +185,7 @@ async def test_unparking_leaves_a_pause_and_resuming_a_parking(world: World) -> 
     *((method, fields, says) for method in ("PauseDelivery", "ResumeDelivery", "ParkDelivery", "UnparkDelivery") for fields, says in (
         ({"destination": ""}, "INVALID_ARGUMENT: destination: must not be empty"),
         ({"destination": "*"}, "INVALID_ARGUMENT: destination: has a '*'"),
-        ({"destination": "none"}, "NOT_FOUND: destination: destination 'none' does not exist"),
+        ({"destination": "none"}, "NOT_FOUND: destination: "),
         ({"destination": "d", "tenant": "a\0"}, "INVALID_ARGUMENT: tenant: has the control character"),
         ({"destination": "d", "tenant": "t" * 256}, "INVALID_ARGUMENT: tenant: has 256 bytes"))),
     *((method, {"destination": "d", "reason": reason}, says) for method in ("PauseDelivery", "ParkDelivery") for reason, says in (
@@ -167,7 +193,7 @@ async def test_unparking_leaves_a_pause_and_resuming_a_parking(world: World) -> 
         ("ü" * 513, "INVALID_ARGUMENT: reason: has 1026 bytes; at most 1024"),
         ("a\nb", "INVALID_ARGUMENT: reason: has the control character '\\n'"),
         ("\x1b[2J", "INVALID_ARGUMENT: reason: has the control character '\\x1b'"))),
-    ("ParkDelivery", {"destination": "d", "duration": None}, "INVALID_ARGUMENT: duration: is 0 s; it must be 0.001 s to 604800 s"),
+    ("ParkDelivery", {"destination": "d", "duration": None}, "INVALID_ARGUMENT: duration: is 0 s"),
     ("ParkDelivery", {"destination": "d", "duration": Duration()}, "INVALID_ARGUMENT: duration: is 0 s"),
     ("ParkDelivery", {"destination": "d", "duration": Duration(seconds=-1)}, "INVALID_ARGUMENT: duration: must not be negative"),
     ("ParkDelivery", {"destination": "d", "duration": Duration(seconds=604_800, nanos=1)}, "INVALID_ARGUMENT: duration: is 604800.001 s"),
@@ -186,7 +212,7 @@ async def test_a_refusal_names_the_field_and_changes_nothing(world: World, metho
         fields = {"duration": Duration(seconds=1), **fields}
     with pytest.raises(Refused) as refused:
         await world.admin(method, getattr(pb, method + "Request")(**fields))
-    assert str(refused.value).startswith(says)
+    assert golden(refused.value).startswith(says)
     assert world.node.meta.directory.holds == before
 
 
@@ -229,7 +255,7 @@ async def test_parkings_that_are_over_make_room(world: World, monkeypatch: pytes
     for tenant in ("a", "b"):
         await world.admin("ParkDelivery", pb.ParkDeliveryRequest(destination="d", tenant=tenant, duration=Duration(seconds=1)))
     await world.admin("PauseDelivery", pb.PauseDeliveryRequest(destination="d", tenant="c"))
-    with pytest.raises(Refused, match=r"INVALID_ARGUMENT: tenant: .* the limit for a cluster"):
+    with pytest.raises(Refused, match=r"INVALID_ARGUMENT: tenant: .* limit", check=golden):
         await world.admin("PauseDelivery", pb.PauseDeliveryRequest(destination="d", tenant="d"))
     world.now += 1001
     await world.admin("PauseDelivery", pb.PauseDeliveryRequest(destination="d", tenant="d"))
@@ -252,7 +278,7 @@ async def test_changes_go_to_the_meta_groups_leader(world: World) -> None:
     assert [call[:2] for call in n2.calls] == requests and not world.node.meta.directory.holds
     peer = admin_service(world.node, peer=True)
     for method, request in requests:
-        with pytest.raises(Refused, match="does not lead the meta group"):
+        with pytest.raises(Refused, match="does not lead", check=golden):
             await finish(world, getattr(peer, method)(request, PeersContext()))
 
 
@@ -291,7 +317,7 @@ async def test_a_peer_opens_its_gates_or_ends_the_parking(world: World) -> None:
 
 async def test_a_shard_without_a_leader_keeps_no_other_gate_closed(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """If a shard has no leader, unparking still opens all gates that can be reached. The error says which shards are left."""
-    monkeypatch.setattr(shard_leaders, "RETRY_SECONDS_MAX", 0.0)
+    monkeypatch.setattr(all_leaders, "RETRY_SECONDS_MAX", 0.0)
     n2 = Peer()
     asked = service(world, {1: None, 2: "n2"}, {"n2": n2})
     world.node.gates.failed[b"d"] = (world.now + 5000, 1)
