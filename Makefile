@@ -137,16 +137,16 @@ policies: dev  ## write docs/reference/policies.md, the client's classes and Ter
 screenshots: dev  ## run commands on a new cluster, and write what they print into docs/reference/cli.md
 	@$(PY) scripts/screenshots.py
 
-bench: venv  ## run all benchmarks (ARGS="a b --quick" to choose, ARGS=peers to compare with other systems)
+bench: venv  ## run all benchmarks (ARGS="failover --quick" to choose, ARGS=peers to compare with other systems)
 ifneq ($(filter peers,$(ARGS)),)
 	@$(PY) -m pip --disable-pip-version-check install --quiet --no-deps --require-hashes --only-binary :all: -r requirements/peers.txt
 endif
 	@$(PY) scripts/native.py --if-possible
 	@$(PY) -m bench $(ARGS)
 
-plots: venv  ## measure again and draw the plots of docs/reference/performance.md, on a quiet machine (ARGS="--dir DIR" for the nodes' data)
+plots: venv  ## measure again and draw the plot of docs/reference/performance.md, on a quiet machine (ARGS="--dir DIR" for the nodes' data)
 	@$(PY) scripts/native.py --if-possible
-	@$(PY) -m bench c e g --out build/plots/results.json $(ARGS)
+	@$(PY) -m bench failover --out build/plots/results.json $(ARGS)
 	@$(PY) -m bench.plots build/plots/results.json docs/plots
 
 clean:  ## remove the environment and caches, but no data of nodes

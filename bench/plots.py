@@ -1,4 +1,4 @@
-"""Draws the results of workloads c, e and g as SVG: `python -m bench.plots RESULTS.json docs/plots`.
+"""Draws the result of the workload failover as SVG: `python -m bench.plots RESULTS.json docs/plots`.
 
 Lines on a grid need no plotting library. Each file has its own background, and colours for light and dark pages, so it is readable on any
 page. The same results always give the same bytes: a test draws `results.json` again and compares it with the committed plots.
@@ -33,11 +33,10 @@ class Line(NamedTuple):
 
 
 class Panel(NamedTuple):
-    """One grid with its lines. `label` says what the vertical axis shows, which is logarithmic if `log`."""
+    """One grid with its lines. `label` says what the vertical axis shows."""
 
     label: str
     lines: Sequence[Line]
-    log: bool = False
 
 
 class Event(NamedTuple):
@@ -66,18 +65,12 @@ def chart(title: str, subtitle: str, panels: Sequence[Panel], events: Sequence[E
 
 def _panel(panel: Panel, top: int, last: float, events: Sequence[Event]) -> Iterator[str]:
     values = [y for line in panel.lines for _, y in line.points if y is not None]
-    if panel.log:
-        low, high = 10 ** math.floor(math.log10(max(min(values), 1e-9))), 10 ** math.ceil(math.log10(max(values)))
-        marks = [10 ** e for e in range(round(math.log10(low)), round(math.log10(high)) + 1)]
-    else:
-        marks = _steps(0, max(values), 5)
-        if marks[-1] < max(values):
-            marks.append(marks[-1] + marks[1] - marks[0])
-        low, high = 0, marks[-1]
+    marks = _steps(0, max(values), 5)
+    if marks[-1] < max(values):
+        marks.append(marks[-1] + marks[1] - marks[0])
 
     def place(value: float) -> float:
-        share = math.log10(value / low) / math.log10(high / low) if panel.log else value / high
-        return top + PANEL_HEIGHT - share * PANEL_HEIGHT
+        return top + PANEL_HEIGHT - value / marks[-1] * PANEL_HEIGHT
 
     yield f'<text class="text" x="{LEFT}" y="{top - 4}">{escape(panel.label)}</text>'
     for mark in marks:
@@ -128,32 +121,9 @@ def machine(results: dict[str, Any]) -> str:
             f"load average before the run {m['load_average_before']}")
 
 
-def neighbour(results: dict[str, Any]) -> str:
-    """Draws workload c."""
-    c = results["c"]
-    series = c["series"]
-    return chart("A tenant dumps 50,000 messages beside 100 quiet ones", machine(results), [
-        Panel("quiet tenants: ms from send until the handler starts", [
-            Line("median", [(one["at"], one["p50_ms"]) for one in series]),
-            Line("p99", [(one["at"], one["p99_ms"]) for one in series])], log=True)],
-        [Event(c["dump_at_seconds"], "the dump begins"), Event(c["dump_at_seconds"] + c["burst_stored_seconds"], "all of it is stored")])
-
-
-def isolation(results: dict[str, Any]) -> str:
-    """Draws workload g."""
-    g = results["g"]
-    series = g["series"]
-    return chart("Five of ten destinations die; these are the other five", machine(results), [
-        Panel("messages delivered a second", [Line("delivered", [(one["at"], one["count"]) for one in series])]),
-        Panel("ms from send until the request arrives", [
-            Line("median", [(one["at"], one["p50_ms"]) for one in series]),
-            Line("p99", [(one["at"], one["p99_ms"]) for one in series])])],
-        [Event(one["at"], f"{one['dead']} dead") for one in g["changes"]])
-
-
 def outage(results: dict[str, Any]) -> str:
-    """Draws workload e."""
-    e = results["e"]
+    """Draws the workload failover."""
+    e = results["failover"]
     line = e["timeline"]
     return chart("A node of three is killed at 2,000 messages a second, and comes back", machine(results), [
         Panel("messages a second, each tenth of a second", [
@@ -165,23 +135,19 @@ def outage(results: dict[str, Any]) -> str:
         [Event(e["killed_at_seconds"], "killed"), Event(e["restarted_at_seconds"], "started again")])
 
 
-PLOTS = {"neighbour": ("c", neighbour), "isolation": ("g", isolation), "outage": ("e", outage)}
-
-
 def main(argv: list[str]) -> int:
-    """Writes the plots and the results that they show, and returns the exit code."""
+    """Writes the plot and the result that it shows, and returns the exit code."""
     if len(argv) != 2:
-        print("usage: python -m bench.plots RESULTS.json FOLDER   (of a run of `make bench ARGS=\"c e g\"`)", file=sys.stderr)
+        print("usage: python -m bench.plots RESULTS.json FOLDER   (of a run of `make bench ARGS=failover`)", file=sys.stderr)
         return 2
     results, folder = json.loads(Path(argv[0]).read_text()), Path(argv[1])
-    if missing := sorted({letter for letter, _ in PLOTS.values()} - results.keys()):
-        print(f"bench.plots: {argv[0]} lacks workload {', '.join(missing)}", file=sys.stderr)
+    if "failover" not in results:
+        print(f"bench.plots: {argv[0]} lacks the workload failover", file=sys.stderr)
         return 2
-    kept = {"machine": results["machine"], "quick": results["quick"]} | {letter: results[letter] for letter, _ in PLOTS.values()}
+    kept = {name: results[name] for name in ("machine", "quick", "failover")}
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "results.json").write_text(json.dumps(kept, indent=1) + "\n")
-    for name, (_, plot) in PLOTS.items():
-        (folder / f"{name}.svg").write_text(plot(kept))
+    (folder / "outage.svg").write_text(outage(kept))
     return 0
 
 

@@ -15,34 +15,20 @@ import uvloop
 from bench.harness.counters import Counters
 
 ROLES = {
-    "produce": "bench.roles.throughput", "consume": "bench.roles.throughput",
-    "echo": "bench.harness.limits", "stream": "bench.harness.limits",
-    "quiet": "bench.roles.neighbour", "burst": "bench.roles.neighbour", "handle": "bench.roles.neighbour",
-    "change": "bench.roles.customer",
-    "rounds": "bench.roles.round_trip",
-    "paced": "bench.roles.failover", "record": "bench.roles.failover",
-    "endpoint": "bench.roles.isolation", "events": "bench.roles.isolation",
-    "fill": "bench.roles.transfer", "filtered": "bench.roles.filters",
-    **dict.fromkeys(("slow_receiver", "quick_receiver", "flood", "backlog", "destination"), "bench.roles.webhooks"),
-    **dict.fromkeys(("configure", "store", "count_events"), "bench.roles.integrations"),
-    "make_calls": "bench.roles.web", "fill_company": "bench.console.company", "watch_company": "bench.console.viewers",
-    "real_job": "bench.roles.job", "slow_urls": "bench.roles.job", "come_and_go": "bench.roles.soak",
-    **dict.fromkeys(("full_speed", "hot_tenant"), "bench.roles.plain_job"),
-    "subscribed": "bench.roles.subscriptions",
-    **dict.fromkeys(("send_singly", "receive_and_settle"), "bench.roles.simple_calls"),
-    "map_alone": "bench.roles.mapping_cost", **dict.fromkeys(("mapped_backlogs", "beside_mappings"), "bench.roles.mapping"),
-    **dict.fromkeys(("beside_troubles", "at_each_load"), "bench.neighbours.roles"),
-    "along_the_path": "bench.neighbours.path_roles", "at_each_depth": "bench.neighbours.backlog_role",
-    "live_events": "bench.archive.load",
-    "traced": "bench.roles.tracing", "collector": "bench.roles.tracing",
-    **dict.fromkeys(("peer_produce", "peer_consume", "peer_rounds"), "bench.peers.load"),
-}
+    "harness.limits": "echo stream", "roles.throughput": "produce consume", "roles.round_trip": "rounds", "roles.failover": "paced record",
+    "roles.storing": "fill", "roles.dispatch": "configure store_events count_events flood collector", "roles.web": "make_calls",
+    "roles.real_job": "real_job slow_urls", "roles.soak": "come_and_go", "roles.plain_job": "full_speed hot_tenant",
+    "roles.subscriptions": "subscribed", "roles.simple_calls": "send_singly receive_and_settle",
+    "roles.mapping_cost": "map_alone mapped_backlogs", "neighbours.roles": "beside_troubles",
+    "neighbours.loads": "at_each_load at_each_depth", "console.company": "fill_company", "console.viewers": "watch_company",
+    "peers.load": "peer_produce peer_consume peer_rounds"}
 
 
 def main(argv: list[str]) -> None:
     """Runs the role, and writes its result."""
     role, fd, result_file, options = argv
-    run = getattr(importlib.import_module(ROLES[role]), role)
+    module, = (module for module, roles in ROLES.items() if role in roles.split())
+    run = getattr(importlib.import_module(f"bench.{module}"), role)
     result = uvloop.run(run(Counters(int(fd)), **json.loads(options)))
     Path(result_file).write_text(json.dumps(result))
     os._exit(0)  # ends at once, without waiting for what is still open

@@ -1,1 +1,1 @@
-"""Workload s: the console and the portal of a large company."""
+"""Workload console: the console and the portal of a large company."""

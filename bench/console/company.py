@@ -4,23 +4,22 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterator
-from itertools import islice
 from typing import Any, NamedTuple
 
 from spillway.client import Client, DeliveryPolicy, Destination, HttpTarget, Record, Route, RouteTarget, Subscription, Tenant
 
 from bench.harness.counters import Counters
-from bench.harness.ledger import BAD_REQUEST, Customer, Ledger, Tally
-from bench.roles.company import SOURCE
+from bench.harness.ledger import BAD_REQUEST, Customer, Tally
+from bench.roles.company import SOURCE, open_company
 from bench.roles.plain_job import CONCURRENCY, RECEIVER_SECONDS
 from bench.roles.receivers import Tool, Tools, event
+from bench.roles.storing import create, store
 
 LARGE = "warehouse"  # the tool that all customers use
 EACH = 3  # further tools of a customer
 LIVE_EVERY = 10  # one in so many customers has only tools that are not paused, but for the large one
 REFUSED_EVERY = 7  # one in so many has a dead letter in each tool
 USERS = 4  # of a customer, in the backlog
-BATCH = 2_000
 CALL_SECONDS = 120.0
 
 
@@ -58,44 +57,41 @@ def id_and_key(customer: int, number: int) -> tuple[str, str]:
     return f"evt-{customer}-{number}", f"user-{number % USERS}"
 
 
-async def receivers(scale: Scale, ledger: Ledger, port: int) -> Tools:
-    """Opens the receivers of all tools."""
-    tools = Tools([Tool(name, *RECEIVER_SECONDS) for name in scale.names()], ledger, port, hosts=0)
-    await tools.open()
-    return tools
+def receivers(scale: Scale, port: int) -> Tools:
+    """Returns the receivers of all tools."""
+    return Tools([Tool(name, *RECEIVER_SECONDS) for name in scale.names()], port)
 
 
-async def fill_company(counters: Counters, addresses: list[str], token: str, port: int, scale: list[int]) -> dict[str, Any]:
+async def fill_company(counters: Counters, port: int, scale: list[int], **told: Any) -> dict[str, Any]:
     """Sets up tools and customers, and has an event of each delivered or refused. Then pauses tools, and stores the backlog."""
-    size, ledger, start = Scale(*scale), Ledger(), time.monotonic()
-    tools = await receivers(size, ledger, port)
+    size, start = Scale(*scale), time.monotonic()
+    tools = receivers(size, port)
     for number in range(0, size.customers, REFUSED_EVERY):
-        ledger.add(number, BAD_REQUEST).failing = True
+        tools.ledger.add(number, BAD_REQUEST).failing = True
 
-    async with Client(addresses, token=token) as client:
+    async with open_company(tools, **told) as company:
+        client = company.client
+
         async def totals() -> dict[str, int]:
             stats = [one.stats async for one in client.admin.list_destination_stats()]
             return {name: sum(getattr(one, name) for one in stats) for name in ("messages", "dead_letters")}
 
         await _set_up(client, size, tools)
-        await _store(client, _records(size, list(range(size.customers)), range(1)))
+        await store(client, _records(size, list(range(size.customers)), range(1)))
         async with asyncio.timeout(CALL_SECONDS):
             while (await totals())["messages"]:
                 await asyncio.sleep(1.0)
         for name in {name for number in size.waiting() for name in size.tools_of(number)}:
             await client.admin.pause(name)
-        await _store(client, _records(size, size.waiting(), range(1, size.events_each() + 1)))
+        await store(client, _records(size, size.waiting(), range(1, size.events_each() + 1)))
         return await totals() | {"seconds": round(time.monotonic() - start)}
 
 
 async def _set_up(client: Client, size: Scale, tools: Tools) -> None:
-    await client.wait_ready(30)
     wanted = [Destination(tool.name, DeliveryPolicy(keep_delivered=None if number % 2 else 86_400),
                           HttpTarget(tools.url(tool), concurrency_max=CONCURRENCY, allow_private_addresses=True))
               for number, tool in enumerate(tools.all)]
-    for made in await client.admin.update_destinations(wanted, create=True):
-        if isinstance(made, Exception):
-            raise made
+    await create(client, wanted)
     await client.admin.create_route(Route(SOURCE, tuple(RouteTarget(name, by_subscription=True) for name in size.names())))
     await client.admin.update_tenants(SOURCE, [Tenant(name_of(number), subscriptions=dict.fromkeys(size.tools_of(number), Subscription()))
                                                for number in range(size.customers)], timeout=CALL_SECONDS)
@@ -107,12 +103,3 @@ def _records(size: Scale, customers: list[int], events: range) -> Iterator[Recor
         for customer in (Customer(one, Tally()) for one in customers):
             (message_id, key), payload = id_and_key(customer.number, number), event(customer, number % USERS, 0)
             yield from (Record(tool, payload, customer.name, key, id=message_id) for tool in size.tools_of(customer.number))
-
-
-async def _store(client: Client, records: Iterator[Record]) -> None:
-    async with client.producer() as producer:
-        async def send() -> None:
-            while batch := list(islice(records, BATCH)):
-                await producer.send_many(batch, timeout=CALL_SECONDS)
-
-        await asyncio.gather(send(), send(), send())

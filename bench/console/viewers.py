@@ -14,14 +14,12 @@ from collections import Counter, defaultdict
 from typing import Any
 
 import aiohttp
-from spillway.client import Client
 
 from bench.console.company import EACH, LIVE_EVERY, Scale, receivers
 from bench.console.pages import BLIND, CHROMIUM, STAY_SECONDS, VIEWS, Call, Recording, Subjects, Tabs
 from bench.harness.counters import Counters
-from bench.harness.ledger import Ledger
 from bench.harness.stats import summary
-from bench.roles.company import Company
+from bench.roles.company import open_company
 from bench.roles.plain_job import AFTER_SECONDS, TOOLS, USERS, Job, Load, Server, Shape
 
 VIEWERS = 10
@@ -30,16 +28,15 @@ WARM_UP_TURNS = 3  # a rested store has nothing to compact yet, which would favo
 LEAD_IN_SECONDS = STAY_SECONDS  # within which the viewers arrive
 
 
-async def watch_company(counters: Counters, addresses: list[str], token: str, web_port: int, port: int, pids: dict[str, int],
-                        scale: list[int], rounds: int, seconds: float, turns: int) -> dict[str, Any]:
+async def watch_company(counters: Counters, port: int, scale: list[int], rounds: int, seconds: float, turns: int,
+                        **told: Any) -> dict[str, Any]:
     """Times the pages beside light traffic. Then runs at full speed and at half of it, each in turns without and with viewers."""
     from playwright.async_api import async_playwright  # only developers have it
 
-    size, ledger = Scale(*scale), Ledger()
-    tools = await receivers(size, ledger, port)
-    async with Client(addresses, token=token) as client, asyncio.TaskGroup() as tasks:
-        job = _Job(Shape(size.customers), ledger, tools, Company(client, tools, web_port, tasks, token), tasks, pids)
-        quiet, subjects = job.neighbours[::LIVE_EVERY], Subjects(client, size)
+    size = Scale(*scale)
+    async with open_company(receivers(size, port), **told) as company:
+        job, tasks, web_port = _Job(Shape(size.customers), company), company.tasks, company.port
+        quiet, subjects = job.neighbours[::LIVE_EVERY], Subjects(company.client, size)
         async with async_playwright() as playwright:
             browser = await playwright.chromium.launch(executable_path=CHROMIUM,
                                                        args=["--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"])

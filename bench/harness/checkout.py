@@ -5,7 +5,7 @@ import fcntl
 import os
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -34,6 +34,11 @@ class Checkout(NamedTuple):
 
 
 TODAY = Checkout("today", sys.executable)
+
+
+def interpreted(checkouts: Iterable[Checkout]) -> list[str]:
+    """Returns a warning for each that is not compiled."""
+    return [f"NOT FOR COMPARISON: {one.name} runs INTERPRETED: {why}" for one in checkouts if (why := one.why_interpreted())]
 
 
 def named(name: str, say: Callable[[str], None]) -> Checkout:

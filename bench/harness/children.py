@@ -17,13 +17,14 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 
 from bench.harness.checkout import ROOT, TODAY, Checkout
 from bench.harness.counters import Counters
 
 END_SECONDS = 10.0
 PR_SET_PDEATHSIG = 1
+C = TypeVar("C", bound="Child")
 
 
 class Child:
@@ -53,6 +54,12 @@ class Child:
     def running(self) -> bool:
         """Returns whether the process has started and not ended."""
         return self._process is not None and self._process.poll() is None
+
+    def check(self) -> bool:
+        """Returns True. Raises RuntimeError if the process has ended."""
+        if not self.running:
+            raise RuntimeError(f"{self.name} ended:\n{self.tail()}")
+        return True
 
     def wait(self, seconds: float) -> int:
         """Waits until the process ends, and returns its exit code. Raises TimeoutError."""
@@ -100,23 +107,27 @@ class Worker(Child):
         return found
 
 
-def dispatcher(directory: Path, addresses: Sequence[str], checkout: Checkout = TODAY) -> Child:
-    """Returns an HTTP dispatcher that has not been started yet."""
-    return Child("dispatcher", [checkout.spillway, "dispatch", "--address", ",".join(addresses)], directory)
+def command(directory: Path, addresses: Sequence[str], *arguments: str, checkout: Checkout = TODAY,
+            environment: Sequence[str] = ()) -> Child:
+    """Returns a command of `spillway` that has not been started yet. `environment` has arguments of env(1)."""
+    before = ["/usr/bin/env", *environment] if environment else []
+    return Child(arguments[0], [*before, checkout.spillway, *arguments, "--address", ",".join(addresses)], directory)
 
 
 def web_server(directory: Path, addresses: Sequence[str], port: int, children: Children, checkout: Checkout = TODAY) -> Child:
     """Starts `spillway web`, and returns it once it takes calls."""
-    def listens() -> bool:
-        if not web.running:
-            raise RuntimeError(f"web ended:\n{web.tail()}")
-        with socket.socket() as probe:
-            return not probe.connect_ex(("127.0.0.1", port))
-
-    web = Child("web", [checkout.spillway, "web", "--listen", f"127.0.0.1:{port}", "--address", ",".join(addresses)], directory)
-    children.start(web)
-    poll(listens, 60, "the HTTP server", children)
+    web = children.start(command(directory, addresses, "web", "--listen", f"127.0.0.1:{port}", checkout=checkout))
+    wait_listening(web, port)
     return web
+
+
+def wait_listening(server: Child, port: int) -> None:
+    """Waits until a server accepts connections on loopback. Raises TimeoutError, or RuntimeError if it has ended."""
+    def listens() -> bool:
+        with socket.socket() as probe:
+            return server.check() and not probe.connect_ex(("127.0.0.1", port))
+
+    poll(listens, 60, f"the start of {server.name}")
 
 
 class Children:
@@ -136,10 +147,11 @@ class Children:
         """Kills this child, too, at the end. It may be started later, or again."""
         self._all.append(child)
 
-    def start(self, child: Child) -> None:
-        """Starts a child, and kills it at the end."""
+    def start(self, child: C) -> C:
+        """Starts a child and returns it. Kills it at the end."""
         self.add(child)
         child.start()
+        return child
 
     def check(self) -> None:
         """Raises RuntimeError if a worker failed."""

@@ -8,7 +8,7 @@ import struct
 CELLS = 16
 # The cells: first counts of messages, then flags that are 0 or 1. GO may also be a number.
 SENT, PRODUCED, DELIVERED, SETTLED, REFUSED = range(5)
-READY_PRODUCER, READY_CONSUMER, READY_BURST, GO, DUMPED, STOP, FINISH = range(5, 12)
+READY_PRODUCER, READY_CONSUMER, GO, STOP, FINISH = range(5, 10)
 
 
 class Counters:
@@ -27,8 +27,3 @@ class Counters:
 
     def __setitem__(self, cell: int, value: int) -> None:
         struct.pack_into("=Q", self._map, 8 * cell, value)
-
-    def close(self) -> None:
-        """Releases the memory in this process."""
-        self._map.close()
-        os.close(self.fd)

@@ -14,9 +14,9 @@ from spillway.v1 import queue_service_pb2 as pb
 from spillway.v1.message_pb2 import Message
 
 from bench.harness.children import Children, Worker, poll
-from bench.harness.counters import FINISH, PRODUCED, READY_CONSUMER, SETTLED, STOP, Counters
+from bench.harness.counters import FINISH, PRODUCED, READY_CONSUMER, STOP, Counters
 from bench.harness.stats import summary
-from bench.harness.usage import cpu_seconds
+from bench.harness.usage import meter
 from demo.ports import free_ports
 
 METHOD = "/bench.Limits/Echo"
@@ -83,7 +83,6 @@ async def stream(counters: Counters, address: str, rounds: int, payload_bytes: i
             await call.read()
             times.append(time.perf_counter() - start)
         await call.done_writing()
-    counters[SETTLED] = returned
     return {"round_trip": summary(times[50:])}
 
 
@@ -100,15 +99,13 @@ def grpc_limit(directory: Path, seconds: float, payload_bytes: int) -> dict[str,
         children.start(client)
         poll(lambda: counters[PRODUCED], 30, "the first frame", children)
         time.sleep(0.5)
-        start, first = time.monotonic(), counters[PRODUCED]
-        cpu = [cpu_seconds(child.pid) for child in (client, server)]
+        read = meter({"client": client.pid, "server": server.pid}, lambda: counters[PRODUCED])
         time.sleep(seconds)
-        elapsed, count = time.monotonic() - start, counters[PRODUCED] - first
-        cores = [(cpu_seconds(child.pid) - before) / elapsed for child, before in zip((client, server), cpu, strict=True)]
+        used = read()
         counters[STOP] = 1
         found = client.result(30)
         counters[FINISH] = 1
-    return {"messages_per_second": round(count / elapsed), "batch": BATCH, "cores": [round(c, 2) for c in cores], **found}
+    return {"messages_per_second": used.rate, "batch": BATCH, "cores": [round(cpu / used.seconds, 2) for cpu in used.cpu.values()], **found}
 
 
 def rocksdb_limit(directory: Path, seconds: float, payload_bytes: int) -> dict[str, Any]:

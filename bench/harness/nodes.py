@@ -69,7 +69,8 @@ class Nodes:
             if child.running:
                 try:
                     with self._channel(node) as channel:
-                        return ClusterServiceStub(channel).GetClusterStatus(pb.GetClusterStatusRequest(), timeout=5)
+                        return ClusterServiceStub(channel).GetClusterStatus(pb.GetClusterStatusRequest(), timeout=5,
+                                                                            metadata=self._metadata)
                 except grpc.RpcError:
                     continue
         return None
@@ -110,8 +111,7 @@ class Nodes:
 
     def _ready(self) -> bool:
         for n, child in self.children.items():
-            if not child.running:
-                raise RuntimeError(f"{n} ended:\n{child.tail()}")
+            child.check()
             topology = self.topology(n)
             if topology is None or not topology.shards or not all(s.leader for s in topology.shards):
                 return False

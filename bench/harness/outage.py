@@ -5,7 +5,7 @@ import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from bench.harness.stats import longest_gap, percentile, stretches
+from bench.harness.stats import longest_gap, percentile
 
 
 class Trace(NamedTuple):
@@ -55,7 +55,7 @@ def timeline(traces: Sequence[Trace], since: float, until: float, width: float) 
 
     That time is None if none were sent, or if one was never delivered. `at` counts from `since`.
     """
-    steps = stretches(since, until, width)
+    steps = max(math.floor((until - since) / width + 1e-9), 0)  # whole ones
 
     def place(at: float) -> int | None:
         found = math.floor((at - since) / width)

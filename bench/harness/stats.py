@@ -44,21 +44,3 @@ def longest_gap(times: Iterable[float], since: float, until: float) -> float:
     """Returns the longest time between `since` and `until` without an event."""
     inside = [since, *sorted(t for t in times if since <= t <= until), until]
     return max(b - a for a, b in pairwise(inside))
-
-
-def series(samples: Iterable[tuple[float, float]], since: float, until: float, width: float) -> list[dict[str, float | int | None]]:
-    """Returns a `summary` for each step of `width` seconds from `since` to `until`.
-
-    The samples are (time, seconds) pairs. `at` says when a step begins, counted from `since`.
-    """
-    found: list[list[float]] = [[] for _ in range(stretches(since, until, width))]
-    for at, seconds in samples:
-        place = math.floor((at - since) / width)
-        if 0 <= place < len(found):
-            found[place].append(seconds)
-    return [{"at": round(i * width, 3), **summary(one)} for i, one in enumerate(found)]
-
-
-def stretches(since: float, until: float, width: float) -> int:
-    """Returns how many whole steps of `width` seconds fit between `since` and `until`."""
-    return max(math.floor((until - since) / width + 1e-9), 0)

@@ -4,8 +4,10 @@ from __future__ import annotations
 import os
 import time
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 TICKS = os.sysconf("SC_CLK_TCK")
 
@@ -42,6 +44,37 @@ def tree_cpu_seconds(pids: Iterable[int], proc: Path = Path("/proc")) -> float:
     return sum(map(total, pids)) / TICKS
 
 
+class Used(NamedTuple):
+    """Has what was counted in some time, and the CPU time of each process."""
+
+    seconds: float
+    count: int
+    cpu: dict[str, float]
+
+    @property
+    def rate(self) -> int:
+        """Returns the count in a second."""
+        return round(self.count / self.seconds)
+
+    def us(self, *names: str) -> float:
+        """Returns the CPU time of these processes for each one counted. Raises RuntimeError if there was none."""
+        if not self.count:
+            raise RuntimeError("nothing was done in the counted time")
+        return round(sum(self.cpu[name] for name in names) / self.count * 1e6, 1)
+
+
+def meter(pids: Mapping[str, int], count: Callable[[], int] = int, cpu: Callable[[int], float] = exact_cpu_seconds) -> Callable[[], Used]:
+    """Returns a function that says what has been used since now."""
+    start, first, before = time.monotonic(), count(), {name: cpu(pid) for name, pid in pids.items()}
+    return lambda: Used(time.monotonic() - start, count() - first, {name: cpu(pid) - before[name] for name, pid in pids.items()})
+
+
+def own_and_children_cpu_seconds(pid: int) -> tuple[float, float]:
+    """Returns the CPU time so far of a process, and of its descendants."""
+    whole, own = tree_cpu_seconds([pid]), cpu_seconds(pid)
+    return own, max(0.0, whole - own)
+
+
 def children_of(pid: int) -> list[int]:
     """Returns the processes that the main thread of a process has started."""
     return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
@@ -66,6 +99,20 @@ def rss_bytes(pid: int) -> int:
 def peak_rss_bytes(pid: int) -> int:
     """Returns the most resident memory that a process has had."""
     return int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]) * 1024
+
+
+def forget_peak_rss(pid: int) -> None:
+    """Lets that peak count from now on."""
+    Path(f"/proc/{pid}/clear_refs").write_text("5")
+
+
+def tree_bytes(directory: Path) -> int:
+    """Returns the size of all files below a directory. Files may come and go meanwhile."""
+    total = 0
+    for path in directory.rglob("*"):
+        with suppress(FileNotFoundError):
+            total += path.stat().st_size
+    return total
 
 
 def pss_bytes(pid: int) -> int:

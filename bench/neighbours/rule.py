@@ -3,13 +3,25 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from typing import Any
+from math import inf
+from typing import Any, NamedTuple
 
 from bench.harness.medians import medians
 from bench.harness.stats import summary
 
 KEPT_MIN = 0.98
 P99_TIMES, P99_MORE_MS = 2.0, 250.0  # whichever allows more
+
+
+class Bars(NamedTuple):
+    """Has what a row must meet besides the rule."""
+
+    p50_ms: float = inf
+    p99_ms: float = inf
+    confirmed_p99_more_ms: float = inf  # until an event is stored, beyond that time alone
+
+
+NO_BARS = Bars()
 
 
 def felt(due: Sequence[float], copies: int, waits: Iterable[tuple[float, float, bool]], end: float) -> dict[str, Any]:
@@ -22,12 +34,15 @@ def felt(due: Sequence[float], copies: int, waits: Iterable[tuple[float, float, 
             "kept": len(arrived) / (copies * len(due)) if due else 1.0}
 
 
-def judged(alone: Sequence[dict[str, Any]], beside: Sequence[dict[str, Any]]) -> dict[str, Any]:
+def judged(alone: Sequence[dict[str, Any]], beside: Sequence[dict[str, Any]], bars: Bars = NO_BARS) -> dict[str, Any]:
     """Returns the medians of a row's runs, the worst run's `calls`, and in `missed` what is wrong with them."""
     base, row = medians(alone)["quiet"], medians(beside)
     calls = {name: max(run["calls"][name] for run in beside) for name in row["calls"]}
-    allowed = max(P99_TIMES * base["p99_ms"], base["p99_ms"] + P99_MORE_MS)
+    allowed = min(bars.p99_ms, max(P99_TIMES * base["p99_ms"], base["p99_ms"] + P99_MORE_MS))
+    stored, stored_alone = (one["confirmed"]["p99_ms"] for one in (row, medians(alone)))
     wrong = {"baseline": base["kept"] < 1, "throughput": row["quiet"]["kept"] < KEPT_MIN, "p99": row["quiet"]["p99_ms"] > allowed,
+             "p50": row["quiet"]["p50_ms"] > bars.p50_ms, "p99 until stored": stored - stored_alone > bars.confirmed_p99_more_ms,
              "did nothing": any(not any(one["per_second"] for one in run["done"].values()) for run in beside),
              "timeouts": calls["timeouts"], "no Retry-After": calls["without_retry_after"]}
-    return {**row, "alone": base, "calls": calls, "p99_allowed_ms": allowed, "missed": [what for what, so in wrong.items() if so]}
+    return {**row, "alone": base, "calls": calls, "stored_p99_more_ms": stored - stored_alone,
+            "missed": [what for what, so in wrong.items() if so]}

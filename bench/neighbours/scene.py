@@ -4,21 +4,19 @@ from __future__ import annotations
 import asyncio
 import gc
 import itertools
-import os
 import random
 import re
 import time
 from collections import Counter
-from collections.abc import Coroutine, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Coroutine, Iterable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from pathlib import Path
 from typing import Any
 
-from spillway.client import Client, DeliveryPolicy, Destination, HttpTarget
+from spillway.client import DeliveryPolicy, Destination, HttpTarget, Route, RouteTarget
 
-from bench.harness.children import Child
-from bench.harness.ledger import Ledger
 from bench.harness.usage import exact_cpu_seconds
-from bench.roles.company import ANALYTICS, Company
+from bench.roles.company import ANALYTICS, SOURCE, Company, open_company
 from bench.roles.plain_job import CONCURRENCY, RECEIVER_SECONDS, TOOLS, USERS
 from bench.roles.receivers import Tool, Tools
 from demo.http_server import response
@@ -26,24 +24,28 @@ from demo.http_server import response
 CUSTOMERS = 1_800  # quiet ones
 TIMEOUT_SECONDS = 12.0  # of a call; a 429 is due after 10 s
 RECEIVER_TIMEOUT_SECONDS = 3.0  # so that hanging requests end within a run
+SET_UP_SECONDS_MAX = 180.0
+UNMARKED = -1  # stands for the customer of requests without a mark
+UNMARKED_BYTES_PER_SECOND = 1e6  # at which each of those is taken, so that their backlog lasts
 _SENDER = re.compile(rb'"mark":"(\d+) ')
 _RETRY_AFTER = re.compile(rb"\nRetry-After: *(\d+)", re.IGNORECASE)
-_UNAVAILABLE = response(503)
+_TAKEN, _UNAVAILABLE = response(204), response(503)
 
 
 class CountingTools(Tools):
     """Also counts requests by the customer in their mark. Those of the customers in `down` get a 503."""
 
-    def __init__(self, ledger: Ledger, port: int) -> None:
-        super().__init__([Tool(f"tool{n}" if n else ANALYTICS.name, *RECEIVER_SECONDS) for n in range(TOOLS)], ledger, port, hosts=0)
+    def __init__(self, port: int) -> None:
+        super().__init__([Tool(f"tool{n}" if n else ANALYTICS.name, *RECEIVER_SECONDS) for n in range(TOOLS)], port)
         self.requests: Counter[int] = Counter()
         self.down: set[int] = set()
 
     def take(self, head: bytes, body: bytes, transport: asyncio.Transport) -> None:
         """See Tools. It is spared the search through a large body."""
-        found = _SENDER.search(body)
-        assert found is not None, "every event has a mark"
-        if (number := int(found[1])) in self.down:
+        if (found := _SENDER.search(body)) is None:
+            self.requests[UNMARKED] += 1
+            self.respond(len(body) / UNMARKED_BYTES_PER_SECOND, transport, _TAKEN)
+        elif (number := int(found[1])) in self.down:
             transport.write(_UNAVAILABLE)
         else:
             self.requests[number] += 1
@@ -53,40 +55,42 @@ class CountingTools(Tools):
 class Scene:
     """Has what the loads of one run share."""
 
-    def __init__(self, client: Client, tasks: asyncio.TaskGroup, web_port: int, port: int, pids: dict[str, list[int]]) -> None:
-        self.client = client
-        self.ledger = Ledger()
-        self.tools = CountingTools(self.ledger, port)
-        self.company = Company(client, self.tools, web_port, tasks)
-        self.pids = pids | {"load": [os.getpid()]}
-        self.archiver: Child | None = None
+    def __init__(self, company: Company, tools: CountingTools, seconds: float, addresses: list[str], folder: Path) -> None:
+        self.company, self.client, self.pids, self.tools, self.ledger = company, company.client, company.pids, tools, tools.ledger
+        self.addresses, self.folder = addresses, folder
+        self.seconds = seconds  # that count, of each load
         self.backlog = 0  # messages of a troublemaker that has one
         self.counting = asyncio.Event()  # is set when the counted time begins
         self.due: list[float] = []  # when each quiet event was
         self.confirmed: list[tuple[float, float]] = []  # when they were due, and confirmed
         self.calls: Counter[str] = Counter(dict.fromkeys(("throttled", "without_retry_after", "timeouts", "other_errors"), 0))
-        self._tasks, self._running = tasks, set[asyncio.Task[None]]()
+        self._running = set[asyncio.Task[None]]()
         self._longest = 0.0
         self._calling: list[float] = []  # when the troublemakers' calls under way began
         self._quiet = [self.ledger.add(number) for number in range(CUSTOMERS)]
 
     async def open(self) -> None:
         """Sets up the tools and the route, and waits until events arrive."""
-        await self.tools.open()
         await self.company.set_up(RECEIVER_TIMEOUT_SECONDS, None, concurrency=CONCURRENCY)
         await asyncio.gather(*(self.company.send(one, range(4)) for one in self._quiet[:8]))
         while self.ledger.outstanding:
             await asyncio.sleep(0.02)
         gc.freeze()
 
-    def tool(self, name: str, keep_seconds: float | None = None) -> Destination:
-        """Returns a destination that is like the five."""
-        http = HttpTarget(self.tools.url(self.tools.all[0]), RECEIVER_TIMEOUT_SECONDS, CONCURRENCY, allow_private_addresses=True)
+    def tool(self, name: str, keep_seconds: float | None = None, concurrency: int = CONCURRENCY) -> Destination:
+        """Returns one of the five destinations, or another that is like the first."""
+        like = next((one for one in self.tools.all if one.name == name), self.tools.all[0])
+        http = HttpTarget(self.tools.url(like), RECEIVER_TIMEOUT_SECONDS, concurrency, allow_private_addresses=True)
         return Destination(name, DeliveryPolicy(keep_delivered=keep_seconds), http)
+
+    async def add_targets(self, names: Iterable[str], by_subscription: bool = False) -> None:
+        """Gives the quiet customers' route more targets."""
+        more = (RouteTarget(name, by_subscription=by_subscription) for name in names)
+        await self.client.admin.update_route(Route(SOURCE, (*(RouteTarget(tool.name) for tool in self.tools.all), *more)))
 
     def start(self, load: Coroutine[Any, Any, None]) -> None:
         """Runs a load until `stop`."""
-        self._running.add(task := self._tasks.create_task(load))
+        self._running.add(task := self.company.tasks.create_task(load))
         task.add_done_callback(self._running.discard)
 
     async def stop(self) -> None:
@@ -142,3 +146,13 @@ class Scene:
     def cpu_seconds(self) -> dict[str, float]:
         """Returns each program's CPU time so far."""
         return {name: sum(map(exact_cpu_seconds, pids)) for name, pids in self.pids.items()}
+
+
+@asynccontextmanager
+async def open_scene(seconds: float, port: int, folder: str = "", **told: Any) -> AsyncIterator[Scene]:
+    """Yields a scene in which events arrive. `told` is what `Running` tells a role."""
+    async with open_company(tools := CountingTools(port), **told) as company:
+        scene = Scene(company, tools, seconds, told["addresses"], Path(folder))
+        async with asyncio.timeout(SET_UP_SECONDS_MAX):
+            await scene.open()
+        yield scene

@@ -5,18 +5,31 @@ import asyncio
 import itertools
 import os
 import random
-from collections.abc import Callable
-from functools import partial
+import socket
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
 
-from spillway.client import DeliveryPolicy, Destination, Record, ResourceExhausted, Route, RouteTarget, Subscription, Tenant
+from spillway.client import (
+    Destination,
+    HttpTarget,
+    InvalidArgument,
+    LeasedRun,
+    Record,
+    ResourceExhausted,
+    Route,
+    RouteTarget,
+    Subscription,
+    Tenant,
+)
 from spillway.contract.limits import PAYLOAD_BYTES_MAX
 
 from bench.harness.ledger import FAILING, Customer, Tally
 from bench.neighbours.scene import CUSTOMERS, Scene
 from bench.roles.company import ANALYTICS, SOURCE
 from bench.roles.receivers import event
+from bench.roles.storing import store
 
-ARCHIVE = "archive"
 _NUMBERS = itertools.count(10 * CUSTOMERS)
 _SERIAL = b"<serial>"  # gives each request new users and ids
 _RECORD = b'{"destination":"%b","tenant":"%b","key":"%b","lane":"%b","message":{"json":%b}}'
@@ -37,10 +50,19 @@ class Trouble:
         """Sets up what it needs, before anything is timed."""
 
     def begin(self) -> None:
-        """Starts its loads."""
-        raise NotImplementedError
+        """Starts its loads, before the lead-in."""
 
-    async def done(self) -> int:
+    async def ready(self) -> None:
+        """Returns when the counted time may begin."""
+
+    async def strike(self) -> None:
+        """Does what it does when the counted time begins."""
+
+    async def notes(self) -> dict[str, Any]:
+        """Returns further figures, at the end."""
+        return {}
+
+    async def done(self) -> float:
         """Returns how many of its units it has got done so far."""
         return self.scene.tools.requests[self.customer.number]
 
@@ -48,12 +70,11 @@ class Trouble:
         """Returns the name of one of its tenants."""
         return f"{self.customer.name}-{number}"
 
-    async def store(self, destination: str, count: int, tenants: int) -> None:
+    async def store(self, destination: str, count: int, tenants: int, payloads: Sequence[bytes] = ()) -> None:
         """Stores events, each of a user of its own."""
-        payloads = [event(self.customer, user, 0) for user in range(500)]
-        async with self.scene.client.producer() as producer:
-            await producer.send_many([Record(destination, payloads[n % 500], self.tenant(n % tenants), f"u{n // tenants}")
-                                      for n in range(count)], timeout=120)
+        payloads = payloads or [event(self.customer, user, 0) for user in range(500)]
+        await store(self.scene.client, (Record(destination, payloads[n % len(payloads)], self.tenant(n % tenants), f"u{n // tenants}")
+                                        for n in range(count)))
 
 
 class Flood(Trouble):
@@ -77,7 +98,6 @@ class Flood(Trouble):
         return f"/segment/{self.source}/{tenant}/v1/batch", b'{"batch":[%b]}' % b",".join(self.events())
 
     def begin(self) -> None:
-        """See Trouble."""
         for path, body in self._requests:
             self.scene.start(self._send(path, body.split(_SERIAL)))
 
@@ -91,7 +111,6 @@ class Import(Flood):
     """Sends in the bulk lane."""
 
     def request(self, tenant: str) -> tuple[str, bytes]:
-        """See Flood."""
         records = [_RECORD % (SOURCE.encode(), tenant.encode(), b"%bu%d" % (_SERIAL, user), b"bulk", one)
                    for user, one in enumerate(self.events())]
         return "/v1/send", b'{"records":[%b]}' % b",".join(records)
@@ -103,7 +122,6 @@ class FanOut(Flood):
     source = "wide"
 
     async def prepare(self) -> None:
-        """See Trouble."""
         admin, shared = self.scene.client.admin, [tool.name for tool in self.scene.tools.all]
         more = [f"wide{n}" for n in range(len(shared), 100)]
         await asyncio.gather(*(admin.create_destination(self.scene.tool(name)) for name in more))
@@ -115,7 +133,6 @@ class Large(Flood):
     """Sends the largest payloads, which Segment's API would refuse."""
 
     def request(self, tenant: str) -> tuple[str, bytes]:
-        """See Flood."""
         begin = event(self.customer, 0, 0).removesuffix(b'"}}') + os.urandom(PAYLOAD_BYTES_MAX // 2).hex().encode()
         return f"/v1/send/{SOURCE}?tenant={tenant}&key=u{{}}", begin[:PAYLOAD_BYTES_MAX - 3] + b'"}}'
 
@@ -132,7 +149,6 @@ class Failing(Trouble):
             one.failing = True
 
     def begin(self) -> None:
-        """See Trouble."""
         self.scene.start(self._send())
 
     async def _send(self) -> None:
@@ -146,7 +162,6 @@ class Failing(Trouble):
                 await asyncio.sleep(0.5)
 
     async def done(self) -> int:
-        """See Trouble."""
         return sum(self.scene.tools.requests[one.number] for one in self._customers)
 
 
@@ -157,7 +172,6 @@ class Replays(Trouble):
     SECONDS = 9.0  # a replay takes as long as its caller allows
 
     async def prepare(self) -> None:
-        """See Trouble."""
         admin = self.scene.client.admin
         await admin.update_destination(self.scene.tool(ANALYTICS.name, keep_seconds=3600))
         await self.store(ANALYTICS.name, self.EVENTS, self.TENANTS)
@@ -165,7 +179,6 @@ class Replays(Trouble):
             await asyncio.sleep(0.1)
 
     def begin(self) -> None:
-        """See Trouble."""
         for number in range(self.TENANTS):
             self.scene.start(self._replay(self.tenant(number)))
 
@@ -188,51 +201,13 @@ class Outage(Trouble):
     TOOL = "back"
 
     async def prepare(self) -> None:
-        """See Trouble."""
         self.scene.tools.down.add(self.customer.number)
         await self.scene.client.admin.create_destination(self.scene.tool(self.TOOL))
         await self.store(self.TOOL, self.scene.backlog, 200)
 
-    def begin(self) -> None:
-        """See Trouble."""
-        self.scene.start(self._recover())
-
-    async def _recover(self) -> None:
-        await self.scene.counting.wait()
+    async def strike(self) -> None:
         self.scene.tools.down.clear()
         await self.scene.client.admin.retry_stuck_queues(self.TOOL)  # saves the wait for the next probe
-
-
-class Archiver(Trouble):
-    """An archiver gets a backlog of 200 tenants when the counted time begins."""
-
-    unit = "events archived"
-
-    async def prepare(self) -> None:
-        """See Trouble."""
-        admin, archiver = self.scene.client.admin, self.scene.archiver
-        assert archiver is not None
-        await admin.create_destination(Destination(ARCHIVE, DeliveryPolicy(ordered=False)))
-        await admin.pause(ARCHIVE)
-        archiver.start()
-        self.scene.pids["archiver"] = [archiver.pid]
-        await self.store(ARCHIVE, 2 * self.scene.backlog, 200)
-        while "archives" not in archiver.tail():
-            if not archiver.running:
-                raise RuntimeError(f"the archiver ended:\n{archiver.tail()}")
-            await asyncio.sleep(0.05)
-
-    def begin(self) -> None:
-        """See Trouble."""
-        self.scene.start(self._resume())
-
-    async def _resume(self) -> None:
-        await self.scene.counting.wait()
-        await self.scene.client.admin.resume(ARCHIVE)
-
-    async def done(self) -> int:
-        """See Trouble."""
-        return (await self.scene.client.admin.destination_stats(ARCHIVE)).acked_total if self.scene.counting.is_set() else 0
 
 
 class Erasures(Trouble):
@@ -243,11 +218,9 @@ class Erasures(Trouble):
     _erased = 0
 
     async def prepare(self) -> None:
-        """See Trouble."""
         await self.store("unread", self.TENANTS * self.USERS, self.TENANTS)
 
     def begin(self) -> None:
-        """See Trouble."""
         for number in range(self.TENANTS):
             self.scene.start(self._erase(self.tenant(number)))
 
@@ -259,12 +232,109 @@ class Erasures(Trouble):
             self._erased += self.AT_A_TIME
 
     async def done(self) -> int:
-        """See Trouble."""
         return self._erased
 
 
-TROUBLES: dict[str, Callable[[Scene], Trouble]] = {
-    "flood": Flood, "floods": partial(Flood, tenants=20, connections=1), "importers": partial(Import, tenants=80, connections=1),
-    "first": partial(Flood, head_start=3.0), "fanout": partial(FanOut, connections=4, batch=20),
-    "large": partial(Large, connections=4, batch=1), "failing": Failing, "replays": Replays, "outage": Outage, "archiver": Archiver,
-    "erasures": Erasures}
+class Burst(Flood):
+    """Sends a limited number of events, from when the counted time begins."""
+
+    events_max = 10_000
+
+    def begin(self) -> None:
+        pass
+
+    async def strike(self) -> None:
+        super().begin()
+
+
+class SlowReceivers(Burst):
+    """The five tools are slow, and have few slots for its burst and the quiet customers together."""
+
+    SECONDS, CONCURRENCY = 0.3, 64  # the quiet customers alone fill a fifth of the slots
+
+    async def prepare(self) -> None:
+        tools = self.scene.tools
+        tools.all = [tool._replace(fastest=self.SECONDS, slowest=self.SECONDS) for tool in tools.all]
+        for tool in tools.all:
+            await self.scene.client.admin.update_destination(self.scene.tool(tool.name, concurrency=self.CONCURRENCY))
+
+
+class SharedConsumer(Burst):
+    """One consumer takes the copies of all five tools instead of the dispatcher. It leases no message before a handler is free."""
+
+    HANDLERS = 50  # so it handles 1,000 a second
+
+    async def prepare(self) -> None:
+        for tool in self.scene.tools.all:
+            await self.scene.client.admin.update_destination(Destination(tool.name))
+        self.scene.start(self._consume([tool.name for tool in self.scene.tools.all]))
+
+    async def _consume(self, names: list[str]) -> None:
+        async with self.scene.client.consumer(names, credit_messages=self.HANDLERS, run_messages_max=1) as consumer:
+            async for run in consumer.runs():
+                self.scene.tools.take(b"POST /%d HTTP/" % names.index(run.destination), run.payloads[0], _Acknowledging(run))
+
+
+class _Acknowledging(asyncio.Transport):
+    """Turns a tool's response into the acknowledgement of a lease."""
+
+    def __init__(self, run: LeasedRun) -> None:
+        self._run = run
+
+    def is_closing(self) -> bool:
+        return False
+
+    def write(self, _response: Any) -> None:
+        self._run.ack()
+
+
+class DeadTools(Trouble):
+    """The quiet customers' route has five more tools, which refuse connections."""
+
+    unit = "copies left waiting"
+    NAMES = tuple(f"dead{n}" for n in range(5))
+
+    async def prepare(self) -> None:
+        self._deaf = socket.socket()  # holds a port, and does not listen
+        self._deaf.bind(("127.0.0.1", 0))
+        http = HttpTarget(f"http://127.0.0.1:{self._deaf.getsockname()[1]}/", allow_private_addresses=True)
+        for name in self.NAMES:
+            await self.scene.client.admin.create_destination(Destination(name, http=http))
+        await self.scene.add_targets(self.NAMES)
+
+    async def done(self) -> int:
+        return sum([(await self.scene.client.admin.destination_stats(name)).messages for name in self.NAMES])
+
+
+class Filters(Trouble):
+    """Three producers send to a route with as many of the slowest filters as a node accepts."""
+
+    unit = "messages filtered"
+    SOURCE, BATCH = "filtered", 50
+    FILTER, TEXT = r'headers.a.matches(r"\w\w\w")', "x " * 8192  # as much as a filter searches, and it does not match
+
+    async def prepare(self) -> None:
+        admin, self._targets = self.scene.client.admin, ()
+        with suppress(InvalidArgument):
+            for name in (f"target{n}" for n in itertools.count()):
+                await admin.create_destination(Destination(name))
+                route = await admin.update_route(Route(self.SOURCE, (*self._targets, RouteTarget(name, self.FILTER))), create=True)
+                self._targets = route.targets
+        if not self._targets:
+            raise RuntimeError("the node refuses the filter")
+
+    def begin(self) -> None:
+        for _ in range(3):
+            self.scene.start(self._send())
+
+    async def _send(self) -> None:
+        async with self.scene.client.producer() as producer:
+            while True:
+                await producer.send_many([Record(self.SOURCE, b"x", key=str(n), headers={"a": self.TEXT}) for n in range(self.BATCH)])
+                self.accepted += self.BATCH
+
+    async def done(self) -> int:
+        return self.accepted
+
+    async def notes(self) -> dict[str, Any]:
+        return {"filters": len(self._targets)}

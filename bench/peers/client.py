@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import Generic, TypeVar
 
-TAKE_MAX = 1024  # as many messages as Spillway leases from one queue in workload a
+TAKE_MAX = 1024  # as many messages as Spillway leases from one queue in the workload throughput
 LEASE_SECONDS = 120  # longer than a run, so that nothing is delivered twice
 
 Receipt = TypeVar("Receipt")

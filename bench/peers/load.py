@@ -4,14 +4,13 @@ from __future__ import annotations
 import asyncio
 import importlib
 import os
-import time
-from collections import deque
 from typing import Any
 
-from bench.harness.counters import FINISH, PRODUCED, READY_CONSUMER, SETTLED, STOP, Counters
+from bench.harness.counters import FINISH, PRODUCED, READY_CONSUMER, SETTLED, Counters
 from bench.harness.stats import summary
 from bench.peers.client import PeerClient
-from bench.roles.throughput import BATCH, BATCHES_MAX, TICK_SECONDS
+from bench.roles.round_trip import time_rounds
+from bench.roles.throughput import keep_sending
 
 
 async def peer_produce(counters: Counters, peer: str, addresses: list[str], queues: int, payload_bytes: int,
@@ -20,27 +19,12 @@ async def peer_produce(counters: Counters, peer: str, addresses: list[str], queu
     payload = os.urandom(payload_bytes)
     producer = _client(peer)
     await producer.open_producer(addresses)
-
-    async def batch(first: int) -> None:
-        await producer.send([number % queues for number in range(first, first + BATCH)], payload)
-        counters[PRODUCED] += BATCH
-
-    pending: deque[asyncio.Task[None]] = deque()
-    sent = 0
-    async with asyncio.TaskGroup() as tasks:
-        while not counters[STOP]:
-            if sent - counters[SETTLED] > outstanding:
-                await asyncio.sleep(TICK_SECONDS)
-                continue
-            pending.append(tasks.create_task(batch(sent)))
-            sent += BATCH
-            if len(pending) >= BATCHES_MAX:
-                await pending.popleft()
-    return {"sent": sent}
+    await keep_sending(counters, lambda numbers: producer.send([number % queues for number in numbers], payload), outstanding)
+    return {"produced": counters[PRODUCED], "failed": 0}
 
 
-async def peer_consume(counters: Counters, peer: str, addresses: list[str]) -> dict[str, Any]:
-    """Acknowledges every message until `FINISH`. Takes the next messages while it waits for a confirmation."""
+async def peer_consume(counters: Counters, peer: str, addresses: list[str], credit: int) -> dict[str, Any]:
+    """Acknowledges every message until `FINISH`. Takes the next ones while it waits for a confirmation. Its client sets the credit."""
     consumer = _client(peer)
     await consumer.open_consumer(addresses)
     taken: asyncio.Queue[list[Any]] = asyncio.Queue(1)  # short, so that batches grow if confirmations are slow
@@ -68,30 +52,12 @@ async def peer_consume(counters: Counters, peer: str, addresses: list[str]) -> d
 async def peer_rounds(counters: Counters, peer: str, addresses: list[str], count: int, warm_up: int, payload_bytes: int) -> dict[str, Any]:
     """Sends a message to a consumer that waits for it, acknowledges it, then does the same with the next one."""
     payload = os.urandom(payload_bytes)
-    clock = time.perf_counter
     consumer, producer = _client(peer), _client(peer)
     await consumer.open_consumer(addresses)
     await producer.open_producer(addresses)
-
-    async def take() -> tuple[list[Any], float]:
-        receipts = await consumer.take()
-        if len(receipts) != 1:
-            raise RuntimeError(f"expected the one message that was sent, got {len(receipts)}")
-        return receipts, clock()
-
-    samples: dict[str, list[float]] = {"produced": [], "delivered": [], "settled": []}
-    for _ in range(warm_up + count):
-        taking = asyncio.ensure_future(take())
-        await asyncio.sleep(0)
-        start = clock()
-        await producer.send([0], payload)
-        samples["produced"].append(clock() - start)
-        receipts, delivered = await taking
-        samples["delivered"].append(delivered - start)
-        await consumer.ack(receipts)
-        if consumer.confirms_acks:
-            samples["settled"].append(clock() - start)
-    return {name: summary(values[warm_up:]) for name, values in samples.items()}
+    steps = (lambda _: producer.send([0], payload), consumer.take, consumer.ack)
+    await time_rounds(warm_up, *steps)
+    return await time_rounds(count, *steps) | ({} if consumer.confirms_acks else {"settled": summary([])})
 
 
 def _client(peer: str) -> PeerClient[Any]:

@@ -7,8 +7,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from bench.harness.children import Child, Children
-from bench.peers.system import NotInstalled, Servers, System, find_program, version_of, wait_listening
+from bench.harness.children import Child, Children, wait_listening
+from bench.peers.system import NotInstalled, Servers, System, find_program, version_of
 from demo.ports import free_ports
 
 SETTINGS = {"sync_interval": "always"}

@@ -10,8 +10,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from urllib.parse import quote
 
-from bench.harness.children import END_SECONDS, Child, Children, poll
-from bench.peers.system import START_SECONDS, Servers, System, find_program, version_of, wait_listening
+from bench.harness.children import END_SECONDS, Child, Children, poll, wait_listening
+from bench.peers.system import START_SECONDS, Servers, System, find_program, version_of
 from demo.ports import free_ports
 
 SETTINGS = {

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from bench.harness.children import Child, Children
-from bench.peers.system import NotInstalled, Servers, System, find_program, wait_listening
+from bench.harness.children import Child, Children, wait_listening
+from bench.peers.system import NotInstalled, Servers, System, find_program
 from demo.ports import free_ports
 
 SETTINGS = {"RABBITMQ_SCHEDULER_BIND_TYPE": "u"}  # by default its threads are bound to cores, which it has to share here

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from bench.harness.children import Child, Children
-from bench.peers.system import Servers, System, find_program, version_of, wait_listening
+from bench.harness.children import Child, Children, wait_listening
+from bench.peers.system import Servers, System, find_program, version_of
 from demo.ports import free_ports
 
 SETTINGS = {"appendonly": "yes", "appendfsync": "always", "save": ""}

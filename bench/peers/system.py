@@ -4,15 +4,12 @@ from __future__ import annotations
 import os
 import re
 import shutil
-import socket
 import subprocess
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
-
-from bench.harness.children import Child, poll
 
 START_SECONDS = 60.0
 
@@ -68,14 +65,3 @@ def version_of(*command: str) -> str:
     if found is None:
         raise NotInstalled(f"{command[0]} prints no version number; install a release")
     return found[0]
-
-
-def wait_listening(server: Child, port: int) -> None:
-    """Waits until a server accepts connections on loopback. Raises TimeoutError, or RuntimeError if it has ended."""
-    def listens() -> bool:
-        if not server.running:
-            raise RuntimeError(f"{server.name} ended:\n{server.tail()}")
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", port)) == 0
-
-    poll(listens, START_SECONDS, f"the start of {server.name}", step=0.05)

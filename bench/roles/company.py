@@ -3,8 +3,10 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import os
 import time
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
+from contextlib import asynccontextmanager
 from typing import Any, Literal
 from weakref import WeakValueDictionary
 
@@ -18,16 +20,26 @@ ANALYTICS = Tool("analytics", 0.02, 0.06)  # the one that keeps what it has deli
 HOOKS = Tool("hooks", 0.02, 2.0, own_urls=True)
 TOOLS = (ANALYTICS, Tool("crm", 0.1, 0.3), Tool("email", 0.5, 2.0), Tool("warehouse", 0.2, 1.0, batches=True), HOOKS)
 RETRY_SECONDS = 0.5
-_OTHER_USERS = 1 << 40  # users of imports and histories begin here: order holds within a lane only
+_OTHER_USERS = 1 << 40  # users of imports begin here: order holds within a lane only
+
+
+@asynccontextmanager
+async def open_company(tools: Tools, addresses: list[str], web_port: int, pids: dict[str, list[int]],
+                       token: str = "") -> AsyncIterator[Company]:
+    """Opens the receivers, and yields a company that sends to them. The other arguments are what `Running` tells a role."""
+    await tools.open()
+    async with Client(addresses, token=token) as client, asyncio.TaskGroup() as tasks:
+        yield Company(client, tools, web_port, tasks, pids, token)
 
 
 class Company:
     """Sends as Segment's libraries do: each server of a customer has one request under way, and repeats it until it is taken."""
 
-    def __init__(self, client: Client, tools: Tools, web_port: int, tasks: asyncio.TaskGroup, token: str = "") -> None:
+    def __init__(self, client: Client, tools: Tools, web_port: int, tasks: asyncio.TaskGroup, pids: dict[str, list[int]],
+                 token: str) -> None:
         self._login = f"Authorization: Bearer {token}\r\n" if token else ""
-        self.imported = self.replayed = 0  # events
-        self._client, self._tools, self._port, self._tasks = client, tools, web_port, tasks
+        self.client, self.tools, self.port, self.tasks = client, tools, web_port, tasks
+        self.pids = pids | {"load": [os.getpid()]}
         self._idle: list[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = []
         self._turns: WeakValueDictionary[tuple[int, int], asyncio.Lock] = WeakValueDictionary()
         self._users = itertools.count(_OTHER_USERS)
@@ -35,48 +47,40 @@ class Company:
     async def set_up(self, timeout: float | None, keep_seconds: float | None, dedup_seconds: float | None = None,
                      concurrency: int | Literal["auto"] = "auto") -> None:
         """Creates the tools' destinations and the route."""
-        await self._client.wait_ready(30)
-        for tool in self._tools.all:
+        await self.client.wait_ready(30)
+        for tool in self.tools.all:
             batch = Batch() if tool.batches else None
             http = (HttpTarget(url_per_tenant=True, timeout=timeout, allow_private_addresses=True) if tool.own_urls else
-                    HttpTarget(self._tools.url(tool), timeout, concurrency, allow_private_addresses=True, batch=batch))
+                    HttpTarget(self.tools.url(tool), timeout, concurrency, allow_private_addresses=True, batch=batch))
             policy = DeliveryPolicy(keep_delivered=keep_seconds if tool is ANALYTICS else None, dedup_window=dedup_seconds)
-            await self._client.admin.create_destination(Destination(tool.name, policy, http))
-        await self._client.admin.create_route(Route(SOURCE, tuple(RouteTarget(tool.name) for tool in self._tools.all)))
+            await self.client.admin.create_destination(Destination(tool.name, policy, http))
+        await self.client.admin.create_route(Route(SOURCE, tuple(RouteTarget(tool.name) for tool in self.tools.all)))
 
     async def send(self, customer: Customer, users: Sequence[int], due: float = 0.0, server: int = 0, source: str = SOURCE,
                    copies: int = 0) -> None:
         """Sends a batch with an event for each item of `users`. A user's events stay in order if they come from the same server.
 
         `copies` says how many tools must get each event, if not all."""
-        copies = copies or len(self._tools.all)
+        copies = copies or len(self.tools.all)
         events = [event(customer, user, customer.send(user, copies), due, users.index(user) < i) for i, user in enumerate(users)]
         await self._post(customer, f"/segment/{source}/{customer.name}/v1/batch", b'{"batch":[%b]}' % b",".join(events), server)
-
-    async def send_history(self, customer: Customer, count: int) -> None:
-        """Sends events to the one tool that can replay them."""
-        events = [event(customer, next(self._users), 0) for _ in range(count)]
-        await self._post(customer, f"/segment/{ANALYTICS.name}/{customer.name}/v1/batch", b'{"batch":[%b]}' % b",".join(events))
 
     async def send_import(self, customer: Customer, count: int) -> None:
         """Sends events in the bulk lane, two for each of some new users."""
         records = []
         for user in itertools.islice(self._users, count // 2):
             for _ in range(2):
-                position = customer.send(user, len(self._tools.all))
+                position = customer.send(user, len(self.tools.all))
                 records.append(b'{"destination":"%b","tenant":"%b","key":"u%d","dedup_id":"%d","lane":"bulk","message":{"json":%b}}'
                                % (SOURCE.encode(), customer.name.encode(), user, position, event(customer, user, position)))
         await self._post(customer, "/v1/send", b'{"records":[%b]}' % b",".join(records))
-        self.imported += len(records)
 
     async def replay(self, customer: Customer) -> None:
         """Replays all that is kept of a customer."""
         try:
-            count = await self._client.admin.replay(ANALYTICS.name, customer.name)
+            await self.client.admin.replay(ANALYTICS.name, customer.name)
         except ResourceExhausted:
             customer.tally.refusals += 1
-        else:
-            self.replayed += count
 
     async def pace(self, per_second: float, jobs: Iterable[Callable[[float], Coroutine[Any, Any, None]]]) -> None:
         """Starts the jobs at a fixed rate, however long they take (an open loop). Each is told when it was due."""
@@ -84,7 +88,7 @@ class Company:
         for number, job in enumerate(jobs):
             due = start + number / per_second
             await asyncio.sleep(due - time.monotonic())
-            self._tasks.create_task(job(due))
+            self.tasks.create_task(job(due))
 
     async def _post(self, customer: Customer, path: str, body: bytes, server: int = 0) -> None:
         request = self.request(path, body)
@@ -107,7 +111,7 @@ class Company:
         """Returns the status, head and body of the response; 0 if there is none. Raises RuntimeError if the request is wrong."""
         while self._idle and self._idle[-1][0].at_eof():
             self._idle.pop()[1].close()
-        reader, writer = self._idle.pop() if self._idle else await asyncio.open_connection("127.0.0.1", self._port)
+        reader, writer = self._idle.pop() if self._idle else await asyncio.open_connection("127.0.0.1", self.port)
         try:
             writer.write(request)
             head = await reader.readuntil(b"\r\n\r\n")

@@ -8,25 +8,16 @@ from typing import Any
 
 from spillway.client import Client, SpillwayError
 
-from bench.harness.counters import (
-    DELIVERED,
-    FINISH,
-    PRODUCED,
-    READY_CONSUMER,
-    READY_PRODUCER,
-    SENT,
-    STOP,
-    Counters,
-)
+from bench.harness.counters import DELIVERED, FINISH, READY_CONSUMER, READY_PRODUCER, SENT, STOP, Counters
 
-DESTINATION, TENANT = "d0", "t0"
+TENANT = "t0"
 TURN_SECONDS = 0.005
 _NUMBER = struct.Struct("=Q")
 
 
-async def paced(counters: Counters, addresses: list[str], queues: int, per_second: float,
+async def paced(counters: Counters, addresses: list[str], queues: int, destinations: int, per_second: float,
                 payload_bytes: int) -> dict[str, Any]:
-    """Sends messages 0, 1, 2, ... at a steady rate until `STOP`, number n to queue n mod `queues`.
+    """Sends messages 0, 1, 2, ... at a steady rate until `STOP`, number n to queue n mod `queues`, a multiple of `destinations`.
 
     Returns, in order, when each was sent and when it was stored. None instead of a time means that it failed.
     """
@@ -35,19 +26,15 @@ async def paced(counters: Counters, addresses: list[str], queues: int, per_secon
     stored_at: list[float | None] = []
     pending: set[asyncio.Task[None]] = set()
     errors: list[str] = []
-    stored = 0
 
     async def send(number: int) -> None:
-        nonlocal stored
         try:
-            await producer.send(DESTINATION, _NUMBER.pack(number) + padding, tenant=TENANT, key=f"k{number % queues}",
-                                timeout=60)
+            await producer.send(f"d{number % destinations}", _NUMBER.pack(number) + padding, tenant=TENANT,
+                                key=f"k{number % queues}", timeout=60)
         except SpillwayError as error:
             errors.append(f"{number}: {error!r}")
             return
         stored_at[number] = time.monotonic()
-        stored += 1
-        counters[PRODUCED] = stored
 
     async with Client(addresses) as client, client.producer() as producer:
         await client.wait_ready(30)
@@ -68,7 +55,7 @@ async def paced(counters: Counters, addresses: list[str], queues: int, per_secon
     return {"sent_at": sent_at, "stored_at": stored_at, "errors": errors[:10], "failed": len(errors)}
 
 
-async def record(counters: Counters, addresses: list[str], credit: int) -> dict[str, Any]:
+async def record(counters: Counters, addresses: list[str], destination: str, credit: int) -> dict[str, Any]:
     """Acknowledges every message until `FINISH`.
 
     Returns (number, queue, shard, sequence, time, fencing token, attempt) of each delivery.
@@ -93,7 +80,7 @@ async def record(counters: Counters, addresses: list[str], credit: int) -> dict[
             counters[DELIVERED] = len(numbers)
             run.ack()
 
-    async with Client(addresses) as client, client.consumer(DESTINATION, credit_messages=credit, on_stale=lost) as consumer:
+    async with Client(addresses) as client, client.consumer(destination, credit_messages=credit, on_stale=lost) as consumer:
         await client.wait_ready(30)
         task = asyncio.ensure_future(take())
         counters[READY_CONSUMER] = 1

@@ -1,4 +1,4 @@
-"""Has the expressions and events of workload z. Pure."""
+"""Has the expressions and events with which mappings are measured. Pure."""
 from __future__ import annotations
 
 from collections.abc import Callable
@@ -7,7 +7,6 @@ from typing import Any
 import msgspec
 
 EVENT_BYTES = 1024
-LARGE_BYTES = 100_000  # too large for the event loop
 AWKWARD_BYTES = (1 << 20) - 1024  # the default limit, which also counts a message's id and headers
 
 DOZEN = """{
@@ -47,7 +46,7 @@ _ORDER: dict[str, Any] = {
 _HEAD, _, _TAIL = msgspec.json.encode(_ORDER).partition(b'"DETAILS"')
 
 
-def order(details: bytes = b'"due 0"', size: int = EVENT_BYTES) -> bytes:
+def order(details: bytes = b'"usual"', size: int = EVENT_BYTES) -> bytes:
     """Returns an event of Segment's API, filled up to `size`. `details` is JSON, which DOZEN passes on."""
     event = _HEAD + details + _TAIL
     return event.replace(b"NOTE", b"x" * (size - len(event) + len(b"NOTE")))

@@ -1,6 +1,7 @@
-"""Times mappings alone, in a process that has loaded the dispatcher's compiled modules."""
+"""Times mappings: alone, in a process that has loaded the dispatcher's compiled modules, and in a dispatcher."""
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -8,12 +9,20 @@ from statistics import median
 from typing import Any
 
 import msgspec
+from spillway.client import Batch, Client, Destination, HttpMapping, HttpTarget, Record
 from spillway.dispatcher.native import LIBRARY
 
 from bench.harness.counters import Counters
+from bench.harness.usage import own_and_children_cpu_seconds
 from bench.roles.mapping_cases import DOZEN, FILTER, LOOP, SHAPES, VALUES, WHOLE, largest, order
+from bench.roles.storing import store
+from demo.http_server import Request, Server, response
 
 EVENTS = 1_000  # in a round
+KEYS, TENANTS = 1_000, 10  # of a backlog
+WAIT_SECONDS = 60.0
+_VARIABLES = {"destination": "d", "tenant": "t", "values": VALUES}
+_TAKEN = response(204)
 _EXPRESSIONS = {"a dozen fields": DOZEN, "the whole event": WHOLE}
 
 
@@ -27,7 +36,6 @@ async def map_alone(_counters: Counters, rounds: int) -> dict[str, Any]:
     from spillway.dispatcher.ports import Clocks
 
     payload, runner = order(), Runner(Clocks())
-    variables = {"destination": "d", "tenant": "t", "values": VALUES}
     program = environment(("event", "values"), BODIES).compile(DOZEN)
 
     async def json_alone() -> bytes:
@@ -37,7 +45,7 @@ async def map_alone(_counters: Counters, rounds: int) -> dict[str, Any]:
         return msgspec.json.encode(program.eval(data={"event": msgspec.json.decode(payload), "values": VALUES}).plain_value())
 
     def mapping(field: str, text: str) -> Callable[[], Awaitable[Any]]:
-        return partial(runner.evaluate, ("d", "t"), Step(REQUEST, ((field, text),)), payload, variables)
+        return partial(runner.evaluate, ("d", "t"), Step(REQUEST, ((field, text),)), payload, _VARIABLES)
 
     cases = {"json": json_alone, "engine": engine_alone, "dozen": mapping("body", DOZEN), "loop": mapping("body", LOOP),
              "filter": mapping("filter", FILTER)}
@@ -52,17 +60,17 @@ async def map_alone(_counters: Counters, rounds: int) -> dict[str, Any]:
                 await case()
             times[name].append((time.thread_time() - began) / EVENTS * 1e6)
     runner.workers.close()
-    return {"compiled": compiled, "dearest": _dearest(variables),
+    return {"compiled": compiled, "dearest": {name: value for name, value in dearest().items() if name not in ("body", "event")},
             "us": {name: {"median": round(median(each), 1), "best": round(min(each), 1)} for name, each in times.items()}}
 
 
-def _dearest(variables: dict[str, Any]) -> dict[str, Any]:
+def dearest() -> dict[str, Any]:
     """Tries the largest event of each shape that stays on the event loop."""
     from spillway.dispatcher.mapping.mapper import Mapper
     from spillway.dispatcher.mapping.parts import REQUEST, Step
 
     def stays(mapper: Mapper, event: bytes) -> bool:
-        return mapper.is_short(event, variables) and mapper.evaluate_quickly(event, variables) is not None
+        return mapper.is_short(event, _VARIABLES) and mapper.evaluate_quickly(event, _VARIABLES) is not None
 
     found = []
     for name, text in _EXPRESSIONS.items():
@@ -71,7 +79,46 @@ def _dearest(variables: dict[str, Any]) -> dict[str, Any]:
             event, times = largest(shape, partial(stays, mapper)), []
             for _ in range(9):
                 began = time.thread_time()
-                mapper.evaluate(event, variables)
+                mapper.evaluate(event, _VARIABLES)
                 times.append(time.thread_time() - began)
             found.append({"us": round(median(times) * 1e6), "mapping": name, "shape": shape, "body": text, "event": event.decode()})
     return max(found, key=lambda one: one["us"])
+
+
+async def mapped_backlogs(_counters: Counters, addresses: list[str], web_port: int, port: int, pids: dict[str, list[int]], rounds: int,
+                          singles: int) -> dict[str, Any]:
+    """Has backlogs delivered in turns, singly and in batches, with and without a mapping. Returns the CPU time for an event in each turn:
+    the dispatcher's, and its workers'."""
+    arrived, event = 0, order()
+    cases = {f"{kind}-{how}": (batch, mapping) for kind, batch in (("single", None), ("batch", Batch(100)))
+             for how, mapping in (("plain", None), ("mapped", HttpMapping(body=DOZEN)))}
+    found: dict[str, list[dict[str, float]]] = {name: [] for name in cases}
+
+    def handle(request: Request) -> bytes:
+        nonlocal arrived
+        arrived += request.body.count(b'"insert_id"' if request.path.endswith(b"mapped") else b'"messageId"')
+        return _TAKEN
+
+    async def turn(name: str, events: int) -> dict[str, float]:
+        await client.admin.pause(name)
+        await store(client, (Record(name, event, f"t{i % TENANTS}", f"k{i % KEYS}") for i in range(events)))
+        wanted, began = arrived + events, own_and_children_cpu_seconds(*pids["dispatcher"])
+        await client.admin.resume(name)
+        async with asyncio.timeout(WAIT_SECONDS):
+            while arrived < wanted:
+                await asyncio.sleep(0.01)
+        used = zip(("dispatcher_us", "workers_us"), began, own_and_children_cpu_seconds(*pids["dispatcher"]), strict=True)
+        return {who: (new - old) / events * 1e6 for who, old, new in used}
+
+    await Server(port, handle).open()
+    async with Client(addresses) as client:
+        for name, (batch, mapping) in cases.items():
+            await client.admin.create_destination(Destination(name, http=HttpTarget(
+                f"http://127.0.0.1:{port}/{name}", allow_private_addresses=True, batch=batch, mapping=mapping,
+                values=VALUES if mapping else {})))
+        for name in cases:
+            await turn(name, KEYS)  # a warm-up
+        for _ in range(rounds):
+            for name, (batch, _) in cases.items():
+                found[name].append(await turn(name, 4 * singles if batch else singles))
+    return found

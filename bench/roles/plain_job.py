@@ -1,8 +1,7 @@
-"""Runs the plain job: the real job with five tools that are alike and quick, so that CPU time alone limits it."""
+"""Runs the plain job: 200 tenants, and five tools that are alike, quick and never fail, so that CPU time alone limits it."""
 from __future__ import annotations
 
 import asyncio
-import os
 import random
 import time
 from collections import Counter
@@ -11,13 +10,10 @@ from contextlib import asynccontextmanager
 from itertools import repeat, takewhile
 from typing import Any, NamedTuple
 
-from spillway.client import Client
-
 from bench.harness.counters import Counters
-from bench.harness.ledger import HOT, Customer, Ledger
-from bench.harness.stats import summary
+from bench.harness.ledger import HOT, Customer
 from bench.harness.usage import exact_cpu_seconds
-from bench.roles.company import Company
+from bench.roles.company import Company, open_company
 from bench.roles.receivers import Tool, Tools
 
 TOOLS = 5
@@ -26,7 +22,6 @@ CONCURRENCY = 256
 SENDERS = 16  # requests under way at full speed
 OUTSTANDING_MAX = 4_000  # copies that are sent and have not arrived, at full speed
 USERS = 5_000  # of each server of a tenant
-NEIGHBOURS_SHARE = 0.25  # of the full speed, so that the cores are not saturated when the hot tenant doubles the load
 AFTER_SECONDS = 0.5  # the last events that count meet the same load as the others
 PATIENCE_SECONDS = 60.0
 
@@ -42,63 +37,37 @@ class Shape(NamedTuple):
     batched_deliveries: bool = False
 
 
-async def full_speed(counters: Counters, addresses: list[str], web_port: int, port: int, pids: dict[str, int], shape: list[Any],
-                     lead_in: float, seconds: float) -> dict[str, Any]:
+async def full_speed(counters: Counters, shape: list[Any], lead_in: float, seconds: float, **told: Any) -> dict[str, Any]:
     """Runs the job as fast as it goes. Returns the copies and the CPU time of the counted seconds, and the faults of the whole run."""
-    async with _job(addresses, web_port, port, pids, Shape(*shape)) as job:
-        used = await job.run(job.flat_out(job.neighbours), lead_in, seconds)
-        return {"copies": used["neighbours"], "seconds": used["seconds"], "cpu_seconds": {name: used[name] for name in job.pids},
-                **job.account()}
+    async with _job(Shape(*shape), **told) as job:
+        return job.costs(await job.run(job.flat_out(job.neighbours), lead_in, seconds)) | job.account()
 
 
-async def hot_tenant(counters: Counters, addresses: list[str], web_port: int, port: int, pids: dict[str, int], leaders: list[str],
-                     lead_in: float, seconds: float, turns: int) -> dict[str, Any]:
-    """Runs the neighbours at full speed; then slowly, in turns without and with the hot tenant; then that tenant alone at full speed.
-
-    `leaders` has the node that leads each shard."""
-    def figures(used: Counter[Any]) -> dict[str, Any]:
-        shares = dict.fromkeys(sorted(set(leaders)), 0.0)
-        for shard, node in enumerate(leaders, 1):
-            shares[node] += used[shard] / (used["hot"] or 1)
-        return {**{f"{who}_per_second": round(used[who] / used["seconds"], 1) for who in ("neighbours", "hot")},
-                "hot_shares": {node: round(share, 3) for node, share in shares.items()},
-                "cores": {name: round(used[name] / used["seconds"], 2) for name in job.pids}}
-
-    async with _job(addresses, web_port, port, pids, Shape()) as job:
-        found = {"fastest": figures(await job.run(job.flat_out(job.neighbours), lead_in, seconds))}
-        rate = NEIGHBOURS_SHARE * found["fastest"]["neighbours_per_second"]
-        phases = {"calm": [job.neighbours], "hot": [job.neighbours, job.hot]}
-        totals: dict[str, Counter[Any]] = {name: Counter() for name in phases}
-        waits: dict[str, list[float]] = {name: [] for name in phases}
-        for _ in range(turns):  # the host's speed drifts, and should hit both phases alike
-            for name, groups in phases.items():
-                totals[name].update(await job.run([job.paced(group, rate) for group in groups], lead_in, seconds, AFTER_SECONDS))
-                waits[name] += job.waits()
-        found |= {name: figures(totals[name]) | {"waits": summary(waits[name])} for name in phases}
-        found["alone"] = figures(await job.run(job.flat_out(job.hot), lead_in, seconds))
-        return found | {"tenants": len(job.neighbours), **job.account()}
+async def hot_tenant(counters: Counters, leaders: list[str], lead_in: float, seconds: float, **told: Any) -> dict[str, Any]:
+    """Runs all tenants at full speed, and then one with as many servers. `leaders` has the node that leads each shard."""
+    async with _job(Shape(), **told) as job:
+        everyone, one = [await job.run(job.flat_out(servers), lead_in, seconds) for servers in (job.neighbours, job.hot)]
+        shares = {node: sum(one[shard] for shard, its in enumerate(leaders, 1) if its == node) / one["hot"] for node in sorted(leaders)}
+        return {"all_tenants": job.costs(everyone), "one_tenant": job.costs(one), "its_share_of_node": shares, **job.account()}
 
 
 @asynccontextmanager
-async def _job(addresses: list[str], web_port: int, port: int, pids: dict[str, int], shape: Shape) -> AsyncIterator[Job]:
-    ledger = Ledger()
-    tools = Tools([Tool(f"tool{n}", *RECEIVER_SECONDS, batches=shape.batched_deliveries) for n in range(TOOLS)], ledger, port, hosts=0)
-    await tools.open()
-    async with asyncio.TaskGroup() as tasks:
-        async with Client(addresses) as client:
-            company = Company(client, tools, web_port, tasks)
-            await company.set_up(None, None, concurrency=CONCURRENCY)
-        yield Job(shape, ledger, tools, company, tasks, pids)
+async def _job(shape: Shape, port: int, **told: Any) -> AsyncIterator[Job]:
+    tools = Tools([Tool(f"tool{n}", *RECEIVER_SECONDS, batches=shape.batched_deliveries) for n in range(TOOLS)], port)
+    async with open_company(tools, **told) as company:
+        await company.set_up(None, None, concurrency=CONCURRENCY)
+        yield Job(shape, company)
 
 
 class Job:
     """Sends the customers' events, and measures what their copies cost."""
 
-    def __init__(self, shape: Shape, ledger: Ledger, tools: Tools, company: Company, tasks: asyncio.TaskGroup,
-                 pids: dict[str, int]) -> None:
-        self._batch, self._ledger, self._tools, self._company, self._tasks = shape.batch, ledger, tools, company, tasks
+    outstanding_max = OUTSTANDING_MAX
+
+    def __init__(self, shape: Shape, company: Company) -> None:
+        self._batch, self._company, self._tools, self._tasks, self.pids = shape.batch, company, company.tools, company.tasks, company.pids
+        self._ledger = ledger = company.tools.ledger
         self._going, self._counted = False, (0.0, 0.0)
-        self.pids = pids | {"load": os.getpid()}
         # A customer that began its positions again would repeat message ids, and those events would be dropped as duplicates.
         self.neighbours: list[Server] = [(ledger.customers.get(number) or ledger.add(number), 0) for number in range(shape.tenants)]
         self.hot: list[Server] = list(zip(repeat(ledger.add(shape.tenants, HOT)), range(shape.tenants)))
@@ -107,7 +76,7 @@ class Job:
         """Returns loads that together send as fast as the copies arrive."""
         async def send(own: Sequence[Server]) -> None:
             while self._going:
-                if self._ledger.outstanding < OUTSTANDING_MAX:
+                if self._outstanding() < self.outstanding_max:
                     await self._send(random.choice(own))
                 else:
                     await asyncio.sleep(0.005)
@@ -142,8 +111,15 @@ class Job:
         await asyncio.sleep(after)
         self._going = False
         await asyncio.gather(*running)
-        await self._until(lambda: not self._ledger.outstanding)
+        await self._until(lambda: not self._outstanding())
         return used
+
+    def costs(self, used: Counter[Any]) -> dict[str, Any]:
+        """Returns the rate of a run, and each program's CPU time for a copy. Raises RuntimeError if there was none."""
+        if not (copies := used["neighbours"] + used["hot"]):
+            raise RuntimeError("no copies arrived in the counted time")
+        return {"copies": copies, "seconds": used["seconds"], "copies_per_second": round(copies / used["seconds"]),
+                **{f"{name}_us": round(used[name] / copies * 1e6, 1) for name in self.pids}}
 
     def waits(self) -> list[float]:
         """Returns how long the neighbours' copies took that were due in the counted time of the last run."""
@@ -156,10 +132,13 @@ class Job:
         return {"lost": self._ledger.outstanding,
                 **{name: sum(getattr(one, name) for one in tallies) for name in ("sent", "doubled", "reordered", "refusals")}}
 
+    def _outstanding(self) -> int:
+        return self._ledger.outstanding
+
     def _read(self) -> Counter[Any]:
         """Returns the time, the copies that have arrived, each program's CPU time by its name, and the hot tenant's copies by shard."""
         return Counter({"seconds": time.monotonic(), "neighbours": self._ledger.healthy.arrived, "hot": self._ledger.troubled.arrived,
-                        **{name: exact_cpu_seconds(pid) for name, pid in self.pids.items()}, **self._tools.hot_shards})
+                        **{name: sum(map(exact_cpu_seconds, pids)) for name, pids in self.pids.items()}, **self._tools.hot_shards})
 
     async def _send(self, server: Server, due: float = 0.0) -> None:
         customer, number = server

@@ -46,15 +46,14 @@ def event(customer: Customer, user: int, position: int, due: float = 0.0, follow
 
 
 class Tools:
-    """Receives for all tools, and enters what they take in the ledger. Each customer's own URL has an address of its own on loopback."""
+    """Receives for all tools, and enters what they take in its ledger. Each customer's own URL has an address of its own on loopback."""
 
-    def __init__(self, tools: Sequence[Tool], ledger: Ledger, port: int, hosts: int) -> None:
+    def __init__(self, tools: Sequence[Tool], port: int, hosts: int = 0) -> None:
         self.all = tools
         self.under_way = 0  # requests that will get a response
-        self.unchecked = 0  # copies that were replayed, or have position 0
         self.waits: list[tuple[float, float, bool]] = []  # of healthy customers' copies: when due, seconds until arrival, `follows`
         self.hot_shards: Counter[int] = Counter()  # requests of a hot customer, by the shard that they came from
-        self._ledger, self._port, self._hosts = ledger, port, hosts
+        self.ledger, self._port, self._hosts = Ledger(), port, hosts
         self._loop = asyncio.get_running_loop()
 
     async def open(self) -> None:
@@ -76,13 +75,11 @@ class Tools:
         """Handles a request. A copy counts as arrived now, if its response will be a success."""
         index = int(head[len(b"POST /"):head.index(b" HTTP/")])
         marks = _MARK.findall(body)
-        customer = self._ledger.customers.get(int(marks[0][0]))
+        customer = self.ledger.customers.get(int(marks[0][0]))
         answer: bytes | None = _TAKEN
         if customer is not None and customer.failing:
             answer = _REFUSALS.get(customer.trouble)
-        elif customer is None or marks[0][2] == b"0" or b"\nSpillway-Replay:" in head:
-            self.unchecked += len(marks)
-        else:
+        elif customer is not None and marks[0][2] != b"0" and b"\nSpillway-Replay:" not in head:
             now = time.monotonic()
             for _, user, position, due, follows in marks:
                 if customer.arrive(index, int(user), int(position)) and not customer.trouble and (since := float(due)):
@@ -90,9 +87,12 @@ class Tools:
             if customer.trouble == HOT and (shard := _SHARD.search(head)):
                 self.hot_shards[int(shard[1])] += 1
         if answer is not None:
-            tool = self.all[index]
-            self.under_way += 1
-            self._loop.call_later(random.uniform(tool.fastest, tool.slowest), self._answer, transport, answer)
+            self.respond(random.uniform(self.all[index].fastest, self.all[index].slowest), transport, answer)
+
+    def respond(self, seconds: float, transport: asyncio.Transport, answer: bytes) -> None:
+        """Sends a response after some time."""
+        self.under_way += 1
+        self._loop.call_later(seconds, self._answer, transport, answer)
 
     def _answer(self, transport: asyncio.Transport, answer: bytes) -> None:
         self.under_way -= 1

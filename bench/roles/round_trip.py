@@ -4,7 +4,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from spillway.client import Client, LeasedRun
@@ -18,38 +18,43 @@ ROUND_SECONDS_MAX = 10.0
 
 
 async def rounds(counters: Counters, addresses: list[str], count: int, warm_up: int, payload_bytes: int,
-                 pids: Sequence[int] = ()) -> dict[str, Any]:
+                 pids: Sequence[int] = (), queues: int = QUEUES, **consuming: Any) -> dict[str, Any]:
     """Sends a message, receives it, acknowledges it and waits for the confirmation, then does the same with the next one.
 
-    The consumer always has credit, so no step waits for it. `pids` are the brokers, whose CPU time is counted.
+    `consuming` has options of the consumer, which otherwise always has credit. `pids` are the brokers, whose CPU time is counted.
     """
     body = os.urandom(payload_bytes)
-    clock = time.perf_counter
-    samples: dict[str, list[float]] = {"produced": [], "delivered": [], "settled": [], "ack": []}
-    async with Client(addresses) as client, client.producer() as producer, client.consumer("d0") as consumer:
+    async with Client(addresses) as client, client.producer() as producer, client.consumer("d0", **consuming) as consumer:
+        async def send(number: int) -> None:
+            await producer.send("d0", body, tenant="t0", key=f"k{number % queues}", timeout=ROUND_SECONDS_MAX)
+
+        async def take() -> LeasedRun | tuple[()]:
+            return await consumer.next_run(ROUND_SECONDS_MAX) or ()
+
         await client.wait_ready(30)
+        await time_rounds(warm_up, send, take, LeasedRun.ack)
+        before = sum(map(exact_cpu_seconds, pids))
+        found = await time_rounds(count, send, take, LeasedRun.ack)
+        return found | {"brokers_cpu_us_per_message": round((sum(map(exact_cpu_seconds, pids)) - before) / count * 1e6, 1)}
 
-        async def take() -> tuple[LeasedRun, float]:
-            run = await consumer.next_run(ROUND_SECONDS_MAX)
-            if run is None or len(run) != 1:
-                raise RuntimeError(f"expected the one message that was sent, got {run!r}")
-            return run, clock()
 
-        for i in range(warm_up + count):
-            if i == warm_up:
-                before = sum(map(exact_cpu_seconds, pids))
-            taking = asyncio.ensure_future(take())
-            await asyncio.sleep(0)
-            start = clock()
-            await producer.send("d0", body, tenant="t0", key=f"k{i % QUEUES}", timeout=ROUND_SECONDS_MAX)
-            produced = clock()
-            run, delivered = await taking
-            acked = clock()
-            await run.ack()
-            settled = clock()
-            if i >= warm_up:
-                for name, value in (("produced", produced - start), ("delivered", delivered - start),
-                                    ("settled", settled - start), ("ack", settled - acked)):
-                    samples[name].append(value)
-        used = sum(map(exact_cpu_seconds, pids)) - before
-    return {name: summary(values) for name, values in samples.items()} | {"brokers_cpu_us_per_message": round(used / count * 1e6, 1)}
+async def time_rounds(count: int, send: Callable[[int], Awaitable[Any]], take: Callable[[], Awaitable[Any]],
+                      ack: Callable[[Any], Awaitable[Any]]) -> dict[str, Any]:
+    """Returns the times from each send until it is confirmed, until `take` returns its message, and until `ack` has returned."""
+    async def taken() -> tuple[Any, float]:
+        if len(got := await take()) != 1:
+            raise RuntimeError(f"expected the one message that was sent, got {got!r}")
+        return got, time.perf_counter()
+
+    samples: dict[str, list[float]] = {"produced": [], "delivered": [], "settled": []}
+    for number in range(count):
+        taking = asyncio.ensure_future(taken())
+        await asyncio.sleep(0)
+        start = time.perf_counter()
+        await send(number)
+        samples["produced"].append(time.perf_counter() - start)
+        got, delivered = await taking
+        samples["delivered"].append(delivered - start)
+        await ack(got)
+        samples["settled"].append(time.perf_counter() - start)
+    return {name: summary(values) for name, values in samples.items()}

@@ -13,12 +13,12 @@ from spillway.v1 import simple_service_pb2 as pb
 from spillway.v1.simple_service_pb2_grpc import SimpleServiceStub
 
 from bench.harness.counters import SETTLED, STOP, Counters
+from bench.roles.storing import store
 
 CALLERS = 20
 DESTINATION = "d"
 KEYS = 10_000
 TENANTS = 200
-BATCH = 1_000
 MESSAGES_MAX = 10  # in a response, as in the examples
 CALL_SECONDS = 60.0
 _BODY = os.urandom(1024)
@@ -42,9 +42,8 @@ async def send_singly(counters: Counters, address: str) -> dict[str, Any]:
 
 async def receive_and_settle(counters: Counters, address: str, loop: str, backlog: int) -> dict[str, Any]:
     """Stores a backlog, and runs one of LOOPS until STOP. Counts messages as SETTLED once that is confirmed."""
-    async with Client(address) as client, client.producer() as producer:
-        for first in range(0, backlog, BATCH):
-            await producer.send_many([Record(DESTINATION, _BODY, *_queue(n)) for n in range(first, min(first + BATCH, backlog))])
+    async with Client(address) as client:
+        await store(client, (Record(DESTINATION, _BODY, *_queue(n)) for n in range(backlog)))
 
     await _call(address, lambda stub, worker: LOOPS[loop](stub, worker, counters))
     async with Client(address) as client:

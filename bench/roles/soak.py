@@ -11,8 +11,8 @@ from typing import Any
 from spillway.client import Client, Endpoint, Limit, Retention, Tenant, TenantPolicy
 
 from bench.harness.counters import DELIVERED, PRODUCED, STOP, Counters
-from bench.harness.ledger import FAILING, IMPORTING, REPLAYING, Customer, Ledger, trouble_of
-from bench.roles.company import ANALYTICS, HOOKS, TOOLS, Company
+from bench.harness.ledger import FAILING, IMPORTING, REPLAYING, Customer, trouble_of
+from bench.roles.company import ANALYTICS, HOOKS, TOOLS, Company, open_company
 from bench.roles.receivers import Tools
 
 CUSTOMERS_PER_SECOND = 0.5
@@ -25,28 +25,25 @@ DRAIN_SECONDS_MAX = 300.0
 _POLICY = TenantPolicy(2.0, Limit(50, leases_max=8), Retention(10 << 20))
 
 
-async def come_and_go(counters: Counters, addresses: list[str], web_port: int, port: int, stay_seconds: float) -> dict[str, Any]:
+async def come_and_go(counters: Counters, port: int, stay_seconds: float, **told: Any) -> dict[str, Any]:
     """Lets customers come until STOP, and waits until all have left. Counts them as PRODUCED, and copies as DELIVERED."""
-    ledger = Ledger()
-    tools = Tools(TOOLS, ledger, port, HOSTS)
-    await tools.open()
-    ends = Counter(lost=0, purged=0, dead_letters=0)
+    tools = Tools(TOOLS, port, HOSTS)
+    ledger, ends = tools.ledger, Counter(lost=0, purged=0, dead_letters=0)
 
     async def live(number: int) -> None:
         customer = ledger.add(number, trouble_of(number))
         customer.failing = customer.trouble in FAILING
         passes_all = f'key != "hidden-{number}"'
         own = Endpoint(tools.url(HOOKS, customer))
-        await client.admin.update_tenants(HOOKS.name, [Tenant(customer.name, own, _POLICY, filter=passes_all)])
-        await client.admin.update_tenants(ANALYTICS.name, [Tenant(customer.name, policy=_POLICY, filter=passes_all)])
+        await company.client.admin.update_tenants(HOOKS.name, [Tenant(customer.name, own, _POLICY, filter=passes_all)])
+        await company.client.admin.update_tenants(ANALYTICS.name, [Tenant(customer.name, policy=_POLICY, filter=passes_all)])
         await _work(company, customer, stay_seconds)
-        ends.update(await _leave(client, customer))
+        ends.update(await _leave(company.client, customer))
         del ledger.customers[number]
         counters[PRODUCED] += 1
         counters[DELIVERED] = ledger.arrived
 
-    async with Client(addresses) as client, asyncio.TaskGroup() as tasks:
-        company = Company(client, tools, web_port, tasks)
+    async with open_company(tools, **told) as company:
         await company.set_up(None, KEEP_SECONDS, KEEP_SECONDS)
         numbers = itertools.takewhile(lambda _: not counters[STOP], itertools.count())
         await company.pace(CUSTOMERS_PER_SECOND, (lambda _, number=number: live(number) for number in numbers))

@@ -11,11 +11,12 @@ from typing import Any
 from spillway.client import Client, Destination, Endpoint, HttpTarget, Route, RouteTarget, Subscription, Tenant
 
 from bench.harness.counters import Counters
-from bench.harness.ledger import Customer, Ledger
+from bench.harness.ledger import Customer
 from bench.harness.stats import summary
-from bench.roles.company import Company
+from bench.roles.company import open_company
 from bench.roles.plain_job import CONCURRENCY, RECEIVER_SECONDS, USERS, Job, Server, Shape
 from bench.roles.receivers import Tool, Tools
+from bench.roles.storing import create
 
 EACH = 3  # tools of a customer
 PLAIN, SUBSCRIBED = SOURCES = ("plain", "subscribed")  # a customer has a server for each, with users of its own
@@ -24,15 +25,13 @@ SET_UP_CALLS, SET_UP_TENANTS = 32, 250  # under way at a time, and in each; the 
 CALL_SECONDS = 60.0
 
 
-async def subscribed(counters: Counters, addresses: list[str], web_port: int, port: int, pids: dict[str, int], tools: int,
-                     customers: int, lead_in: float, seconds: float, turns: int) -> dict[str, Any]:
+async def subscribed(counters: Counters, port: int, tools: int, customers: int, lead_in: float, seconds: float, turns: int,
+                     **told: Any) -> dict[str, Any]:
     """Runs both routes at full speed in turns, and then flips switches under that load."""
-    ledger = Ledger()
     names = {PLAIN: [f"plain{n}" for n in range(EACH)], SUBSCRIBED: [f"tool{n}" for n in range(tools)]}
-    receivers = Tools([Tool(name, *RECEIVER_SECONDS) for source in SOURCES for name in names[source]], ledger, port, hosts=0)
-    await receivers.open()
-    async with Client(addresses) as client, asyncio.TaskGroup() as tasks:
-        job = _Job(Shape(customers), ledger, receivers, Company(client, receivers, web_port, tasks), tasks, pids)
+    receivers = Tools([Tool(name, *RECEIVER_SECONDS) for source in SOURCES for name in names[source]], port)
+    async with open_company(receivers, **told) as company:
+        job, client = _Job(Shape(customers), company), company.client
         start = time.monotonic()
         await job.set_up(client, names)
         set_up_seconds = round(time.monotonic() - start, 1)
@@ -47,9 +46,8 @@ async def subscribed(counters: Counters, addresses: list[str], web_port: int, po
 
         stored = {one.name: one.stats.enqueued_total async for one in client.admin.list_destination_stats()}
         return {"tools": tools, "customers": customers, "each": EACH, "set_up_seconds": set_up_seconds,
-                **{source: {"copies": one["neighbours"], "seconds": one["seconds"], "cpu_seconds": {name: one[name] for name in job.pids}}
-                   for source, one in used.items()},
-                "switches": summary(job.switch_seconds), "stored": sum(stored.values()), "delivered": ledger.arrived,
+                **{source: job.costs(one) for source, one in used.items()},
+                "switches": summary(job.switch_seconds), "stored": sum(stored.values()), "delivered": receivers.ledger.arrived,
                 "wrong": sum(abs(count - job.due[name]) for name, count in stored.items()), **job.account()}
 
 
@@ -63,12 +61,9 @@ class _Job(Job):
         self._uses = {PLAIN: {one.name: names[PLAIN] for one in customers},
                       SUBSCRIBED: {one.name: chance.sample(names[SUBSCRIBED], EACH) for one in customers}}
 
-        await client.wait_ready(30)
         wanted = [Destination(tool.name, http=HttpTarget(self._tools.url(tool), concurrency_max=CONCURRENCY, allow_private_addresses=True))
                   for tool in self._tools.all]
-        for made in await client.admin.update_destinations(wanted, create=True):
-            if isinstance(made, Exception):
-                raise made
+        await create(client, wanted)
         for source in SOURCES:
             await client.admin.create_route(Route(source, tuple(RouteTarget(name, by_subscription=source == SUBSCRIBED)
                                                                 for name in names[source])))

@@ -3,76 +3,73 @@ from __future__ import annotations
 
 import asyncio
 import os
-import time
+import random
 from collections import deque
+from collections.abc import Callable, Coroutine
 from typing import Any
 
 from spillway.client import Client, LeasedRun, PartialFailure, Record, Settlement, SpillwayError
 
-from bench.harness.counters import (
-    DELIVERED,
-    FINISH,
-    PRODUCED,
-    READY_CONSUMER,
-    READY_PRODUCER,
-    REFUSED,
-    SENT,
-    SETTLED,
-    STOP,
-    Counters,
-)
-from bench.harness.queues import names
+from bench.harness.counters import FINISH, GO, PRODUCED, READY_CONSUMER, READY_PRODUCER, REFUSED, SETTLED, STOP, Counters
 
 BATCH = 256
 BATCHES_MAX = 16
 TICK_SECONDS = 0.001
+DESTINATIONS = 10
 
 
 async def produce(counters: Counters, addresses: list[str], queues: int, payload_bytes: int, outstanding: int,
-                  total: int = 0) -> dict[str, Any]:
+                  total: int = 0, traced: bool = False, sampled_every: int = 0) -> dict[str, Any]:
     """Sends to the queues in turn, until `STOP` or until `total` messages are sent.
 
-    Waits while more than `outstanding` messages are sent and not settled; 0 means no limit.
+    Waits while more than `outstanding` messages are sent and not settled; 0 means no limit. If `traced`, it sends only while
+    `GO` is set, and each message has a `traceparent`, which is sampled for one in `sampled_every` (0: for none).
     """
-    body = os.urandom(payload_bytes)
-    cycle = names(queues)
-    pending: deque[asyncio.Task[None]] = deque()
-    sent = produced = failed = 0
+    body, cycle = os.urandom(payload_bytes), names(queues)
+    failed = 0
 
-    async def batch(records: list[Record]) -> None:
-        nonlocal produced, failed
+    def context(number: int) -> dict[str, str]:
+        flag = "01" if sampled_every and not number % sampled_every else "00"
+        return {"traceparent": f"00-{random.getrandbits(128) | 1:032x}-00f067aa0ba902b7-{flag}"}
+
+    async def send(numbers: range) -> None:
+        nonlocal failed
         try:
-            await producer.send_many(records, timeout=60)
-            produced += len(records)
+            await producer.send_many([Record(destination, body, tenant, key, context(number) if traced else None)
+                                      for number in numbers for destination, tenant, key in [cycle[number % queues]]], timeout=60)
         except PartialFailure as error:
             failed += len(error.errors)
-            produced += len(records) - len(error.errors)
-        counters[PRODUCED] = produced
 
     async with Client(addresses) as client, client.producer() as producer:
         await client.wait_ready(30)
-        counters[READY_PRODUCER] = 1
-        while not counters[STOP] and (not total or sent < total):
-            while outstanding and sent - counters[SETTLED] > outstanding and not counters[STOP]:
-                await asyncio.sleep(TICK_SECONDS)
-            count = min(BATCH, total - sent) if total else BATCH
-            records = []
-            for _ in range(count):
-                destination, tenant, key = cycle[sent % queues]
-                sent += 1
-                records.append(Record(destination, body, tenant, key))
-            pending.append(asyncio.ensure_future(batch(records)))
-            counters[SENT] = sent
-            if len(pending) >= BATCHES_MAX:
-                await pending.popleft()
-        await asyncio.gather(*pending)
-    return {"sent": sent, "produced": produced, "failed": failed, "cpu_seconds": time.process_time()}
+        await keep_sending(counters, send, outstanding, total, only_on_go=traced)
+    return {"produced": counters[PRODUCED] - failed, "failed": failed}
+
+
+async def keep_sending(counters: Counters, send: Callable[[range], Coroutine[Any, Any, None]], outstanding: int, total: int = 0,
+                       only_on_go: bool = False) -> None:
+    """Calls `send` with the numbers of each batch, several at a time, and counts them as PRODUCED."""
+    async def batch(numbers: range) -> None:
+        await send(numbers)
+        counters[PRODUCED] += len(numbers)
+
+    pending: deque[asyncio.Task[None]] = deque()
+    counters[READY_PRODUCER], sent = 1, 0
+    while not counters[STOP] and (not total or sent < total):
+        if (outstanding and sent - counters[SETTLED] > outstanding) or (only_on_go and not counters[GO]):
+            await asyncio.sleep(TICK_SECONDS)
+            continue
+        numbers = range(sent, sent := min(sent + BATCH, total or sent + BATCH))
+        pending.append(asyncio.create_task(batch(numbers)))
+        if len(pending) >= BATCHES_MAX:
+            await pending.popleft()
+    await asyncio.gather(*pending)
 
 
 async def consume(counters: Counters, addresses: list[str], credit: int) -> dict[str, Any]:
     """Acknowledges every message until `FINISH`. A message counts as settled when its acknowledgement is confirmed."""
     unconfirmed: deque[tuple[Settlement, int]] = deque()
-    delivered = settled = refused = 0
+    settled = refused = 0
 
     def stale(run: LeasedRun, error: SpillwayError) -> None:
         nonlocal refused
@@ -85,13 +82,10 @@ async def consume(counters: Counters, addresses: list[str], credit: int) -> dict
             while unconfirmed and unconfirmed[0][0].done:
                 settled += unconfirmed.popleft()[1]
             counters[SETTLED] = settled - refused
-            counters[DELIVERED] = delivered
             await asyncio.sleep(TICK_SECONDS)
 
     async def take() -> None:
-        nonlocal delivered
         async for run in consumer.runs():
-            delivered += len(run)
             unconfirmed.append((run.ack(), len(run)))
 
     async with Client(addresses) as client, client.consumer(
@@ -104,4 +98,16 @@ async def consume(counters: Counters, addresses: list[str], credit: int) -> dict
             for task in tasks:
                 if task.done():
                     task.result()
-    return {"delivered": delivered, "settled": settled - refused, "refused": refused, "cpu_seconds": time.process_time()}
+    return {"settled": settled - refused, "refused": refused}
+
+
+def names(count: int) -> list[tuple[str, str, str]]:
+    """Returns the names of `count` queues, spread over 10 destinations with 10 tenants each, or 100 tenants from 100,000 queues on.
+
+    Neighbours in the list have different destinations.
+    """
+    if count == 1:
+        return [("d0", "t0", "k0")]
+    tenants = 100 if count >= 100_000 else 10
+    return [(f"d{i % DESTINATIONS}", f"t{i // DESTINATIONS % tenants}", f"k{i // (DESTINATIONS * tenants)}")
+            for i in range(count)]

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from bench.harness.counters import PRODUCED, SETTLED, STOP, Counters
-from bench.roles.webhooks import PAYLOAD_BYTES
+from bench.roles.dispatch import PAYLOAD_BYTES
 
 KEYS = 10_000
 EVENT = b'{"text":"%b"}' % (b"x" * (PAYLOAD_BYTES - 11))

@@ -1,21 +1,18 @@
-"""Workload h: measures how much changes of a cluster delay messages: joins, a drain, a killed node that is replaced, and restarts."""
+"""Workload changes: measures how much messages are delayed by joins, a drain, a killed node that is replaced, and restarts."""
 from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
 from spillway.v1 import cluster_service_pb2 as pb
 
-from bench.harness.children import Children, Worker, poll
-from bench.harness.counters import DELIVERED, FINISH, READY_CONSUMER, READY_PRODUCER, SENT, STOP, Counters
-from bench.harness.history import Delivery, judge
+from bench.harness.children import Children, poll
 from bench.harness.nodes import Nodes
-from bench.harness.outage import Trace, outage
+from bench.harness.outage import outage
+from bench.workloads.failover import QUEUES, SteadyLoad
 
-QUEUES, PAYLOAD_BYTES = 200, 1024
 CREDIT = 4096  # more than a second of the load; with less, the consumer's credit, split over five nodes, would be the limit
 REPLACE_SECONDS = 5
 CHANGE_SECONDS = 120.0
@@ -29,16 +26,10 @@ def measure(directory: Path, per_second: float) -> dict[str, Any]:
 
     Returns how long the slowest message waited during each change, and whether all messages came in order.
     """
-    counters = Counters()
     spans: list[tuple[str, float, float]] = []
     with Children() as children:
         nodes = Nodes(directory, 3, children, ["--replace-after-seconds", str(REPLACE_SECONDS)])
-        consumer = Worker("record", directory, counters, addresses=nodes.addresses, credit=CREDIT)
-        producer = Worker("paced", directory, counters, addresses=nodes.addresses, queues=QUEUES, per_second=per_second,
-                          payload_bytes=PAYLOAD_BYTES)
-        children.start(consumer)
-        children.start(producer)
-        poll(lambda: counters[READY_CONSUMER] and counters[READY_PRODUCER], 60, "the load", children)
+        load = SteadyLoad(directory, nodes, children, per_second, CREDIT)
 
         def change(name: str, do: Callable[[], None], done: Callable[[pb.GetClusterStatusResponse], bool]) -> None:
             def is_done() -> bool:
@@ -65,26 +56,10 @@ def measure(directory: Path, per_second: float) -> dict[str, Any]:
                 nodes.children[node].start()
             change(f"{node} is restarted", restart, lambda status: settled(status, 5))
         time.sleep(CALM_SECONDS)
-        counters[STOP] = 1
-        sent = producer.result(90)
-        complete = True
-        try:
-            poll(lambda: counters[DELIVERED] >= counters[SENT], 60, "every message delivered", children)
-        except TimeoutError:
-            complete = False
-        time.sleep(0.5)  # so that repeated deliveries can arrive, too
-        counters[FINISH] = 1
-        got = consumer.result(60)
+        verdict, traces = load.end()
 
-    verdict = judge(((n, n % QUEUES) for n in range(len(sent["sent_at"]))), (Delivery(*d[:4]) for d in got["deliveries"]))
-    first: dict[int, float] = {}
-    for number, _, _, _, at, *_ in got["deliveries"]:
-        first.setdefault(number, at)
-    traces = [Trace(n, n % QUEUES, at, stored, first.get(n))
-              for n, (at, stored) in enumerate(zip(sent["sent_at"], sent["stored_at"], strict=True))]
     return {
-        "per_second": per_second, "queues": QUEUES, "sends_failed": sent["failed"], "send_errors": sent["errors"], "complete": complete,
-        "stale_settlements": got["stale_settlements"], **asdict(verdict), "clean": verdict.clean and not sent["failed"],
+        "per_second": per_second, "queues": QUEUES, **verdict,
         "changes": [{"change": name, "seconds": round(until - since, 2), **outage(traces, since, until)} for name, since, until in spans],
     }
 

@@ -1,15 +1,17 @@
-"""Workload l: measures how fast one dispatcher delivers a backlog, by the number of destinations."""
+"""Workloads dispatcher, own-urls and batches: measure how fast one dispatcher delivers a backlog to a receiver that responds at once."""
 from __future__ import annotations
 
 import time
 from pathlib import Path
 from typing import Any
 
-from bench.harness.children import Children, Worker, dispatcher, poll
+from bench.harness.children import Children, Worker, command, poll
 from bench.harness.counters import DELIVERED, FINISH, READY_CONSUMER, SETTLED, STOP, Counters
-from bench.harness.history import Delivery, judge
 from bench.harness.nodes import Nodes
-from bench.harness.usage import cpu_seconds, rss_bytes
+from bench.harness.stats import ratio
+from bench.harness.usage import cpu_seconds, meter, rss_bytes
+from bench.plan import Plan
+from bench.roles.dispatch import Backlog
 from demo.ports import free_ports
 
 QUEUES_MIN = 1_000
@@ -17,69 +19,85 @@ WINDOW = (0.1, 0.9)  # part of the messages that is measured; it leaves out the 
 LOOK_SECONDS = 0.05
 LIMIT_CPU_SECONDS = 0.5  # CPU time that the receiver uses while its limit is measured
 LAST_SECONDS = 2.0  # after the last message, so that repeated deliveries can arrive, too
-
-
-def measure(directory: Path, destinations: int, messages: int, seconds_max: float, idle: int = 0, processes: int = 1) -> dict[str, Any]:
-    """Stores a backlog on one node, then starts a dispatcher that delivers it to a receiver which answers at once.
-
-    Ends when all messages have arrived, or after `seconds_max`. `idle` more destinations have a URL and no messages.
-    """
-    counters = Counters()
-    queues = max(QUEUES_MIN, destinations)
-    with Children() as children:
-        nodes = Nodes(directory, 1, children, processes=processes)
-        port, = free_ports(1)
-        receiver = Worker("quick_receiver", directory, counters, port=port)
-        children.start(receiver)
-        poll(lambda: counters[READY_CONSUMER], 60, "the receiver", children)
-        limit = _receiver_limit(children, receiver, directory, counters, port)
-        backlog = Worker("backlog", directory, counters, addresses=nodes.addresses, port=port, destinations=destinations,
-                         queues=queues, messages=messages, idle=idle)
-        children.start(backlog)
-        made = backlog.result(300)
-        samples, memory = deliver(directory, children, nodes, receiver, counters, messages, seconds_max)
-        got = receiver.result(60)
-    verdict = judge(((number, number % queues) for number in range(messages)), (Delivery(*one) for one in got["arrived"]))
-    first, last = window(samples, messages)
-    requests, elapsed = last[1] - first[1], last[0] - first[0]
-    return {
-        "destinations": destinations, "idle": idle, "messages": messages, "create_seconds": round(made["create_seconds"], 1),
-        "first_after_seconds": first_after(samples),
-        "requests_per_second": round(requests / elapsed) if elapsed else 0,
-        "cpu_us_per_request": {name: round((last[2][name] - first[2][name]) / requests * 1e6) if requests else None for name in last[2]},
-        "dispatcher_rss_bytes": memory, "doubled": verdict.redelivered + verdict.stored_twice, "reordered": verdict.reordered,
-        "missing": verdict.lost, "receiver_requests_per_second_max": limit}
-
+SECONDS_MAX = 600.0
 
 Sample = tuple[float, int, dict[str, float]]
+"""A time, the events so far, and the CPU time so far of each program."""
 
 
-def deliver(directory: Path, children: Children, nodes: Nodes, receiver: Worker, counters: Counters, messages: int,
-            seconds_max: float) -> tuple[list[Sample], int]:
-    """Runs a dispatcher until all messages have arrived, and then ends the receiver. Returns samples, and the dispatcher's memory."""
-    program = dispatcher(directory, nodes.addresses)
-    children.start(program)
+def destinations(plan: Plan) -> list[dict[str, Any]]:
+    """Measures by the number of destinations."""
+    cases = plan.size(((1, 0), (100, 0), (1_000, 0), (10_000, 0), (10_000, 90_000)), ((1, 0), (100, 0), (1_000, 0)))
+    backlogs = [Backlog(plan.size(40_000, 5_000), max(QUEUES_MIN, count), 100, count, idle) for count, idle in cases]
+    return [{"destinations": one.destinations, "idle": one.idle, **measure(plan.directory / str(number), one, 2 if one.idle else 1)}
+            for number, one in enumerate(backlogs)]
+
+
+def own_urls(plan: Plan) -> list[dict[str, Any]]:
+    """Measures tenants that have one event each, with one URL for all and with one for each."""
+    tenants = plan.size(100_000, 10_000)
+    return [{"own_urls": own, "tenants": tenants,
+             **measure(plan.directory / str(own), Backlog(tenants, tenants, tenants, own_urls=own), restart=True)} for own in (False, True)]
+
+
+def batches(plan: Plan) -> list[dict[str, Any]]:
+    """Measures single events, and then batches of the same queues as multiples of that."""
+    few, found, single = plan.size(50_000, 10_000), [], {}
+    for number, (queues, events, batch, partial) in enumerate(((1_000, few, 0, False), (1_000, 8 * few, 100, False),
+                                                               (1_000, 8 * few, 100, True), (few, few, 0, False), (few, few, 100, False))):
+        one = measure(plan.directory / str(number), Backlog(events, queues, 10, batch=batch, partial=partial), restart=True)
+        single = single if batch else one
+        found.append({"keys": queues, "batch": batch, "status_for_each": partial, **one,
+                      "times_faster": ratio(one["events_per_second"], single["events_per_second"]),
+                      "times_cheaper": ratio(single["dispatcher_us"], one["dispatcher_us"])})
+    return found
+
+
+def measure(directory: Path, backlog: Backlog, processes: int = 1, restart: bool = False) -> dict[str, Any]:
+    """Configures one node, and restarts it if asked to. Then stores a backlog, and has one dispatcher deliver it."""
+    counters, (port,) = Counters(), free_ports(1)
+    with Children() as children:
+        def start(role: str, **options: Any) -> Worker:
+            return children.start(Worker(role, directory, counters, port=port, **options))
+
+        nodes = Nodes(directory, 1, children, processes=processes)
+        receiver = start("count_events", backlog=backlog)
+        poll(lambda: counters[READY_CONSUMER], 60, "the receiver", children)
+        limit = _receiver_limit(children, receiver, start("flood"), counters)
+        found = start("configure", addresses=nodes.addresses, backlog=backlog).result(SECONDS_MAX)
+        if restart:
+            found["node_start_seconds"] = round(nodes.restart("n1"), 2)
+            time.sleep(1.0)
+        found["node_mb_at_rest"] = sum(map(rss_bytes, nodes.pids.values())) / 1e6
+        start("store_events", addresses=nodes.addresses, backlog=backlog).result(SECONDS_MAX)
+        found |= deliver(directory, children, nodes, receiver, counters, backlog.events, SECONDS_MAX)
+    if found["missing"]:
+        raise RuntimeError(f"{found['missing']} of {backlog.events} events did not arrive")
+    return found | {"of_receivers_limit": ratio(found["events_per_second"] / found["events_per_request"], limit)}
+
+
+def deliver(directory: Path, children: Children, nodes: Nodes, receiver: Worker, counters: Counters, events: int,
+            seconds_max: float) -> dict[str, Any]:
+    """Runs a dispatcher until all events have arrived, and then ends the receiver. Returns the rate, the costs and its result."""
+    def sample() -> Sample:
+        return time.monotonic(), counters[DELIVERED], {name: sum(map(cpu_seconds, pids)) for name, pids in watched.items()}
+
+    program = children.start(command(directory, nodes.addresses, "dispatch"))
     watched = {"dispatcher": [program.pid], "node": list(nodes.pids.values()), "receiver": [receiver.pid]}
-    samples = [_sample(watched, counters)]
-    while counters[DELIVERED] < messages and time.monotonic() < samples[0][0] + seconds_max:
+    samples = [sample()]
+    while counters[DELIVERED] < events and time.monotonic() < samples[0][0] + seconds_max and program.check():
         time.sleep(LOOK_SECONDS)
-        if not program.running:
-            raise RuntimeError(f"the dispatcher ended:\n{program.tail()}")
-        samples.append(_sample(watched, counters))
+        samples.append(sample())
     time.sleep(LAST_SECONDS)
-    memory = rss_bytes(program.pid)
+    memory = {f"{name}_mb": sum(map(rss_bytes, watched[name])) / 1e6 for name in ("dispatcher", "node")}
     counters[FINISH] = 1
-    return samples, memory
 
-
-def first_after(samples: list[Sample]) -> float | None:
-    """Returns the seconds until the first message arrived."""
-    return next((round(at - samples[0][0], 2) for at, count, _ in samples if count), None)
-
-
-def _sample(processes: dict[str, list[int]], counters: Counters) -> Sample:
-    """Returns the time, the requests so far, and the CPU time so far of each process."""
-    return time.monotonic(), counters[DELIVERED], {name: sum(map(cpu_seconds, pids)) for name, pids in processes.items()}
+    first, last = window(samples, events)
+    if not (count := last[1] - first[1]):
+        raise RuntimeError("too few events arrived to measure their rate")
+    return {"events_per_second": round(count / (last[0] - first[0])),
+            **{f"{name}_us": round((last[2][name] - first[2][name]) / count * 1e6, 1) for name in watched},
+            "first_after_seconds": next(round(at - samples[0][0], 2) for at, count, _ in samples if count), **memory, **receiver.result(60)}
 
 
 def window(samples: list[Sample], messages: int) -> tuple[Sample, Sample]:
@@ -91,14 +109,11 @@ def window(samples: list[Sample], messages: int) -> tuple[Sample, Sample]:
     return next(one for one in samples if one[1] >= low), next(one for one in samples if one[1] >= high)
 
 
-def _receiver_limit(children: Children, receiver: Worker, directory: Path, counters: Counters, port: int) -> int:
+def _receiver_limit(children: Children, receiver: Worker, flood: Worker, counters: Counters) -> int:
     """Returns how many requests the receiver answers in a second of its CPU time, when they come as fast as it answers."""
-    flood = Worker("flood", directory, counters, port=port)
-    children.start(flood)
     poll(lambda: counters[SETTLED], 30, "the first requests", children)
-    count, used = counters[SETTLED], cpu_seconds(receiver.pid)
-    poll(lambda: cpu_seconds(receiver.pid) >= used + LIMIT_CPU_SECONDS, 60, "the receiver's limit", children)
-    limit = (counters[SETTLED] - count) / (cpu_seconds(receiver.pid) - used)
-    counters[STOP] = 1
+    read = meter({"receiver": receiver.pid}, lambda: counters[SETTLED])
+    poll(lambda: read().cpu["receiver"] >= LIMIT_CPU_SECONDS, 60, "the receiver's limit", children)
+    used, counters[STOP] = read(), 1
     flood.result(30)
-    return round(limit)
+    return round(1e6 / used.us("receiver"))

@@ -1,8 +1,9 @@
-"""Workload e: measures what it costs messages when one of three nodes is killed and comes back."""
+"""Workload failover: measures what it costs messages when one of three nodes is killed and comes back."""
 from __future__ import annotations
 
 import time
 from collections import Counter
+from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -10,11 +11,11 @@ from typing import Any
 from spillway.contract.hashing import queue_key, shard_of
 
 from bench.harness.children import Children, Worker, poll
-from bench.harness.counters import DELIVERED, FINISH, PRODUCED, READY_CONSUMER, READY_PRODUCER, SENT, STOP, Counters
+from bench.harness.counters import DELIVERED, FINISH, READY_CONSUMER, READY_PRODUCER, SENT, STOP, Counters
 from bench.harness.history import Delivery, judge
 from bench.harness.nodes import Nodes
 from bench.harness.outage import Trace, outage, timeline
-from bench.roles.failover import DESTINATION, TENANT
+from bench.roles.failover import TENANT
 
 QUEUES, PER_SECOND, PAYLOAD_BYTES, CREDIT = 200, 2_000.0, 1024, 512
 CATCH_UP_SECONDS = 60.0
@@ -23,21 +24,47 @@ TIMELINE_BEFORE_SECONDS, TIMELINE_SECONDS = 3.0, 0.1  # for plots
 ROLES_AT_WORK = ("leader", "follower")
 
 
+class SteadyLoad:
+    """Sends messages at a rate and consumes them, from now until `end`."""
+
+    def __init__(self, directory: Path, nodes: Nodes, children: Children, per_second: float, credit: int, destinations: int = 1) -> None:
+        self._children, self._counters = children, (counters := Counters())
+        self._consumer = children.start(Worker("record", directory, counters, addresses=nodes.addresses[:3], credit=credit,
+                                               destination="d*" if destinations > 1 else "d0"))
+        self._producer = children.start(Worker("paced", directory, counters, addresses=nodes.addresses[:3], queues=QUEUES,
+                                               destinations=destinations, per_second=per_second, payload_bytes=PAYLOAD_BYTES))
+        self.pids = {"producer": self._producer.pid, "consumer": self._consumer.pid}
+        self.deliveries: list[Any] = []
+        poll(lambda: counters[READY_CONSUMER] and counters[READY_PRODUCER], 60, "the load", children)
+
+    def end(self) -> tuple[dict[str, Any], list[Trace]]:
+        """Waits for the last messages. Returns whether any was lost, repeated or reordered, and the times of each."""
+        self._counters[STOP] = 1
+        sent = self._producer.result(90)
+        with suppress(TimeoutError):  # they count as lost
+            poll(lambda: self._counters[DELIVERED] >= self._counters[SENT], 60, "every message delivered", self._children)
+        time.sleep(0.5)  # so that repeated deliveries can arrive, too
+        self._counters[FINISH] = 1
+        got = self._consumer.result(60)
+        self.deliveries = got["deliveries"]
+
+        verdict = judge(((n, n % QUEUES) for n in range(len(sent["sent_at"]))), (Delivery(*d[:4]) for d in self.deliveries))
+        first = {number: at for number, _, _, _, at, *_ in reversed(self.deliveries)}
+        traces = [Trace(n, n % QUEUES, at, stored, first.get(n))
+                  for n, (at, stored) in enumerate(zip(sent["sent_at"], sent["stored_at"], strict=True))]
+        return {"sends_failed": sent["failed"], "send_errors": sent["errors"], "stale_settlements": got["stale_settlements"],
+                **asdict(verdict), "clean": verdict.clean and not sent["failed"]}, traces
+
+
 def measure(directory: Path, seconds: float) -> dict[str, Any]:
     """Runs three nodes under load, kills the one that leads the most shards, and starts it again.
 
     The kill comes after `seconds`, and the restart after `seconds` more. The load goes on until the node has caught up. Then every message
     is checked for loss, order and duplicates.
     """
-    counters = Counters()
     with Children() as children:
         nodes = Nodes(directory, 3, children)
-        consumer = Worker("record", directory, counters, addresses=nodes.addresses, credit=CREDIT)
-        producer = Worker("paced", directory, counters, addresses=nodes.addresses, queues=QUEUES, per_second=PER_SECOND,
-                          payload_bytes=PAYLOAD_BYTES)
-        children.start(consumer)
-        children.start(producer)
-        poll(lambda: counters[READY_CONSUMER] and counters[READY_PRODUCER], 60, "the load", children)
+        load = SteadyLoad(directory, nodes, children, PER_SECOND, CREDIT)
         time.sleep(seconds)
         leaders = leaders_of(nodes, "n1")
         victim, led = Counter(leaders.values()).most_common(1)[0]
@@ -52,40 +79,21 @@ def measure(directory: Path, seconds: float) -> dict[str, Any]:
         poll(lambda: caught_up(nodes, victim), CATCH_UP_SECONDS, "the restarted node to catch up", children)
         caught_up_at = time.monotonic()
         back_at: float | None = None
-        try:
+        with suppress(TimeoutError):  # that is no error: leaders may stay where they are
             poll(lambda: leaders_of(nodes, survivor) == leaders, LEADERS_BACK_SECONDS, "leaders as before", children)
             back_at = time.monotonic()
-        except TimeoutError:
-            pass  # that is no error: leaders may stay where they are
         time.sleep(2.0)
         end = time.monotonic()
-        counters[STOP] = 1
-        sent = producer.result(90)
-        complete = True
-        try:
-            poll(lambda: counters[DELIVERED] >= counters[SENT], 30, "every message delivered", children)
-        except TimeoutError:
-            complete = False
-        time.sleep(0.5)  # so that repeated deliveries can arrive, too
-        counters[FINISH] = 1
-        got = consumer.result(60)
+        verdict, traces = load.end()
         final = leaders_of(nodes, survivor)
 
-    verdict = judge(((n, n % QUEUES) for n in range(len(sent["sent_at"]))), (Delivery(*d[:4]) for d in got["deliveries"]))
     affected = {q for q in range(QUEUES)
-                if leaders[shard_of(queue_key(DESTINATION, TENANT, f"k{q}"), len(leaders))] == victim}
-    first: dict[int, float] = {}
-    for number, _, _, _, at, *_ in got["deliveries"]:
-        first.setdefault(number, at)
-    traces = [Trace(n, n % QUEUES, at, stored, first.get(n))
-              for n, (at, stored) in enumerate(zip(sent["sent_at"], sent["stored_at"], strict=True))]
+                if leaders[shard_of(queue_key("d0", TENANT, f"k{q}"), len(leaders))] == victim}
     around_restart = outage(traces, restarted_at, end)
     slow = {one["number"] for one in around_restart.get("slowest", ())}
     return {
         "leaders_before": dict(Counter(leaders.values())), "victim": victim, "shards_led_by_victim": led,
-        "queues_affected": len(affected), "sends_failed": sent["failed"], "send_errors": sent["errors"],
-        "stored": counters[PRODUCED], "complete": complete, "stale_settlements": got["stale_settlements"],
-        **asdict(verdict), "clean": verdict.clean and not sent["failed"],
+        "queues_affected": len(affected), **verdict,
         "affected": outage([t for t in traces if t.queue in affected], killed_at, restarted_at),
         "others": outage([t for t in traces if t.queue not in affected], killed_at, restarted_at),
         "all": outage(traces, killed_at, restarted_at),
@@ -95,7 +103,7 @@ def measure(directory: Path, seconds: float) -> dict[str, Any]:
         "timeline": timeline(traces, killed_at - TIMELINE_BEFORE_SECONDS, end - 1.0, TIMELINE_SECONDS),
         "slowest_deliveries_around_restart": [
             {"number": number, "shard": shard, "at": round(at - restarted_at, 3), "fencing_token": token, "attempt": attempt}
-            for number, _, shard, _, at, token, attempt in got["deliveries"] if number in slow],
+            for number, _, shard, _, at, token, attempt in load.deliveries if number in slow],
         "restart": {"down_seconds": round(restarted_at - killed_at, 2),
                     "answers_after_seconds": round(answered_at - restarted_at, 2),
                     "caught_up_after_seconds": round(caught_up_at - restarted_at, 2),

@@ -1,4 +1,4 @@
-"""Workload f: measures the scheduler's CPU time for one lease, by the number of queues that are ready."""
+"""Workload pick: measures the scheduler's CPU time for one lease, by the number of queues that are ready."""
 from __future__ import annotations
 
 import statistics
@@ -9,6 +9,8 @@ from typing import Any
 from spillway.broker.core.policy import Limit, Policy
 from spillway.broker.core.scheduler import Consumer, Pick, Scheduler
 
+from bench.plan import Plan
+
 DESTINATIONS = 100
 TENANTS = 100  # of each destination
 LEASES_OUT = 64  # leases that are not settled yet
@@ -17,6 +19,15 @@ MESSAGE_BYTES = 1024
 CYCLES_PER_MS = 20  # makes simulated time pass as if there were 20,000 leases a second
 WIDE = Limit(per_second=1e9, leases_max=1_000_000)  # checked for each lease, but never reached
 LIMITED = Policy(limit=WIDE, tenant_limit=WIDE)
+
+
+def each_size(plan: Plan) -> list[dict[str, Any]]:
+    """Measures each size without and with limits, and compares the fastest rounds."""
+    found = {(queues, limited): measure(queues, plan.size(20_000, 5_000), limited)
+             for limited in (False, True) for queues in (10, 1_000, 100_000, 1_000_000)}
+    return [one | {"of_10_queues": one["fastest_round"] / found[10, limited]["fastest_round"],
+                   "of_no_limits": one["fastest_round"] / found[queues, False]["fastest_round"]}
+            for (queues, limited), one in found.items()]
 
 
 def measure(queues: int, cycles: int, limited: bool) -> dict[str, Any]:

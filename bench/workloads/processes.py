@@ -1,4 +1,4 @@
-"""Workload n: measures what processes and shards cost, under load and at rest."""
+"""Workload processes: measures what processes and shards cost, under load and at rest."""
 from __future__ import annotations
 
 import time
@@ -7,7 +7,7 @@ from typing import Any
 
 from bench.harness.children import Children
 from bench.harness.nodes import Nodes
-from bench.harness.usage import exact_cpu_seconds, pss_bytes, rss_bytes
+from bench.harness.usage import meter, pss_bytes, rss_bytes
 from bench.workloads import throughput
 
 LOADED = ((1, 1, 16), (1, 2, 16), (1, 1, 64), (1, 1, 256), (1, 1, 1024), (3, 1, 16), (3, 1, 64))  # nodes, processes of each, shards
@@ -23,10 +23,10 @@ def measure(directory: Path, seconds: float) -> dict[str, Any]:
 
 
 def loaded(directory: Path, nodes: int, processes: int, shards: int, seconds: float) -> dict[str, Any]:
-    """Runs workload a. `capacity` is the rate at which the busiest process would fill a core of its own."""
+    """Runs the workload throughput. `capacity` is the rate at which the busiest process would fill a core of its own."""
     found = throughput.measure(directory, nodes, QUEUES, seconds, processes, ["--shards", str(shards)])
-    busiest = max(us for name, us in found["cpu_us_per_message"].items() if name not in ("producer", "consumer"))
-    return {**found, "processes": processes, "shards": shards, "capacity": round(1e6 / busiest)}
+    return {"nodes": nodes, "processes": processes, "shards": shards, **found,
+            "capacity": round(1e6 / found["cpu_us_per_message"]["busiest"])}
 
 
 def idle(directory: Path, nodes: int, processes: int, shards: int, seconds: float) -> dict[str, Any]:
@@ -43,8 +43,8 @@ def at_rest(cluster: Nodes, seconds: float) -> dict[str, Any]:
     everyone = {*brokers, *(child.pid for child in cluster.children.values())}
     time.sleep(SETTLE_SECONDS)
 
-    before = {pid: exact_cpu_seconds(pid) for pid in everyone}
+    read = meter({str(pid): pid for pid in everyone})
     time.sleep(seconds)
-    percents = [100 * (exact_cpu_seconds(pid) - before[pid]) / seconds for pid in everyone]
+    percents = [100 * used / seconds for used in read().cpu.values()]
     return {"cpu_percent": round(sum(percents) / len(brokers), 3), "cpu_percent_max": round(max(percents), 3),
             "pss_mb": round(sum(map(pss_bytes, everyone)) / len(brokers) / 1e6, 1), "rss_mb": round(max(map(rss_bytes, brokers)) / 1e6, 1)}

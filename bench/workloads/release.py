@@ -1,20 +1,22 @@
-"""Workload v: measures this checkout beside the last release, in turns, so that the host's drift hits both alike."""
+"""Workloads release, floors and path: measure this checkout beside an earlier one. They differ only in their tables of rows and bars."""
 from __future__ import annotations
 
-import tempfile
-import time
+import json
+import subprocess
+import sys
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from bench.harness.checkout import TODAY, Checkout, build
-from bench.harness.pairs import Figure, compare, faults
-from bench.roles.plain_job import Shape
+from bench.harness.checkout import TODAY, Checkout, interpreted, named
+from bench.harness.children import Children
+from bench.harness.medians import medians
+from bench.harness.pairs import Figure, in_turns
+from bench.harness.programs import Running
+from bench.plan import Plan, say
+from bench.roles.plain_job import Shape as Shape
 from bench.workloads import backlog, plain_job, round_trip, simple_calls, throughput
-
-COMMIT = "ddbff2f"  # 0.4.0
-ROUNDS = 5
 
 
 class Run(NamedTuple):
@@ -22,44 +24,66 @@ class Run(NamedTuple):
 
     directory: Path
     checkout: Checkout
-    quick: bool
-    shape: Shape
+    nodes: int
+    plan: Plan
+    first: dict[str, Any]  # the result of the row's first run, once there is one
 
 
-class Case(NamedTuple):
+class Row(NamedTuple):
     """One measurement, and the figures that come of it."""
 
-    what: str
+    nodes: int
     measure: Callable[[Run], dict[str, Any]]
     figures: Sequence[Figure]
 
 
-def _job(nodes: int, run: Run) -> dict[str, Any]:
-    return plain_job.full_speed(run.directory, nodes, run.shape, *((1.0, 3.0) if run.quick else (3.0, 8.0)), run.checkout)
+class Comparison(NamedTuple):
+    """Has rows whose bars refer to a commit."""
+
+    commit: str
+    rounds: int
+    misses_fail: bool  # whether a missed bar fails the run, or is only reported
+    rows: dict[str, Row]
+
+
+def _job(run: Run) -> dict[str, Any]:
+    return plain_job.full_speed(run.directory, run.nodes, run.plan.shape, *run.plan.size((3.0, 8.0), (1.0, 3.0)), run.checkout)
 
 
 def _receive(run: Run) -> dict[str, Any]:
     def loops(loop: str) -> dict[str, Any]:
-        return simple_calls.loops(run.directory / loop, 1.0 if run.quick else 2.5, run.checkout, loop)
+        return simple_calls.loops(run.directory / loop, run.plan.size(2.5, 1.0), run.checkout, loop)
 
     released = loops("released")
     return {"released": released, "documented": loops("documented") if run.checkout is TODAY else released}
 
 
 def _send(run: Run) -> dict[str, Any]:
-    return simple_calls.sends(run.directory, 1.0 if run.quick else 2.5, run.checkout)
+    return simple_calls.sends(run.directory, run.plan.size(2.5, 1.0), run.checkout)
 
 
-def _throughput(nodes: int, run: Run) -> dict[str, Any]:
-    return throughput.measure(run.directory, nodes, 100_000, 1.0 if run.quick else 3.0, checkout=run.checkout, ramp=1.0)
+def _throughput(queues: int, run: Run) -> dict[str, Any]:
+    return throughput.measure(run.directory, run.nodes, queues, run.plan.size(3.0, 1.0), checkout=run.checkout, ramp=1.0)
 
 
-def _backlog(nodes: int, run: Run) -> dict[str, Any]:
-    return backlog.measure(run.directory, nodes, 5_000 if run.quick else 100_000, run.checkout)
+def _backlog(run: Run) -> dict[str, Any]:
+    return backlog.measure(run.directory, run.nodes, run.plan.size(100_000, 5_000), run.checkout)
 
 
-def _round_trip(nodes: int, run: Run) -> dict[str, Any]:
-    return round_trip.measure(run.directory, nodes, 100 if run.quick else 300, run.checkout)
+def _round_trip(run: Run) -> dict[str, Any]:
+    return round_trip.measure(run.directory, run.nodes, run.plan.size(300, 100), run.checkout)
+
+
+def _loads(loads: str, run: Run) -> dict[str, Any]:
+    """Runs loads of `neighbours.loads` on one cluster. All runs have the same quarter: that of the first one's full speed."""
+    with Children() as children:
+        return Running(run.directory, children, run.nodes, run.checkout).run(
+            "at_each_load", folder=str(run.directory), seconds=run.plan.seconds, loads=loads.split(),
+            full_speed=run.first.get("full", {}).get("copies_per_second", 0))
+
+
+def _on_both(name: str, measure: Callable[[Run], dict[str, Any]], *figures: Figure) -> dict[str, Row]:
+    return {f"{name}{nodes}": Row(nodes, measure, figures) for nodes in (3, 1)}
 
 
 def _job_figures(nodes_max: float, rate_min: float | None) -> list[Figure]:
@@ -67,67 +91,75 @@ def _job_figures(nodes_max: float, rate_min: float | None) -> list[Figure]:
             Figure("dispatcher's us/copy", "dispatcher_us", 0.5), Figure("web's us/copy", "web_us"), Figure("load's us/copy", "load_us")]
 
 
-_BROKERS = Figure("nodes' us/message", "brokers_cpu_us_per_message", 1.0)
+_BROKERS = partial(Figure, "nodes' us/message", "brokers_cpu_us_per_message")
+_DELIVERED = partial(Figure, "p50 ms until delivered", "delivered.p50_ms")
 _RATE = Figure("messages/s", "messages_per_second")
-_TRIP = (_BROKERS, Figure("p50 ms until delivered", "delivered.p50_ms", 1.0), Figure("p50 ms until settled", "settled.p50_ms", 1.0))
-CASES = {
-    "job3": Case("plain job, 3 nodes", partial(_job, 3), _job_figures(0.2, 4.0)),
-    "job1": Case("plain job, 1 node", partial(_job, 1), _job_figures(0.5, None)),
-    "receive": Case("20 loops of Receive and Settle", _receive, (
+_SINGLES = (Figure("40 events/s, p50 ms to confirmation", "light.confirmed.p50_ms", 0.45),
+            Figure("40 events/s, p50 ms to arrival", "light.quiet.p50_ms", 0.45),
+            Figure("200 events/s, p50 ms to arrival", "busy.quiet.p50_ms", 0.35))
+_PROGRAMS = ("nodes", "web", "dispatcher")
+_COSTS = {"idle": "us in an idle second", "light": "us/copy at light load", "full": "us/copy at full speed"}
+
+RELEASE = Comparison("ddbff2f", 5, False, {  # 0.4.0
+    "job3": Row(3, _job, _job_figures(0.2, 4.0)), "job1": Row(1, _job, _job_figures(0.5, None)),
+    "receive": Row(1, _receive, (
         Figure("node's us/message", "documented.node_us", 0.25), Figure("messages/s", "documented.messages_per_second"),
         Figure("node's us, release's loop", "released.node_us"), Figure("messages/s, release's loop", "released.messages_per_second"))),
-    "send": Case("20 callers of single Sends", _send, (Figure("node's us/message", "node_us", 0.25), _RATE)),
-    "a3": Case("throughput, 3 nodes", partial(_throughput, 3), (_BROKERS, _RATE)),
-    "a1": Case("throughput, 1 node", partial(_throughput, 1), (_BROKERS, _RATE)),
-    "backlog3": Case("backlog, 3 nodes", partial(_backlog, 3), (_BROKERS, _RATE)),
-    "backlog1": Case("backlog, 1 node", partial(_backlog, 1), (_BROKERS, _RATE)),
-    "trip3": Case("round trip, 3 nodes", partial(_round_trip, 3), _TRIP),
-    "trip1": Case("round trip, 1 node", partial(_round_trip, 1), _TRIP)}
+    "send": Row(1, _send, (Figure("node's us/message", "node_us", 0.25), _RATE)),
+    **_on_both("throughput", partial(_throughput, 100_000), _BROKERS(1.0), _RATE),
+    **_on_both("backlog", _backlog, _BROKERS(1.0), _RATE),
+    **_on_both("trip", _round_trip, _BROKERS(1.0), _DELIVERED(1.0), Figure("p50 ms until settled", "settled.p50_ms", 1.0))})
+FLOORS = Comparison("0ef9b2c1", 3, True, _on_both(  # 0.5.0
+    "floors", partial(_loads, "idle light full quarter import"),
+    Figure("full speed, copies/s", "full.copies_per_second", at_least=0.95), Figure("light load, p50 ms", "light.quiet.p50_ms", 1.1),
+    Figure("a quarter of full speed, p50 ms", "quarter.p50_ms", 0.55), Figure("one importer, copies/s", "import.copies_per_second"),
+    Figure("today's full speed, and its importer", "import.copies_per_second", at_least=0.9, base="import.full_speed"),
+    *(Figure(f"{name}: {what}", f"{load}.{name}_us") for load, what in _COSTS.items() for name in _PROGRAMS)))
+PATH = Comparison(FLOORS.commit, 3, True, {
+    "singles3": Row(3, partial(_loads, "light busy full importer"), (
+        *_SINGLES, Figure("40 events/s, nodes' cores", "light.cores.nodes", 0.65),
+        Figure("full speed, nodes' us/copy", "full.nodes_us", 0.75),
+        Figure("an importer beside 40 events/s, copies/s", "importer.per_second", at_least=0.8))),
+    "singles1": Row(1, partial(_loads, "light busy calls"), (
+        *_SINGLES, Figure("of 2,000 calls/s, accepted", "calls.per_second"), Figure("their p99 ms", "calls.confirmed.p99_ms"))),
+    **_on_both("bursts", partial(_loads, "outage burst"), Figure("tools down, then back: nodes' us/copy", "outage.nodes_us", 0.7),
+               Figure("bytes on disk/copy", "outage.bytes", 0.5),
+               Figure("a burst, events accepted/s", "burst.accepted_per_second", at_least=4)),
+    **_on_both("throughput", partial(_throughput, 1_000), _BROKERS(1.05)),
+    **_on_both("trip", _round_trip, _BROKERS(1.05), _DELIVERED(1.05))})
+COMPARISONS = {"release": RELEASE, "floors": FLOORS, "path": PATH}
 
 
-def measure(directory: Path, quick: bool, names: Sequence[str], rounds: int | None, shape: Shape,
-            say: Callable[[str], None]) -> dict[str, Any]:
-    """Measures each case with both versions in each round. A case that fails loses that round, and is listed in `errors`.
+def measure(comparison: Comparison, plan: Plan) -> dict[str, Any]:
+    """Measures the rows with both versions, each with its own programs and client.
 
-    Raises RuntimeError if the release cannot be built, or if a version is not compiled, unless the run is quick."""
-    sides = (build(COMMIT, say), TODAY)
-    count = rounds or (1 if quick else ROUNDS)
-    pairs: dict[str, list[Any]] = {name: [] for name in names}
-    errors: list[str] = []
-    interpreted = _interpreted(sides)
-    if interpreted and not quick:
-        raise RuntimeError(f"{'; '.join(interpreted)}. Only --quick measures interpreted programs")
+    Raises RuntimeError if the earlier one cannot be built, or if a version is not compiled, unless the run is quick."""
+    earlier = named(plan.checkout or comparison.commit, say)
+    sides, firsts = {f"checkout {earlier.name}": earlier, TODAY.name: TODAY}, {}
+    if (warnings := interpreted(sides.values())) and not plan.quick:
+        raise RuntimeError(f"{'; '.join(warnings)}. Only --quick measures interpreted programs")
 
-    for number in range(1, count + 1):
-        for name in names:
-            start, found = time.monotonic(), {}
-            for side in sides if number % 2 else reversed(sides):
-                try:
-                    with tempfile.TemporaryDirectory(prefix=f"v-{name}-", dir=directory, ignore_cleanup_errors=True) as own:
-                        found[side] = CASES[name].measure(Run(Path(own), side, quick, shape))
-                    wrong = faults(found[side])
-                    if not interpreted:  # a library that fits may still not be loaded
-                        wrong += [f"{program} ran INTERPRETED" for program in found[side].get("interpreted", ())]
-                except (RuntimeError, TimeoutError) as error:
-                    wrong = [str(error)]
-                errors += [f"{name}, {side.name}, round {number}: {what}" for what in wrong]
-            text = "FAILED"
-            if len(found) == len(sides):
-                pairs[name].append(pair := tuple(found[side] for side in sides))
-                text = "{what} {earlier:,.0f} -> {today:,.0f}".format(**compare(CASES[name].figures[0], [pair]))
-            say(f"round {number} of {count}, {name}: {text}, in {time.monotonic() - start:.0f} s")
+    def run(name: str, side: str, directory: Path) -> dict[str, Any]:
+        row = comparison.rows[name]
+        found = row.measure(Run(directory, sides[side], row.nodes, plan, firsts.get(name, {})))
+        firsts.setdefault(name, found)
+        unloaded = [] if warnings else found.get("interpreted", ())  # a library that fits may still not be loaded
+        return found | {"errors": [f"{program} ran INTERPRETED" for program in unloaded]}
 
-    if not interpreted:
-        errors += _interpreted(sides)  # after an edit of the sources meanwhile
-    return {"commit": COMMIT, "shape": shape._asdict(), "interpreted": interpreted, "errors": errors, **summarize(pairs)}
+    rows = {name: row.figures for name in plan.rows or comparison.rows if (row := comparison.rows[name]).nodes in plan.nodes}
+    found = in_turns(plan.directory, rows, list(sides), plan.rounds or plan.size(comparison.rounds, 1), run, say)
+    found["errors"] += [] if warnings else interpreted(sides.values())  # after an edit of the sources meanwhile
+    found["errors"] += [f"{one['row']}: {one['what']} has the ratio {one['ratio']}" for one in found["rows"]
+                        if comparison.misses_fail and one["met"] is False]
+    if comparison is FLOORS:
+        found["prices"] = [one for name, pairs in found["runs"].items() if pairs
+                           for one in _prices(FLOORS.rows[name].nodes, medians([today for _, today in pairs]))]
+    return found | {"warnings": warnings} | ({"plain_job": plan.shape._asdict()} if comparison is RELEASE else {})
 
 
-def summarize(pairs: dict[str, list[Any]]) -> dict[str, Any]:
-    """Returns the rows that come of each case's (earlier, today) results."""
-    return {"rows": [{"case": name, "title": CASES[name].what, **compare(figure, some)}
-                     for name, some in pairs.items() if some for figure in CASES[name].figures],
-            "pairs": pairs}
-
-
-def _interpreted(sides: Sequence[Checkout]) -> list[str]:
-    return [f"{side.name} runs INTERPRETED: {why}" for side in sides if (why := side.why_interpreted())]
+def _prices(nodes: int, measured: dict[str, Any]) -> list[dict[str, Any]]:
+    """Returns the priced simulation's CPU time for a copy beside the measured one."""
+    priced = json.loads(subprocess.check_output([sys.executable, "-m", "tests.simulation.priced.costs", str(nodes)], cwd=TODAY.root))
+    return [{"load": load, "nodes": nodes, "program": name, "priced_us": us[name],
+             "off_by_percent": round(100 * (us[name] / measured[load.removesuffix("_per_copy")][f"{name}_us"] - 1))}
+            for load, us in priced.items() for name in _PROGRAMS]

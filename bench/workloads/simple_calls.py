@@ -1,4 +1,4 @@
-"""Part of workload v: measures what the calls of SimpleService cost a node."""
+"""Part of the workload release: measures what the calls of SimpleService cost a node."""
 from __future__ import annotations
 
 import time
@@ -9,7 +9,7 @@ from bench.harness.checkout import Checkout
 from bench.harness.children import Children, Worker, poll
 from bench.harness.counters import SETTLED, STOP, Counters
 from bench.harness.nodes import Nodes
-from bench.harness.usage import exact_cpu_seconds
+from bench.harness.usage import meter
 
 WARM_UP = 500  # messages
 BACKLOG = 20_000
@@ -30,18 +30,9 @@ def _measure(directory: Path, seconds: float, checkout: Checkout, role: str, **o
     counters = Counters()
     with Children() as children:
         nodes = Nodes(directory, 1, children, checkout=checkout)
-        load = Worker(role, directory, counters, checkout, address=nodes.addresses[0], **options)
-        children.start(load)
-
-        def read() -> tuple[float, int, float]:
-            return time.monotonic(), counters[SETTLED], exact_cpu_seconds(nodes.pids["n1"])
-
+        load = children.start(Worker(role, directory, counters, checkout, address=nodes.addresses[0], **options))
         poll(lambda: counters[SETTLED] >= WARM_UP, 60, "the first calls", children)
-        first = read()
-        poll(lambda: time.monotonic() >= first[0] + seconds or counters[SETTLED] >= COUNTED_MAX, seconds + 60, "the calls", children)
-        elapsed, count, used = (after - before for before, after in zip(first, read(), strict=True))
-        counters[STOP] = 1
-        found = load.result(60)
-    if not count:
-        raise RuntimeError("no call ended in the counted time")
-    return found | {"messages_per_second": round(count / elapsed), "node_us": round(used / count * 1e6, 1)}
+        end, read = time.monotonic() + seconds, meter(nodes.pids, lambda: counters[SETTLED])
+        poll(lambda: time.monotonic() >= end or counters[SETTLED] >= COUNTED_MAX, seconds + 60, "the calls", children)
+        used, counters[STOP] = read(), 1
+        return load.result(60) | {"messages_per_second": used.rate, "node_us": used.us("n1")}

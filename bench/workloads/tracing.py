@@ -1,4 +1,4 @@
-"""Workload j: measures how much throughput metrics and traces cost a node."""
+"""Workload tracing: measures how much throughput metrics and traces cost a node."""
 from __future__ import annotations
 
 import time
@@ -11,15 +11,14 @@ from urllib.request import urlopen
 from bench.harness.children import Children, Worker, poll
 from bench.harness.counters import FINISH, GO, READY_CONSUMER, READY_PRODUCER, SETTLED, STOP, Counters
 from bench.harness.nodes import Nodes
-from bench.harness.usage import cpu_seconds
+from bench.harness.usage import meter
+from bench.workloads.throughput import CREDIT, DRAIN_SECONDS, OUTSTANDING, PAYLOAD_BYTES
 from demo.ports import free_ports
 
 QUEUES = 1_000
-PAYLOAD_BYTES = 1024
-OUTSTANDING = CREDIT = 8192
 RAMP_SECONDS = 1.0  # at the start of each slice, which does not count
 WARM_SECONDS = 3.0  # work of each node before the first round
-READY_SECONDS = DRAIN_SECONDS = 60.0
+READY_SECONDS = 60.0
 SAMPLED_EVERY = 100
 BARS = {"sampled": 3.0}  # percent of throughput that a variant may cost
 
@@ -29,7 +28,6 @@ class Variant(NamedTuple):
 
     flags: tuple[str, ...] = ()  # COLLECTOR and METRICS are replaced by addresses
     sampled_every: int = SAMPLED_EVERY
-    headers: bool = True
 
 
 COLLECTOR, METRICS = "COLLECTOR", "METRICS"
@@ -54,9 +52,8 @@ class _Side:
         self.counters = Counters()
         self.nodes = Nodes(directory / name, 1, children, flags)
         self.consumer = Worker("consume", directory / name, self.counters, addresses=self.nodes.addresses, credit=CREDIT)
-        self.producer = Worker("traced", directory / name, self.counters, addresses=self.nodes.addresses, queues=QUEUES,
-                               payload_bytes=PAYLOAD_BYTES, outstanding=OUTSTANDING, sampled_every=variant.sampled_every,
-                               headers=variant.headers)
+        self.producer = Worker("produce", directory / name, self.counters, addresses=self.nodes.addresses, queues=QUEUES,
+                               payload_bytes=PAYLOAD_BYTES, outstanding=OUTSTANDING, traced=True, sampled_every=variant.sampled_every)
         children.start(self.consumer)
         children.start(self.producer)
         poll(lambda: self.counters[READY_CONSUMER] and self.counters[READY_PRODUCER], READY_SECONDS, f"the load of {name}", children)
@@ -65,21 +62,19 @@ class _Side:
         """Works for `seconds`. Returns the messages acknowledged per second, and the node's CPU time for each in microseconds."""
         self.counters[GO] = 1
         time.sleep(RAMP_SECONDS)
-        pid = next(iter(self.nodes.pids.values()))
-        settled, cpu, start = self.counters[SETTLED], cpu_seconds(pid), time.monotonic()
+        start, read = time.monotonic(), meter(self.nodes.pids, lambda: self.counters[SETTLED])
         while (left := start + seconds - time.monotonic()) > 0:
             time.sleep(min(left, 1.0))
             if self.scraped:
                 with urlopen(self.scraped, timeout=10) as answer:
                     answer.read()
-        elapsed = time.monotonic() - start
-        count, used = self.counters[SETTLED] - settled, cpu_seconds(pid) - cpu
+        used = read()
         self.counters[GO] = 0
         quiet = -1
         while quiet != self.counters[SETTLED]:  # messages still on their way must not load the next node's slice
             quiet = self.counters[SETTLED]
             time.sleep(0.1)
-        return count / elapsed, used / max(count, 1) * 1e6
+        return used.rate, used.us("n1")
 
 
 def measure(directory: Path, rounds: int, seconds: float) -> dict[str, Any]:
@@ -114,13 +109,16 @@ def measure(directory: Path, rounds: int, seconds: float) -> dict[str, Any]:
         counters[FINISH] = 1
         took = collector.result(DRAIN_SECONDS)
 
-    return {
-        "rounds": rounds, "seconds": seconds, "sampled_every": SAMPLED_EVERY, "collector": took, "bars_percent": BARS,
-        "per_second": {name: [round(v) for v in values] for name, values in per_second.items()},
-        "cpu_us_per_message": {name: [round(v, 2) for v in values] for name, values in cpu_us.items()},
-        "cost_percent": {name: compared(per_second[name], per_second[partner]) for name, partner in PARTNERS.items()},
-        "cpu_percent": {name: compared(cpu_us[partner], cpu_us[name]) for name, partner in PARTNERS.items()},
-    }
+    return {"rounds": rounds, "seconds": seconds, "sampled_every": SAMPLED_EVERY, "collector": took,
+            "variants": variants(per_second, cpu_us)}
+
+
+def variants(per_second: dict[str, list[float]], cpu_us: dict[str, list[float]]) -> list[dict[str, Any]]:
+    """Returns the medians of each variant, and what it costs beside its partner."""
+    return [{"variant": name, "messages_per_second": median(per_second[name]), "node_us": median(cpu_us[name]), "beside": partner,
+             "cost_percent": partner and compared(per_second[name], per_second[partner]), "bar_percent": BARS.get(name),
+             "cpu_percent": partner and compared(cpu_us[partner], cpu_us[name])["median"], "samples": [per_second[name], cpu_us[name]]}
+            for name, partner in (dict.fromkeys(VARIANTS) | PARTNERS).items()]
 
 
 def compared(less: Sequence[float], more: Sequence[float]) -> dict[str, float]:

@@ -1,7 +1,6 @@
-"""Workload i: measures the memory and time that it takes to move a large shard to a new node, which is killed once in the middle."""
+"""Workload transfer: measures the memory and time that it takes to move a large shard to a new node, which is killed once in the middle."""
 from __future__ import annotations
 
-import threading
 import time
 from pathlib import Path
 from typing import Any
@@ -10,15 +9,14 @@ import xxhash
 from rocksdict import AccessType, Options, Rdict
 from spillway.cluster.state_store import StateStore
 
-from bench.harness.children import Child, Children, Worker, poll
+from bench.harness.children import Children, Worker, poll
 from bench.harness.counters import Counters
 from bench.harness.nodes import Nodes
-from bench.harness.usage import rss_bytes, settled_rss
+from bench.harness.usage import forget_peak_rss, peak_rss_bytes, settled_rss, tree_bytes
 
 LARGE_BYTES, SMALL_BYTES = 64 << 10, 1 << 10  # payloads: the store keeps large ones in separate files
 SMALL_PART = 8  # one byte in this many belongs to a small payload
 FILL_BYTES_PER_SECOND_MIN, MOVE_BYTES_PER_SECOND_MIN = 4 << 20, 2 << 20  # a slower node fails the workload
-SAMPLE_SECONDS = 0.01
 GROUP, PREFIX_BYTES = 1, 9  # the prefix of a row's key: kind, group and generation
 
 
@@ -32,32 +30,29 @@ def measure(directory: Path, shard_bytes: int) -> dict[str, Any]:
         rss_fresh = settled_rss(sender.pid)
         begin = time.monotonic()
         worker = Worker("fill", directory, Counters(), addresses=nodes.addresses, parts=[[LARGE_BYTES, large], [SMALL_BYTES, small]])
-        children.start(worker)
-        stored = worker.result(60 + shard_bytes / FILL_BYTES_PER_SECOND_MIN)["stored"]
+        children.start(worker).result(60 + shard_bytes / FILL_BYTES_PER_SECOND_MIN)
         fill_seconds = time.monotonic() - begin
-        if stored != large + small:
-            raise RuntimeError(f"{stored} of {large + small} messages were stored")
         rss_full = settled_rss(sender.pid)
         patience = 60 + shard_bytes / MOVE_BYTES_PER_SECOND_MIN
 
-        with Watch(sender) as sending:
-            begin = time.monotonic()
-            nodes.join("n2")
-            receiver = nodes.children["n2"]
-            with Watch(receiver) as first:
-                poll(lambda: tree_bytes(directory / "n2" / "state") > shard_bytes // 2, patience, "half of the shard", step=0.1)
-                receiver.kill()
-            killed_after = time.monotonic() - begin
-            left = tree_bytes(directory / "n2" / "state")
-            begin = time.monotonic()
-            receiver.start()
-            with Watch(receiver) as second:
-                poll(lambda: "installed a snapshot" in receiver.log.read_text(errors="replace"), patience, "the snapshot", step=0.05)
-                seconds = time.monotonic() - begin
-                poll(lambda: _is_member(nodes, "n2"), patience, "n2 to be a voter that has everything", step=0.1)
-                member_seconds = time.monotonic() - begin
-                time.sleep(2)  # to clean up after the switch to the new state
-                lost = sender.log.read_text(errors="replace").count("lost the connection to node n2")
+        forget_peak_rss(sender.pid)
+        begin = time.monotonic()
+        nodes.join("n2")
+        receiver = nodes.children["n2"]
+        poll(lambda: tree_bytes(directory / "n2" / "state") > shard_bytes // 2, patience, "half of the shard", step=0.1)
+        first_peak = peak_rss_bytes(receiver.pid)
+        receiver.kill()
+        killed_after, left = time.monotonic() - begin, tree_bytes(directory / "n2" / "state")
+
+        begin = time.monotonic()
+        receiver.start()
+        poll(lambda: "installed a snapshot" in receiver.log.read_text(errors="replace"), patience, "the snapshot", step=0.05)
+        seconds = time.monotonic() - begin
+        poll(lambda: _is_member(nodes, "n2"), patience, "n2 to be a voter that has everything", step=0.1)
+        member_seconds = time.monotonic() - begin
+        time.sleep(2)  # to clean up after the switch to the new state
+        lost = sender.log.read_text(errors="replace").count("lost the connection to node n2")
+        sender_peak, receiver_peak = peak_rss_bytes(sender.pid), max(first_peak, peak_rss_bytes(receiver.pid))
         for child in (receiver, sender):
             child.end()
         left_over = generations(directory / "n2" / "state") - 1
@@ -67,38 +62,13 @@ def measure(directory: Path, shard_bytes: int) -> dict[str, Any]:
         "killed_after_seconds": round(killed_after, 1), "receiver_bytes_at_kill": left,
         "seconds": round(seconds, 1), "until_voter_seconds": round(member_seconds, 1),
         "megabytes_per_second": round(shard_bytes / seconds / 1e6, 1),
-        "rss_fresh": rss_fresh, "sender_rss_before": rss_full, "sender_rss_peak": sending.peak,
-        "sender_rss_growth": sending.peak - rss_full,
-        "receiver_rss_peak": max(first.peak, second.peak), "receiver_rss_growth": max(first.peak, second.peak) - rss_fresh,
+        "rss_fresh": rss_fresh, "sender_rss_before": rss_full, "sender_rss_peak": sender_peak,
+        "sender_rss_growth": sender_peak - rss_full,
+        "receiver_rss_peak": receiver_peak, "receiver_rss_growth": receiver_peak - rss_fresh,
         "connections_lost": lost - 1,  # the kill itself ends one connection
         "sender_rows": found["n1"][0], "receiver_rows": found["n2"][0], "generations_left_over": left_over,
         "clean": found["n1"] == found["n2"] and found["n2"][0] >= large + small and not left_over,
     }
-
-
-class Watch:
-    """Records the highest resident memory of a process, in a thread."""
-
-    def __init__(self, child: Child) -> None:
-        self.peak = 0
-        self._child = child
-        self._done = threading.Event()
-        self._thread = threading.Thread(target=self._look, daemon=True)
-
-    def _look(self) -> None:
-        while not self._done.wait(SAMPLE_SECONDS):
-            try:
-                self.peak = max(self.peak, rss_bytes(self._child.pid))
-            except (OSError, ValueError):  # the process has just ended
-                return
-
-    def __enter__(self) -> Watch:
-        self._thread.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._done.set()
-        self._thread.join()
 
 
 def _is_member(nodes: Nodes, node: str) -> bool:
@@ -108,17 +78,6 @@ def _is_member(nodes: Nodes, node: str) -> bool:
     group, own = groups.get(GROUP), nodes.status(node)
     return bool(group and own and GROUP in own and node in group.voters and own[GROUP].role in ("leader", "follower")
                 and own[GROUP].applied_index >= own[GROUP].commit_index > 0)
-
-
-def tree_bytes(directory: Path) -> int:
-    """Returns the size of all files in a directory. Files may come and go meanwhile."""
-    total = 0
-    for path in directory.glob("*"):
-        try:
-            total += path.stat().st_size
-        except FileNotFoundError:
-            continue
-    return total
 
 
 def generations(path: Path) -> int:

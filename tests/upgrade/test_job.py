@@ -1,4 +1,4 @@
-"""Upgrades a cluster of an earlier release under the load of the real job: events come in, a route copies them, and dispatchers deliver."""
+"""Upgrades a cluster of an earlier release under load: events come in, a route copies them, and dispatchers deliver."""
 from __future__ import annotations
 
 import asyncio
@@ -126,7 +126,7 @@ async def released_client(previous: Release, addresses: list[str], job: Job) -> 
 
 
 @pytest.mark.parametrize("previous", PARAMETERS[2:], indirect=True)
-async def test_the_real_job_goes_on_through_an_upgrade(previous: Release, tmp_path: Path) -> None:
+async def test_deliveries_go_on_through_an_upgrade(previous: Release, tmp_path: Path) -> None:
     """Web servers and dispatchers of both versions, and the release's client, work all the time: while the nodes are upgraded one by one,
     while the feature level rises, while the route is colocated, and when a node crashes before and after that. No copy is lost,
     stored twice or reordered."""

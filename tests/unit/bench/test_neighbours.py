@@ -3,7 +3,7 @@ from __future__ import annotations
 
 import pytest
 
-from bench.neighbours.rule import felt, judged
+from bench.neighbours.rule import Bars, felt, judged
 
 
 def test_only_copies_that_were_due_count_and_missing_ones_are_slow():
@@ -11,8 +11,8 @@ def test_only_copies_that_were_due_count_and_missing_ones_are_slow():
     assert felt([1.0, 2.0], 2, waits, end=5.0) == {"count": 4, "p50_ms": 100, "p99_ms": 3000, "max_ms": 3000, "kept": 0.75}
 
 
-def run(p99=100.0, kept=1.0, done=5.0, timeouts=0, bare=0):
-    return {"quiet": {"p99_ms": p99, "kept": kept}, "done": {"flood": {"per_second": done}},
+def run(p99=100.0, kept=1.0, done=5.0, timeouts=0, bare=0, p50=10.0, stored=5.0):
+    return {"quiet": {"p50_ms": p50, "p99_ms": p99, "kept": kept}, "confirmed": {"p99_ms": stored}, "done": {"flood": {"per_second": done}},
             "calls": {"timeouts": timeouts, "without_retry_after": bare}}
 
 
@@ -23,3 +23,9 @@ def run(p99=100.0, kept=1.0, done=5.0, timeouts=0, bare=0):
     (run(), [run(), run(timeouts=1), run(bare=1)], ["timeouts", "no Retry-After"])])
 def test_latency_and_throughput_are_judged_by_the_median_and_faults_by_the_worst_run(alone, beside, missed):
     assert judged([alone], beside)["missed"] == missed
+
+
+@pytest.mark.parametrize(("beside", "missed"), [
+    (run(200, p50=60, stored=25), []), (run(201), ["p99"]), (run(p50=61), ["p50"]), (run(stored=26), ["p99 until stored"])])
+def test_a_row_may_have_stricter_bars(beside, missed):
+    assert judged([run()], [beside], Bars(60, 200, 20))["missed"] == missed

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from bench.plots import PLOTS, Event, Line, Panel, chart, main
+from bench.plots import Event, Line, Panel, chart, main, outage
 
 FOLDER = Path(__file__).parents[3] / "docs" / "plots"
 SVG = "{http://www.w3.org/2000/svg}"
@@ -25,10 +25,9 @@ def paths(svg: str, colour: str) -> list[str]:
     return [one.attrib["d"] for one in ET.fromstring(svg).iter(f"{SVG}path") if one.get("class") == colour]
 
 
-@pytest.mark.parametrize("name", PLOTS)
-def test_the_committed_plots_are_of_the_committed_results(results: Any, name: str) -> None:
+def test_the_committed_plots_are_of_the_committed_results(results: Any) -> None:
     """The committed plots are byte for byte what the committed results give."""
-    assert (FOLDER / f"{name}.svg").read_text() == PLOTS[name][1](results)
+    assert (FOLDER / "outage.svg").read_text() == outage(results)
 
 
 def test_the_committed_results_are_no_quick_look(results: Any) -> None:
@@ -42,12 +41,6 @@ def test_a_line_goes_through_its_points() -> None:
     assert drawn == "M64.0 244.0L404.0 74.0M744.0 159.0"
 
 
-def test_a_logarithmic_panel() -> None:
-    """On a logarithmic scale, each factor of ten has the same height."""
-    drawn, = paths(chart("t", "s", [Panel("p", [Line("l", [(0, 1.0), (5, 10.0), (10, 100.0)])], log=True)], []), "one")
-    assert [point.split()[1] for point in drawn[1:].split("L")] == ["244.0", "159.0", "74.0"]
-
-
 def test_names_are_text_and_no_markup() -> None:
     """Names with special characters are shown as they are, and never read as markup."""
     svg = chart("a < b & c", "s", [Panel("<p>", [Line("&", [(0, 1.0), (1, 2.0)])])], [])
@@ -58,12 +51,12 @@ def test_main_writes_all_of_it(results: Any, tmp_path: Path) -> None:
     """The command writes all plots, and the results from which they are made."""
     (tmp_path / "all.json").write_text(json.dumps({**results, "a": 1}))
     assert main([str(tmp_path / "all.json"), str(tmp_path / "docs" / "plots")]) == 0
-    assert {p.name for p in (tmp_path / "docs" / "plots").iterdir()} == {"results.json", *(f"{name}.svg" for name in PLOTS)}
+    assert {p.name for p in (tmp_path / "docs" / "plots").iterdir()} == {"results.json", "outage.svg"}
 
 
 def test_main_refuses_what_lacks_a_workload(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """If results lack a workload, the command names it and writes nothing."""
-    (tmp_path / "some.json").write_text(json.dumps({"machine": {}, "quick": False, "c": {}}))
+    (tmp_path / "some.json").write_text(json.dumps({"machine": {}, "quick": False, "pick": {}}))
     assert main([str(tmp_path / "some.json"), str(tmp_path / "plots")]) == 2
-    assert "lacks workload e, g" in capsys.readouterr().err and not (tmp_path / "plots").exists()
+    assert "lacks the workload failover" in capsys.readouterr().err and not (tmp_path / "plots").exists()
     assert main([]) == 2

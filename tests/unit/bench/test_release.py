@@ -1,20 +1,18 @@
-"""The arithmetic and the verdicts of workloads v and w, with rounds whose answers are known."""
+"""The arithmetic and the verdicts of the workloads release and subscriptions, with rounds whose answers are known."""
 from __future__ import annotations
 
-import re
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from bench.harness import pairs as turns
 from bench.harness.checkout import ROOT, TODAY, Checkout, build
 from bench.harness.pairs import Figure, compare
-from bench.job_report import render_hot_tenant, render_subscriptions
-from bench.release_report import render_release
-from bench.roles.plain_job import Shape
+from bench.plan import Plan
 from bench.roles.simple_calls import MESSAGES_MAX
 from bench.workloads import release
-from bench.workloads.plain_job import compared, judged
+from bench.workloads.plain_job import compared
 
 EARLIER = Checkout("earlier", TODAY.python)
 
@@ -25,7 +23,7 @@ def test_the_ratio_is_that_of_the_medians(bar: dict[str, float], met: bool | Non
     """The spread compares the two results of each round."""
     pairs = [({"a": {"us": old}}, {"a": {"us": new}}) for old, new in ((100, 50), (200, 20), (900, 90))]
     found = compare(Figure("", "a.us", **bar), pairs)
-    assert [found[key] for key in ("earlier", "today", "ratio", "lowest", "highest", "met")] == [200, 50, 0.25, 0.1, 0.5, met]
+    assert [found[key] for key in ("first", "second", "ratio", "lowest", "highest", "met")] == [200, 50, 0.25, 0.1, 0.5, met]
 
 
 @pytest.fixture
@@ -41,17 +39,18 @@ def runs(monkeypatch: pytest.MonkeyPatch) -> list[str]:
                 **{f"{name}_us": us for name in ("nodes", "dispatcher", "web", "load")}}
 
     order: list[str] = []
-    monkeypatch.setitem(release.CASES, "job3", release.CASES["job3"]._replace(measure=job))
-    monkeypatch.setattr(release, "build", lambda *_: EARLIER)
+    monkeypatch.setitem(release.RELEASE.rows, "job3", release.RELEASE.rows["job3"]._replace(measure=job))
+    monkeypatch.setattr(turns, "machine_seconds", lambda: {"stolen": 0.0})
+    monkeypatch.setattr(release, "named", lambda *_: EARLIER)
     return order
 
 
 def test_versions_take_turns_and_faults_show(runs: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A failed run costs only its round."""
     monkeypatch.setattr(Checkout, "why_interpreted", lambda _: "")
-    found = release.measure(tmp_path, False, ["job3"], 3, Shape(), print)
+    found = release.measure(release.RELEASE, Plan(tmp_path, rows=["job3"], rounds=3))
     assert runs == ["earlier", "today", "today", "earlier", "earlier", "today"]
-    assert found["errors"] == ["job3, today, round 2: 1 lost", "job3, earlier, round 2: web ran INTERPRETED",
+    assert found["errors"] == ["job3, today, round 2: 1 lost", "job3, checkout earlier, round 2: web ran INTERPRETED",
                                "job3, today, round 3: too slow"]
     assert [(row["ratio"], row["rounds"], row["met"]) for row in found["rows"][:2]] == [(0.1, 2, True), (10, 2, True)]
 
@@ -60,9 +59,21 @@ def test_interpreted_programs_give_no_figures(runs: list[str], tmp_path: Path, m
     """Only a quick run measures them, and its report says so."""
     monkeypatch.setenv("SPILLWAY_NATIVE", "0")
     with pytest.raises(RuntimeError, match="today runs INTERPRETED: SPILLWAY_NATIVE is 0"):
-        release.measure(tmp_path, False, ["job3"], None, Shape(), print)
+        release.measure(release.RELEASE, Plan(tmp_path, rows=["job3"]))
     assert not runs
-    assert "NOT FOR COMPARISON: today runs" in render_release({"v": release.measure(tmp_path, True, ["job3"], None, Shape(), print)})
+    assert "NOT FOR COMPARISON: today runs" in release.measure(release.RELEASE, Plan(tmp_path, quick=True, rows=["job3"]))["warnings"][1]
+
+
+@pytest.mark.parametrize("misses_fail", [False, True])
+def test_a_missed_bar_may_fail_the_run(runs: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, misses_fail: bool) -> None:
+    monkeypatch.setattr(Checkout, "why_interpreted", lambda _: "")
+    row = release.RELEASE.rows["job3"]._replace(figures=[Figure("us", "nodes_us", at_most=0.05)])
+    found = release.measure(release.Comparison("", 1, misses_fail, {"job3": row}), Plan(tmp_path))
+    assert found["rows"][0]["met"] is False and len(found["errors"]) == misses_fail
+
+
+def test_a_figure_may_have_its_base_in_the_same_run() -> None:
+    assert compare(Figure("", "importer", at_least=0.9, base="full"), [({}, {"importer": 80, "full": 100})])["ratio"] == 0.8
 
 
 def test_the_measured_loop_is_the_documented_one() -> None:
@@ -77,27 +88,14 @@ def test_a_missing_commit_names_the_remedy() -> None:
         build("0" * 40, print)
 
 
-@pytest.mark.parametrize(("rate", "p99_ms", "verdict"), [
-    (900, 100, "kept"), (890, 100, "BROKEN"), (900, 101, "BROKEN"), (0, None, "BROKEN")])
-def test_the_neighbours_rule(rate: int, p99_ms: int | None, verdict: str) -> None:
-    """Beside the hot tenant, the others keep 90 % of their throughput, and their p99 at most doubles."""
-    def phase(rate: int, p99_ms: int | None) -> dict[str, Any]:
-        return {"neighbours_per_second": rate, "hot_per_second": 0, "hot_shares": {"n1": 1.0}, "cores": {"n1": 0.5},
-                "waits": {"p50_ms": 10, "p99_ms": p99_ms}}
-
-    found = judged({**dict.fromkeys(("fastest", "calm", "alone"), phase(1_000, 50)), "hot": phase(rate, p99_ms), "tenants": 200, "sent": 9,
-                    "lost": 0, "doubled": 0, "reordered": 2})
-    assert f"is {verdict}." in render_hot_tenant({"w": found}) and found["errors"] == ["2 reordered"]
-
-
-@pytest.mark.parametrize(("node_seconds", "switch_ms", "stored", "verdicts"), [
-    (1.39, 5000, 9, ["met", "met"]), (1.41, 5001, 10, ["MISSED", "MISSED"])])
-def test_the_bars_of_subscriptions(node_seconds: float, switch_ms: int, stored: int, verdicts: list[str]) -> None:
+@pytest.mark.parametrize(("node_seconds", "switch_ms", "stored", "met"), [
+    (1.39, 5000, 9, True), (1.41, 5001, 10, False)])
+def test_the_bars_of_subscriptions(node_seconds: float, switch_ms: int, stored: int, met: bool) -> None:
     """Nodes, dispatcher and web server may take 1.2 times the CPU time together, and a switch 5 s. A copy too many fails the run."""
     def route(node_seconds: float) -> dict[str, Any]:
-        return {"copies": 1000, "seconds": 1, "cpu_seconds": {"n1": node_seconds, "n2": 0.5, "dispatcher": 0.4, "web": 0.1, "load": 9}}
+        return {"nodes_us": 1000 * node_seconds + 500, "dispatcher_us": 400, "web_us": 100, "load_us": 9000}
 
     found = compared({"plain": route(1.0), "subscribed": route(node_seconds), "tools": 300, "customers": 2, "each": 3, "set_up_seconds": 1,
                       "switches": {"count": 2, "p50_ms": 1, "max_ms": switch_ms}, "stored": stored, "delivered": 9,
                       **dict.fromkeys(("wrong", "lost", "doubled", "reordered", "refusals"), 0)})
-    assert re.findall(r" is (met|MISSED)\.", render_subscriptions({"x": found})) == verdicts and len(found["errors"]) == stored - 9
+    assert found["bars"]["cpu_met"] == found["bars"]["switch_met"] == met and len(found["errors"]) == stored - 9

@@ -1,8 +1,7 @@
-"""Workload j's arithmetic and table."""
+"""The arithmetic of the workload tracing."""
 from __future__ import annotations
 
-from bench.report import render
-from bench.workloads.tracing import BARS, PARTNERS, VARIANTS, compared
+from bench.workloads.tracing import compared, variants
 
 
 def test_pairs_are_compared_one_by_one() -> None:
@@ -12,14 +11,8 @@ def test_pairs_are_compared_one_by_one() -> None:
     assert compared([100.0, 100.0, 10.0], [100.0, 100.0, 100.0])["median"] == 0.0
 
 
-def test_its_table_has_a_row_for_each_variant() -> None:
-    """The table has a row for each variant."""
-    j = {"rounds": 2, "seconds": 1.0, "sampled_every": 100, "collector": {"bytes": 1, "requests": 2}, "bars_percent": BARS,
-         "per_second": {name: [100, 200] for name in VARIANTS}, "cpu_us_per_message": {name: [1.0, 2.0] for name in VARIANTS},
-         "cost_percent": {name: compared([1.0], [1.0]) for name in PARTNERS},
-         "cpu_percent": {name: compared([1.0], [1.0]) for name in PARTNERS}}
-    machine = {"cores_usable": 2, "cpu": "x", "kernel": "1", "filesystem": "ext4", "python": "3", "commit": "c",
-               "uncommitted_changes": False, "load_average_before": 0}
-    limit = {"batch": 1, "messages_per_second": 1, "round_trip": {"p50_ms": 1, "p99_ms": 1}, "single_sync": {"p50_ms": 1, "p99_ms": 1}}
-    text = render({"machine": machine, "limits": {"grpc": limit, "rocksdb": limit}, "quick": False, "failed": {}, "j": j})
-    assert all(what in text for what in ("neither", "metrics, scraped", "nothing sampled", "one of 100 sampled"))
+def test_each_variant_is_compared_with_its_partner() -> None:
+    """Metrics are compared with neither, and traces with metrics alone."""
+    rates = {"bare": [200.0], "off": [100.0], "unsampled": [90.0], "sampled": [80.0]}
+    found = [(one["variant"], one["cost_percent"] and one["cost_percent"]["median"], one["bar_percent"]) for one in variants(rates, rates)]
+    assert found == [("bare", None, None), ("off", 50, None), ("unsampled", 10, None), ("sampled", 20, 3)]

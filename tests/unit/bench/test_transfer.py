@@ -7,8 +7,8 @@ import pytest
 from spillway.cluster.snapshots import Installer
 from spillway.cluster.state_store import StateStore
 
-from bench.report import render
-from bench.workloads.transfer import GROUP, digest, generations, tree_bytes
+from bench.harness.usage import tree_bytes
+from bench.workloads.transfer import GROUP, digest, generations
 
 ROWS = [(b"m%03d" % n, b"body %d" % n) for n in range(50)] + [(b"qa", b"1"), (b"qb", b"2"), (b"x", b"clock")]
 
@@ -47,16 +47,3 @@ def test_what_a_snapshot_left_behind_is_seen(tmp_path: Path) -> None:
     assert (generations(tmp_path / "a"), generations(tmp_path / "b")) == (1, 2)
     assert tree_bytes(tmp_path / "a") > 0 and digest(tmp_path / "b") == digest(tmp_path / "a")
     assert generations(tmp_path / "b") == 1
-
-
-def test_a_move_is_reported() -> None:
-    """The report shows how much memory grew on each side, and says clearly if the state was not clean."""
-    i = {"shard_bytes": 2 << 30, "messages": 1000, "seconds": 80.0, "megabytes_per_second": 26.8, "until_voter_seconds": 81.0,
-         "receiver_bytes_at_kill": 1 << 30, "clean": False, "rss_fresh": 70_000_000, "sender_rss_before": 100_000_000,
-         "sender_rss_peak": 105_000_000, "receiver_rss_peak": 121_000_000}
-    limit = {"batch": 1, "messages_per_second": 1, "round_trip": {"p50_ms": 1, "p99_ms": 1}, "single_sync": {"p50_ms": 1, "p99_ms": 1}}
-    machine = {"cores_usable": 2, "cpu": "c", "kernel": "k", "filesystem": "f", "python": "3", "commit": "abc",
-               "uncommitted_changes": False, "load_average_before": 0.0}
-    text = render({"machine": machine, "limits": {"grpc": limit, "rocksdb": limit}, "quick": False, "failed": {}, "i": i})
-    assert "NOT CLEAN" in text and "2,147 MB" in text
-    assert [line.split()[-1] for line in text.splitlines()[-2:]] == ["5.00", "51.00"]

@@ -1,0 +1,80 @@
+"""Lists the workloads by name, with their sizes for a full run and a quick one."""
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from functools import partial
+from typing import Any, NamedTuple
+
+from bench.console import workload as console
+from bench.neighbours import workload as neighbours
+from bench.neighbours.rows import ROWS
+from bench.peers import comparison as peers
+from bench.plan import Plan
+from bench.workloads import (
+    archive,
+    backlog,
+    changes,
+    dispatch,
+    failover,
+    go,
+    large,
+    mapping,
+    memory,
+    pick,
+    plain_job,
+    processes,
+    real_job,
+    release,
+    round_trip,
+    tracing,
+    transfer,
+    web,
+)
+
+
+class Workload(NamedTuple):
+    """Says how to run one. What it returns under "errors" fails the run."""
+
+    run: Callable[[Plan], Any]
+    limits: bool = True  # whether the machine's raw limits are measured with it
+    repeated: bool = False  # whether --rounds runs all of it again; some others have rounds of their own
+    rows: Collection[str] = ()  # for --rows
+
+
+WORKLOADS = {
+    "real-job": Workload(real_job.measure),
+    "neighbours": Workload(neighbours.measure, limits=False, rows=ROWS),
+    **{name: Workload(partial(release.measure, one), limits=False, rows=one.rows) for name, one in release.COMPARISONS.items()},
+    "hot-tenant": Workload(plain_job.hot_tenant, limits=False),
+    "subscriptions": Workload(plain_job.subscriptions, limits=False),
+    "backlog": Workload(neighbours.backlog, limits=False),
+    "throughput": Workload(backlog.beside_flowing, repeated=True),
+    "round-trip": Workload(round_trip.each_size, repeated=True),
+    "go": Workload(go.measure, limits=False),
+    "http-calls": Workload(lambda p: web.calls(p.directory, p.size(10.0, 4.0)), repeated=True),
+    "dispatcher": Workload(dispatch.destinations),
+    "own-urls": Workload(dispatch.own_urls, repeated=True),
+    "batches": Workload(dispatch.batches, repeated=True),
+    "slow-urls": Workload(real_job.slow_urls),
+    "mapping": Workload(mapping.measure, limits=False),
+    "archive": Workload(archive.measure, limits=False),
+    "console": Workload(console.measure, limits=False),
+    "failover": Workload(lambda p: failover.measure(p.directory, p.size(6.0, 4.0))),
+    "changes": Workload(lambda p: changes.measure(p.directory, p.size(3_000.0, 500.0))),
+    "transfer": Workload(lambda p: transfer.measure(p.directory, p.size(2 << 30, 128 << 20))),
+    "memory": Workload(lambda p: [memory.measure(p.directory / str(n), n) for n in p.size((100_000, 1_000_000), (20_000, 100_000))]),
+    "pick": Workload(pick.each_size),
+    "tracing": Workload(lambda p: tracing.measure(p.directory, *p.size((16, 4.0), (3, 1.0)))),
+    "processes": Workload(lambda p: processes.measure(p.directory, p.size(8.0, 4.0)), repeated=True),
+    "large-clusters": Workload(lambda p: [large.measure(p.directory / str(nodes), nodes, each, p.size(20.0, 8.0), restarts=nodes == 5)
+                                          for nodes, each in p.size(((5, 8), (40, 1), (3, 34)), ((5, 8),))]),
+    "peers": Workload(peers.measure, repeated=True),
+    "soak": Workload(real_job.soak)}
+ON_REQUEST = ("peers", "soak")
+
+# Letters, so that old commands work: the workload that each stands for, and the rows of neighbours.
+LETTERS = {"a": "throughput", "b": "round-trip", "d": "memory", "e": "failover", "f": "pick", "h": "changes", "i": "transfer",
+           "j": "tracing", "l": "dispatcher", "n": "processes", "o": "large-clusters", "p": "own-urls", "q": "batches", "r": "http-calls",
+           "s": "console", "t": "real-job", "u": "slow-urls", "v": "release", "w": "hot-tenant", "x": "subscriptions", "z": "mapping"}
+LETTER_ROWS = {"c": "consumer", "g": "dead", "k": "slow", "m": "filters", "w": "hot", "y": "token-*", "z": "mapping-*"}
+ROW_ALIASES = {"a1": "throughput1", "a3": "throughput3"}

@@ -1,1 +1,0 @@
-"""Compares the Go client with the Python client."""

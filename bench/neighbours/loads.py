@@ -1,0 +1,148 @@
+"""Runs the loads of the workloads floors, path and backlog, each on one cluster."""
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections.abc import Callable
+from typing import Any
+
+from bench.harness.counters import Counters
+from bench.harness.stats import summary
+from bench.harness.usage import tree_bytes
+from bench.neighbours.calls import Calls
+from bench.neighbours.roles import LEAD_IN_SECONDS, LIGHT_RATE, measure
+from bench.neighbours.rule import judged
+from bench.neighbours.scene import SET_UP_SECONDS_MAX, Scene, open_scene
+from bench.neighbours.troubles import Flood
+from bench.roles.plain_job import AFTER_SECONDS, SENDERS, TOOLS, USERS, Job, Shape
+
+FORGOTTEN_SECONDS = 4.5  # until nodes no longer expect the other customers back
+OUTAGE_EVENTS_PER_SECOND = 2_500  # of `seconds`
+SAVED_SECONDS = 6.0  # until nodes have written all that they hold
+CALLS_PER_SECOND = 2_000
+
+
+async def at_each_load(counters: Counters, loads: list[str], seconds: float, full_speed: float, **told: Any) -> dict[str, Any]:
+    """Returns the figures of each load by its name. Loads that leave a backlog must come last.
+
+    The load "quarter" is a quarter of `full_speed`, or of this run's if that is 0."""
+    async with open_scene(seconds, **told) as scene:
+        customers, found = dict(scene.ledger.customers), {}
+        job = Job(Shape(), scene.company)
+        scene.ledger.customers.update(customers)  # its hot tenant has taken the place of a quiet one
+        runs = {"idle": lambda: _singles(scene, 0, 1.0), "light": lambda: _singles(scene, LIGHT_RATE, seconds),
+                "busy": lambda: _singles(scene, 200, seconds), "full": lambda: _full(job, seconds),
+                "quarter": lambda: _paced(job, (full_speed or found["full"]["copies_per_second"]) / 4, seconds),
+                "import": lambda: _import(scene, job, found["full"]["copies_per_second"]),
+                "outage": lambda: _outage(scene, job, seconds), "calls": lambda: _calls(scene, seconds),
+                "burst": lambda: _flood(scene, 0, seconds), "importer": lambda: _flood(scene, LIGHT_RATE, seconds)}
+        for name in loads:
+            found[name] = await runs[name]()
+        return found | job.account() | ({"lost": 0} if "importer" in loads else {})  # its last quiet events are cut off
+
+
+async def _singles(scene: Scene, rate: float, seconds: float) -> dict[str, Any]:
+    """Also returns each program's CPU time for a copy, or for a second if there are none."""
+    found = await measure(scene, {}, rate, seconds, finish=True)
+    return found | {f"{name}_us": 1e6 * cores / (rate * TOOLS or 1) for name, cores in found["cores"].items()}
+
+
+async def _full(job: Job, seconds: float) -> dict[str, Any]:
+    return job.costs(await job.run(job.flat_out(job.neighbours), LEAD_IN_SECONDS, seconds))
+
+
+async def _paced(job: Job, copies_per_second: float, seconds: float) -> dict[str, Any]:
+    await job.run([job.paced(job.neighbours, copies_per_second)], LEAD_IN_SECONDS, seconds, AFTER_SECONDS)
+    return summary(job.waits())
+
+
+async def _import(scene: Scene, job: Job, full_speed: float) -> dict[str, Any]:
+    """Returns the copies a second of one flood, from its first request to its last copy. Nodes store a burst before they deliver it."""
+    await asyncio.sleep(FORGOTTEN_SECONDS)
+    flood = Flood(scene)
+    began, flood.events_max = time.monotonic(), round(full_speed * scene.seconds * 1.5 / TOOLS)
+    flood.begin()
+    async with asyncio.timeout(SET_UP_SECONDS_MAX):
+        while flood.accepted < flood.events_max or await flood.done() < flood.accepted * TOOLS:
+            await asyncio.sleep(0.02)
+    rate = await flood.done() / (time.monotonic() - began)
+    again = await _full(job, scene.seconds)  # the host's speed drifts meanwhile
+    return {"copies_per_second": rate, "full_speed": (full_speed + again["copies_per_second"]) / 2}
+
+
+async def _calls(scene: Scene, seconds: float) -> dict[str, Any]:
+    calls = Calls(scene)
+    await calls.connect(scene.company.port)
+    cpu, since = scene.cpu_seconds(), time.monotonic() + LEAD_IN_SECONDS
+    await calls.run(CALLS_PER_SECOND, LEAD_IN_SECONDS + seconds)
+    taken = [end - due for due, end in calls.confirmed if since <= end < since + seconds]
+    return {"per_second": len(taken) / seconds, "confirmed": summary(taken),
+            "cores": {name: (used - cpu[name]) / (LEAD_IN_SECONDS + seconds) for name, used in scene.cpu_seconds().items()}}
+
+
+async def _flood(scene: Scene, rate: float, seconds: float) -> dict[str, Any]:
+    await asyncio.sleep(0 if rate else FORGOTTEN_SECONDS - LEAD_IN_SECONDS)
+    found = await measure(scene, {"flood": Flood(scene)}, rate, seconds)
+    return {**found["done"]["flood"], "quiet": found["quiet"], "cores": found["cores"]}
+
+
+async def _outage(scene: Scene, job: Job, seconds: float) -> dict[str, Any]:
+    batch = Shape().batch
+    requests = round(OUTAGE_EVENTS_PER_SECOND * seconds / batch / SENDERS)
+
+    async def send(first: int) -> None:
+        for customer, _ in random.choices(job.neighbours[first::SENDERS], k=requests):
+            await scene.company.send(customer, random.choices(range(USERS), k=batch))
+
+    scene.tools.down.update(customer.number for customer, _ in job.neighbours)
+    cpu, size = scene.cpu_seconds()["nodes"], tree_bytes(scene.folder)
+    await asyncio.gather(*map(send, range(SENDERS)))
+    await asyncio.sleep(SAVED_SECONDS)
+    size, copies = tree_bytes(scene.folder) - size, SENDERS * requests * batch * TOOLS
+    await _mend(scene)
+    began = time.monotonic()
+    while scene.ledger.outstanding and time.monotonic() < began + SET_UP_SECONDS_MAX:
+        await asyncio.sleep(0.05)
+    return {"nodes_us": 1e6 * (scene.cpu_seconds()["nodes"] - cpu) / copies, "bytes": size / copies,
+            "per_second": copies / (time.monotonic() - began)}
+
+
+async def at_each_depth(counters: Counters, depths: list[int], seconds: float, **told: Any) -> dict[str, Any]:
+    """Twenty customers flood five tools that are down. At each depth, stores as many more copies as the first depth has, and delivers as
+    many. At the last, quiet customers then send for `seconds`, while the flood goes on and its backlog is delivered."""
+    async def cost(count: Callable[[], int], until: int) -> float:
+        cpu, before = scene.cpu_seconds()["nodes"], count()
+        while count() < until:
+            await asyncio.sleep(0.02)
+        return 1e6 * (scene.cpu_seconds()["nodes"] - cpu) / max(1, count() - before)
+
+    def stored() -> int:
+        return flood.accepted * TOOLS
+
+    def delivered() -> int:
+        return scene.tools.requests[flood.customer.number]
+
+    found = []
+    async with open_scene(seconds, **told) as scene:
+        alone = await measure(scene, {}, LIGHT_RATE, seconds / 5, finish=True)
+        await asyncio.sleep(FORGOTTEN_SECONDS)
+        flood = Flood(scene, tenants=20, connections=1)
+        for depth in depths:
+            scene.tools.down.add(flood.customer.number)
+            flood.begin()
+            await cost(stored, delivered() + depth)
+            stored_us = await cost(stored, stored() + depths[0])
+            await scene.stop()
+
+            await _mend(scene)
+            await cost(delivered, delivered() + depths[0] // 5)
+            found.append({"copies": depth, "stored_us": stored_us, "drained_us": await cost(delivered, delivered() + depths[0])})
+        quiet = judged([alone], [await measure(scene, {"flood": flood}, LIGHT_RATE, seconds)])
+    return {"depths": found, "quiet": quiet, "errors": quiet["missed"]}
+
+
+async def _mend(scene: Scene) -> None:
+    scene.tools.down.clear()
+    for tool in scene.tools.all:
+        await scene.client.admin.retry_stuck_queues(tool.name)  # saves the wait for the next probe

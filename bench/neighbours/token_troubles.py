@@ -1,0 +1,142 @@
+"""Plays a customer whose token makes calls about its tenant, as fast as the node lets it."""
+from __future__ import annotations
+
+import asyncio
+import itertools
+from typing import Any
+
+import grpc
+from spillway.client import DeliveryPolicy, Destination, Endpoint, HttpTarget, Record, Tenant, TokenScope
+from spillway.v1 import admin_service_pb2 as pb
+from spillway.v1 import erasure_pb2
+from spillway.v1.admin_service_pb2_grpc import AdminServiceStub
+from spillway.v1.counts_pb2 import ListDeliveryCountsRequest
+from spillway.v1.history_pb2 import ReplayMessagesRequest
+from spillway.v1.portal_pb2 import CreatePortalLinkRequest, SendTestEventRequest
+from spillway.v1.signing_pb2 import RotateSigningSecretRequest
+
+from bench.neighbours.scene import Scene
+from bench.neighbours.troubles import Trouble
+from bench.roles.company import SOURCE
+from bench.roles.storing import create, store
+
+TENANT = "noisy"
+TOOLS = tuple(f"tool-{i}" for i in range(100))  # by subscription, in the quiet customers' route; they never get a message
+SIGNED, SEALED = TOOLS[20:22]  # the tenant has its own URL in these
+USERS, USERS_AT_ONCE = 20_000, 10  # each has a message in a backlog; one call erases some
+PAST, PAST_MESSAGES, STUCK = "past", 4000, 100  # there the tenant has as many kept messages as dead letters, and stuck queues
+RESENDS = ("retries", "redrives", "replays", "dry-runs", "test-events")
+KINDS = ("switches", "filters", "urls", "secrets", "rotations", "too-many", "forbidden", "reads", "counts", "erasure-states", "erasures",
+         *RESENDS, "links")
+REFUSALS = {"too-many": "RESOURCE_EXHAUSTED", "forbidden": "PERMISSION_DENIED"}
+LINKS_PER_SECOND = 100  # page views at a company's backend, whose token has no rate
+CALLERS = 32  # as many changes as may wait; for too many, twice that
+
+
+class Calls(Trouble):
+    """Keeps calls of one kind in flight. Erasures and links take an operator's token."""
+
+    unit = "calls"
+
+    def __init__(self, scene: Scene, kind: str) -> None:
+        super().__init__(scene)
+        self._kind, self._numbers, self._ended = kind, itertools.count(), 0
+        self._url = scene.tools.url(scene.tools.all[0]).replace("http:", "https:")
+
+    async def prepare(self) -> None:
+        admin, http = self.scene.client.admin, HttpTarget(url_per_tenant=True, allow_private_addresses=True)
+        await create(self.scene.client, [Destination(name, http=http) for name in TOOLS])
+        await self.scene.add_targets(TOOLS, by_subscription=True)
+        for name in SIGNED, SEALED:
+            await admin.patch_tenants(name, [Tenant(TENANT, Endpoint(self._url))], as_customer=True)
+        operator = self._kind in ("erasures", "links")
+        scopes = [TokenScope("admin")] if operator else [TokenScope(action, "*", TENANT) for action in ("manage", "resend")]
+        self._metadata = (("authorization", f"Bearer {(await admin.create_token('', scopes))[1]}"),)
+        self._stub = AdminServiceStub(grpc.aio.insecure_channel(self.scene.addresses[0]))
+        if self._kind.startswith("erasure"):
+            await store(self.scene.client, (Record("unread", bytes(100), TENANT, key) for key in users(0, USERS)))
+        if self._kind in RESENDS:
+            await self._make_a_past()
+
+    async def _make_a_past(self) -> None:
+        client = self.scene.client
+        await client.admin.create_destination(Destination(PAST, DeliveryPolicy(keep_delivered=3600)))
+        await store(client, (Record(PAST, bytes(1000), TENANT, key) for key in users(0, 2 * PAST_MESSAGES + STUCK)))
+        async with client.consumer(PAST) as consumer:
+            messages = aiter(consumer)
+            for _ in range(PAST_MESSAGES):
+                (await anext(messages)).ack()
+                (await anext(messages)).reject("no")
+            for _ in range(STUCK):  # last, as failures slow a tenant down
+                (await anext(messages)).retry(delay=3600)
+
+    async def strike(self) -> None:
+        await asyncio.gather(*(self._keep_calling() for _ in range(CALLERS * (1 + (self._kind == "too-many")))))
+
+    async def _keep_calling(self) -> None:
+        kind, stub, metadata = self._kind, self._stub, self._metadata
+        while True:
+            method, request = call_of(kind, next(self._numbers), self._url)
+            try:
+                with self.scene.call():
+                    call = getattr(stub, method)(request, metadata=metadata)
+                    answer = [one async for one in call] if kind == "redrives" else await call
+                await asyncio.sleep(CALLERS / LINKS_PER_SECOND if kind == "links" else 0)
+                while kind == "erasures" and any(one.state == erasure_pb2.ERASURE_STATE_ERASING for one in answer.erasures):
+                    await asyncio.sleep(1.0)
+                    answer = await stub.GetErasures(erasure_pb2.GetErasuresRequest(tenant=TENANT, keys=request.keys), metadata=metadata)
+            except grpc.aio.AioRpcError as error:
+                if error.code().name != REFUSALS.get(kind):
+                    raise  # the cost of this kind would not be measured
+                self.scene.calls["throttled" if kind == "too-many" else "other_errors"] += 1
+            self._ended += 1
+
+    async def done(self) -> int:
+        return self._ended
+
+
+def users(first: int, count: int) -> list[str]:
+    """Returns the keys of some of the tenant's users."""
+    return [f"user-{i}" for i in range(first, first + count)]
+
+
+def call_of(kind: str, number: int, url: str) -> tuple[str, Any]:
+    """Returns the method and request of a call. A change differs from all before it, so that no cache helps."""
+    match kind:
+        case "filters":  # the longest that is allowed, with as many tokens as its cost permits
+            return _patch({TOOLS[number % 4]: {"filter": f'key in ["{number}"' + ',"ab"' * 790 + "]"}})
+        case "urls":
+            urls = {name: {"http": {"url": f"{url}/{number}/{'x' * 2000}"}} for name in TOOLS[:15]}
+            return _patch(urls | {name: {} for name in TOOLS[15:]})
+        case "secrets":
+            return _patch({SEALED: {"http": {"headers": {f"X-Key-{i}": f"{number}-{i}" for i in range(32)}}}})
+        case "rotations":
+            return "RotateSigningSecret", RotateSigningSecretRequest(destination=SIGNED, tenant=TENANT, overlap={})
+        case "forbidden":
+            return (("GetTenant", pb.GetTenantRequest(destination=SOURCE, tenant=f"other-{number}")),
+                    ("Erase", erasure_pb2.EraseRequest(tenant=TENANT, whole_tenant=True)))[number % 2]
+        case "reads":
+            return (("GetTenant", pb.GetTenantRequest(destination=SOURCE, tenant=TENANT)),
+                    ("GetTenant", pb.GetTenantRequest(destination=SEALED, tenant=TENANT)),
+                    ("ListDestinations", pb.ListDestinationsRequest(page_size=1000)), ("ListRoutes", pb.ListRoutesRequest()))[number % 4]
+        case "counts":
+            return "ListDeliveryCounts", ListDeliveryCountsRequest(destination=TOOLS[number % len(TOOLS)], tenant=TENANT)
+        case "erasure-states":
+            return "GetErasures", erasure_pb2.GetErasuresRequest(tenant=TENANT, keys=users(number, 100))
+        case "erasures":
+            return "Erase", erasure_pb2.EraseRequest(tenant=TENANT, keys=users(number * USERS_AT_ONCE, USERS_AT_ONCE), suppress=True)
+        case "retries":
+            return "RetryStuckQueues", pb.RetryStuckQueuesRequest(destination=PAST, tenant=TENANT)
+        case "redrives":
+            return "RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination=PAST, tenant=TENANT, messages_per_second=100_000)
+        case "replays" | "dry-runs":
+            return "ReplayMessages", ReplayMessagesRequest(destination=PAST, tenant=TENANT, validate_only=kind == "dry-runs")
+        case "test-events":
+            return "SendTestEvent", SendTestEventRequest(destination=PAST, tenant=TENANT)
+        case "links":
+            return "CreatePortalLink", CreatePortalLinkRequest(tenant=TENANT)
+    return _patch({TOOLS[-1]: {"disabled": bool(number % 2)}})
+
+
+def _patch(subscriptions: dict[str, Any]) -> tuple[str, Any]:
+    return "PatchTenants", pb.PatchTenantsRequest(destination=SOURCE, tenants=[{"name": TENANT, "subscriptions": subscriptions}])

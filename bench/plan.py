@@ -1,0 +1,37 @@
+"""Tells workloads what the command line asks for."""
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
+
+from bench.roles.plain_job import Shape
+
+T = TypeVar("T")
+SECONDS, QUICK_SECONDS = 6.0, 3.0
+
+
+class Plan(NamedTuple):
+    """Has the options. What is None or empty is left to the workload."""
+
+    directory: Path  # for the data of this workload alone
+    quick: bool = False
+    rounds: int | None = None
+    rows: Sequence[str] = ()
+    nodes: Sequence[int] = (1, 3)
+    seconds: float = SECONDS
+    checkout: str | None = None  # a commit or a directory
+    shape: Shape = Shape()
+    peers: Sequence[str] = ()
+    minutes: float = 60.0
+    limits: Any = None  # the machine's raw limits, if the workload needs them
+
+    def size(self, full: T, quick: T) -> T:
+        """Returns the one that applies."""
+        return quick if self.quick else full
+
+
+def say(text: str) -> None:
+    """Prints progress for the person who waits."""
+    print(f"bench: {text}", file=sys.stderr, flush=True)

@@ -1,0 +1,122 @@
+"""Configures destinations, stores JSON events for them, and receives those at very little cost, singly or in batches; and traces."""
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from typing import Any, NamedTuple
+
+import msgspec
+from spillway.client import Batch, Client, Destination, Endpoint, HttpTarget, Record, Tenant
+
+from bench.harness.counters import DELIVERED, FINISH, READY_CONSUMER, SETTLED, STOP, Counters
+from bench.harness.ledger import Customer, Tally
+from bench.roles.storing import create, store
+from demo.http_server import Handler, Request, Server, response
+
+PAYLOAD_BYTES = 1024
+FLOOD_CONNECTIONS = 64
+_ANSWER = response(204)
+
+
+class Backlog(NamedTuple):
+    """Describes what waits for the dispatcher. Events are spread evenly over queues, and queues over destinations and their tenants."""
+
+    events: int
+    queues: int
+    tenants: int  # of a destination, at most
+    destinations: int = 1
+    idle: int = 0  # more destinations, which have a URL and no messages
+    own_urls: bool = False
+    batch: int = 0
+    partial: bool = False
+
+
+class _Event(msgspec.Struct):
+    queue: int
+    position: int
+
+
+async def configure(counters: Counters, addresses: list[str], port: int, backlog: list[Any]) -> dict[str, Any]:
+    """Creates the destinations, and the tenants' own URLs."""
+    size, url = Backlog(*backlog), f"http://127.0.0.1:{port}/"
+    http = HttpTarget(url, allow_private_addresses=True, batch=Batch(size.batch, partial=size.partial) if size.batch else None)
+    async with Client(addresses) as client:
+        start = time.monotonic()
+        await create(client, [Destination(f"d{n}", http=http) for n in range(size.destinations + size.idle)])
+        await client.admin.update_tenants("d0", (Tenant(f"t{i}", Endpoint(f"{url}t{i}")) for i in range(size.tenants * size.own_urls)))
+        return {"configure_seconds": round(time.monotonic() - start, 1)}
+
+
+async def store_events(counters: Counters, addresses: list[str], port: int, backlog: list[Any]) -> dict[str, Any]:
+    """Stores the events."""
+    def record(number: int) -> Record:
+        position, queue = divmod(number, size.queues)
+        key, tenant = divmod(queue // size.destinations, size.tenants)
+        payload = (b'{"queue":%d,"position":%d,"text":"' % (queue, position + 1)).ljust(PAYLOAD_BYTES - 2, b"x") + b'"}'
+        return Record(f"d{queue % size.destinations}", payload, f"t{tenant}", f"k{key}")
+
+    size = Backlog(*backlog)
+    async with Client(addresses) as client:
+        await store(client, map(record, range(size.events)))
+    return {}
+
+
+async def count_events(counters: Counters, port: int, backlog: list[Any]) -> dict[str, Any]:
+    """Takes every event until `FINISH`. Counts requests to another tenant's URL as wrong, and those of `flood` as SETTLED."""
+    size, tally, found = Backlog(*backlog), Tally(), Counter(requests=0, wrong=0)
+    sender, decode = Customer(0, tally), msgspec.json.Decoder(_Event | list[_Event]).decode
+
+    def handle(request: Request) -> bytes:
+        if request.path == b"/flood":
+            counters[SETTLED] += 1
+            return _ANSWER
+        events = body if isinstance(body := decode(request.body), list) else [body]
+        for event in events:
+            sender.arrive(0, event.queue, event.position)
+        found["wrong"] += request.path != b"/" + request.headers[b"spillway-tenant"] * size.own_urls
+        found["requests"] += 1
+        counters[DELIVERED] = tally.arrived
+        return response(207, body=msgspec.json.encode([200] * len(events))) if size.partial else _ANSWER
+
+    await _serve(counters, port, handle)
+    return {"events_per_request": round(tally.arrived / max(1, found["requests"]), 1), "wrong": found["wrong"], "doubled": tally.doubled,
+            "reordered": tally.reordered, "missing": size.events - tally.arrived}
+
+
+async def flood(counters: Counters, port: int) -> dict[str, Any]:
+    """Sends requests like those of a dispatcher until `STOP`, over a few connections, as fast as they are answered."""
+    headers = {"Host": f"127.0.0.1:{port}", "Accept": "*/*", "User-Agent": "spillway", "Content-Type": "application/octet-stream",
+               "Spillway-Shard": 7, "Spillway-Fencing-Token": 1 << 40, "Spillway-Destination": "d0", "Spillway-Tenant": "t0",
+               "Spillway-Key": "k0", "Spillway-Message-Id": "7-1099511627776", "Spillway-Sequence": 1 << 40, "Spillway-Attempt": 1,
+               "Content-Length": PAYLOAD_BYTES}
+    head = "POST /flood HTTP/1.1\r\n" + "".join(f"{name}: {value}\r\n" for name, value in headers.items()) + "\r\n"
+    request = head.encode() + bytes(PAYLOAD_BYTES)
+
+    async def send() -> None:
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        while not counters[STOP]:
+            writer.write(request)
+            await reader.readexactly(len(_ANSWER))
+        writer.close()
+
+    await asyncio.gather(*(send() for _ in range(FLOOD_CONNECTIONS)))
+    return {}
+
+
+async def collector(counters: Counters, port: int) -> dict[str, Any]:
+    """Takes OTLP over HTTP until `FINISH`, and throws it away."""
+    def take(request: Request) -> bytes:
+        found.update(requests=1, bytes=len(request.body))
+        return response(200, b"Content-Type: application/x-protobuf\r\n")
+
+    found = Counter(requests=0, bytes=0)
+    await _serve(counters, port, take)
+    return found
+
+
+async def _serve(counters: Counters, port: int, handle: Handler) -> None:
+    await Server(port, handle).open()
+    counters[READY_CONSUMER] = 1
+    while not counters[FINISH]:
+        await asyncio.sleep(0.02)

@@ -1,0 +1,84 @@
+"""Runs the real job, and the backlog of customers with slow URLs."""
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+from statistics import median
+from typing import Any
+
+from spillway.client import Client, Destination, Endpoint, HttpTarget, Record, Tenant
+
+from bench.harness.counters import DELIVERED, FINISH, READY_PRODUCER, Counters
+from bench.harness.ledger import FAILING, trouble_of
+from bench.roles.company import HOOKS, TOOLS, open_company
+from bench.roles.plain_job import Job, Server, Shape
+from bench.roles.receivers import Tool, Tools, event
+from bench.roles.storing import store
+
+USERS = (*range(16), *range(4))  # of the events in a batch; four users have two, which must stay in order
+SLOW_HOOKS = Tool("hooks", 0.2, 2.0, own_urls=True)
+
+
+async def real_job(counters: Counters, port: int, customers: int, outstanding_max: int, lead_in: float, seconds: float, drain_max: float,
+                   timeout: float | None, **told: Any) -> dict[str, Any]:
+    """Runs the job as fast as the healthy customers' copies arrive. Then mends the receivers, and says what became of all copies."""
+    tools = Tools(TOOLS, port, customers)
+    async with open_company(tools, **told) as company:
+        client, ledger = company.client, tools.ledger
+        everyone = [ledger.add(number, trouble_of(number) if trouble_of(number) in FAILING else "") for number in range(customers)]
+        for customer in everyone:
+            customer.failing = bool(customer.trouble)
+        await company.set_up(timeout, keep_seconds=3600)
+        await client.admin.update_tenants(HOOKS.name, (Tenant(one.name, Endpoint(tools.url(HOOKS, one))) for one in everyone))
+        job = _Job(Shape(customers), company)
+        job.outstanding_max = outstanding_max
+        costs = job.costs(await job.run(job.flat_out(job.neighbours), lead_in, seconds))
+
+        for customer in everyone:
+            customer.failing = False
+        start = time.monotonic()
+        while True:
+            stats = [await client.admin.destination_stats(tool.name) for tool in TOOLS]
+            waiting, dead = sum(one.messages for one in stats), sum(one.dead_letters for one in stats)
+            if (not waiting and ledger.outstanding <= dead) or time.monotonic() > start + drain_max:
+                break
+            await asyncio.sleep(0.5)
+    return {"customers": customers, **costs, **job.account(), "drain_seconds": round(time.monotonic() - start, 1), "waiting": waiting,
+            "dead_letters": dead, "lost": max(ledger.outstanding - waiting - dead, ledger.healthy.outstanding)}
+
+
+class _Job(Job):
+    def _outstanding(self) -> int:
+        return self._ledger.healthy.outstanding
+
+    async def _send(self, server: Server, due: float = 0.0) -> None:
+        await self._company.send(server[0], USERS)
+
+
+async def slow_urls(counters: Counters, addresses: list[str], port: int, customers: int, users: int, events: int) -> dict[str, Any]:
+    """Stores a backlog for customers with their own URLs, and then receives it until FINISH."""
+    tools = Tools([SLOW_HOOKS], port, customers)
+    ledger, everyone = tools.ledger, [tools.ledger.add(number) for number in range(customers)]
+    await tools.open()
+
+    def records() -> Iterator[Record]:
+        for number in range(events):
+            customer, user = everyone[number % customers], number // customers % users
+            yield Record(SLOW_HOOKS.name, event(customer, user, customer.send(user, 1)), customer.name, f"u{user}")
+
+    async with Client(addresses) as client:
+        http = HttpTarget(url_per_tenant=True, allow_private_addresses=True)
+        await client.admin.create_destination(Destination(SLOW_HOOKS.name, http=http))
+        await client.admin.update_tenants(SLOW_HOOKS.name, (Tenant(one.name, Endpoint(tools.url(SLOW_HOOKS, one))) for one in everyone))
+        await store(client, records())
+    counters[READY_PRODUCER] = 1
+
+    under_way = []
+    while not counters[FINISH]:
+        counters[DELIVERED] = ledger.arrived
+        if ledger.arrived and ledger.outstanding:
+            under_way.append(tools.under_way)
+        await asyncio.sleep(0.02)
+    return {"under_way": round(median(under_way or [0])), "under_way_max": max(under_way, default=0), "sent": events,
+            "doubled": ledger.healthy.doubled, "reordered": ledger.healthy.reordered, "missing": ledger.outstanding}
