@@ -21,8 +21,9 @@ from bench.roles.company import SOURCE
 from bench.roles.storing import create, store
 
 TENANT = "noisy"
-TOOLS = tuple(f"tool-{i}" for i in range(100))  # by subscription, in the quiet customers' route; they never get a message
+TOOLS = tuple(f"tool-{i}" for i in range(100))  # by subscription, in the quiet customers' route
 SIGNED, SEALED = TOOLS[20:22]  # the tenant has its own URL in these
+URL = "https://noisy.example"  # only stored, as those tools get no message; a customer's URL may not be on loopback
 USERS, USERS_AT_ONCE = 20_000, 10  # each has a message in a backlog; one call erases some
 PAST, PAST_MESSAGES, STUCK = "past", 4000, 100  # there the tenant has as many kept messages as dead letters, and stuck queues
 RESENDS = ("retries", "redrives", "replays", "dry-runs", "test-events")
@@ -41,14 +42,13 @@ class Calls(Trouble):
     def __init__(self, scene: Scene, kind: str) -> None:
         super().__init__(scene)
         self._kind, self._numbers, self._ended = kind, itertools.count(), 0
-        self._url = scene.tools.url(scene.tools.all[0]).replace("http:", "https:")
 
     async def prepare(self) -> None:
-        admin, http = self.scene.client.admin, HttpTarget(url_per_tenant=True, allow_private_addresses=True)
+        admin, http = self.scene.client.admin, HttpTarget(url_per_tenant=True)
         await create(self.scene.client, [Destination(name, http=http) for name in TOOLS])
         await self.scene.add_targets(TOOLS, by_subscription=True)
         for name in SIGNED, SEALED:
-            await admin.patch_tenants(name, [Tenant(TENANT, Endpoint(self._url))], as_customer=True)
+            await admin.patch_tenants(name, [Tenant(TENANT, Endpoint(URL))], as_customer=True)
         operator = self._kind in ("erasures", "links")
         scopes = [TokenScope("admin")] if operator else [TokenScope(action, "*", TENANT) for action in ("manage", "resend")]
         self._metadata = (("authorization", f"Bearer {(await admin.create_token('', scopes))[1]}"),)
@@ -70,13 +70,16 @@ class Calls(Trouble):
             for _ in range(STUCK):  # last, as failures slow a tenant down
                 (await anext(messages)).retry(delay=3600)
 
-    async def strike(self) -> None:
-        await asyncio.gather(*(self._keep_calling() for _ in range(CALLERS * (1 + (self._kind == "too-many")))))
+    def begin(self) -> None:
+        for _ in range(CALLERS * (1 + (self._kind == "too-many"))):
+            self.scene.start(self._keep_calling())
 
     async def _keep_calling(self) -> None:
         kind, stub, metadata = self._kind, self._stub, self._metadata
+        if kind in RESENDS:  # the first call does most of the work
+            await self.scene.counting.wait()
         while True:
-            method, request = call_of(kind, next(self._numbers), self._url)
+            method, request = call_of(kind, next(self._numbers))
             try:
                 with self.scene.call():
                     call = getattr(stub, method)(request, metadata=metadata)
@@ -85,6 +88,7 @@ class Calls(Trouble):
                 while kind == "erasures" and any(one.state == erasure_pb2.ERASURE_STATE_ERASING for one in answer.erasures):
                     await asyncio.sleep(1.0)
                     answer = await stub.GetErasures(erasure_pb2.GetErasuresRequest(tenant=TENANT, keys=request.keys), metadata=metadata)
+                    self._ended += 1
             except grpc.aio.AioRpcError as error:
                 if error.code().name != REFUSALS.get(kind):
                     raise  # the cost of this kind would not be measured
@@ -100,13 +104,13 @@ def users(first: int, count: int) -> list[str]:
     return [f"user-{i}" for i in range(first, first + count)]
 
 
-def call_of(kind: str, number: int, url: str) -> tuple[str, Any]:
+def call_of(kind: str, number: int) -> tuple[str, Any]:
     """Returns the method and request of a call. A change differs from all before it, so that no cache helps."""
     match kind:
         case "filters":  # the longest that is allowed, with as many tokens as its cost permits
             return _patch({TOOLS[number % 4]: {"filter": f'key in ["{number}"' + ',"ab"' * 790 + "]"}})
         case "urls":
-            urls = {name: {"http": {"url": f"{url}/{number}/{'x' * 2000}"}} for name in TOOLS[:15]}
+            urls = {name: {"http": {"url": f"{URL}/{number}/{'x' * 2000}"}} for name in TOOLS[:15]}
             return _patch(urls | {name: {} for name in TOOLS[15:]})
         case "secrets":
             return _patch({SEALED: {"http": {"headers": {f"X-Key-{i}": f"{number}-{i}" for i in range(32)}}}})
