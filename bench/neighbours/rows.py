@@ -35,4 +35,5 @@ TROUBLES: Rows = {
     "mapping-workers": lambda scene: mapping.OverLimit(scene, [order()], TOO_SLOW, quiet=mapping.IN_A_WORKER), **TOKEN_ROWS}
 DEFAULT = (*TOGETHER, "all")
 ROWS = tuple(dict.fromkeys((*DEFAULT, *TROUBLES)))
-BARS = {"slow": Bars(p50_ms=60, p99_ms=400), "filters": Bars(confirmed_p99_more_ms=20)}
+BARS = {"slow": Bars(p50_ms=60, p99_ms=400), "filters": Bars(confirmed_p99_more_ms=20),
+        **dict.fromkeys(TOKEN_ROWS, Bars(progress=False))}  # a node may make a token's dear calls wait for longer than a run

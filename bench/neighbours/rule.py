@@ -19,6 +19,7 @@ class Bars(NamedTuple):
     p50_ms: float = inf
     p99_ms: float = inf
     confirmed_p99_more_ms: float = inf  # until an event is stored, beyond that time alone
+    progress: bool = True  # whether the troublemakers must get something done
 
 
 NO_BARS = Bars()
@@ -42,7 +43,7 @@ def judged(alone: Sequence[dict[str, Any]], beside: Sequence[dict[str, Any]], ba
     stored, stored_alone = (one["confirmed"]["p99_ms"] for one in (row, medians(alone)))
     wrong = {"baseline": base["kept"] < 1, "throughput": row["quiet"]["kept"] < KEPT_MIN, "p99": row["quiet"]["p99_ms"] > allowed,
              "p50": row["quiet"]["p50_ms"] > bars.p50_ms, "p99 until stored": stored - stored_alone > bars.confirmed_p99_more_ms,
-             "did nothing": any(not any(one["per_second"] for one in run["done"].values()) for run in beside),
+             "did nothing": bars.progress and any(not any(one["per_second"] for one in run["done"].values()) for run in beside),
              "timeouts": calls["timeouts"], "no Retry-After": calls["without_retry_after"]}
     return {**row, "alone": base, "calls": calls, "stored_p99_more_ms": stored - stored_alone,
             "missed": [what for what, so in wrong.items() if so]}

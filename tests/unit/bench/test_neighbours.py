@@ -29,3 +29,7 @@ def test_latency_and_throughput_are_judged_by_the_median_and_faults_by_the_worst
     (run(200, p50=60, stored=25), []), (run(201), ["p99"]), (run(p50=61), ["p50"]), (run(stored=26), ["p99 until stored"])])
 def test_a_row_may_have_stricter_bars(beside, missed):
     assert judged([run()], [beside], Bars(60, 200, 20))["missed"] == missed
+
+
+def test_a_row_may_allow_that_nothing_gets_done():
+    assert not judged([run()], [run(done=0.0)], Bars(progress=False))["missed"]
