@@ -12,6 +12,8 @@ from spillway.broker.core import directory as d
 from spillway.broker.core import erasure as x
 from spillway.broker.core import rows, tallies
 from spillway.broker.core.access import ADMIN, LEASE, Grants, Scope, Token
+from spillway.broker.core.directory.commands import PutV1
+from spillway.broker.core.directory.records import DestinationV1, HttpTargetV2
 from spillway.broker.core.entry import (
     ACK,
     DONE,
@@ -259,12 +261,12 @@ POLICY = Policy(
     Retention(1 << 20, 5_000), Retention(1 << 10), 2.0, {"t": TenantPolicy(0.5, Limit(2.0), Retention(5, 6))}, Adaptive(False, 2, 3),
     60_000)
 HTTP = d.HttpTarget("https://example.com/x", 5_000, 4, {"A": "b"}, ("whsec_" + "AAAA" * 8,), True, 2)
-HTTP_V2 = d.HttpTargetV2("https://example.com/x", 5_000, 4)
+HTTP_V2 = HttpTargetV2("https://example.com/x", 5_000, 4)
 DESTINATION = d.destination("d", POLICY, HTTP)
 RULED = d.destination("d", POLICY, msgspec.structs.replace(HTTP, statuses={"404": 5, "5xx": 2}, content_type="a/b"))
 COMMANDS: list[d.Command] = [
     d.PutDestination("n1", 1, DESTINATION, True, False, 0),
-    d.PutV1("n1", 2, d.DestinationV1("e", 0, 64, 30_000, 200, 60_000, 1, 0, 0, HTTP_V2), True, True, 0),
+    PutV1("n1", 2, DestinationV1("e", 0, 64, 30_000, 200, 60_000, 1, 0, 0, HTTP_V2), True, True, 0),
     d.PutRoute("n1", 3, d.Route("r", 0, (d.Target("d", 'tenant == "t"', True), d.Target("e"))), True, True, 0),
     d.PutRoute("n1", 3, d.Route("s", 0, (d.Target("d"),), 60_000), True, True, 0),
     d.DropRoute("n2", 4, "r", 0),
@@ -321,7 +323,7 @@ def _directory(data: bytes) -> None:
 def _directory_samples() -> tuple[bytes, ...]:
     directory = d.Directory()
     _, puts, _ = directory.apply(1, d.encode_command(COMMANDS[:3] + COMMANDS[4:]))
-    old = (b"e", msgspec.msgpack.encode(d.DestinationV1("e", 1, 64, 30_000, 200, 60_000, 2, 0, 0)))
+    old = (b"e", msgspec.msgpack.encode(DestinationV1("e", 1, 64, 30_000, 200, 60_000, 2, 0, 0)))
     return (join(part for row in puts for part in row), join(old), *(join(row) for row in puts))
 
 

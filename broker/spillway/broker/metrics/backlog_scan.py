@@ -33,7 +33,6 @@ class Walk:
         self._ready: dict[bytes, _Oldest] = {}
         self.tenants: list[tuple[int, bytes]] = []
         """The tenants with the largest backlogs: (messages, `destination NUL tenant`), the largest first."""
-        self.walks = 0
 
     async def run(self) -> None:
         """Walks until cancelled."""
@@ -52,7 +51,6 @@ class Walk:
                     await self._destination(runtime, name, unsettled.setdefault(name, []), ready.setdefault(name, []), tenants)
         self._unsettled, self._ready = unsettled, ready
         self.tenants = [(messages, subject) for subject, messages in nlargest(TENANTS_MAX, tenants.items(), key=lambda item: item[1])]
-        self.walks += 1
 
     async def _destination(self, runtime: ShardRuntime, name: bytes, unsettled: _Oldest, ready: _Oldest,
                            tenants: dict[bytes, int]) -> None:

@@ -176,11 +176,11 @@ class MetaRuntime:
         assert isinstance(change.record, Member)
         return change.record
 
-    async def drop_member(self, node_id: str, etag: int = 0) -> None:
-        """Forgets a node of the cluster. Raises NotFound, EtagMismatch, RequestError if a shard belongs there, Unavailable."""
+    async def drop_member(self, node_id: str) -> None:
+        """Forgets a node of the cluster. Raises NotFound, RequestError if a shard belongs there, Unavailable."""
         self.require(features.MEMBERS)
-        change = await self._change(lambda number: d.DropMember(self.node_id, number, node_id, etag))
-        _check(change.outcome, f"node {node_id!r}", "node_id", "node_id", etag)
+        change = await self._change(lambda number: d.DropMember(self.node_id, number, node_id, 0))
+        _check(change.outcome, f"node {node_id!r}", "node_id", "node_id", 0)
         if change.outcome == d.TAKEN:
             raise RequestError("node_id", f"{change.why} belongs on node {node_id!r}; drain it first")
 
