@@ -15,7 +15,7 @@ from spillway.broker.errors import RequestError, Unavailable
 from spillway.broker.runtime.peers.all_leaders import Need
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.rpc.failures import newest_first, shown
-from spillway.broker.services.rpc.fields import check_name
+from spillway.broker.services.rpc.fields import check_name, check_size
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
@@ -55,8 +55,7 @@ class Attempts:
 
     def _record(self, request: pb.RecordAttemptsRequest) -> list[tuple[int, pb.TenantAttempts]]:
         """Records attempts in the shards of this node. Returns the others, each with its shard. Raises RequestError."""
-        if len(request.tenants) > TENANTS_PER_REQUEST_MAX:
-            raise RequestError("tenants", f"has {len(request.tenants)} entries; at most {TENANTS_PER_REQUEST_MAX}")
+        check_size("tenants", len(request.tenants), TENANTS_PER_REQUEST_MAX, "entries")
         meta, shards = self._leader.meta, self._shards
         known = [(one, _attempted(i, one)) for i, one in enumerate(request.tenants) if meta.get(one.destination) is not None]
 

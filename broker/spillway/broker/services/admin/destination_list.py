@@ -17,7 +17,6 @@ import grpc
 from spillway.broker.core.access import READ
 from spillway.broker.core.queue import Counters
 from spillway.broker.core.scheduler import Scheduler
-from spillway.broker.errors import RequestError
 from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.peers.all_leaders import Need
 from spillway.broker.runtime.replica.gates import Gates
@@ -25,7 +24,7 @@ from spillway.broker.runtime.replica.message_ages import AgesCall
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.admin.destination_stats import Stats, add_stats
 from spillway.broker.services.auth.access import visible
-from spillway.broker.services.rpc.fields import check_name, count
+from spillway.broker.services.rpc.fields import check_name, check_size, count
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.pages import PAGE_MAX, page_size, token, token_name
 from spillway.broker.services.rpc.principal import current
@@ -67,8 +66,7 @@ class DestinationList:
         size = page_size(request.page_size)
         after = token_name(request.page_token)
         check_name("pattern", request.pattern, empty=True)
-        if len(request.names) > PAGE_MAX:
-            raise RequestError("names", f"has {len(request.names)} names; at most {PAGE_MAX}")
+        check_size("names", len(request.names), PAGE_MAX, "names")
 
         response = pb.ListDestinationStatsResponse()
         if request.names:

@@ -23,7 +23,7 @@ from spillway.broker.services.admin.convert.http_target import warnings
 from spillway.broker.services.admin.convert.sealing import Sealer, builds_on_stored
 from spillway.broker.services.auth.access import visible
 from spillway.broker.services.auth.audit import note, note_one, side_rows
-from spillway.broker.services.rpc.fields import check_destination, parse_etag
+from spillway.broker.services.rpc.fields import check_destination, check_size, parse_etag
 from spillway.broker.services.rpc.hidden_secrets import hide_in_destination
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
@@ -184,8 +184,7 @@ class Destinations:
 
     async def GetDestination(self, request: pb.GetDestinationRequest, context: Any) -> pb.GetDestinationResponse:
         """See admin_service.proto."""
-        if len(request.other_names) > OTHER_DESTINATIONS_MAX:
-            raise RequestError("other_names", f"has {len(request.other_names)} names; at most {OTHER_DESTINATIONS_MAX}")
+        check_size("other_names", len(request.other_names), OTHER_DESTINATIONS_MAX, "names")
         if request.allow_missing:
             return await self._those_that_exist(request)
         known = await self._leader.known("name", request.name)

@@ -5,13 +5,14 @@ import asyncio
 from typing import Any
 
 from spillway.broker.core import directory as d
-from spillway.broker.errors import BrokerError, RequestError, Unavailable
+from spillway.broker.errors import BrokerError, Unavailable
 from spillway.broker.runtime.base.mapping_checks import MappingChecks
 from spillway.broker.runtime.base.meta_group import stored_destination, stored_route
 from spillway.broker.services.admin.convert.destination import check_replacement, parse_destination
 from spillway.broker.services.admin.convert.http_target import http_proto, warnings
 from spillway.broker.services.admin.convert.sealing import Sealer, builds_on_stored
 from spillway.broker.services.admin.routes import check_copies, parse_route
+from spillway.broker.services.rpc.fields import check_size
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.redaction import tell
@@ -42,9 +43,8 @@ class DryRun:
     async def ValidateDefinitionsHere(self, request: pb.ValidateDefinitionsRequest,
                                       local: LocalShards | None = None) -> pb.ValidateDefinitionsResponse:
         """Returns the verdicts of the meta group's leader."""
-        for field, count in (("destinations", len(request.destinations)), ("routes", len(request.routes))):
-            if count > DEFINITIONS_PER_REQUEST_MAX:
-                raise RequestError(field, f"has {count} entries; at most {DEFINITIONS_PER_REQUEST_MAX}")
+        check_size("destinations", len(request.destinations), DEFINITIONS_PER_REQUEST_MAX, "entries")
+        check_size("routes", len(request.routes), DEFINITIONS_PER_REQUEST_MAX, "entries")
         if (stub := await self._leader.stub()) is not None:
             answer: pb.ValidateDefinitionsResponse = await stub.ValidateDefinitions(request, timeout=4 * CALL_SECONDS)
             return answer

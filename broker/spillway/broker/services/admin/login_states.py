@@ -6,7 +6,7 @@ from typing import Any
 from spillway.broker.core import features
 from spillway.broker.core.entry import SwapLogin
 from spillway.broker.errors import NotFound, RequestError
-from spillway.broker.services.rpc.fields import check_name
+from spillway.broker.services.rpc.fields import check_name, check_size
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
 from spillway.contract.hashing import shard_of_tenant
@@ -26,8 +26,7 @@ class LoginStates:
     async def SwapLoginState(self, request: SwapLoginStateRequest, context: Any) -> SwapLoginStateResponse:
         """See admin_service.proto."""
         check_name("tenant", request.tenant, empty=True)
-        if len(request.state) > LOGIN_STATE_BYTES_MAX:
-            raise RequestError("state", f"has {len(request.state)} bytes; at most {LOGIN_STATE_BYTES_MAX}")
+        check_size("state", len(request.state), LOGIN_STATE_BYTES_MAX, "bytes")
         if request.state and len(request.expected_sha256) != _SHA256_BYTES:
             raise RequestError("expected_sha256", f"has {len(request.expected_sha256)} bytes; it must have {_SHA256_BYTES}")
         await self._leader.known("destination", request.destination)

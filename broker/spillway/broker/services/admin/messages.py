@@ -4,12 +4,13 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from spillway.broker.errors import RequestError, Unavailable
+from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.base.spare_time import SCAN_PAGE
 from spillway.broker.runtime.peers.all_leaders import Need
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.rpc.failures import failure_proto
+from spillway.broker.services.rpc.fields import count
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, LONG_CALL_SECONDS, ShardLeaders
@@ -34,8 +35,7 @@ class Messages:
     async def PeekMessages(self, request: pb.PeekMessagesRequest, context: Any) -> pb.PeekMessagesResponse:
         """See admin_service.proto."""
         await self._leader.check_subject(request.destination, request.tenant, request.key)
-        if request.limit > PEEK_MAX:
-            raise RequestError("limit", f"is {request.limit}; at most {PEEK_MAX}")
+        count("limit", request.limit, PEEK_MAX)
         name = queue_key(request.destination, request.tenant, request.key)
         shard = self._shards.shard_of(name)
         leader = await self._shards.find(shard)
@@ -74,7 +74,7 @@ class Messages:
                 if not request.validate_only:
                     counts = await self._purge_queues(shard, names)
                 total.messages += sum(counts)
-                total.queues += sum(count > 0 for count in counts)
+                total.queues += sum(one > 0 for one in counts)
                 if exact or len(names) < size:
                     break
                 start = names[-1] + b"\0"
@@ -85,8 +85,8 @@ class Messages:
         while names:
             waiting = [shard.chores.purge(name) for name in names]
             self._shards.wake(shard.number)
-            for name, count in zip(names, await asyncio.gather(*waiting), strict=True):
-                counts[name] += count
+            for name, purged in zip(names, await asyncio.gather(*waiting), strict=True):
+                counts[name] += purged
             names = [name for name in names if shard.state.is_purging(name)]
         return list(counts.values())
 

@@ -12,7 +12,7 @@ from spillway.broker.core.bounds import COUNT_MAX, NUMBER_MAX, TIME_MS_MAX
 from spillway.broker.errors import RequestError
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.auth.portal_links import NO_TOKENS, checked_ttl_ms, url_of, warnings_of
-from spillway.broker.services.rpc.fields import check_name, duration_ms
+from spillway.broker.services.rpc.fields import check_name, count, duration_ms
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import page_size, take_page, token, token_name
@@ -131,8 +131,7 @@ def parse_token(request: pb.CreateTokenRequest, token_id: str, digest: bytes, no
     expires = now + duration_ms("ttl", request.ttl, TTL_MS_MIN, TTL_MS_MAX) if request.HasField("ttl") else 0
     limits = request.limits
     for field, most in LIMITS_MAX.items():
-        if (value := getattr(limits, field)) > most:
-            raise RequestError(f"limits.{field}", f"is {value}; at most {most}")
+        count(f"limits.{field}", getattr(limits, field), most)
     return Token(token_id, 0, request.name, digest, tuple(scopes), now, expires, limits.streams_max, limits.messages_per_second,
                  limits.bytes_in_flight_max)
 

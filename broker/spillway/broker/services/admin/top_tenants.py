@@ -6,9 +6,9 @@ from collections.abc import Iterable
 from typing import Any
 
 from spillway.broker.core.bounds import check_subject
-from spillway.broker.errors import RequestError
 from spillway.broker.runtime.peers.all_leaders import Need
 from spillway.broker.runtime.replica.shard import ShardRuntime
+from spillway.broker.services.rpc.fields import count
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
@@ -30,8 +30,7 @@ class TopTenants:
     async def ListTopTenants(self, request: pb.ListTopTenantsRequest, context: Any) -> pb.ListTopTenantsResponse:
         """See admin_service.proto."""
         await self._leader.check_subject(*subject_of_request(request))
-        if request.limit > TOP_MAX:
-            raise RequestError("limit", f"is {request.limit}; at most {TOP_MAX}")
+        count("limit", request.limit, TOP_MAX)
         (_, only, _), seen = subject_of_request(request), seen_in(request.destination)
         wide = pb.ListTopTenantsRequest(destination=request.destination, limit=TOP_MAX, tenant=only)
         parts, missing = await self._shards.ask_all(self.ListTopTenantsHere, wide, Need.PART, seen=seen)

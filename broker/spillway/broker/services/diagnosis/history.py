@@ -19,7 +19,7 @@ from spillway.broker.runtime.peers.links import Links
 from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.broker.services.auth.access import restricted
-from spillway.broker.services.rpc.fields import check_name
+from spillway.broker.services.rpc.fields import check_name, check_size
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.contract.processes import node_of
@@ -122,8 +122,7 @@ class Histories:
             check_name("tenant", request.tenant, empty=True)
             if not request.destinations:
                 raise RequestError("destinations", "is needed with a tenant")
-        if len(request.destinations) > DESTINATIONS_MAX:
-            raise RequestError("destinations", f"has {len(request.destinations)} names; at most {DESTINATIONS_MAX}")
+        check_size("destinations", len(request.destinations), DESTINATIONS_MAX, "names")
         for i, name in enumerate(request.destinations):
             await self._leader.known(f"destinations[{i}]", name)
         if request.destinations:

@@ -14,14 +14,14 @@ from spillway.broker.core import features
 from spillway.broker.core.access import READ
 from spillway.broker.core.directory import Destination
 from spillway.broker.core.policy import endpoints_of, owner_subject
-from spillway.broker.errors import PermissionDenied, RequestError
+from spillway.broker.errors import PermissionDenied
 from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.peers.all_leaders import Need
 from spillway.broker.runtime.replica.gates import Gates, holds_now
 from spillway.broker.services.auth.access import restricted
 from spillway.broker.services.diagnosis.explain import Explain, merged
 from spillway.broker.services.diagnosis.tenant_search import SIMILAR_MAX, TenantSearch
-from spillway.broker.services.rpc.fields import check_destination, check_name
+from spillway.broker.services.rpc.fields import check_destination, check_name, check_size
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.pages import PAGE_BYTES_MAX, PAGE_MAX, take_page
 from spillway.broker.services.rpc.principal import current
@@ -80,8 +80,7 @@ class TenantOverview:
     def _check(self, request: pb.DescribeTenantRequest) -> None:
         if (grants := restricted(READ)) is not None and not grants.somewhere(READ, request.tenant):
             raise PermissionDenied(f"{current().name} has no read or admin scope for tenant {request.tenant!r}")
-        if len(request.destinations) > NAMED_MAX:
-            raise RequestError("destinations", f"has {len(request.destinations)} names; at most {NAMED_MAX}")
+        check_size("destinations", len(request.destinations), NAMED_MAX, "names")
         for i, name in enumerate(request.destinations):
             check_destination(f"destinations[{i}]", name)
         self._meta.require(features.OVERVIEWS)

@@ -11,6 +11,7 @@ from spillway.broker.runtime.membership.joining import Joining, said_of
 from spillway.broker.runtime.peers.leaders import Leaders
 from spillway.broker.runtime.peers.links import Links
 from spillway.broker.runtime.peers.members import Members
+from spillway.broker.services.rpc.fields import check_size
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS
 from spillway.broker.services.rpc.status import guard
 from spillway.cluster.raft.configuration import NODE_ID_LENGTH_MAX
@@ -65,5 +66,4 @@ def _check(request: pb.JoinRequest) -> None:
             raise RequestError(name, f"is {address}, which other nodes cannot reach; start it with "
                                "--advertise peerhost:port/clienthost:port")
     for name in ("zone", "host", "incarnation"):
-        if len(getattr(member, name)) > NAME_LENGTH_MAX:
-            raise RequestError(name, f"has {len(getattr(member, name))} characters; at most {NAME_LENGTH_MAX}")
+        check_size(name, len(getattr(member, name)), NAME_LENGTH_MAX, "characters")

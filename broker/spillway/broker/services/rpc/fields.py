@@ -49,10 +49,14 @@ def check_subject_names(destination: str, tenant: str | None, key: str | None) -
 
 def check_reason(field: str, text: str) -> None:
     """Raises RequestError unless a text can be a reason: up to REASON_BYTES_MAX bytes, no control characters."""
-    size = len(text.encode())
-    if size > REASON_BYTES_MAX:
-        raise RequestError(field, f"has {size} bytes; at most {REASON_BYTES_MAX}")
+    check_size(field, len(text.encode()), REASON_BYTES_MAX, "bytes")
     _check_characters(field, text)
+
+
+def check_size(field: str, size: int, most: int, unit: str) -> None:
+    """Raises RequestError if a field has more than `most` entries, bytes or the like."""
+    if size > most:
+        raise RequestError(field, f"has {size} {unit}; at most {most}")
 
 
 def duration_ms(field: str, duration: Duration, minimum: int, maximum: int) -> int:

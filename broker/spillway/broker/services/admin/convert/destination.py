@@ -9,7 +9,7 @@ from spillway.broker.core import directory as d
 from spillway.broker.core.policy import Adaptive, Limit, Nack, Policy, Retention, TenantPolicy, stored_name
 from spillway.broker.errors import RequestError
 from spillway.broker.services.admin.convert.http_target import http_proto, parse_http
-from spillway.broker.services.rpc.fields import check_destination, check_name, count, duration_ms, entry, number, number_or
+from spillway.broker.services.rpc.fields import check_destination, check_name, check_size, count, duration_ms, entry, number, number_or
 from spillway.contract.limits import HEADERS_BYTES_MAX, PAYLOAD_BYTES_MAX
 from spillway.contract.policy import (
     BYTES,
@@ -151,16 +151,14 @@ def _ms(seconds: float) -> int:
 
 
 def _parse_names(path: str, names: Sequence[str], most: int) -> tuple[str, ...]:
-    if len(names) > most:
-        raise RequestError(path, f"has {len(names)} names; at most {most}")
+    check_size(path, len(names), most, "names")
     for i, name in enumerate(names):
         check_name(f"{path}[{i}]", name)
     return tuple(names)
 
 
 def _parse_tenants(path: str, tenants: Mapping[str, pb.TenantPolicy], most: int) -> dict[str, TenantPolicy]:
-    if len(tenants) > most:
-        raise RequestError(path, f"has {len(tenants)} tenants; at most {most}")
+    check_size(path, len(tenants), most, "tenants")
     found = {}
     for name in sorted(tenants):  # a map has no order; this way the same destination is always stored as the same bytes
         where = entry(path, name)

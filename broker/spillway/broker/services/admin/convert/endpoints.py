@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 from spillway.broker.errors import RequestError
 from spillway.broker.services.admin.convert.oauth_grants import check_grant
 from spillway.broker.services.admin.convert.signing_ends import check_ends
-from spillway.broker.services.rpc.fields import entry
+from spillway.broker.services.rpc.fields import check_size, entry
 from spillway.contract.files import pem
 from spillway.contract.http.addresses import special_host
 from spillway.contract.http.authentication import Login, logins_of
@@ -113,8 +113,7 @@ def _fault_of(url: str) -> str:
 def _check_headers(field: str, headers: Mapping[str, str], has_credentials: bool) -> None:
     """Raises RequestError. Values may be secrets, so no error repeats one."""
     size = sum(len(name.encode()) + clear_size(value) for name, value in headers.items())
-    if size > HTTP_HEADERS_BYTES_MAX:
-        raise RequestError(field, f"has {size} bytes of names and values; at most {HTTP_HEADERS_BYTES_MAX}")
+    check_size(field, size, HTTP_HEADERS_BYTES_MAX, "bytes of names and values")
 
     seen: dict[str, str] = {}
     for name in sorted(headers):
@@ -138,8 +137,7 @@ def _check_headers(field: str, headers: Mapping[str, str], has_credentials: bool
 def _check_values(field: str, values: Mapping[str, str]) -> None:
     """Raises RequestError. No error repeats a value."""
     size = sum(len(name.encode()) + clear_size(value) for name, value in values.items())
-    if size > HTTP_VALUES_BYTES_MAX:
-        raise RequestError(field, f"has {size} bytes of names and values; at most {HTTP_VALUES_BYTES_MAX}")
+    check_size(field, size, HTTP_VALUES_BYTES_MAX, "bytes of names and values")
     for name in sorted(values):
         if not NAME.fullmatch(name):
             raise RequestError(entry(field, name), _NO_NAME)
@@ -187,8 +185,7 @@ def _check_alone(field: str, http: Endpoint | HttpTarget, login: Login, has_cred
 
 
 def _check_oauth2(field: str, http: Endpoint | HttpTarget) -> None:
-    if (size := clear_message_size(http.oauth2)) > OAUTH2_BYTES_MAX:
-        raise RequestError(field, f"has {size} bytes; at most {OAUTH2_BYTES_MAX}")
+    check_size(field, clear_message_size(http.oauth2), OAUTH2_BYTES_MAX, "bytes")
     if _check_url(f"{field}.token_url", http.oauth2.token_url):
         raise RequestError(f"{field}.token_url", "has credentials; give them as client_id and client_secret")
     check_grant(field, http.oauth2, not _refers(http.oauth2.private_key, http))

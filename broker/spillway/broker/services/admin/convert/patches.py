@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.duration_pb2 import Duration
 from spillway.broker.errors import RequestError
+from spillway.broker.services.rpc.fields import check_size
 from spillway.v1.admin_service_pb2 import Subscription, Tenant
 
 ALL = "*"
@@ -29,8 +30,7 @@ WHOLE = [Path((field,)) for field in Tenant.DESCRIPTOR.fields if field.name not 
 
 def parse_mask(mask: Sequence[str]) -> list[Path]:
     """Returns the paths of a mask. Raises RequestError."""
-    if len(mask) > PATHS_MAX:
-        raise RequestError("update_mask", f"has {len(mask)} entries; at most {PATHS_MAX}")
+    check_size("update_mask", len(mask), PATHS_MAX, "entries")
     paths = [_parse_path(f"update_mask[{i}]", text) for i, text in enumerate(mask) if text != ALL]
     return WHOLE if ALL in mask else paths
 
