@@ -19,7 +19,6 @@ from spillway.broker.runtime.peers.node_status import NodeStatus
 from spillway.broker.services.diagnosis.cluster_status import cluster_status
 from spillway.broker.services.rpc.fields import check_name
 from spillway.broker.services.rpc.meta_leader import MetaLeader
-from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS
 from spillway.broker.services.rpc.status import guard
 from spillway.system.backup import META_GROUP
 from spillway.v1 import cluster_service_pb2 as pb
@@ -125,24 +124,22 @@ class ClusterService(cluster_service_pb2_grpc.ClusterServiceServicer):
 
     async def DrainNode(self, request: pb.DrainNodeRequest, context: Any) -> pb.DrainNodeResponse:
         """See cluster_service.proto."""
-        return await self._leave("DrainNode", request, pb.DrainNodeResponse(), d.DRAINS, context)
+        return await self._leave(request, pb.DrainNodeResponse(), d.DRAINS, context)
 
     async def UndrainNode(self, request: pb.UndrainNodeRequest, context: Any) -> pb.UndrainNodeResponse:
         """See cluster_service.proto."""
-        return await self._leave("UndrainNode", request, pb.UndrainNodeResponse(), d.STAYS, context)
+        return await self._leave(request, pb.UndrainNodeResponse(), d.STAYS, context)
 
     async def RemoveNode(self, request: pb.RemoveNodeRequest, context: Any) -> pb.RemoveNodeResponse:
         """See cluster_service.proto."""
-        return await self._leave("RemoveNode", request, pb.RemoveNodeResponse(), d.GONE, context)
+        return await self._leave(request, pb.RemoveNodeResponse(), d.GONE, context)
 
-    async def _leave(self, method: str, request: Any, response: Answer, leaving: int, context: Any) -> Answer:
+    async def _leave(self, request: Any, response: Answer, leaving: int, context: Any) -> Answer:
         check_name("node_id", request.node_id)
         self._levels.require_members()
-        if (link := await self._leader.link()) is None:
+        if await self._leader.elsewhere(request, type(response), service="cluster") is None:
             await self._joining.leave(request.node_id, leaving)
             self._leader.made(context)
-        else:
-            await self._leader.make(getattr(link.cluster, method)(request, timeout=CALL_SECONDS))
         return response
 
     async def Backup(self, request: pb.BackupRequest, context: Any) -> AsyncIterator[pb.BackupResponse]:

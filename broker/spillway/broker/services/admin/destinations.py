@@ -61,8 +61,7 @@ class Destinations:
     async def CreateDestination(self, request: pb.CreateDestinationRequest, context: Any) -> pb.CreateDestinationResponse:
         """See admin_service.proto."""
         wanted = self._wanted(request.destination)
-        if (stub := await self._leader.stub()) is not None:
-            created: pb.CreateDestinationResponse = await self._leader.make(stub.CreateDestination(request, timeout=CALL_SECONDS))
+        if (created := await self._leader.elsewhere(request, pb.CreateDestinationResponse)) is not None:
             _note_change(None, created.destination)
             return created
         await self._mappings.check_destination(request.destination.http)
@@ -76,8 +75,7 @@ class Destinations:
         """See admin_service.proto."""
         wanted, etag = self._replacement(request)
         before = self._meta.get(wanted.name)
-        if (stub := await self._leader.stub()) is not None:
-            updated: pb.UpdateDestinationResponse = await self._leader.make(stub.UpdateDestination(request, timeout=CALL_SECONDS))
+        if (updated := await self._leader.elsewhere(request, pb.UpdateDestinationResponse)) is not None:
             _note_change(before, updated.destination)
             return updated
         await self._mappings.check_destination(request.destination.http)
@@ -115,9 +113,9 @@ class Destinations:
         if not len(names) == len(request.requests) <= UPDATES_MAX or not names:
             raise RequestError("requests", f"must have 1 to {UPDATES_MAX} entries, each for a different destination")
 
-        if (stub := await self._leader.stub()) is not None:
-            before = {name: self._meta.get(name) for name in names}
-            made: pb.UpdateDestinationsResponse = await self._leader.make(stub.UpdateDestinations(request, timeout=CALL_SECONDS))
+        await self._leader.link()  # an election may take a while, and `before` must be as of its end
+        before = {name: self._meta.get(name) for name in names}
+        if (made := await self._leader.elsewhere(request, pb.UpdateDestinationsResponse)) is not None:
             for one in made.responses:
                 if one.HasField("destination"):
                     _note_change(before[one.destination.name], one.destination, several=True)
@@ -161,9 +159,7 @@ class Destinations:
 
     async def _delete(self, request: pb.DeleteDestinationRequest, context: Any) -> pb.DeleteDestinationResponse:
         etag = parse_etag("etag", request.etag)
-        if (stub := await self._leader.stub()) is not None:
-            deleted: pb.DeleteDestinationResponse = await self._leader.make(
-                stub.DeleteDestination(request, timeout=FORGET_SECONDS + CALL_SECONDS))
+        if (deleted := await self._leader.elsewhere(request, pb.DeleteDestinationResponse, FORGET_SECONDS + CALL_SECONDS)) is not None:
             return deleted
         if self._meta.feature(features.ERASURE) and self._meta.directory.may_drop(request.name, etag):
             # First, so that no crash leaves the history to a later destination of this name.

@@ -19,7 +19,7 @@ from spillway.broker.services.rpc.fields import check_reason, duration_ms
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import Pager, no_token, page_size, place_token, token_place
-from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
+from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.broker.services.rpc.subjects import gate_of
 from spillway.broker.services.rpc.visible_tenants import Seen, seen_in
 from spillway.v1 import admin_service_pb2 as pb
@@ -43,19 +43,19 @@ class OperatedGates:
     async def PauseDelivery(self, request: pb.PauseDeliveryRequest, context: Any) -> pb.PauseDeliveryResponse:
         """See admin_service.proto."""
         check_reason("reason", request.reason)
-        await self._hold("PauseDelivery", request, context, pause=request.reason, paused=True)
+        await self._hold(request, context, pause=request.reason, paused=True)
         return pb.PauseDeliveryResponse()
 
     async def ResumeDelivery(self, request: pb.ResumeDeliveryRequest, context: Any) -> pb.ResumeDeliveryResponse:
         """See admin_service.proto."""
-        await self._hold("ResumeDelivery", request, context, pause="")
+        await self._hold(request, context, pause="")
         return pb.ResumeDeliveryResponse()
 
     async def ParkDelivery(self, request: pb.ParkDeliveryRequest, context: Any) -> pb.ParkDeliveryResponse:
         """See admin_service.proto."""
         check_reason("reason", request.reason)
         wait = duration_ms("duration", request.duration if request.HasField("duration") else Duration(), 1, PARK_MS_MAX)
-        await self._hold("ParkDelivery", request, context, park_until=self._now_ms() + wait, park_why=request.reason)
+        await self._hold(request, context, park_until=self._now_ms() + wait, park_why=request.reason)
         return pb.ParkDeliveryResponse()
 
     async def UnparkDelivery(self, request: pb.UnparkDeliveryRequest, context: Any) -> pb.UnparkDeliveryResponse:
@@ -64,25 +64,24 @@ class OperatedGates:
             if missing := (await self._shards.ask_all(self.UnparkDeliveryHere, request, Need.PART))[1]:
                 raise Unavailable(f"shards {missing} have no leader that responds; the gates that they closed stay closed")
 
-        await self._hold("UnparkDelivery", request, context, park_until=0)
+        await self._hold(request, context, park_until=0)
         await insist(open_all)
         return pb.UnparkDeliveryResponse()
 
     async def UnparkDeliveryHere(self, request: pb.UnparkDeliveryRequest, local: LocalShards) -> pb.UnparkDeliveryResponse:
         """Opens the gates of this node. A call that names no shards is for the meta group's leader, and ends the operator's parking."""
         if local.named is None:
-            await self._hold("UnparkDelivery", request, local.context, park_until=0)
+            await self._hold(request, local.context, park_until=0)
         else:
             local.whole()  # or a gate could be overlooked while leaders change
             self._gates.open(gate_of(request))
         return pb.UnparkDeliveryResponse()
 
-    async def _hold(self, method: str, request: Any, context: Any, **change: Any) -> None:
+    async def _hold(self, request: Any, context: Any, **change: Any) -> None:
         """Checks the names, then makes a change (see MetaRuntime.hold) or has the meta group's leader make it. Raises RequestError,
         NotFound, Unavailable, or what the leader answers."""
         await self._leader.check_subject(request.destination, request.tenant if request.HasField("tenant") else None)
-        if (stub := await self._leader.stub()) is not None:
-            await self._leader.make(getattr(stub, method)(request, timeout=CALL_SECONDS))
+        if await self._leader.elsewhere(request, object) is not None:
             return
         meta, now = self._meta, self._now_ms()
         if len(meta.directory.holds) >= HOLDS_MAX:  # nothing else removes parkings that have ended

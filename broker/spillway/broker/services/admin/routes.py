@@ -44,8 +44,7 @@ class Routes:
         """See admin_service.proto."""
         wanted = parse_route(request.route)
         self._meta.check_level(wanted)
-        if (stub := await self._leader.stub()) is not None:
-            created: pb.CreateRouteResponse = await self._leader.make(stub.CreateRoute(request, timeout=CALL_SECONDS))
+        if (created := await self._leader.elsewhere(request, pb.CreateRouteResponse)) is not None:
             note(changed=differences(pb.Route(), created.route))
             return created
         check_copies(self._meta.directory, wanted)
@@ -64,8 +63,7 @@ class Routes:
         etag = parse_etag("route.etag", request.route.etag)
         old = self._meta.directory.routes.get(wanted.source)
         before = pb.Route() if old is None else route_proto(old)
-        if (stub := await self._leader.stub()) is not None:
-            updated: pb.UpdateRouteResponse = await self._leader.make(stub.UpdateRoute(request, timeout=CALL_SECONDS))
+        if (updated := await self._leader.elsewhere(request, pb.UpdateRouteResponse)) is not None:
             note(changed=differences(before, updated.route))
             return updated
         check_copies(self._meta.directory, wanted)
@@ -142,8 +140,7 @@ class Routes:
         request.etag = await self._replaceable(request.source, request.etag)
 
     async def _delete(self, request: pb.DeleteRouteRequest, context: Any) -> pb.DeleteRouteResponse:
-        if (stub := await self._leader.stub()) is not None:
-            deleted: pb.DeleteRouteResponse = await self._leader.make(stub.DeleteRoute(request, timeout=CALL_SECONDS))
+        if (deleted := await self._leader.elsewhere(request, pb.DeleteRouteResponse)) is not None:
             return deleted
         await self._meta.drop_route(request.source, parse_etag("etag", request.etag))
         self._leader.made(context)
@@ -153,8 +150,7 @@ class Routes:
         """See admin_service.proto."""
         check_destination("source", request.source)
         self._meta.require(features.COLOCATION)
-        if (stub := await self._leader.stub()) is not None:
-            moved: pb.ColocateRouteResponse = await self._leader.make(stub.ColocateRoute(request, timeout=2 * CALL_SECONDS))
+        if (moved := await self._leader.elsewhere(request, pb.ColocateRouteResponse, 2 * CALL_SECONDS)) is not None:
             return moved
         await self._route(request.source)
         ends = self._meta.directory.ends_of(request.source)

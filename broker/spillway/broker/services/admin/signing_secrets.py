@@ -21,7 +21,7 @@ from spillway.broker.services.admin.tenant_store import CHANGE_SECONDS, TenantSt
 from spillway.broker.services.auth.tenant_scopes import is_customer, may_create
 from spillway.broker.services.rpc.fields import check_name, duration_ms
 from spillway.broker.services.rpc.meta_leader import MetaLeader
-from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
+from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.contract.hashing import shard_of_tenant
 from spillway.contract.http.customers import URL
 from spillway.contract.http.rotation import OVERLAP_SECONDS, OVERLAP_SECONDS_MAX, new_signing_secret
@@ -56,8 +56,7 @@ class SigningSecrets:
         return await self._of_destination(request, overlap, context)
 
     async def _of_destination(self, request: RotateSigningSecretRequest, overlap: float, context: Any) -> RotateSigningSecretResponse:
-        if (stub := await self._leader.stub()) is not None:
-            answer: RotateSigningSecretResponse = await self._leader.make(stub.RotateSigningSecret(request, timeout=CALL_SECONDS))
+        if (answer := await self._leader.elsewhere(request, RotateSigningSecretResponse)) is not None:
             return answer
 
         secret = request.signing_secret or new_signing_secret()

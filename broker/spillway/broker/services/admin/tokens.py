@@ -17,7 +17,6 @@ from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import page_size, take_page, token, token_name
 from spillway.broker.services.rpc.principal import current, make_token
-from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS
 from spillway.v1 import token_pb2 as pb
 from spillway.v1.portal_pb2 import CreatePortalLinkRequest, CreatePortalLinkResponse
 
@@ -39,8 +38,7 @@ class Tokens:
         token_id, text, digest = make_token()
         wanted = parse_token(request, token_id, digest, self._now_ms())
         note(scopes=[described(scope) for scope in wanted.scopes])
-        if (stub := await self._leader.stub()) is not None:
-            created: pb.CreateTokenResponse = await self._leader.make(stub.CreateToken(request, timeout=CALL_SECONDS))
+        if (created := await self._leader.elsewhere(request, pb.CreateTokenResponse)) is not None:
             note(token_id=created.token.token_id)
             return created
         stored = await self._meta.put_token(wanted)
@@ -65,11 +63,8 @@ class Tokens:
         token_id, text, digest = make_token()
         link = Link(token_id, digest, request.tenant, tuple(dict.fromkeys(request.destinations)), request.read_only, now + ttl_ms, maker)
         note(scopes=[described(scope) for scope in link.scopes])
-        if (stub := await self._leader.stub()) is not None:
-            request.ttl.FromMilliseconds(ttl_ms)
-            made: CreatePortalLinkResponse = await self._leader.make(
-                stub.CreatePortalLink(request, timeout=CALL_SECONDS, metadata=((MAKER, maker),)))
-        else:
+        request.ttl.FromMilliseconds(ttl_ms)  # for the leader
+        if (made := await self._leader.elsewhere(request, CreatePortalLinkResponse, metadata=((MAKER, maker),))) is None:
             await self._meta.put_link(link)
             self._leader.made(context)
             made = CreatePortalLinkResponse(url=url_of(request, text), token_id=token_id,
@@ -82,9 +77,8 @@ class Tokens:
         """See admin_service.proto. The meta group's leader answers, as this node may not have heard of a token yet."""
         size = page_size(request.page_size)
         after = token_name(request.page_token)
-        if (stub := await self._leader.stub()) is not None:
-            # As after a change, this node catches up first, so that it accepts the tokens that it has listed.
-            listed: pb.ListTokensResponse = await self._leader.make(stub.ListTokens(request, timeout=CALL_SECONDS))
+        # As after a change, this node catches up first, so that it accepts the tokens that it has listed.
+        if (listed := await self._leader.elsewhere(request, pb.ListTokensResponse)) is not None:
             return listed
         self._leader.made(context)
         known = self._meta.directory.tokens

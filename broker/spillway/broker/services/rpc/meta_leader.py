@@ -5,8 +5,7 @@ A caller finds its change at the node that it asked, though followers learn of c
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 import grpc
 from spillway.broker.core.directory import Destination, Route, destination
@@ -16,25 +15,16 @@ from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.peers.leaders import POLL_SECONDS, WAIT_SECONDS, Leaders
 from spillway.broker.runtime.peers.links import Links, PeerLink
 from spillway.broker.services.rpc.fields import check_destination, check_subject_names
-from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS
+from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, method_of
 from spillway.primitives.waiting import wait_until
 from spillway.v1 import admin_service_pb2 as pb
-from spillway.v1.token_pb2 import RevokeTokenRequest
+from spillway.v1.token_pb2 import RevokeTokenRequest, RevokeTokenResponse
 
 INDEX = "spillway-meta-index"  # trailing metadata between nodes: the index in the meta group's log by which a change is applied
 BEHIND_SECONDS = 1.0  # how long an answer waits for this node to learn of the change
 BEHIND_POLL_SECONDS = 0.01
 
-Answer = TypeVar("Answer", covariant=True)
-
-
-class Asked(Protocol[Answer]):
-    """A call to another node, as grpc.aio returns it."""
-
-    def __await__(self) -> Any: ...
-
-    def trailing_metadata(self) -> Awaitable[Any]:
-        """Returns the metadata that followed the answer."""
+Answer = TypeVar("Answer")
 
 
 class MetaLeader:
@@ -62,9 +52,13 @@ class MetaLeader:
         link = await self.link()
         return None if link is None else link.admin
 
-    async def make(self, call: Asked[Answer]) -> Answer:
-        """Returns the leader's answer to a change, once this node knows of the change, too. Waits no longer than BEHIND_SECONDS for that.
-        Raises grpc.aio.AioRpcError."""
+    async def elsewhere(self, request: Any, kind: type[Answer], seconds: float = CALL_SECONDS, service: str = "admin",
+                        **options: Any) -> Answer | None:
+        """Has the leader make a change, unless this node leads: then returns None. Returns the leader's answer, of a `kind`, once this node
+        knows of the change, too. Waits no longer than BEHIND_SECONDS for that. Raises as `link`, or what the leader answers."""
+        if (link := await self.link()) is None:
+            return None
+        call = getattr(getattr(link, service), method_of(request))(request, timeout=seconds, **options)
         answer: Answer = await call
         index = next((int(value) for key, value in await call.trailing_metadata() or () if key == INDEX), 0)
         await wait_until(lambda: self.meta.applied_index >= index, BEHIND_SECONDS, BEHIND_POLL_SECONDS)
@@ -77,9 +71,7 @@ class MetaLeader:
 
     async def revoke(self, token_id: str) -> None:
         """Ends a token or a link. Raises NotFound, Unavailable, or what the leader answers."""
-        if (stub := await self.stub()) is not None:
-            await self.make(stub.RevokeToken(RevokeTokenRequest(token_id=token_id), timeout=CALL_SECONDS))
-        else:
+        if await self.elsewhere(RevokeTokenRequest(token_id=token_id), RevokeTokenResponse) is None:
             await self.meta.drop_token(token_id)
 
     # Destinations

@@ -202,6 +202,11 @@ async def _respond(here: Here[Part], request: Any, local: LocalShards) -> Part:
     return response
 
 
+def method_of(request: Any) -> str:
+    """Returns the name of the call that takes a request."""
+    return type(request).__name__.removesuffix("Request")
+
+
 def is_exhausted(error: Exception) -> bool:
     """Returns whether this node or another one has refused something as too much."""
     return isinstance(error, TooMuch) or (isinstance(error, grpc.aio.AioRpcError) and error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED)
