@@ -18,7 +18,7 @@ from spillway.broker.services.rpc.failures import newest_first, shown
 from spillway.broker.services.rpc.fields import check_name, check_size
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
-from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
+from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.contract.hashing import shard_of_tenant
 from spillway.contract.limits import ATTEMPTS_KEPT, TENANTS_PER_REQUEST_MAX
 from spillway.v1 import history_pb2 as pb
@@ -43,7 +43,7 @@ class Attempts:
         """See admin_service.proto. Nothing is sent twice, as the attempts would be listed twice."""
         elsewhere: defaultdict[str, pb.RecordAttemptsRequest] = defaultdict(pb.RecordAttemptsRequest)
         for number, one in self._record(request):
-            if (leader := self._shards.of(number)) is not None:
+            if (leader := self._shards.leaders.of(number)) is not None:
                 elsewhere[leader].tenants.append(one)
         await asyncio.gather(*(self._pass_on(*part) for part in elsewhere.items()))
         return pb.RecordAttemptsResponse()
@@ -92,8 +92,7 @@ class Attempts:
     async def _of_tenant(self, request: pb.ListAttemptsRequest) -> pb.ListAttemptsResponse:
         subject = f"{request.destination}\0{request.tenant}".encode()
         number = shard_of_tenant(subject, self._shards.count)
-        if (leader := await self._shards.find(number)) != self._shards.own:
-            answer: pb.ListAttemptsResponse = await self._shards.at(leader, "ListAttempts", request, timeout=CALL_SECONDS)
+        if (answer := await self._shards.elsewhere(number, request, pb.ListAttemptsResponse)) is not None:
             return answer
 
         succeeded, failed = self._shards.led_here(number).state.attempts.of(subject, self._now_ms())

@@ -21,7 +21,7 @@ from spillway.broker.services.auth.audit import note
 from spillway.broker.services.rpc.fields import check_name
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
-from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, LONG_CALL_SECONDS, ShardLeaders
+from spillway.broker.services.rpc.shard_leaders import LONG_CALL_SECONDS, ShardLeaders
 from spillway.contract.hashing import digest_of, is_name, shard_of_tenant, where_stored
 from spillway.contract.limits import ERASURES_PER_REQUEST_MAX, NAME_BYTES_MAX
 from spillway.peer.v1.erasure_service_pb2 import STEP_COUNT, FeedCursor, StepOrder
@@ -60,7 +60,7 @@ class Erasure:
         keys, tenant = self._keys(request), request.tenant.encode()
         if request.validate_only:
             raise RequestError("validate_only", "is for the clients' port")
-        await self._home(tenant)
+        await self._shards.find(self._number(tenant))
         home = self._led(tenant)
         if not request.whole_tenant and home.state.erasures.pending.get(tenant, 0) + len(keys) > PENDING_MAX:
             raise TooMuch(f"tenant {request.tenant!r} has about {PENDING_MAX} erasures waiting; retry when some are done", 10.0)
@@ -71,8 +71,7 @@ class Erasure:
     async def GetErasures(self, request: pb.GetErasuresRequest, context: Any) -> pb.GetErasuresResponse:
         """See admin_service.proto."""
         keys, tenant = self._keys(request), request.tenant.encode()
-        if (leader := await self._home(tenant)) is not None:
-            answer: pb.GetErasuresResponse = await self._shards.at(leader, "GetErasures", request, timeout=CALL_SECONDS)
+        if (answer := await self._shards.elsewhere(self._number(tenant), request, pb.GetErasuresResponse)) is not None:
             return answer
 
         home = self._led(tenant)
@@ -93,8 +92,7 @@ class Erasure:
         """See admin_service.proto."""
         keys, tenant = self._keys(request), request.tenant.encode()
         _note(tenant, keys)
-        if (leader := await self._home(tenant)) is not None:
-            answer: pb.LiftSuppressionsResponse = await self._shards.at(leader, "LiftSuppressions", request, timeout=CALL_SECONDS)
+        if (answer := await self._shards.elsewhere(self._number(tenant), request, pb.LiftSuppressionsResponse)) is not None:
             return answer
 
         home = self._led(tenant)
@@ -124,11 +122,6 @@ class Erasure:
         except grpc.aio.AioRpcError as error:
             if error.code() is not grpc.StatusCode.NOT_FOUND:
                 raise
-
-    async def _home(self, tenant: bytes) -> str | None:
-        """Returns who leads the shard with a tenant's records; None if this node does."""
-        leader = await self._shards.find(self._number(tenant))
-        return None if leader == self._shards.own else leader
 
     def _led(self, tenant: bytes) -> Led:
         return Led(self._context, self._shards.shards, self._number(tenant))

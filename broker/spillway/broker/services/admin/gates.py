@@ -96,7 +96,7 @@ class OperatedGates:
         response, pager = pb.ListGatesResponse(), _pager(request, seen_in(request.destination))
         missing = await self._shards.list_all(self.ListGatesHere, request, response, pager,
                                               further=lambda asked: _after(asked, self._operators_gates(request.destination)))
-        if any(map(self._shards.of, missing)):
+        if any(map(self._shards.leaders.of, missing)):
             raise Unavailable("another node does not respond; retry")
         return response
 

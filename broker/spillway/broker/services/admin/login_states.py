@@ -8,7 +8,7 @@ from spillway.broker.core.entry import SwapLogin
 from spillway.broker.errors import NotFound, RequestError
 from spillway.broker.services.rpc.fields import check_name, check_size
 from spillway.broker.services.rpc.meta_leader import MetaLeader
-from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
+from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.contract.hashing import shard_of_tenant
 from spillway.contract.limits import LOGIN_STATE_BYTES_MAX
 from spillway.v1.logins_pb2 import SwapLoginStateRequest, SwapLoginStateResponse
@@ -35,8 +35,7 @@ class LoginStates:
 
         subject = (f"{request.destination}\0{request.tenant}" if request.HasField("tenant") else request.destination).encode()
         number = shard_of_tenant(subject, self._shards.count)
-        if (leader := await self._shards.find(number)) != self._shards.own:
-            answer: SwapLoginStateResponse = await self._shards.at(leader, "SwapLoginState", request, timeout=CALL_SECONDS)
+        if (answer := await self._shards.elsewhere(number, request, SwapLoginStateResponse)) is not None:
             return answer
 
         shard = self._shards.led_here(number)

@@ -13,7 +13,7 @@ from spillway.broker.services.rpc.failures import failure_proto
 from spillway.broker.services.rpc.fields import count
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
-from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, LONG_CALL_SECONDS, ShardLeaders
+from spillway.broker.services.rpc.shard_leaders import LONG_CALL_SECONDS, ShardLeaders
 from spillway.broker.services.rpc.subjects import parts_of, prefixes_of, subject_of_request
 from spillway.contract.hashing import BULK, queue_key
 from spillway.v1 import admin_service_pb2 as pb
@@ -38,9 +38,7 @@ class Messages:
         count("limit", request.limit, PEEK_MAX)
         name = queue_key(request.destination, request.tenant, request.key)
         shard = self._shards.shard_of(name)
-        leader = await self._shards.find(shard)
-        if leader != self._shards.own:
-            answer: pb.PeekMessagesResponse = await self._shards.at(leader, "PeekMessages", request, timeout=CALL_SECONDS)
+        if (answer := await self._shards.elsewhere(shard, request, pb.PeekMessagesResponse)) is not None:
             return answer
         await self._shards.show_held([runtime := self._shards.shards[shard]], (request.destination, request.tenant, request.key))
         return _peek(runtime, name, request.limit or PEEK_DEFAULT)

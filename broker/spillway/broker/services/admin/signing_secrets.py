@@ -85,8 +85,7 @@ class SigningSecrets:
             await self._store.add_traits({known.name: SOME | LOGINS})
         subject = f"{known.name}\0{request.tenant}".encode()
         number = shard_of_tenant(subject, self._shards.count)
-        if (leader := await self._shards.find(number)) != self._shards.own:
-            answer: RotateSigningSecretResponse = await self._shards.at(leader, "RotateSigningSecret", request, timeout=CHANGE_SECONDS)
+        if (answer := await self._shards.elsewhere(number, request, RotateSigningSecretResponse, CHANGE_SECONDS)) is not None:
             return answer
 
         secret, now = request.signing_secret or new_signing_secret(), self._now_ms() / 1000

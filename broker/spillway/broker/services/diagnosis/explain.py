@@ -22,7 +22,7 @@ from spillway.broker.services.rpc.failures import failure_proto, later
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.redaction import tell_all
-from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
+from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.broker.services.rpc.subjects import parts_of, subject_of_request
 from spillway.contract.hashing import queue_key
 from spillway.contract.text import printable
@@ -78,14 +78,11 @@ class Explain:
     async def _queue(self, request: pb.ExplainRequest) -> pb.ExplainResponse:
         name = queue_key(request.destination, request.tenant, request.key)
         shard = self._shards.shard_of(name)
-        leader = self._shards.in_touch(shard)
-        if leader is None:
+        if self._shards.leaders.in_touch(shard) is None:
             return _response(request, Cause(
                 pb.STALL_CAUSE_NO_QUORUM, f"its shard {shard} has no leader, as a majority of its replicas is not up; its messages are "
                 "safe and wait", "see which nodes to start: spillway cluster status"))
-        if leader != self._shards.own:
-            self._shards.check_own(shard, leader)
-            answer: pb.ExplainResponse = await self._shards.at(leader, "Explain", request, timeout=CALL_SECONDS)
+        if (answer := await self._shards.elsewhere(shard, request, pb.ExplainResponse)) is not None:
             return answer
         await self._shards.show_held([runtime := self._shards.shards[shard]], (request.destination, request.tenant, request.key))
         return self.explained_here(request, runtime, [

@@ -132,12 +132,9 @@ class Find:
 
     async def _found(self, request: pb.FindMessageRequest) -> pb.FindMessageResponse:
         """Returns what the leader of the shard finds, not yet in words. Raises Unavailable, or what the leader answers."""
-        leader = self._shards.in_touch(request.shard)
-        if leader is None:
+        if self._shards.leaders.in_touch(request.shard) is None:
             return pb.FindMessageResponse(fate=pb.MESSAGE_FATE_NO_QUORUM)
-        if leader != self._shards.own:
-            self._shards.check_own(request.shard, leader)
-            answer: pb.FindMessageResponse = await self._shards.at(leader, "FindMessage", request, timeout=LEADER_SECONDS)
+        if (answer := await self._shards.elsewhere(request.shard, request, pb.FindMessageResponse, LEADER_SECONDS)) is not None:
             return answer
 
         runtime = self._shards.shards[request.shard]

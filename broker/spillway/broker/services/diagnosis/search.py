@@ -169,7 +169,7 @@ class _Page:
         """Lets the leaders go on with a sweep, and returns what they meet. A shard without a leader waits until the others are done."""
         plan: dict[str | None, list[int]] = {}
         for number in progress.left():
-            plan.setdefault(self._shards.in_touch(number), []).append(number)
+            plan.setdefault(self._shards.leaders.in_touch(number), []).append(number)
         leaders = [leader for leader in plan if leader is not None]
         begun = [leader for leader in leaders if not progress.starts.keys().isdisjoint(plan[leader])]
         leaders = begun + [leader for leader in leaders if leader not in begun][:max(0, HALF_DONE_MAX - len(progress.starts))]

@@ -48,7 +48,7 @@ class ShardLeaders:
         self.shard_of = context.shard_of
         self._searches = context.searches
         self.peer = peer
-        self._leaders = leaders
+        self.leaders = leaders
         self._links = links
 
     def page(self) -> AbstractAsyncContextManager[None]:
@@ -76,33 +76,21 @@ class ShardLeaders:
 
     # Who leads what
 
-    def of(self, shard: int) -> str | None:
-        """Returns the node id of a shard's leader, if it is known."""
-        return self._leaders.of(shard)
-
-    def in_touch(self, shard: int) -> str | None:
-        """Returns the node id of a shard's leader, if it is known and this node is in touch with it."""
-        return self._leaders.in_touch(shard)
-
     async def find(self, shard: int) -> str:
         """Returns the node id of a shard's leader as soon as there is one. Raises Unavailable if that takes too long. Also does so if
         another node calls and this one does not lead."""
-        leader = await self._leaders.find(shard)
-        self.check_own(shard, leader)
-        return leader
-
-    def check_own(self, shard: int, leader: str) -> None:
-        """Raises Unavailable if another node calls and this one does not lead the shard."""
+        leader = await self.leaders.find(shard)
         if self.peer and leader != self.own:
             raise Unavailable(f"this node does not lead shard {shard}", leader)
+        return leader
 
     def leads_alone(self) -> bool:
         """Returns whether no other process is known to lead a shard."""
-        return all(self.of(shard) in (None, self.own) for shard in range(1, self.count + 1))
+        return all(self.leaders.of(shard) in (None, self.own) for shard in range(1, self.count + 1))
 
     def leaderless(self) -> list[int]:
         """Returns the shards whose leader cannot be reached."""
-        return [shard for shard in range(1, self.count + 1) if self.in_touch(shard) is None]
+        return [shard for shard in range(1, self.count + 1) if self.leaders.in_touch(shard) is None]
 
     def led_here(self, shard: int) -> ShardRuntime:
         """Returns a shard of this node. Raises Unavailable if it no longer leads that."""
@@ -121,7 +109,7 @@ class ShardLeaders:
 
     async def ask_each(self, ask: Ask[Part], need: Need, shards: Iterable[int] | None = None) -> tuple[list[Part], list[int]]:
         """Does the same for a call that asks each leader in its own way, or only the leaders of some `shards`."""
-        return await ask_leaders(self._leaders, range(1, self.count + 1) if shards is None else shards, ask, need, with_own=shards is None)
+        return await ask_leaders(self.leaders, range(1, self.count + 1) if shards is None else shards, ask, need, with_own=shards is None)
 
     async def list_all(self, here: Here[Any], request: Any, response: Any, pager: Pager, seconds: float = CALL_SECONDS,
                        further: Callable[[Any], Iterable[Any]] = lambda request: ()) -> list[int]:
@@ -163,6 +151,11 @@ class ShardLeaders:
         responses: AsyncIterator[Part] = self._call(leader, here.__name__.removesuffix(HERE), request, timeout=LONG_CALL_SECONDS,
                                                     metadata=metadata_of(shards))
         return responses
+
+    async def elsewhere(self, shard: int, request: Any, kind: type[Part], seconds: float = CALL_SECONDS) -> Part | None:
+        """Returns the answer, of a `kind`, that a shard's leader gives; None if this process leads. Raises as `find` and `at`."""
+        leader = await self.find(shard)
+        return None if leader == self.own else await self.at(leader, method_of(request), request, timeout=seconds)
 
     async def at(self, node_id: str, method: str, request: Any, **options: Any) -> Any:
         """Returns the answer of another node's AdminService. Raises what that answers, or Unavailable if it cannot be reached."""
