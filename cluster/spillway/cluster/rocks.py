@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from rocksdict import BottommostLevelCompaction, CompactOptions
+from rocksdict import BottommostLevelCompaction, CompactOptions, DBRecoveryMode, Options
 from spillway.cluster.errors import REPLACE_HINT
 
 log = logging.getLogger(__name__)
@@ -19,6 +19,21 @@ OPEN_FILES_MAX = 512  # for one database
 MANIFEST_BYTES_MAX = 1  # so each change of files begins a new MANIFEST: an old one has the first and last key of files that are long gone
 NO_ROW = b"\xff" * 9  # deleting it gives a flush something to write
 _STAGGER = random.SystemRandom().uniform(0.8, 1.8)
+
+
+def base_options() -> Options:
+    """Returns the options that the log and the state have in common."""
+    options = Options(raw_mode=True)
+    options.create_if_missing(True)
+    # By default RocksDB silently forgets synced records after a damaged one. This mode refuses to open, but accepts a torn last write.
+    options.set_wal_recovery_mode(DBRecoveryMode.tolerate_corrupted_tail_records())
+    options.set_bytes_per_sync(1 << 20)  # writing a whole file at once would delay the syncs of the log
+    options.set_max_background_jobs(2)
+    options.set_max_open_files(open_files_max())
+    options.set_keep_log_file_num(2)
+    options.set_max_log_file_size(4 << 20)
+    options.set_max_manifest_file_size(MANIFEST_BYTES_MAX)
+    return options
 
 
 def open_files_max() -> int:

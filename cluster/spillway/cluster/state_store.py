@@ -37,7 +37,6 @@ from rocksdict import (
     Cache,
     DataBlockIndexType,
     DBCompressionType,
-    DBRecoveryMode,
     Options,
     Rdict,
     ReadOptions,
@@ -47,13 +46,12 @@ from spillway.cluster.errors import REPLACE_HINT, StorageDamaged, StorageFailed,
 from spillway.cluster.exports import SNAPSHOT_BYTES_PER_SECOND, Exports
 from spillway.cluster.installs import Installs
 from spillway.cluster.rocks import (
-    MANIFEST_BYTES_MAX,
     NO_ROW,
     Compaction,
+    base_options,
     close_database,
     disk_is_full,
     is_damage,
-    open_files_max,
     why_not_opened,
 )
 from spillway.cluster.snapshots import Exporter, Installer, Position
@@ -571,23 +569,14 @@ def ranges_of(group_id: int) -> list[tuple[bytes, bytes]]:
 
 def _options(write_buffer_bytes: int) -> Options:
     """Returns options for small and bounded memory, few threads, and cheap scans after deletes."""
-    options = Options(raw_mode=True)
-    options.create_if_missing(True)
-    # By default RocksDB silently forgets synced commits after a damaged one. This mode refuses to open, but accepts a torn last write.
-    options.set_wal_recovery_mode(DBRecoveryMode.tolerate_corrupted_tail_records())
+    options = base_options()
 
     options.set_write_buffer_size(write_buffer_bytes * _BUFFER_BYTES_FACTOR)
     options.set_max_write_buffer_number(_BUFFERS_MAX)
     options.set_memtable_whole_key_filtering(True)  # most rows that are read are not in a write buffer
     options.set_memtable_prefix_bloom_ratio(0.004)
     options.set_wal_bytes_per_sync(1 << 20)  # starts writing early, so that a sync has less to wait for
-    options.set_bytes_per_sync(1 << 20)
 
-    options.set_max_background_jobs(2)
-    options.set_max_open_files(open_files_max())
-    options.set_keep_log_file_num(2)
-    options.set_max_log_file_size(4 << 20)
-    options.set_max_manifest_file_size(MANIFEST_BYTES_MAX)
     options.set_stats_dump_period_sec(0)
     options.set_stats_persist_period_sec(0)
 

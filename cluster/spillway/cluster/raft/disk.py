@@ -8,15 +8,14 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Protocol
 
-from rocksdict import DBCompressionType, DBRecoveryMode, Options, Rdict, ReadOptions, WriteBatch
+from rocksdict import DBCompressionType, Rdict, ReadOptions, WriteBatch
 from spillway.cluster.errors import REPLACE_HINT, StorageDamaged, StorageFailed, StoreRefused
 from spillway.cluster.rocks import (
-    MANIFEST_BYTES_MAX,
     NO_ROW,
     Compaction,
+    base_options,
     close_database,
     is_damage,
-    open_files_max,
     staggered,
     why_not_opened,
 )
@@ -97,20 +96,11 @@ class RocksDisk:
 
     def __init__(self, path: Path) -> None:
         """Opens or creates the database. Raises StoreRefused if it is damaged or in use."""
-        options = Options(raw_mode=True)
-        options.create_if_missing(True)
+        options = base_options()
         options.set_write_buffer_size(staggered(WRITE_BUFFER_BYTES))
         options.set_max_write_buffer_number(3)
         options.set_max_total_wal_size(WAL_BYTES_MAX)
         options.set_compression_type(DBCompressionType.lz4())  # the cheapest; entries are hardly ever read again
-        options.set_bytes_per_sync(1 << 20)  # writing a whole file at once would delay the syncs of the log
-        options.set_max_background_jobs(2)
-        options.set_max_open_files(open_files_max())
-        options.set_keep_log_file_num(2)
-        options.set_max_log_file_size(4 << 20)
-        options.set_max_manifest_file_size(MANIFEST_BYTES_MAX)
-        # By default RocksDB silently forgets synced records after a damaged one. This mode refuses to open, but accepts a torn last write.
-        options.set_wal_recovery_mode(DBRecoveryMode.tolerate_corrupted_tail_records())
 
         path.mkdir(parents=True, exist_ok=True)
         try:
