@@ -36,19 +36,18 @@ A group whose only replica is lost has nothing to recover from and refuses to st
 """
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import NamedTuple
 
 
+@dataclass(slots=True, eq=False)
 class Recovery:
     """Tracks the recovery on the replica that lost its disk."""
 
-    __slots__ = ("asked_at", "barrier_index", "barrier_term", "incarnation")
-
-    def __init__(self, incarnation: str) -> None:
-        self.incarnation = incarnation
-        self.barrier_index = 0  # 0: not known
-        self.barrier_term = 0
-        self.asked_at = -1e9  # seconds
+    incarnation: str
+    barrier_index: int = 0  # 0: not known
+    barrier_term: int = 0
+    asked_at: float = -1e9  # seconds
 
     def told(self, index: int, term: int) -> None:
         """Notes that the leader of a term has committed the barrier."""

@@ -3,6 +3,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from heapq import heappop, heappush
 from typing import Final
 
@@ -13,17 +14,15 @@ SMALL_MAX: Final = 0.01  # only a smaller call passes others, or many such calls
 GIVEN_UP_MAX: Final = 16_384
 
 
+@dataclass(slots=True, eq=False)
 class Waiter:
     """One slice of work."""
 
-    __slots__ = ("account", "enter", "left", "price", "weight")
-
-    def __init__(self, account: bytes, price: float, left: float, weight: float, enter: Callable[[], None]) -> None:
-        self.account = account
-        self.price = price
-        self.left = left  # the price of this and all later slices of its call
-        self.weight = weight
-        self.enter = enter
+    account: bytes
+    price: float
+    left: float  # the price of this and all later slices of its call
+    weight: float
+    enter: Callable[[], None]
 
 
 class Lines:

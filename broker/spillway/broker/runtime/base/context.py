@@ -17,14 +17,12 @@ from spillway.broker.telemetry.meters import Meters
 from spillway.cluster.clock import Clock
 
 
+@dataclass(slots=True, eq=False)
 class Instruments:
     """Holds what counts and what traces. Both are None unless a setting asks for them."""
 
-    __slots__ = ("meters", "tracing")
-
-    def __init__(self) -> None:
-        self.meters: Meters | None = None
-        self.tracing: Tracing | None = None
+    meters: Meters | None = None
+    tracing: Tracing | None = None
 
 
 @dataclass(frozen=True, slots=True)

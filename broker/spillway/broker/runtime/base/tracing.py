@@ -13,6 +13,7 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from spillway.broker.core import entry as e
@@ -54,16 +55,14 @@ _Held = tuple[int, _Context, int]  # sequence, context, attempt
 _NONE = b""
 
 
+@dataclass(slots=True, eq=False)
 class TracedLease:
     """Remembers the sampled messages of one lease."""
 
-    __slots__ = ("messages", "queue", "settling_ns", "since_ns")
-
-    def __init__(self, queue: bytes, since_ns: int, messages: list[_Held]) -> None:
-        self.queue = queue
-        self.since_ns = since_ns
-        self.messages = messages
-        self.settling_ns = 0  # when the settlement under way came
+    queue: bytes
+    since_ns: int
+    messages: list[_Held]
+    settling_ns: int = 0  # when the settlement under way came
 
 
 TracedLeases = BoundedMap[int, TracedLease]

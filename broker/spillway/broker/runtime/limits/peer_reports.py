@@ -12,6 +12,7 @@ import asyncio
 import math
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass, field
 
 import grpc
 from spillway.broker.core import features, tallies
@@ -36,25 +37,21 @@ ASKED_MAX = 4_096  # tenants whose bytes the others are asked for
 HUB_SECONDS_MAX = 5.0  # between rounds at the hub, which adds up the reports of all nodes
 
 
+@dataclass(slots=True, eq=False)
 class _Report:
     """Holds what another node told last."""
 
-    __slots__ = ("at_ms", "number", "subjects")
-
-    def __init__(self) -> None:
-        self.number = 0
-        self.at_ms = 0
-        self.subjects: Tallies = {}
+    number: int = 0
+    at_ms: int = 0
+    subjects: Tallies = field(default_factory=dict)
 
 
+@dataclass(slots=True, eq=False)
 class _Question:
     """Holds the bytes that a tenant has on other nodes, as long as somebody wants to know them."""
 
-    __slots__ = ("answers", "wanted_ms")
-
-    def __init__(self) -> None:
-        self.wanted_ms = 0
-        self.answers: dict[str, tuple[int, int]] = {}  # node -> (bytes, when it said so)
+    wanted_ms: int
+    answers: dict[str, tuple[int, int]] = field(default_factory=dict)  # node -> (bytes, when it said so)
 
 
 class PeerReports:
@@ -98,8 +95,7 @@ class PeerReports:
         question = self._questions.get(subject)
         if question is None:
             if len(self._questions) < ASKED_MAX and len(self._members.processes) > 1:
-                question = self._questions[subject] = _Question()
-                question.wanted_ms = now
+                self._questions[subject] = _Question(now)
                 self._news.set()
             return told
         question.wanted_ms = now

@@ -12,6 +12,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass
 from typing import Any
 
 import grpc
@@ -64,16 +65,14 @@ def restricted(action: int) -> Grants | None:
     return None if grants is None or grants.everything[action] else grants
 
 
+@dataclass(slots=True, eq=False)
 class _Session:
     """Holds a client's open stream, with the task that serves it."""
 
-    __slots__ = ("principal", "task", "timer", "why")
-
-    def __init__(self, principal: Principal, task: asyncio.Task[Any]) -> None:
-        self.principal = principal
-        self.task = task
-        self.why = ""  # the reason for which it was ended
-        self.timer: asyncio.TimerHandle | None = None
+    principal: Principal
+    task: asyncio.Task[Any]
+    why: str = ""  # the reason for which it was ended
+    timer: asyncio.TimerHandle | None = None
 
     def end(self, why: str) -> None:
         """Ends the stream of a caller who is no longer allowed in."""

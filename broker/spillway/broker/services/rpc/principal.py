@@ -12,6 +12,7 @@ import logging
 import secrets
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
@@ -44,20 +45,17 @@ class Limits(NamedTuple):
     bytes_in_flight: int = 0
 
 
+@dataclass(slots=True, eq=False)
 class Principal:
     """A caller, and what it may do. With `grants` None it may do everything."""
 
-    __slots__ = ("expires", "grants", "key", "limits", "link", "mark", "name")
-
-    def __init__(self, name: str, grants: Grants | None = None, key: str = "", mark: object = None, expires: float = 0.0,
-                 limits: Limits = Limits(), link: Link | None = None) -> None:  # noqa: B008  # it cannot be changed
-        self.name = name  # for people, as in the audit log
-        self.grants = grants
-        self.key = key  # names the token, for its limits; "" without one
-        self.mark = mark  # what the token was verified with; once that changes, the principal is no longer valid
-        self.expires = expires  # seconds since 1970; 0: never
-        self.limits = limits
-        self.link = link  # if the token is a link's
+    name: str  # for people, as in the audit log
+    grants: Grants | None = None
+    key: str = ""  # names the token, for its limits; "" without one
+    mark: object = None  # what the token was verified with; once that changes, the principal is no longer valid
+    expires: float = 0.0  # seconds since 1970; 0: never
+    limits: Limits = Limits()  # noqa: RUF009  # it cannot be changed
+    link: Link | None = None  # if the token is a link's
 
     @property
     def account(self) -> str:
