@@ -63,7 +63,8 @@ class Tokens:
         token_id, text, digest = make_token()
         link = Link(token_id, digest, request.tenant, tuple(dict.fromkeys(request.destinations)), request.read_only, now + ttl_ms, maker)
         note(scopes=[described(scope) for scope in link.scopes])
-        request.ttl.FromMilliseconds(ttl_ms)  # for the leader
+        if await self._leader.link() is not None:  # the leader does not know when the caller's token ends
+            request.ttl.FromMilliseconds(ttl_ms)
         if (made := await self._leader.elsewhere(request, CreatePortalLinkResponse, metadata=((MAKER, maker),))) is None:
             await self._meta.put_link(link)
             self._leader.made(context)
