@@ -296,7 +296,7 @@ async def test_for_another_node(world: World) -> None:
     asked = admin_service(world.node, peer=True)
     found = await finish(world, asked.FindMessage(receipt(sequence), PeersContext()))
     assert found.fate == pb.MESSAGE_FATE_WAITING and found.explanation.why and not found.sentence
-    world.node.leaders.in_touch = lambda shard: "n2"  # type: ignore[method-assign]
+    world.node.leaders.of = world.node.leaders.in_touch = lambda shard: "n2"  # type: ignore[method-assign]
     with pytest.raises(Refused, match="UNAVAILABLE", check=golden):
         await finish(world, asked.FindMessage(receipt(sequence), PeersContext()))
 
