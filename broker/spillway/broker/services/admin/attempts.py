@@ -15,10 +15,10 @@ from spillway.broker.errors import RequestError, Unavailable
 from spillway.broker.runtime.peers.all_leaders import Need
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.rpc.failures import newest_first, shown
-from spillway.broker.services.rpc.fields import check_name
+from spillway.broker.services.rpc.fields import check_name, check_size
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
-from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
+from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.contract.hashing import shard_of_tenant
 from spillway.contract.limits import ATTEMPTS_KEPT, TENANTS_PER_REQUEST_MAX
 from spillway.v1 import history_pb2 as pb
@@ -43,7 +43,7 @@ class Attempts:
         """See admin_service.proto. Nothing is sent twice, as the attempts would be listed twice."""
         elsewhere: defaultdict[str, pb.RecordAttemptsRequest] = defaultdict(pb.RecordAttemptsRequest)
         for number, one in self._record(request):
-            if (leader := self._shards.of(number)) is not None:
+            if (leader := self._shards.leaders.of(number)) is not None:
                 elsewhere[leader].tenants.append(one)
         await asyncio.gather(*(self._pass_on(*part) for part in elsewhere.items()))
         return pb.RecordAttemptsResponse()
@@ -55,8 +55,7 @@ class Attempts:
 
     def _record(self, request: pb.RecordAttemptsRequest) -> list[tuple[int, pb.TenantAttempts]]:
         """Records attempts in the shards of this node. Returns the others, each with its shard. Raises RequestError."""
-        if len(request.tenants) > TENANTS_PER_REQUEST_MAX:
-            raise RequestError("tenants", f"has {len(request.tenants)} entries; at most {TENANTS_PER_REQUEST_MAX}")
+        check_size("tenants", len(request.tenants), TENANTS_PER_REQUEST_MAX, "entries")
         meta, shards = self._leader.meta, self._shards
         known = [(one, _attempted(i, one)) for i, one in enumerate(request.tenants) if meta.get(one.destination) is not None]
 
@@ -93,8 +92,7 @@ class Attempts:
     async def _of_tenant(self, request: pb.ListAttemptsRequest) -> pb.ListAttemptsResponse:
         subject = f"{request.destination}\0{request.tenant}".encode()
         number = shard_of_tenant(subject, self._shards.count)
-        if (leader := await self._shards.find(number)) != self._shards.own:
-            answer: pb.ListAttemptsResponse = await self._shards.at(leader, "ListAttempts", request, timeout=CALL_SECONDS)
+        if (answer := await self._shards.elsewhere(number, request, pb.ListAttemptsResponse)) is not None:
             return answer
 
         succeeded, failed = self._shards.led_here(number).state.attempts.of(subject, self._now_ms())

@@ -4,15 +4,16 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from spillway.broker.errors import RequestError, Unavailable
+from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.base.spare_time import SCAN_PAGE
 from spillway.broker.runtime.peers.all_leaders import Need
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.rpc.failures import failure_proto
+from spillway.broker.services.rpc.fields import count
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
-from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, LONG_CALL_SECONDS, ShardLeaders
+from spillway.broker.services.rpc.shard_leaders import LONG_CALL_SECONDS, ShardLeaders
 from spillway.broker.services.rpc.subjects import parts_of, prefixes_of, subject_of_request
 from spillway.contract.hashing import BULK, queue_key
 from spillway.v1 import admin_service_pb2 as pb
@@ -34,13 +35,10 @@ class Messages:
     async def PeekMessages(self, request: pb.PeekMessagesRequest, context: Any) -> pb.PeekMessagesResponse:
         """See admin_service.proto."""
         await self._leader.check_subject(request.destination, request.tenant, request.key)
-        if request.limit > PEEK_MAX:
-            raise RequestError("limit", f"is {request.limit}; at most {PEEK_MAX}")
+        count("limit", request.limit, PEEK_MAX)
         name = queue_key(request.destination, request.tenant, request.key)
         shard = self._shards.shard_of(name)
-        leader = await self._shards.find(shard)
-        if leader != self._shards.own:
-            answer: pb.PeekMessagesResponse = await self._shards.at(leader, "PeekMessages", request, timeout=CALL_SECONDS)
+        if (answer := await self._shards.elsewhere(shard, request, pb.PeekMessagesResponse)) is not None:
             return answer
         await self._shards.show_held([runtime := self._shards.shards[shard]], (request.destination, request.tenant, request.key))
         return _peek(runtime, name, request.limit or PEEK_DEFAULT)
@@ -74,7 +72,7 @@ class Messages:
                 if not request.validate_only:
                     counts = await self._purge_queues(shard, names)
                 total.messages += sum(counts)
-                total.queues += sum(count > 0 for count in counts)
+                total.queues += sum(one > 0 for one in counts)
                 if exact or len(names) < size:
                     break
                 start = names[-1] + b"\0"
@@ -85,8 +83,8 @@ class Messages:
         while names:
             waiting = [shard.chores.purge(name) for name in names]
             self._shards.wake(shard.number)
-            for name, count in zip(names, await asyncio.gather(*waiting), strict=True):
-                counts[name] += count
+            for name, purged in zip(names, await asyncio.gather(*waiting), strict=True):
+                counts[name] += purged
             names = [name for name in names if shard.state.is_purging(name)]
         return list(counts.values())
 

@@ -12,12 +12,11 @@ from spillway.broker.core.bounds import COUNT_MAX, NUMBER_MAX, TIME_MS_MAX
 from spillway.broker.errors import RequestError
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.auth.portal_links import NO_TOKENS, checked_ttl_ms, url_of, warnings_of
-from spillway.broker.services.rpc.fields import check_name, duration_ms
+from spillway.broker.services.rpc.fields import check_name, count, duration_ms
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import page_size, take_page, token, token_name
 from spillway.broker.services.rpc.principal import current, make_token
-from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS
 from spillway.v1 import token_pb2 as pb
 from spillway.v1.portal_pb2 import CreatePortalLinkRequest, CreatePortalLinkResponse
 
@@ -39,8 +38,7 @@ class Tokens:
         token_id, text, digest = make_token()
         wanted = parse_token(request, token_id, digest, self._now_ms())
         note(scopes=[described(scope) for scope in wanted.scopes])
-        if (stub := await self._leader.stub()) is not None:
-            created: pb.CreateTokenResponse = await self._leader.make(stub.CreateToken(request, timeout=CALL_SECONDS))
+        if (created := await self._leader.elsewhere(request, pb.CreateTokenResponse)) is not None:
             note(token_id=created.token.token_id)
             return created
         stored = await self._meta.put_token(wanted)
@@ -65,11 +63,9 @@ class Tokens:
         token_id, text, digest = make_token()
         link = Link(token_id, digest, request.tenant, tuple(dict.fromkeys(request.destinations)), request.read_only, now + ttl_ms, maker)
         note(scopes=[described(scope) for scope in link.scopes])
-        if (stub := await self._leader.stub()) is not None:
+        if await self._leader.link() is not None:  # the leader does not know when the caller's token ends
             request.ttl.FromMilliseconds(ttl_ms)
-            made: CreatePortalLinkResponse = await self._leader.make(
-                stub.CreatePortalLink(request, timeout=CALL_SECONDS, metadata=((MAKER, maker),)))
-        else:
+        if (made := await self._leader.elsewhere(request, CreatePortalLinkResponse, metadata=((MAKER, maker),))) is None:
             await self._meta.put_link(link)
             self._leader.made(context)
             made = CreatePortalLinkResponse(url=url_of(request, text), token_id=token_id,
@@ -82,9 +78,8 @@ class Tokens:
         """See admin_service.proto. The meta group's leader answers, as this node may not have heard of a token yet."""
         size = page_size(request.page_size)
         after = token_name(request.page_token)
-        if (stub := await self._leader.stub()) is not None:
-            # As after a change, this node catches up first, so that it accepts the tokens that it has listed.
-            listed: pb.ListTokensResponse = await self._leader.make(stub.ListTokens(request, timeout=CALL_SECONDS))
+        # As after a change, this node catches up first, so that it accepts the tokens that it has listed.
+        if (listed := await self._leader.elsewhere(request, pb.ListTokensResponse)) is not None:
             return listed
         self._leader.made(context)
         known = self._meta.directory.tokens
@@ -131,8 +126,7 @@ def parse_token(request: pb.CreateTokenRequest, token_id: str, digest: bytes, no
     expires = now + duration_ms("ttl", request.ttl, TTL_MS_MIN, TTL_MS_MAX) if request.HasField("ttl") else 0
     limits = request.limits
     for field, most in LIMITS_MAX.items():
-        if (value := getattr(limits, field)) > most:
-            raise RequestError(f"limits.{field}", f"is {value}; at most {most}")
+        count(f"limits.{field}", getattr(limits, field), most)
     return Token(token_id, 0, request.name, digest, tuple(scopes), now, expires, limits.streams_max, limits.messages_per_second,
                  limits.bytes_in_flight_max)
 
