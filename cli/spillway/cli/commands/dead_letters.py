@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from spillway.cli.commands.find import receipt_of
-from spillway.cli.frame.running import confirmed, run_admin
+from spillway.cli.frame.running import confirmed, run_admin, with_admin
 from spillway.cli.frame.selection import KeyOption, WholeDestination, WholeTenant, selected_key
 from spillway.cli.options.shared import (
     HERE,
@@ -38,59 +38,53 @@ Only = Annotated[Any, typer.Option("--receipt", parser=receipt_of, metavar="SHAR
 @command(app, "list", aliases=("ls",), examples=(
     "spillway dead-letter list billing",
     "spillway dead-letter list billing acme -n 0 -o json"))
-def list_some(
+@with_admin
+async def list_some(
+    admin: Admin,
     destination: DestinationName,
     tenant: TenantName = None,
     limit: Annotated[int, typer.Option("--limit", "-n", min=0, help="List at most this many; 0 lists all.")] = 100,
     output: Format = Output.TABLE,
-    connection: Connection = HERE,
-) -> None:
+) -> int:
     """Lists dead letters. The oldest of each shard come first.
 
     Exit code 4 if some shards did not respond."""
-
-    async def show(admin: Admin) -> int:
-        found, left_out = await listed(admin.list_dead_letters(destination, tenant=tenant), limit)
-        if output is Output.JSON:
-            print_json([_plain(one) for one in found])
-        elif not found:
-            say(f"{subject(destination, tenant)} has no dead letters")
-        else:
-            print_table(("shard", "sequence", "tenant", "key", "attempts", "dead since", "reason", "payload"), [
-                (str(one.shard), str(one.sequence), one.tenant, one.key, str(one.attempts), when(one.dead_time), one.reason,
-                 preview(one.payload)) for one in found])
-        return left_out.told()
-
-    run_admin(connection, show)
+    found, left_out = await listed(admin.list_dead_letters(destination, tenant=tenant), limit)
+    if output is Output.JSON:
+        print_json([_plain(one) for one in found])
+    elif not found:
+        say(f"{subject(destination, tenant)} has no dead letters")
+    else:
+        print_table(("shard", "sequence", "tenant", "key", "attempts", "dead since", "reason", "payload"), [
+            (str(one.shard), str(one.sequence), one.tenant, one.key, str(one.attempts), when(one.dead_time), one.reason,
+             preview(one.payload)) for one in found])
+    return left_out.told()
 
 
 @command(app, "reasons", examples=("spillway dead-letter reasons billing", "spillway dead-letter reasons billing acme --thorough -o json"))
-def reasons(
+@with_admin
+async def reasons(
+    admin: Admin,
     destination: DestinationName,
     tenant: TenantName = None,
     thorough: Annotated[bool, typer.Option("--thorough", help="Examine all for up to 10 s, not only a few thousand.")] = False,
     output: Format = Output.TABLE,
-    connection: Connection = HERE,
-) -> None:
+) -> int:
     """Counts dead letters by reason. Reasons that differ only in ids, numbers or times count as one.
 
     Exit code 4 if some shards did not respond."""
-
-    async def show(admin: Admin) -> int:
-        found = await admin.summarize_dead_letters(destination, tenant, newest=1, thorough=thorough)
-        if output is Output.JSON:
-            print_json({name: value for name, value in plain(found).items() if name != "newest"})
-        elif not found.dead_letters:
-            say(f"{subject(destination, tenant)} has no dead letters")
-        else:
-            print_table(("dead letters", "first", "last", "reason"), [
-                (str(one.dead_letters), when(one.first_time), when(one.last_time), one.reason) for one in found.groups])
-        if found.examined < found.dead_letters:
-            remark(f"these are {found.examined} of {'at least ' * found.dead_letters_incomplete}{found.dead_letters}"
-                   f"{'' if thorough else '; --thorough examines more'}")
-        return LeftOut(0, silent_shards(found.shards_missing)).told()
-
-    run_admin(connection, show)
+    found = await admin.summarize_dead_letters(destination, tenant, newest=1, thorough=thorough)
+    if output is Output.JSON:
+        print_json({name: value for name, value in plain(found).items() if name != "newest"})
+    elif not found.dead_letters:
+        say(f"{subject(destination, tenant)} has no dead letters")
+    else:
+        print_table(("dead letters", "first", "last", "reason"), [
+            (str(one.dead_letters), when(one.first_time), when(one.last_time), one.reason) for one in found.groups])
+    if found.examined < found.dead_letters:
+        remark(f"these are {found.examined} of {'at least ' * found.dead_letters_incomplete}{found.dead_letters}"
+               f"{'' if thorough else '; --thorough examines more'}")
+    return LeftOut(0, silent_shards(found.shards_missing)).told()
 
 
 @command(app, "add", examples=(

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from spillway.cli.commands.destinations_apply import apply_file, exists, told, warn
 from spillway.cli.commands.dry_run import Trial
-from spillway.cli.frame.running import confirmed, run_admin
+from spillway.cli.frame.running import confirmed, run_admin, with_admin
 from spillway.cli.input.named_values import field_texts
 from spillway.cli.options.policy_fields import NOTHING, Given, policy_options
 from spillway.cli.options.shared import HERE, Connection, DestinationName, DryRun, FieldFiles, Fields, Format, Output, Yes, command, seconds
@@ -70,51 +70,40 @@ def list_all(
 
 
 @command(app, "show", examples=("spillway destination show billing",))
-def show_one(
+@with_admin
+async def show_one(
+    admin: Admin,
     name: DestinationName,
     secrets: Annotated[bool, typer.Option("--secrets", help=(
         "Also show secrets, such as keys, values of headers, and the password and query of a URL."))] = False,
     output: Format = Output.TABLE,
-    connection: Connection = HERE,
 ) -> None:
     """Shows a destination's policy and HTTP target."""
-
-    async def show(admin: Admin) -> int:
-        print_one(masked(await admin.get_destination(name), secrets, output is Output.JSON), output)
-        return 0
-
-    run_admin(connection, show)
+    print_one(masked(await admin.get_destination(name), secrets, output is Output.JSON), output)
 
 
 @command(app, "delete", aliases=("rm",), examples=(
     "spillway destination delete crm --yes",))
-def delete(name: DestinationName, yes: Yes = False, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+@with_admin
+async def delete(admin: Admin, name: DestinationName, yes: Yes = False, output: Format = Output.TABLE) -> None:
     """Deletes an empty destination and its policy. `spillway purge` and `spillway dead-letter purge` empty one."""
-
-    async def work(admin: Admin) -> int:
-        await admin.get_destination(name)  # raises before the question if it does not exist
-        confirmed(f"delete destination {name!r} and its policy?", yes)
-        await admin.delete_destination(name)
-        print_done(f"deleted {name!r}", output, destination=name, state="deleted")
-        return 0
-
-    run_admin(connection, work)
+    await admin.get_destination(name)  # raises before the question if it does not exist
+    confirmed(f"delete destination {name!r} and its policy?", yes)
+    await admin.delete_destination(name)
+    print_done(f"deleted {name!r}", output, destination=name, state="deleted")
 
 
 @command(app, "stats", examples=(
     "spillway destination stats billing",
     "spillway destination stats billing -o json"))
-def stats(name: DestinationName, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+@with_admin
+async def stats(admin: Admin, name: DestinationName, output: Format = Output.TABLE) -> int:
     """Shows the counts of a destination.
 
     Exit code 4 if some shards did not respond."""
-
-    async def show(admin: Admin) -> int:
-        found = await admin.destination_stats(name)
-        print_one(plain(found), output)
-        return EXIT_UNAVAILABLE if found.shards_missing else 0
-
-    run_admin(connection, show)
+    found = await admin.destination_stats(name)
+    print_one(plain(found), output)
+    return EXIT_UNAVAILABLE if found.shards_missing else 0
 
 
 @command(app, "test", examples=("spillway destination test billing acme --wait 0",

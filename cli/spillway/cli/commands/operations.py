@@ -4,7 +4,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from spillway.cli.frame.running import confirmed, run_admin
+from spillway.cli.frame.running import confirmed, run_admin, with_admin
 from spillway.cli.frame.selection import KeyOption, WholeDestination, WholeTenant, selected_key
 from spillway.cli.options.shared import (
     HERE,
@@ -36,103 +36,77 @@ app = typer.Typer()
 
 
 @command(app, examples=("spillway gates billing",))
-def gates(destination: DestinationName, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+@with_admin
+async def gates(admin: Admin, destination: DestinationName, output: Format = Output.TABLE) -> None:
     """Lists what is paused or parked in a destination. The destination itself comes first, then its tenants."""
-
-    async def show(admin: Admin) -> int:
-        found = [one async for one in admin.list_gates(destination)]
-        if output is Output.JSON:
-            print_json(plain(found))
-        elif not found:
-            say(f"nothing of {subject(destination)} is paused or parked")
-        else:
-            print_table(("tenant", "cause", "until", "failures", "reason"), [
-                ("(all)" if one.tenant is None else one.tenant or "''", one.cause.name.lower(), when(one.until_time, "resumed"),
-                 str(one.step or ""), one.reason or told_failure(one.last_failure)) for one in found])
-        return 0
-
-    run_admin(connection, show)
+    found = [one async for one in admin.list_gates(destination)]
+    if output is Output.JSON:
+        print_json(plain(found))
+    elif not found:
+        say(f"nothing of {subject(destination)} is paused or parked")
+    else:
+        print_table(("tenant", "cause", "until", "failures", "reason"), [
+            ("(all)" if one.tenant is None else one.tenant or "''", one.cause.name.lower(), when(one.until_time, "resumed"),
+             str(one.step or ""), one.reason or told_failure(one.last_failure)) for one in found])
 
 
 @command(app, examples=("spillway pause billing --reason maintenance", "spillway pause billing acme"))
-def pause(destination: DestinationName, tenant: TenantName = None, reason: Reason = "", output: Format = Output.TABLE,
-          connection: Connection = HERE) -> None:
+@with_admin
+async def pause(admin: Admin, destination: DestinationName, tenant: TenantName = None, reason: Reason = "",
+                output: Format = Output.TABLE) -> None:
     """Stops deliveries of a destination or tenant until resumed. Leases continue, and producers can still send."""
-
-    async def work(admin: Admin) -> int:
-        await admin.pause(destination, tenant, reason=reason)
-        print_done(f"paused {subject(destination, tenant)}", output, destination=destination, tenant=tenant, state="paused")
-        return 0
-
-    run_admin(connection, work)
+    await admin.pause(destination, tenant, reason=reason)
+    print_done(f"paused {subject(destination, tenant)}", output, destination=destination, tenant=tenant, state="paused")
 
 
 @command(app, examples=("spillway resume billing", "spillway resume billing acme"))
-def resume(destination: DestinationName, tenant: TenantName = None, output: Format = Output.TABLE,
-           connection: Connection = HERE) -> None:
+@with_admin
+async def resume(admin: Admin, destination: DestinationName, tenant: TenantName = None, output: Format = Output.TABLE) -> None:
     """Resumes deliveries after pause. Succeeds if nothing was paused."""
-
-    async def work(admin: Admin) -> int:
-        await admin.resume(destination, tenant)
-        print_done(f"resumed {subject(destination, tenant)}", output, destination=destination, tenant=tenant, state="resumed")
-        return 0
-
-    run_admin(connection, work)
+    await admin.resume(destination, tenant)
+    print_done(f"resumed {subject(destination, tenant)}", output, destination=destination, tenant=tenant, state="resumed")
 
 
 @command(app, examples=("spillway park billing acme --for 10m --reason 'too loud'",))
-def park(
+@with_admin
+async def park(
+    admin: Admin,
     destination: DestinationName,
     tenant: TenantName = None,
     duration: ParkFor = 600.0,
     reason: Reason = "",
     output: Format = Output.TABLE,
-    connection: Connection = HERE,
 ) -> None:
     """Stops deliveries for some time. Otherwise the same as pause."""
-
-    async def work(admin: Admin) -> int:
-        await admin.park(destination, tenant, seconds=duration, reason=reason)
-        print_done(f"parked {subject(destination, tenant)} for {duration:g} s", output, destination=destination, tenant=tenant,
-                   state="parked", seconds=duration)
-        return 0
-
-    run_admin(connection, work)
+    await admin.park(destination, tenant, seconds=duration, reason=reason)
+    print_done(f"parked {subject(destination, tenant)} for {duration:g} s", output, destination=destination, tenant=tenant,
+               state="parked", seconds=duration)
 
 
 @command(app, examples=("spillway unpark billing acme",))
-def unpark(destination: DestinationName, tenant: TenantName = None, output: Format = Output.TABLE,
-           connection: Connection = HERE) -> None:
+@with_admin
+async def unpark(admin: Admin, destination: DestinationName, tenant: TenantName = None, output: Format = Output.TABLE) -> None:
     """Resumes parked deliveries, also those parked after failures. What is paused stays paused."""
-
-    async def work(admin: Admin) -> int:
-        await admin.unpark(destination, tenant)
-        print_done(f"unparked {subject(destination, tenant)}", output, destination=destination, tenant=tenant, state="unparked")
-        return 0
-
-    run_admin(connection, work)
+    await admin.unpark(destination, tenant)
+    print_done(f"unparked {subject(destination, tenant)}", output, destination=destination, tenant=tenant, state="unparked")
 
 
 @command(app, examples=("spillway explain billing", "spillway explain billing acme user-1", "spillway explain billing acme -o json"))
-def explain(destination: DestinationName, tenant: TenantName = None, key: KeyName = None, output: Format = Output.TABLE,
-            connection: Connection = HERE) -> None:
+@with_admin
+async def explain(admin: Admin, destination: DestinationName, tenant: TenantName = None, key: KeyName = None,
+                  output: Format = Output.TABLE) -> None:
     """Explains why messages are not delivered, and what to do. Also says when a destination, a tenant or a queue will be empty."""
-
-    async def show(admin: Admin) -> int:
-        found = await admin.explain(destination, tenant, key)
-        if output is Output.JSON:
-            print_json(plain(found))
-        else:
-            say(found.sentence)
-            if found.remedy:
-                say(f"  do:  {as_called(found.remedy)}")
-            if found.last_failure is not None:
-                say(f"last failure: {told_failure(found.last_failure)}")
-            for problem in found.problems:
-                say(f"also: {problem.what}\n  do:  {as_called(problem.remedy)}")
-        return 0
-
-    run_admin(connection, show)
+    found = await admin.explain(destination, tenant, key)
+    if output is Output.JSON:
+        print_json(plain(found))
+    else:
+        say(found.sentence)
+        if found.remedy:
+            say(f"  do:  {as_called(found.remedy)}")
+        if found.last_failure is not None:
+            say(f"last failure: {told_failure(found.last_failure)}")
+        for problem in found.problems:
+            say(f"also: {problem.what}\n  do:  {as_called(problem.remedy)}")
 
 
 @command(app, examples=("spillway purge billing acme --key=user-1 --dry-run", "spillway purge billing acme --whole-tenant --yes"))

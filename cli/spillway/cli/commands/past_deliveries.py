@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 from spillway.cli.commands.archive import MAY_SKIP, Typed, may_be_skipped, replay_from, typed_time
-from spillway.cli.frame.running import confirmed, run_admin
+from spillway.cli.frame.running import confirmed, run_admin, with_admin
 from spillway.cli.frame.selection import KeyOption, WholeDestination, WholeTenant, selected_key
 from spillway.cli.options.shared import (
     HERE,
@@ -80,7 +80,9 @@ def _outcome(one: Attempt) -> str:
 
 
 @command(app, examples=("spillway counts billing acme --since 24h", "spillway counts billing --total --since 30d -o json"))
-def counts(
+@with_admin
+async def counts(
+    admin: Admin,
     destination: DestinationName,
     tenant: TenantName = None,
     since: Annotated[datetime | None, typer.Option(parser=moment_or_ago, metavar="TIME", help=(
@@ -89,24 +91,18 @@ def counts(
         "Only hours that begin before this time."))] = None,
     total: Annotated[bool, typer.Option("--total", help="Show one sum for each tenant.")] = False,
     output: Format = Output.TABLE,
-    connection: Connection = HERE,
 ) -> None:
     """Shows hourly counts of each tenant's deliveries. They cover what was delivered, failed, dead-lettered or discarded in the last 40
     days."""
-
-    async def show(admin: Admin) -> int:
-        found = [one async for one in admin.delivery_counts(destination, tenant, since=since, until=until, total=total)]
-        if output is Output.JSON:
-            print_json(plain(found))
-        elif not found:
-            say(f"{subject(destination, tenant)} has no counts in that time")
-        else:
-            print_table(("tenant", "from" if total else "hour", "delivered", "failed", "dead-lettered", "discarded"), [
-                (one.tenant or "''", when(one.start_time), *map(str, (one.delivered, one.failed, one.dead_lettered, one.discarded)))
-                for one in found])
-        return 0
-
-    run_admin(connection, show)
+    found = [one async for one in admin.delivery_counts(destination, tenant, since=since, until=until, total=total)]
+    if output is Output.JSON:
+        print_json(plain(found))
+    elif not found:
+        say(f"{subject(destination, tenant)} has no counts in that time")
+    else:
+        print_table(("tenant", "from" if total else "hour", "delivered", "failed", "dead-lettered", "discarded"), [
+            (one.tenant or "''", when(one.start_time), *map(str, (one.delivered, one.failed, one.dead_lettered, one.discarded)))
+            for one in found])
 
 
 @command(app, examples=("spillway replay billing acme --id evt-17 --yes", "spillway replay billing acme --since 2h --until 30m --dry-run",

@@ -4,7 +4,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from spillway.cli.frame.running import run_admin
+from spillway.cli.frame.running import run_admin, with_admin
 from spillway.cli.options.shared import HERE, Connection, DestinationName, Format, KeyName, Output, TenantName, command
 from spillway.cli.output.formatting import plural, preview, size, subject, told_failure, when
 from spillway.cli.output.json_values import plain, with_payload
@@ -19,29 +19,26 @@ app = typer.Typer()
 
 
 @command(app, examples=("spillway queues billing", "spillway queues billing acme -n 0 -o json"))
-def queues(
+@with_admin
+async def queues(
+    admin: Admin,
     destination: DestinationName,
     tenant: TenantName = None,
     limit: Annotated[int, typer.Option("--limit", "-n", min=0, help="List at most this many; 0 lists all, by name.")] = 100,
     output: Format = Output.TABLE,
-    connection: Connection = HERE,
-) -> None:
+) -> int:
     """Lists queues that have messages. Longest waiting first.
 
     Exit code 4 if some shards did not respond."""
-
-    async def show(admin: Admin) -> int:
-        found, left_out = await listed(admin.list_queues(destination, tenant, longest_waiting_first=limit > 0), limit)
-        if output is Output.JSON:
-            print_json(plain(found))
-        elif not found:
-            say(f"no queue of {subject(destination, tenant)} has messages")
-        else:
-            print_table(("tenant", "key", "messages", "size", "waiting since"), [
-                (one.tenant or "''", one.key or "''", str(one.messages), size(one.message_bytes), when(one.enqueue_time)) for one in found])
-        return left_out.told()
-
-    run_admin(connection, show)
+    found, left_out = await listed(admin.list_queues(destination, tenant, longest_waiting_first=limit > 0), limit)
+    if output is Output.JSON:
+        print_json(plain(found))
+    elif not found:
+        say(f"no queue of {subject(destination, tenant)} has messages")
+    else:
+        print_table(("tenant", "key", "messages", "size", "waiting since"), [
+            (one.tenant or "''", one.key or "''", str(one.messages), size(one.message_bytes), when(one.enqueue_time)) for one in found])
+    return left_out.told()
 
 
 @command(app, examples=("spillway peek billing", "spillway peek billing acme user-1", "spillway peek billing acme user-1 -n 2 -o json"))

@@ -4,7 +4,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from spillway.cli.frame.running import run_admin
+from spillway.cli.frame.running import run_admin, with_admin
 from spillway.cli.frame.selection import KeyOption, WholeDestination, WholeTenant, selected_key
 from spillway.cli.options.shared import HERE, Connection, DestinationName, Format, KeyName, Output, TenantName, command
 from spillway.cli.output.formatting import plural, subject, told_failure, when
@@ -20,30 +20,27 @@ app = typer.Typer()
 
 
 @command(app, examples=("spillway stuck billing", "spillway stuck billing acme -n 0 -o json"))
-def stuck(
+@with_admin
+async def stuck(
+    admin: Admin,
     destination: DestinationName,
     tenant: TenantName = None,
     limit: Annotated[int, typer.Option("--limit", "-n", min=0, help="List at most this many; 0 lists all.")] = 100,
     output: Format = Output.TABLE,
-    connection: Connection = HERE,
-) -> None:
+) -> int:
     """Lists queues whose first message keeps failing. Longest stuck first.
 
     Exit code 4 if some shards did not respond."""
-
-    async def show(admin: Admin) -> int:
-        found, left_out = await listed(admin.list_stuck_queues(destination, tenant), limit)
-        if output is Output.JSON:
-            print_json(plain(found))
-        elif not found:
-            say(f"no queue of {subject(destination, tenant)} is stuck")
-        else:
-            print_table(("tenant", "key", "messages", "failed", "since", "next attempt", "last failure"), [
-                (one.tenant or "''", one.key or "''", str(one.messages), plural(one.attempts, "time"), when(one.since_time),
-                 "now" if one.leased else when(one.retry_time, "waits for a consumer"), told_failure(one.last_failure)) for one in found])
-        return left_out.told()
-
-    run_admin(connection, show)
+    found, left_out = await listed(admin.list_stuck_queues(destination, tenant), limit)
+    if output is Output.JSON:
+        print_json(plain(found))
+    elif not found:
+        say(f"no queue of {subject(destination, tenant)} is stuck")
+    else:
+        print_table(("tenant", "key", "messages", "failed", "since", "next attempt", "last failure"), [
+            (one.tenant or "''", one.key or "''", str(one.messages), plural(one.attempts, "time"), when(one.since_time),
+             "now" if one.leased else when(one.retry_time, "waits for a consumer"), told_failure(one.last_failure)) for one in found])
+    return left_out.told()
 
 
 @command(app, examples=("spillway retry billing", "spillway retry billing acme --key=user-1"))

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from spillway.cli.frame.running import confirmed, connect, run_admin, run_async
+from spillway.cli.frame.running import confirmed, connect, run_admin, run_async, with_admin
 from spillway.cli.input.named_values import check_one_stdin, field_texts, named_values
 from spillway.cli.options.shared import HERE, Connection, DryRun, FieldFiles, Fields, Format, Output, ValueFiles, Yes, command
 from spillway.cli.output.formatting import plural
@@ -135,29 +135,26 @@ async def _report(changes: AsyncIterator[TenantChange], dry_run: bool, output: O
 
 
 @command(app, examples=("spillway tenant export hooks > tenants.jsonl",))
-def export(
+@with_admin
+async def export(
+    admin: Admin,
     destination: Place,
     output: Annotated[Form, typer.Option("--output", "-o", help="A line for each tenant, or one JSON array.")] = Form.JSONL,
-    connection: Connection = HERE,
 ) -> None:
     """Prints the settings of all tenants as JSON lines. `tenant apply -f` reads them. They include secrets.
 
     On the source of a route, they are the subscriptions. Their URLs and keys are in the exports of the targets."""
     from spillway.client.files.policy_export import tenant_table
 
-    async def work(admin: Admin) -> int:
-        tables = (tenant_table(one) async for one in admin.list_tenants(destination, secrets=True))
-        if output is Form.JSONL:
-            async for table in tables:
-                emit(line_of(table))
-        else:
-            printed = JsonList()
-            async for table in tables:
-                printed.add(table)
-            printed.end()
-        return 0
-
-    run_admin(connection, work)
+    tables = (tenant_table(one) async for one in admin.list_tenants(destination, secrets=True))
+    if output is Form.JSONL:
+        async for table in tables:
+            emit(line_of(table))
+    else:
+        printed = JsonList()
+        async for table in tables:
+            printed.add(table)
+        printed.end()
 
 
 @command(app, aliases=("rm",), examples=("spillway tenant delete hooks acme --yes", "spillway tenant delete hooks --all --yes"))

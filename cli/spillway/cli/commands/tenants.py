@@ -11,7 +11,7 @@ import typer
 from spillway.cli.commands import operations, tenant_settings
 from spillway.cli.commands.dry_run import Trial
 from spillway.cli.commands.tenant_settings import Place
-from spillway.cli.frame.running import run_admin
+from spillway.cli.frame.running import run_admin, with_admin
 from spillway.cli.options.policy_fields import NOTHING, Given, policy_options
 from spillway.cli.options.shared import HERE, Connection, DestinationName, DryRun, Format, Output, command
 from spillway.cli.output.formatting import silent_shards, size, subject, when
@@ -32,42 +32,39 @@ CONFLICTS_MAX = 5  # how often to retry a change because somebody else changed t
 
 
 @command(app, "list", aliases=("ls",), examples=("spillway tenant list billing", "spillway tenant list billing -n 3 -o json"))
-def list_some(
+@with_admin
+async def list_some(
+    admin: Admin,
     destination: Place,
     limit: Annotated[int, typer.Option("--limit", "-n", min=1, max=1000, help=(
         "List at most this many of those with messages, and as many with settings; 1 to 1000."))] = 100,
     output: Format = Output.TABLE,
-    connection: Connection = HERE,
-) -> None:
+) -> int:
     """Lists the tenants of a destination. Those with the most messages come first, then others that are paused, parked, or have a policy
     or settings of their own. For the source of a route, it lists their subscriptions.
 
     Exit code 4 if some shards did not respond."""
-
-    async def show(admin: Admin) -> int:
-        known = await _destination_or(admin, destination, lambda: _list_subscribers(admin, destination, limit, output))
-        if isinstance(known, int):
-            return known
-        policies = known.policy.tenants
-        gates = {gate.tenant: gate async for gate in admin.list_gates(destination) if gate.tenant is not None}
-        found = await admin.top_tenants(destination, limit)
-        counts = {one.tenant: one for one in found.tenants}
-        names = [*counts, *sorted({*policies, *gates} - counts.keys())]
-        own, cut = await _settings_of_many(admin, destination, names, limit) if not found.shards_missing else ({}, 0)
-        names += sorted(own.keys() - set(names))
-        rows = [_row(name, counts.get(name), gates.get(name), policies.get(name), own.get(name)) for name in names]
-        if output is Output.JSON:
-            print_json({"tenants": rows, "shards_missing": list(found.shards_missing)})
-        elif not rows:
-            say(f"no tenant of {subject(destination)} has messages, a gate, a policy or settings")
-        else:
-            print_table(("tenant", "messages", "bytes", "gate", "weight", "messages/s", "leases", "budget"), [
-                (row["tenant"] or "''", str(row["messages"]), size(row["message_bytes"]),
-                 _state(known, gates.get(name), own, name),
-                 *_policy(_in_effect(policies.get(name), own.get(name)))) for name, row in zip(names, rows, strict=True)])
-        return LeftOut(cut, silent_shards(found.shards_missing)).told()
-
-    run_admin(connection, show)
+    known = await _destination_or(admin, destination, lambda: _list_subscribers(admin, destination, limit, output))
+    if isinstance(known, int):
+        return known
+    policies = known.policy.tenants
+    gates = {gate.tenant: gate async for gate in admin.list_gates(destination) if gate.tenant is not None}
+    found = await admin.top_tenants(destination, limit)
+    counts = {one.tenant: one for one in found.tenants}
+    names = [*counts, *sorted({*policies, *gates} - counts.keys())]
+    own, cut = await _settings_of_many(admin, destination, names, limit) if not found.shards_missing else ({}, 0)
+    names += sorted(own.keys() - set(names))
+    rows = [_row(name, counts.get(name), gates.get(name), policies.get(name), own.get(name)) for name in names]
+    if output is Output.JSON:
+        print_json({"tenants": rows, "shards_missing": list(found.shards_missing)})
+    elif not rows:
+        say(f"no tenant of {subject(destination)} has messages, a gate, a policy or settings")
+    else:
+        print_table(("tenant", "messages", "bytes", "gate", "weight", "messages/s", "leases", "budget"), [
+            (row["tenant"] or "''", str(row["messages"]), size(row["message_bytes"]),
+             _state(known, gates.get(name), own, name),
+             *_policy(_in_effect(policies.get(name), own.get(name)))) for name, row in zip(names, rows, strict=True)])
+    return LeftOut(cut, silent_shards(found.shards_missing)).told()
 
 
 async def _destination_or(admin: Admin, name: str, for_route: Callable[[], Awaitable[int]]) -> Destination | int:
@@ -161,58 +158,52 @@ async def _settings(admin: Admin, destination: str, tenant: str) -> Settings | N
 
 
 @command(app, "show", examples=("spillway tenant show billing acme",))
-def show_one(destination: Place, tenant: Tenant, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+@with_admin
+async def show_one(admin: Admin, destination: Place, tenant: Tenant, output: Format = Output.TABLE) -> int:
     """Shows the backlog, gate, policy and settings of one tenant. Also says why its messages are not delivered.
 
     For the source of a route, it shows the tenant's subscriptions."""
-
-    async def show(admin: Admin) -> int:
-        known = await _destination_or(admin, destination, lambda: _show_subscriptions(admin, destination, tenant, output))
-        if isinstance(known, int):
-            return known
-        policy = known.policy.tenants.get(tenant)
-        gate = None
-        async for one in admin.list_gates(destination):
-            gate = one if one.tenant == tenant else gate
-        settings = await _settings(admin, destination, tenant)
-        told: Explanation = await admin.explain(destination, tenant)
-        print_one({"destination": destination, "tenant": tenant, "messages": told.messages, "cause": plain(told.cause),
-                   "explanation": told.sentence, "drain_time": plain(told.drain_time), "gate": plain(gate),
-                   "policy": plain(policy), "settings": settings and masked(settings, for_programs=output is Output.JSON)}, output)
-        return 0
-
-    run_admin(connection, show)
+    known = await _destination_or(admin, destination, lambda: _show_subscriptions(admin, destination, tenant, output))
+    if isinstance(known, int):
+        return known
+    policy = known.policy.tenants.get(tenant)
+    gate = None
+    async for one in admin.list_gates(destination):
+        gate = one if one.tenant == tenant else gate
+    settings = await _settings(admin, destination, tenant)
+    told: Explanation = await admin.explain(destination, tenant)
+    print_one({"destination": destination, "tenant": tenant, "messages": told.messages, "cause": plain(told.cause),
+               "explanation": told.sentence, "drain_time": plain(told.drain_time), "gate": plain(gate),
+               "policy": plain(policy), "settings": settings and masked(settings, for_programs=output is Output.JSON)}, output)
+    return 0
 
 
 @command(app, "overview", examples=("spillway tenant overview acme", "spillway tenant overview acme billing crm -o json"))
-def overview(
+@with_admin
+async def overview(
+    admin: Admin,
     tenant: Tenant,
     destinations: Annotated[list[str] | None, typer.Argument(metavar="DESTINATION", help=(
         "Only these; by default all that know the tenant."))] = None,
     output: Format = Output.TABLE,
-    connection: Connection = HERE,
-) -> None:
+) -> int:
     """Shows one tenant in all destinations. For each, it has the backlog, dead letters and last attempt, and why messages wait.
 
     Exit code 4 if some shards did not respond."""
-
-    async def show(admin: Admin) -> int:
-        found = await admin.describe_tenant(tenant, destinations or ())
-        if output is Output.JSON:
-            print_json(plain(found))
-        elif not found.destinations:
-            hint = f"; did you mean {', '.join(map(repr, found.similar))}?" if found.similar else ""
-            say("none of these destinations exists" if destinations else f"no destination knows tenant {tenant!r}{hint}")
-        else:
-            print_table(("destination", "tenant", "messages", "dead letters", "last attempt", "status", "state"), [
-                (one.destination, one.tenant or "''", str(one.messages), f"{one.dead_letters}{'+' * one.dead_letters_incomplete}",
-                 *((when(last.start_time), str(last.status or last.answer)) if (last := one.last_attempt) else ("", "")), _standing(one))
-                for one in found.destinations])
-        if found.truncated:
-            remark("some destinations are left out; name those that you want to see")
-        return LeftOut(0, silent_shards(found.shards_missing)).told()
-
-    run_admin(connection, show)
+    found = await admin.describe_tenant(tenant, destinations or ())
+    if output is Output.JSON:
+        print_json(plain(found))
+    elif not found.destinations:
+        hint = f"; did you mean {', '.join(map(repr, found.similar))}?" if found.similar else ""
+        say("none of these destinations exists" if destinations else f"no destination knows tenant {tenant!r}{hint}")
+    else:
+        print_table(("destination", "tenant", "messages", "dead letters", "last attempt", "status", "state"), [
+            (one.destination, one.tenant or "''", str(one.messages), f"{one.dead_letters}{'+' * one.dead_letters_incomplete}",
+             *((when(last.start_time), str(last.status or last.answer)) if (last := one.last_attempt) else ("", "")), _standing(one))
+            for one in found.destinations])
+    if found.truncated:
+        remark("some destinations are left out; name those that you want to see")
+    return LeftOut(0, silent_shards(found.shards_missing)).told()
 
 
 def _standing(one: TenantDestination) -> str:
@@ -308,26 +299,26 @@ def _print_limits(destination: str, tenant: str, policy: TenantPolicy | None, ou
 def pause(destination: DestinationName, tenant: Tenant, reason: operations.Reason = "", output: Format = Output.TABLE,
           connection: Connection = HERE) -> None:
     """Stops deliveries of a tenant until resumed. Leases continue, and producers can still send."""
-    operations.pause(destination, tenant, reason, output, connection)
+    operations.pause(destination, tenant, reason, output, connection=connection)
 
 
 @command(app, "resume", examples=("spillway tenant resume billing acme",))
 def resume(destination: DestinationName, tenant: Tenant, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
     """Resumes deliveries after pause. Succeeds if nothing was paused."""
-    operations.resume(destination, tenant, output, connection)
+    operations.resume(destination, tenant, output, connection=connection)
 
 
 @command(app, "park", examples=("spillway tenant park billing acme --for 10m",))
 def park(destination: DestinationName, tenant: Tenant, duration: operations.ParkFor = 600.0, reason: operations.Reason = "",
          output: Format = Output.TABLE, connection: Connection = HERE) -> None:
     """Stops deliveries for some time. Otherwise the same as pause."""
-    operations.park(destination, tenant, duration, reason, output, connection)
+    operations.park(destination, tenant, duration, reason, output, connection=connection)
 
 
 @command(app, "unpark", examples=("spillway tenant unpark billing acme",))
 def unpark(destination: DestinationName, tenant: Tenant, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
     """Resumes parked deliveries, also those parked after failures. What is paused stays paused."""
-    operations.unpark(destination, tenant, output, connection)
+    operations.unpark(destination, tenant, output, connection=connection)
 
 
 def _row(name: str, counts: TenantStats | None, gate: Gate | None, policy: TenantPolicy | None, own: Settings | None) -> dict[str, Any]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from spillway.cli.frame.running import confirmed, run_admin
+from spillway.cli.frame.running import confirmed, run_admin, with_admin
 from spillway.cli.options.shared import HERE, Connection, Format, Output, Yes, command, seconds
 from spillway.cli.output.formatting import when
 from spillway.cli.output.json_values import plain
@@ -84,7 +84,9 @@ def create(
 @command(app, "link", examples=("spillway token link acme",
                                 "spillway token link acme --destination billing --read-only --expires 1d",
                                 "spillway token link acme --web-url https://example.com/spillway"))
-def link(
+@with_admin
+async def link(
+    admin: Admin,
     tenant: Annotated[str, typer.Argument(help="The customer's tenant.", metavar="TENANT")],
     destinations: Annotated[list[str] | None, typer.Option("--destination", metavar=PATTERN, help=(
         "Cover this destination or route; repeatable. By default, those with a URL for each tenant, and targets by subscription."))] = None,
@@ -94,41 +96,32 @@ def link(
     web_url: Annotated[str, typer.Option("--web-url", envvar="SPILLWAY_WEB_URL", metavar="URL", help=(
         "Where customers reach `spillway web`."))] = "http://127.0.0.1:8070",
     output: Format = Output.TABLE,
-    connection: Connection = HERE,
-) -> None:
+) -> int:
     """Prints a short-lived link to a customer's own page. `spillway token revoke` ends it sooner."""
-
-    async def work(admin: Admin) -> int:
-        made = await admin.create_portal_link(tenant, destinations or (), ttl=expires, read_only=read_only, base_url=web_url)
-        for warning in made.warnings:
-            remark(f"warning: {warning}")
-        if output is Output.JSON:
-            print_json(plain(made))
-            return 0
-        if made.token_id:
-            remark(f"link {made.token_id} ends at {when(made.expire_time)}:")
-        say(made.url)
+    made = await admin.create_portal_link(tenant, destinations or (), ttl=expires, read_only=read_only, base_url=web_url)
+    for warning in made.warnings:
+        remark(f"warning: {warning}")
+    if output is Output.JSON:
+        print_json(plain(made))
         return 0
-
-    run_admin(connection, work)
+    if made.token_id:
+        remark(f"link {made.token_id} ends at {when(made.expire_time)}:")
+    say(made.url)
+    return 0
 
 
 @command(app, "list", aliases=("ls",), examples=("spillway token list", "spillway token list -o json"))
-def list_all(output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+@with_admin
+async def list_all(admin: Admin, output: Format = Output.TABLE) -> None:
     """Lists all tokens, without their secrets. Links are not listed."""
-
-    async def show(admin: Admin) -> int:
-        found = [one async for one in admin.list_tokens()]
-        if output is Output.JSON:
-            print_json(plain(found))
-        elif not found:
-            say("there are no tokens")
-        else:
-            print_table(("id", "name", "created", "expires", "may"), [
-                (t.token_id, t.name, when(t.create_time), when(t.expire_time, "never"), _scopes(t)) for t in found])
-        return 0
-
-    run_admin(connection, show)
+    found = [one async for one in admin.list_tokens()]
+    if output is Output.JSON:
+        print_json(plain(found))
+    elif not found:
+        say("there are no tokens")
+    else:
+        print_table(("id", "name", "created", "expires", "may"), [
+            (t.token_id, t.name, when(t.create_time), when(t.expire_time, "never"), _scopes(t)) for t in found])
 
 
 @command(app, "revoke", examples=("spillway token revoke 8f3b2c1d9a7e --yes",))

@@ -1,6 +1,8 @@
 """Runs the coroutine of a command: connects to the cluster, asks for confirmation, and turns errors into exit codes."""
 from __future__ import annotations
 
+import functools
+import inspect
 import sys
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
@@ -56,6 +58,22 @@ def run_admin(connection: Connection, work: Callable[[Admin], Coroutine[Any, Any
             return await work(client.admin)
 
     run_async(connected)
+
+
+def with_admin(work: Callable[..., Coroutine[Any, Any, int | None]]) -> Callable[..., None]:
+    """Makes a command's function of a coroutine that takes `admin` first, and returns the exit code, or None for 0. The function takes
+    `connection` instead. A command that checks its arguments before it connects calls `run_admin` itself."""
+    @functools.wraps(work)
+    def function(*arguments: Any, connection: Connection, **options: Any) -> None:
+        async def call(admin: Admin) -> int:
+            return await work(admin, *arguments, **options) or 0
+
+        run_admin(connection, call)
+
+    _, *own = inspect.signature(work, eval_str=True, locals={"Admin": Any}).parameters.values()  # help must not wait for the real class
+    connection = inspect.Parameter("connection", inspect.Parameter.KEYWORD_ONLY)
+    function.__signature__ = inspect.Signature([*own, connection])  # type: ignore[attr-defined]
+    return function
 
 
 @asynccontextmanager

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from spillway.cli.commands.dry_run import Trial
 from spillway.cli.commands.routes.order import targets_first
-from spillway.cli.frame.running import run_admin
-from spillway.cli.options.shared import HERE, Connection, DryRun, Format, Output, SourceName, command, seconds
+from spillway.cli.frame.running import with_admin
+from spillway.cli.options.shared import DryRun, Format, Output, SourceName, command, seconds
 from spillway.cli.output.json_values import plain
 from spillway.cli.output.printing import print_done, print_json, remark, say
 from spillway.cli.output.tables import print_table
@@ -28,38 +28,32 @@ LISTED_MAX = 10  # targets by subscription that a list names for one route
 
 
 @command(app, "list", aliases=("ls",), examples=("spillway route list",))
-def list_all(output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+@with_admin
+async def list_all(admin: Admin, output: Format = Output.TABLE) -> None:
     """Lists all routes by source."""
-
-    async def show(admin: Admin) -> int:
-        found = [one async for one in admin.list_routes()]
-        if output is Output.JSON:
-            print_json(plain(found))
-        elif not found:
-            say("there are no routes")
-        else:
-            _print(found, LISTED_MAX)
-        return 0
-
-    run_admin(connection, show)
+    found = [one async for one in admin.list_routes()]
+    if output is Output.JSON:
+        print_json(plain(found))
+    elif not found:
+        say("there are no routes")
+    else:
+        _print(found, LISTED_MAX)
 
 
 @command(app, "show", examples=("spillway route show events",))
-def show_one(source: SourceName, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+@with_admin
+async def show_one(admin: Admin, source: SourceName, output: Format = Output.TABLE) -> None:
     """Shows one route."""
-
-    async def show(admin: Admin) -> int:
-        _print_one(await admin.get_route(source), output)
-        return 0
-
-    run_admin(connection, show)
+    _print_one(await admin.get_route(source), output)
 
 
 @command(app, "create", examples=(
     "spillway route create orders billing",
     "spillway route create identify billing crm --by-subscription",
     'spillway route create pages billing crm --filter \'headers["kind"] == "page"\''))
-def create(
+@with_admin
+async def create(
+    admin: Admin,
     source: SourceName,
     target: Annotated[list[str], typer.Argument(help="Destinations that get a copy, or sources of other routes.", metavar="TARGET")],
     filter_: Annotated[str, typer.Option("--filter", metavar="CEL", help=(
@@ -71,56 +65,49 @@ def create(
     dedup_window: Annotated[float | None, typer.Option(parser=seconds, metavar="DURATION", help=(
         "Recognise a record's dedup id for this long. Default: the longest window of the targets."))] = None,
     output: Format = Output.TABLE,
-    connection: Connection = HERE,
 ) -> None:
     """Creates a route. Fails if the source already has one."""
     from spillway.client import Route, RouteTarget
 
-    async def work(admin: Admin) -> int:
-        skip = by_subscription if skip_over_budget is None else skip_over_budget
-        route = Route(source, tuple(RouteTarget(name, filter_, skip, by_subscription) for name in target), dedup_window=dedup_window)
-        _print_one(await admin.create_route(route), output)
-        return 0
-
-    run_admin(connection, work)
+    skip = by_subscription if skip_over_budget is None else skip_over_budget
+    route = Route(source, tuple(RouteTarget(name, filter_, skip, by_subscription) for name in target), dedup_window=dedup_window)
+    _print_one(await admin.create_route(route), output)
 
 
 @command(app, "apply", examples=(
     "spillway route apply -f policy.toml --dry-run",
     "spillway route apply -f policy.toml"))
-def apply(
+@with_admin
+async def apply(
+    admin: Admin,
     file: Annotated[Path, typer.Option("--file", "-f", metavar="FILE.toml", help="File with routes; see docs/reference/policies.md.")],
     dry_run: DryRun = False,
     output: Format = Output.TABLE,
-    connection: Connection = HERE,
-) -> None:
+) -> int:
     """Applies the routes of a file, and says what changed. Routes that are not in the file stay.
 
     They may be in any order. Destinations that they need are created if the file has them. If a route is refused, nothing is changed."""
     from spillway.client.files.policy_file import load_routes, only_other_tables
     from spillway.client.files.policy_text import read_tables
 
-    async def work(admin: Admin) -> int:
-        done = []
-        try:
-            tables = read_tables(file)
-            if only_other_tables("route", tables):
-                remark(f"{file} has no routes; apply its destinations: {program()} destination apply -f {quoted(str(file))}")
-                return 0
-            async for old, wanted in _apply(admin, file, tables, load_routes(file, tables), dry_run):
-                result = "created" if old is None else "unchanged" if _same(old, wanted) else "changed"
-                done.append({"source": wanted.source, "result": result, "dry_run": dry_run})
-                if output is Output.TABLE:
-                    say(f"{wanted.source}: {'would be ' if dry_run and result != 'unchanged' else ''}{result}")
-                    _print_changes(old.targets if old is not None else (), wanted.targets)
-                    if (was := old.dedup_window if old is not None else None) != wanted.dedup_window:
-                        say(f"  dedup_window: {_window(was)} -> {_window(wanted.dedup_window)}")
-        finally:
-            if output is Output.JSON:
-                print_json(done)
-        return 0
-
-    run_admin(connection, work)
+    done = []
+    try:
+        tables = read_tables(file)
+        if only_other_tables("route", tables):
+            remark(f"{file} has no routes; apply its destinations: {program()} destination apply -f {quoted(str(file))}")
+            return 0
+        async for old, wanted in _apply(admin, file, tables, load_routes(file, tables), dry_run):
+            result = "created" if old is None else "unchanged" if _same(old, wanted) else "changed"
+            done.append({"source": wanted.source, "result": result, "dry_run": dry_run})
+            if output is Output.TABLE:
+                say(f"{wanted.source}: {'would be ' if dry_run and result != 'unchanged' else ''}{result}")
+                _print_changes(old.targets if old is not None else (), wanted.targets)
+                if (was := old.dedup_window if old is not None else None) != wanted.dedup_window:
+                    say(f"  dedup_window: {_window(was)} -> {_window(wanted.dedup_window)}")
+    finally:
+        if output is Output.JSON:
+            print_json(done)
+    return 0
 
 
 async def _apply(admin: Admin, file: Path, tables: Any, routes: dict[str, Route],
@@ -190,45 +177,38 @@ def _print_changes(old: Sequence[RouteTarget], new: Sequence[RouteTarget]) -> No
 
 
 @command(app, "colocate", examples=("spillway route colocate events --dry-run", "spillway route colocate events metrics"))
-def colocate(
+@with_admin
+async def colocate(
+    admin: Admin,
     source: SourceName,
     target: Annotated[list[str] | None, typer.Argument(help="Only these destinations.", metavar="TARGET")] = None,
     undo: Annotated[bool, typer.Option("--undo", help="Move them back, if most of their messages do not come by this route.")] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show where they lie.")] = False,
     output: Format = Output.TABLE,
-    connection: Connection = HERE,
-) -> None:
+) -> int:
     """Moves a route's destinations to the shards of its messages.
 
     That makes it faster. New destinations lie there already. Senders wait for up to 3 s, and order is kept. Tenants with a backlog or
     dead letters stay where they are; the exit status is then 1."""
-
-    async def work(admin: Admin) -> int:
-        found = await admin.colocate_route(source, target or (), undo=undo, dry_run=dry_run)
-        if output is Output.JSON:
-            print_json(plain(found))
-        else:
-            print_table(("destination", "lies with", "tenants elsewhere"),
-                        [(one.destination, one.source or "(no route)", str(one.tenants_left)) for one in found])
-        if dry_run or not any(one.tenants_left or one.source != ("" if undo else source) for one in found):
-            return 0
-        remark("spillway: some tenants have messages or dead letters, and were not moved; deliver, redrive or purge those, and repeat. "
-               "If many destinations have such tenants, name fewer at a time")
-        return 1
-
-    run_admin(connection, work)
+    found = await admin.colocate_route(source, target or (), undo=undo, dry_run=dry_run)
+    if output is Output.JSON:
+        print_json(plain(found))
+    else:
+        print_table(("destination", "lies with", "tenants elsewhere"),
+                    [(one.destination, one.source or "(no route)", str(one.tenants_left)) for one in found])
+    if dry_run or not any(one.tenants_left or one.source != ("" if undo else source) for one in found):
+        return 0
+    remark("spillway: some tenants have messages or dead letters, and were not moved; deliver, redrive or purge those, and repeat. "
+           "If many destinations have such tenants, name fewer at a time")
+    return 1
 
 
 @command(app, "delete", examples=("spillway route delete orders",))
-def delete(source: SourceName, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+@with_admin
+async def delete(admin: Admin, source: SourceName, output: Format = Output.TABLE) -> None:
     """Deletes a route. Messages that it has accepted are still copied."""
-
-    async def work(admin: Admin) -> int:
-        await admin.delete_route(source)
-        print_done(f"deleted the route of {source!r}", output, source=source, state="deleted")
-        return 0
-
-    run_admin(connection, work)
+    await admin.delete_route(source)
+    print_done(f"deleted the route of {source!r}", output, source=source, state="deleted")
 
 
 def _print_one(route: Route, output: Output) -> None:

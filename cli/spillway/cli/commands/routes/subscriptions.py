@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from spillway.cli.frame.running import run_admin
+from spillway.cli.frame.running import run_admin, with_admin
 from spillway.cli.input.named_values import check_one_stdin, named_values, value_in
 from spillway.cli.options.shared import HERE, Connection, DryRun, Format, Output, SourceName, ValueFiles, command
 from spillway.cli.output.printing import print_done, remark
@@ -62,18 +62,14 @@ def subscribe(
 
 
 @command(app, examples=("spillway unsubscribe track acme hooks",))
-def unsubscribe(source: SourceName, tenant: Tenant, target: Target, dry_run: DryRun = False, output: Format = Output.TABLE,
-                connection: Connection = HERE) -> None:
+@with_admin
+async def unsubscribe(admin: Admin, source: SourceName, tenant: Tenant, target: Target, dry_run: DryRun = False,
+                      output: Format = Output.TABLE) -> None:
     """Switches a route's target off for a tenant. Succeeds if it was not on.
 
     Copies that wait are still delivered, and the tenant's URL and keys stay in the target. `purge` and `tenant delete` remove those."""
-
-    async def work(admin: Admin) -> int:
-        change = await admin.unsubscribe(source, tenant, target, dry_run=dry_run)
-        _report(change, source, target, "no longer subscribes to", "has no subscription to", dry_run, output)
-        return 0
-
-    run_admin(connection, work)
+    change = await admin.unsubscribe(source, tenant, target, dry_run=dry_run)
+    _report(change, source, target, "no longer subscribes to", "has no subscription to", dry_run, output)
 
 
 def _report(change: TenantChange, source: str, target: str, changed: str, unchanged: str, dry_run: bool, output: Output) -> None:
