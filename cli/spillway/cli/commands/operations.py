@@ -21,8 +21,7 @@ from spillway.cli.options.shared import (
 )
 from spillway.cli.output.formatting import plural, subject, told_failure, when
 from spillway.cli.output.json_values import plain
-from spillway.cli.output.printing import print_done, print_json, say
-from spillway.cli.output.tables import print_table
+from spillway.cli.output.printing import print_done, print_json, print_list, say
 from spillway.system.program import as_called
 
 if TYPE_CHECKING:
@@ -40,14 +39,10 @@ app = typer.Typer()
 async def gates(admin: Admin, destination: DestinationName, output: Format = Output.TABLE) -> None:
     """Lists what is paused or parked in a destination. The destination itself comes first, then its tenants."""
     found = [one async for one in admin.list_gates(destination)]
-    if output is Output.JSON:
-        print_json(plain(found))
-    elif not found:
-        say(f"nothing of {subject(destination)} is paused or parked")
-    else:
-        print_table(("tenant", "cause", "until", "failures", "reason"), [
-            ("(all)" if one.tenant is None else one.tenant or "''", one.cause.name.lower(), when(one.until_time, "resumed"),
-             str(one.step or ""), one.reason or told_failure(one.last_failure)) for one in found])
+    rows = (("(all)" if one.tenant is None else one.tenant or "''", one.cause.name.lower(), when(one.until_time, "resumed"),
+             str(one.step or ""), one.reason or told_failure(one.last_failure)) for one in found)
+    print_list(found, output, ("tenant", "cause", "until", "failures", "reason"), rows,
+               f"nothing of {subject(destination)} is paused or parked")
 
 
 @command(app, examples=("spillway pause billing --reason maintenance", "spillway pause billing acme"))

@@ -25,8 +25,7 @@ from spillway.cli.options.shared import (
 )
 from spillway.cli.output.formatting import plural, subject, when
 from spillway.cli.output.json_values import plain
-from spillway.cli.output.printing import print_done, print_json, remark, say
-from spillway.cli.output.tables import print_table
+from spillway.cli.output.printing import print_done, print_list, remark
 from spillway.client.programs.exit_codes import EXIT_FAILED
 from spillway.contract.limits import ENDPOINT_SUFFIXES, TENANT_ENDPOINTS_MAX
 
@@ -61,14 +60,10 @@ def attempts(
             with suppress(PermissionDenied, Unavailable):
                 found, whole = await admin.attempts_of_all(destination, timeout=OTHERS_SECONDS), True
         found = [one for one in found if one.failed or not failed]
-        if output is Output.JSON:
-            print_json(plain(found))
-        elif not found:
-            say(f"{subject(destination, None if whole else tenant or '')} has no such attempts")
-        else:
-            print_table(("time", *["tenant"] * whole, "status", "ms", "outcome", "message", "response"), [
-                (when(one.start_time), *[one.tenant or "''"] * whole, str(one.status or ""), f"{one.seconds * 1000:.0f}", _outcome(one),
-                 one.message_id, one.answer) for one in found])
+        rows = ((when(one.start_time), *[one.tenant or "''"] * whole, str(one.status or ""), f"{one.seconds * 1000:.0f}", _outcome(one),
+                 one.message_id, one.answer) for one in found)
+        print_list(found, output, ("time", *["tenant"] * whole, "status", "ms", "outcome", "message", "response"), rows,
+                   f"{subject(destination, None if whole else tenant or '')} has no such attempts")
         return 0
 
     run_admin(connection, show)
@@ -95,14 +90,10 @@ async def counts(
     """Shows hourly counts of each tenant's deliveries. They cover what was delivered, failed, dead-lettered or discarded in the last 40
     days."""
     found = [one async for one in admin.delivery_counts(destination, tenant, since=since, until=until, total=total)]
-    if output is Output.JSON:
-        print_json(plain(found))
-    elif not found:
-        say(f"{subject(destination, tenant)} has no counts in that time")
-    else:
-        print_table(("tenant", "from" if total else "hour", "delivered", "failed", "dead-lettered", "discarded"), [
-            (one.tenant or "''", when(one.start_time), *map(str, (one.delivered, one.failed, one.dead_lettered, one.discarded)))
-            for one in found])
+    rows = ((one.tenant or "''", when(one.start_time), *map(str, (one.delivered, one.failed, one.dead_lettered, one.discarded)))
+            for one in found)
+    print_list(found, output, ("tenant", "from" if total else "hour", "delivered", "failed", "dead-lettered", "discarded"), rows,
+               f"{subject(destination, tenant)} has no counts in that time")
 
 
 @command(app, examples=("spillway replay billing acme --id evt-17 --yes", "spillway replay billing acme --since 2h --until 30m --dry-run",

@@ -9,7 +9,7 @@ from spillway.cli.options.shared import HERE, Connection, DestinationName, Forma
 from spillway.cli.output.formatting import plural, preview, size, subject, told_failure, when
 from spillway.cli.output.json_values import plain, with_payload
 from spillway.cli.output.long_lists import listed
-from spillway.cli.output.printing import print_json, remark, say
+from spillway.cli.output.printing import print_json, print_list, remark, say
 from spillway.cli.output.tables import print_table
 
 if TYPE_CHECKING:
@@ -31,13 +31,10 @@ async def queues(
 
     Exit code 4 if some shards did not respond."""
     found, left_out = await listed(admin.list_queues(destination, tenant, longest_waiting_first=limit > 0), limit)
-    if output is Output.JSON:
-        print_json(plain(found))
-    elif not found:
-        say(f"no queue of {subject(destination, tenant)} has messages")
-    else:
-        print_table(("tenant", "key", "messages", "size", "waiting since"), [
-            (one.tenant or "''", one.key or "''", str(one.messages), size(one.message_bytes), when(one.enqueue_time)) for one in found])
+    rows = ((one.tenant or "''", one.key or "''", str(one.messages), size(one.message_bytes), when(one.enqueue_time))
+            for one in found)
+    print_list(found, output, ("tenant", "key", "messages", "size", "waiting since"), rows,
+               f"no queue of {subject(destination, tenant)} has messages")
     return left_out.told()
 
 

@@ -8,10 +8,8 @@ from spillway.cli.frame.running import run_admin, with_admin
 from spillway.cli.frame.selection import KeyOption, WholeDestination, WholeTenant, selected_key
 from spillway.cli.options.shared import HERE, Connection, DestinationName, Format, KeyName, Output, TenantName, command
 from spillway.cli.output.formatting import plural, subject, told_failure, when
-from spillway.cli.output.json_values import plain
 from spillway.cli.output.long_lists import listed
-from spillway.cli.output.printing import print_done, print_json, say
-from spillway.cli.output.tables import print_table
+from spillway.cli.output.printing import print_done, print_list
 
 if TYPE_CHECKING:
     from spillway.client import Admin
@@ -32,14 +30,10 @@ async def stuck(
 
     Exit code 4 if some shards did not respond."""
     found, left_out = await listed(admin.list_stuck_queues(destination, tenant), limit)
-    if output is Output.JSON:
-        print_json(plain(found))
-    elif not found:
-        say(f"no queue of {subject(destination, tenant)} is stuck")
-    else:
-        print_table(("tenant", "key", "messages", "failed", "since", "next attempt", "last failure"), [
-            (one.tenant or "''", one.key or "''", str(one.messages), plural(one.attempts, "time"), when(one.since_time),
-             "now" if one.leased else when(one.retry_time, "waits for a consumer"), told_failure(one.last_failure)) for one in found])
+    rows = ((one.tenant or "''", one.key or "''", str(one.messages), plural(one.attempts, "time"), when(one.since_time),
+             "now" if one.leased else when(one.retry_time, "waits for a consumer"), told_failure(one.last_failure)) for one in found)
+    print_list(found, output, ("tenant", "key", "messages", "failed", "since", "next attempt", "last failure"), rows,
+               f"no queue of {subject(destination, tenant)} is stuck")
     return left_out.told()
 
 

@@ -8,8 +8,7 @@ from spillway.cli.frame.running import confirmed, run_admin, with_admin
 from spillway.cli.options.shared import HERE, Connection, Format, Output, Yes, command, seconds
 from spillway.cli.output.formatting import when
 from spillway.cli.output.json_values import plain
-from spillway.cli.output.printing import print_done, print_json, remark, say
-from spillway.cli.output.tables import print_table
+from spillway.cli.output.printing import print_done, print_json, print_list, remark, say
 
 if TYPE_CHECKING:
     from spillway.client import Admin, Token
@@ -115,13 +114,8 @@ async def link(
 async def list_all(admin: Admin, output: Format = Output.TABLE) -> None:
     """Lists all tokens, without their secrets. Links are not listed."""
     found = [one async for one in admin.list_tokens()]
-    if output is Output.JSON:
-        print_json(plain(found))
-    elif not found:
-        say("there are no tokens")
-    else:
-        print_table(("id", "name", "created", "expires", "may"), [
-            (t.token_id, t.name, when(t.create_time), when(t.expire_time, "never"), _scopes(t)) for t in found])
+    rows = ((t.token_id, t.name, when(t.create_time), when(t.expire_time, "never"), _scopes(t)) for t in found)
+    print_list(found, output, ("id", "name", "created", "expires", "may"), rows, "there are no tokens")
 
 
 @command(app, "revoke", examples=("spillway token revoke 8f3b2c1d9a7e --yes",))

@@ -8,11 +8,11 @@ from __future__ import annotations
 import json
 import select
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from spillway.cli.options.shared import Output
-from spillway.cli.output.json_values import flat
+from spillway.cli.output.json_values import flat, plain
 from spillway.cli.output.tables import print_table
 from spillway.contract.text import printable
 
@@ -37,6 +37,16 @@ def print_one(value: dict[str, Any], output: Output, empty: bool = True) -> None
         print_json(value)
     else:
         print_table(("field", "value"), [(name, text) for name, text in flat(value).items() if text or empty])
+
+
+def print_list(found: Sequence[Any], output: Output, head: tuple[str, ...], rows: Iterable[tuple[str, ...]], none: str) -> None:
+    """Prints values of the client: as JSON, or their `rows` as a table, or the sentence `none` if there are none."""
+    if output is Output.JSON:
+        print_json(plain(found))
+    elif found:
+        print_table(head, list(rows))
+    else:
+        say(none)
 
 
 def print_done(sentence: str, output: Output, **fields: Any) -> None:
