@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from typing import Any, TypeVar
+from collections.abc import AsyncIterator, Callable, Sequence
+from typing import Any, TypeVar, cast
 
 import grpc
 from spillway.client.admin import before_0_4, chunked
@@ -115,7 +115,7 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         """Creates a destination. Returns it as stored, with the defaults filled in. Raises AlreadyExists; also if an earlier
         attempt of this call created it but the response was lost."""
         request = pb.CreateDestinationRequest(destination=destination_to_pb(destination))
-        response = await self._call(lambda stub, seconds: stub.CreateDestination(request, timeout=seconds), timeout)
+        response = await self._call(request, timeout)
         return destination_from_pb(response.destination, [*response.warnings, *ignored(request.destination, response.destination)])
 
     async def update_destination(self, destination: Destination | str, *, create: bool = False,
@@ -123,7 +123,7 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         """Replaces the policy and the HTTP target of a destination; a name alone sets the defaults. Creates the destination if there is
         none and `create` is set. Returns it as stored. Raises DestinationNotFound, and Conflict if its etag is set and outdated."""
         request = pb.UpdateDestinationRequest(destination=destination_to_pb(destination), allow_missing=create)
-        response = await self._call(lambda stub, seconds: stub.UpdateDestination(request, timeout=seconds), timeout)
+        response = await self._call(request, timeout)
         return destination_from_pb(response.destination, [*response.warnings, *ignored(request.destination, response.destination)])
 
     async def delete_destination(self, name: str, *, etag: str = "", timeout: float = TIMEOUT_SECONDS) -> None:
@@ -131,7 +131,7 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         and Conflict if `etag` is given and outdated. Raises DestinationNotFound; also if an earlier attempt of this call removed it but
         the response was lost."""
         request = pb.DeleteDestinationRequest(name=name, etag=etag)
-        await self._call(lambda stub, seconds: stub.DeleteDestination(request, timeout=seconds), timeout)
+        await self._call(request, timeout)
 
     async def get_destination(self, name: str, *, timeout: float = TIMEOUT_SECONDS) -> Destination:
         """Returns a destination. Raises DestinationNotFound."""
@@ -149,23 +149,23 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
 
     async def update(self, request: pb.UpdateDestinationsRequest, timeout: float) -> pb.UpdateDestinationsResponse:
         """Makes one call that changes up to a hundred destinations. For `chunked`."""
-        return await self._call(lambda stub, seconds: stub.UpdateDestinations(request, timeout=seconds), timeout)
+        return cast(pb.UpdateDestinationsResponse, await self._call(request, timeout))
 
     async def read(self, request: pb.GetDestinationRequest, timeout: float) -> pb.GetDestinationResponse:
         """Makes one call that reads up to a hundred destinations. For `chunked`."""
-        return await self._call(lambda stub, seconds: stub.GetDestination(request, timeout=seconds), timeout)
+        return cast(pb.GetDestinationResponse, await self._call(request, timeout))
 
     async def list_destinations(self, *, timeout: float = TIMEOUT_SECONDS) -> AsyncIterator[Destination]:
         """Yields all destinations by name, without their signing secrets, in pages of 100."""
         request = pb.ListDestinationsRequest(page_size=PAGE_SIZE)
-        async for page in self._pages(lambda stub: stub.ListDestinations, request, timeout):
+        async for page in self._pages(request, timeout):
             for one in page.destinations:
                 yield destination_from_pb(one)
 
     async def destination_stats(self, name: str, *, timeout: float = TIMEOUT_SECONDS) -> DestinationStats:
         """Returns the counts of a destination in all shards. Raises DestinationNotFound."""
         request = pb.GetDestinationStatsRequest(name=name)
-        response = await self._call(lambda stub, seconds: stub.GetDestinationStats(request, timeout=seconds), timeout)
+        response = await self._call(request, timeout)
         return stats_from_pb(response.stats, tuple(response.shards_missing))
 
     async def report_destinations(self, order: DestinationOrder = DestinationOrder.TROUBLE, limit: int = 20, pattern: str = "*", *,
@@ -175,7 +175,7 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         request = pb.ListDestinationStatsRequest(order=pb.DestinationOrder.ValueType(order.value), page_size=_least_one("limit", limit),
                                                  pattern=pattern)
         try:
-            response = await self._call(lambda stub, seconds: stub.ListDestinationStats(request, timeout=seconds), timeout)
+            response = await self._call(request, timeout)
         except InternalError as error:
             if not is_unknown_call(error):
                 raise
@@ -186,7 +186,7 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         """Yields the counts of all destinations whose names fit `pattern`, by name, in pages of 1000."""
         request = pb.ListDestinationStatsRequest(pattern=pattern, page_size=STATS_PAGE_SIZE)
         try:
-            async for page in self._pages(lambda stub: stub.ListDestinationStats, request, timeout):
+            async for page in self._pages(request, timeout):
                 for one in reports_from_pb(page).destinations:
                     yield one
         except InternalError as error:
@@ -198,7 +198,7 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
     async def top_tenants(self, destination: str, limit: int = 10, *, timeout: float = TIMEOUT_SECONDS) -> TopTenants:
         """Returns up to `limit` tenants (1 to 1000) with the most messages that wait or are leased. Raises DestinationNotFound."""
         request = pb.ListTopTenantsRequest(destination=destination, limit=_least_one("limit", limit))
-        response = await self._call(lambda stub, seconds: stub.ListTopTenants(request, timeout=seconds), timeout)
+        response = await self._call(request, timeout)
         return TopTenants(tuple(TenantStats(one.tenant, one.messages, one.message_bytes) for one in response.tenants),
                           tuple(response.shards_missing))
 
@@ -208,7 +208,7 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
                       timeout: float = TIMEOUT_SECONDS) -> Explanation:
         """Explains why a queue, a tenant or a destination is not moving, and when it will be empty. Raises DestinationNotFound."""
         request = pb.ExplainRequest(destination=destination, tenant=tenant, key=_key(tenant, key))
-        response = await self._call(lambda stub, seconds: stub.Explain(request, timeout=seconds), timeout)
+        response = await self._call(request, timeout)
         return explanation_from_pb(response)
 
     async def peek(self, destination: str, tenant: str, key: str, limit: int = 10, *,
@@ -216,7 +216,7 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         """Returns the first messages of a queue without leasing them: up to `limit` (1 to 100), and about 1 MiB. Raises
         DestinationNotFound."""
         request = pb.PeekMessagesRequest(destination=destination, tenant=tenant, key=key, limit=_least_one("limit", limit))
-        response = await self._call(lambda stub, seconds: stub.PeekMessages(request, timeout=seconds), timeout)
+        response = await self._call(request, timeout)
         return Peek(tuple(peeked_from_pb(one) for one in response.messages), response.count)
 
     async def find_message(self, destination: str, receipt: Receipt, tenant: str | None = None, key: str | None = None, *,
@@ -227,7 +227,7 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         request = pb.FindMessageRequest(destination=destination, tenant=tenant, key=_key(tenant, key), shard=count("shard", receipt.shard),
                                         sequence=count("sequence", receipt.sequence, 64), duplicate=receipt.duplicate)
         try:
-            response = await self._call(lambda stub, seconds: stub.FindMessage(request, timeout=seconds), timeout, FIND_ATTEMPT_SECONDS_MAX)
+            response = await self._call(request, timeout, FIND_ATTEMPT_SECONDS_MAX)
         except InternalError as error:
             if not is_unknown_call(error):
                 raise
@@ -241,8 +241,7 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         DestinationNotFound."""
         request = pb.PurgeMessagesRequest(destination=destination, tenant=tenant, key=_key(tenant, key),
                                           validate_only=dry_run)
-        response = await self._call(lambda stub, seconds: stub.PurgeMessages(request, timeout=seconds), timeout,
-                                    PURGE_ATTEMPT_SECONDS_MAX)
+        response = await self._call(request, timeout, PURGE_ATTEMPT_SECONDS_MAX)
         return Purged(response.messages, response.queues)
 
     # Queues
@@ -254,13 +253,12 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         request = pb.ListQueuesRequest(destination=destination, tenant=tenant, longest_waiting_first=longest_waiting_first,
                                        page_size=PAGE_SIZE if longest_waiting_first else STATS_PAGE_SIZE)
         attempt_seconds_max = timeout if longest_waiting_first else ATTEMPT_SECONDS_MAX  # another node would only begin the scan again
-        async for one in self._queues(lambda stub: stub.ListQueues, request, timeout, attempt_seconds_max):
+        async for one in self._queues(request, timeout, attempt_seconds_max):
             yield waiting_from_pb(one)
 
-    async def _queues(self, method: Callable[[Any], Any], request: Any, timeout: float,
-                      attempt_seconds_max: float = ATTEMPT_SECONDS_MAX) -> AsyncIterator[Any]:
+    async def _queues(self, request: Any, timeout: float, attempt_seconds_max: float = ATTEMPT_SECONDS_MAX) -> AsyncIterator[Any]:
         missing: set[int] = set()
-        async for page in self._pages(method, request, timeout, attempt_seconds_max):
+        async for page in self._pages(request, timeout, attempt_seconds_max):
             missing.update(page.shards_missing)
             for one in page.queues:
                 yield one
@@ -274,7 +272,7 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         """Yields the queues that are stuck because their first message fails, in pages of 100. Those that are stuck longest come first.
         Raises DestinationNotFound. If shards do not respond, raises Unavailable after the queues of the others."""
         request = pb.ListStuckQueuesRequest(destination=destination, tenant=tenant, page_size=PAGE_SIZE)
-        async for one in self._queues(lambda stub: stub.ListStuckQueues, request, timeout):
+        async for one in self._queues(request, timeout):
             yield stuck_from_pb(one)
 
     async def retry_stuck_queues(self, destination: str, tenant: str | None = None, key: str | None = None, *,
@@ -282,8 +280,7 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         """Tries again now what has failed: ends the backoff of stuck queues, and opens gates that failures have closed. What operators have
         paused or parked stays so. Raises DestinationNotFound."""
         request = pb.RetryStuckQueuesRequest(destination=destination, tenant=tenant, key=_key(tenant, key))
-        response = await self._call(lambda stub, seconds: stub.RetryStuckQueues(request, timeout=seconds), timeout,
-                                    PURGE_ATTEMPT_SECONDS_MAX)
+        response = await self._call(request, timeout, PURGE_ATTEMPT_SECONDS_MAX)
         return Retried(response.queues, response.gates)
 
     async def dead_letter_stuck_queues(self, destination: str, tenant: str | None = None, key: str | None = None, *,
@@ -298,8 +295,7 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
                                                   attempts_min=count("attempts", attempts), validate_only=dry_run)
         if stuck_seconds is not None:
             request.stuck_min.CopyFrom(duration("stuck_seconds", stuck_seconds))
-        response = await self._call(lambda stub, seconds: stub.DeadLetterStuckQueues(request, timeout=seconds), timeout,
-                                    PURGE_ATTEMPT_SECONDS_MAX)
+        response = await self._call(request, timeout, PURGE_ATTEMPT_SECONDS_MAX)
         return GivenUp(response.dead_letters, response.leased)
 
     # Dead letters
@@ -309,7 +305,7 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         """Yields the dead letters of a destination, or of one of its tenants, in pages of 100. Those of a shard come oldest first. Raises
         DestinationNotFound."""
         request = pb.ListDeadLettersRequest(destination=destination, tenant=tenant, page_size=PAGE_SIZE)
-        async for page in self._pages(lambda stub: stub.ListDeadLetters, request, timeout):
+        async for page in self._pages(request, timeout):
             for one in page.dead_letters:
                 yield dead_letter_from_pb(one)
 
@@ -318,8 +314,7 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         """Permanently deletes dead letters, or `only` the one with this shard and sequence. Returns their number; `dry_run` only counts
         them. If the response to an attempt is lost, what it removed is not counted. Raises DestinationNotFound."""
         request = pb.PurgeDeadLettersRequest(destination=destination, tenant=tenant, only=await self._single(only), validate_only=dry_run)
-        response = await self._call(lambda stub, seconds: stub.PurgeDeadLetters(request, timeout=seconds), timeout,
-                                    PURGE_ATTEMPT_SECONDS_MAX)
+        response = await self._call(request, timeout, PURGE_ATTEMPT_SECONDS_MAX)
         return int(response.dead_letters)
 
     async def _single(self, only: Receipt | None) -> pb.DeadLetterId | None:
@@ -398,31 +393,31 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         """Stops deliveries of a destination, or of one of its tenants, until `resume`. Present leases stay valid. `reason` is for people,
         and has up to 1024 bytes. Raises DestinationNotFound."""
         request = pb.PauseDeliveryRequest(destination=destination, tenant=tenant, reason=reason)
-        await self._call(lambda stub, seconds: stub.PauseDelivery(request, timeout=seconds), timeout)
+        await self._call(request, timeout)
 
     async def resume(self, destination: str, tenant: str | None = None, *, timeout: float = TIMEOUT_SECONDS) -> None:
         """Undoes `pause`. Succeeds if nothing was paused. Raises DestinationNotFound."""
         request = pb.ResumeDeliveryRequest(destination=destination, tenant=tenant)
-        await self._call(lambda stub, seconds: stub.ResumeDelivery(request, timeout=seconds), timeout)
+        await self._call(request, timeout)
 
     async def park(self, destination: str, tenant: str | None = None, *, seconds: float, reason: str = "",
                    timeout: float = TIMEOUT_SECONDS) -> None:
         """Works as `pause`, but only for `seconds`: 1 ms to 7 days. Raises DestinationNotFound."""
         request = pb.ParkDeliveryRequest(destination=destination, tenant=tenant, duration=duration("seconds", seconds),
                                          reason=reason)
-        await self._call(lambda stub, left: stub.ParkDelivery(request, timeout=left), timeout)
+        await self._call(request, timeout)
 
     async def unpark(self, destination: str, tenant: str | None = None, *, timeout: float = TIMEOUT_SECONDS) -> None:
         """Starts deliveries again that were parked, by an operator or by an outcome THROTTLED or DOWN. Succeeds if nothing was parked.
         Raises DestinationNotFound."""
         request = pb.UnparkDeliveryRequest(destination=destination, tenant=tenant)
-        await self._call(lambda stub, seconds: stub.UnparkDelivery(request, timeout=seconds), timeout)
+        await self._call(request, timeout)
 
     async def list_gates(self, destination: str, *, timeout: float = TIMEOUT_SECONDS) -> AsyncIterator[Gate]:
         """Yields what is paused or parked in a destination, in pages of 100: first the whole destination, then its tenants by name. Raises
         DestinationNotFound."""
         request = pb.ListGatesRequest(destination=destination, page_size=PAGE_SIZE)
-        async for page in self._pages(lambda stub: stub.ListGates, request, timeout):
+        async for page in self._pages(request, timeout):
             for one in page.gates:
                 yield gate_from_pb(one)
 
@@ -433,7 +428,7 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         Raises AlreadyExists; also if an earlier attempt of this call created it but the response was lost."""
         request = pb.CreateRouteRequest(route=route_to_pb(route))
         await self._check_subscriptions_known(route, timeout)
-        response = await self._call(lambda stub, seconds: stub.CreateRoute(request, timeout=seconds), timeout)
+        response = await self._call(request, timeout)
         return route_from_pb(response.route)
 
     async def update_route(self, route: Route, *, create: bool = False, timeout: float = TIMEOUT_SECONDS) -> Route:
@@ -441,7 +436,7 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         Conflict if its etag is set and outdated, and InvalidArgument as `create_route` does."""
         request = pb.UpdateRouteRequest(route=route_to_pb(route), allow_missing=create)
         await self._check_subscriptions_known(route, timeout)
-        response = await self._call_of_route(lambda stub, seconds: stub.UpdateRoute(request, timeout=seconds), timeout)
+        response = await self._call_of_route(request, timeout)
         return route_from_pb(response.route)
 
     async def validate(self, destinations: Sequence[Destination] = (), routes: Sequence[Route] = (), *,
@@ -453,8 +448,7 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         if max(len(destinations), len(routes)) > DEFINITIONS_PER_REQUEST_MAX or request.ByteSize() > FRAME_BYTES_MAX:
             return None
         try:
-            response = await self._call(lambda stub, seconds: stub.ValidateDefinitions(request, timeout=seconds), timeout,
-                                        FIND_ATTEMPT_SECONDS_MAX)
+            response = await self._call(request, timeout, FIND_ATTEMPT_SECONDS_MAX)
         except InternalError as error:
             if not is_unknown_call(error):
                 raise
@@ -464,12 +458,12 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
     async def get_route(self, source: str, *, timeout: float = TIMEOUT_SECONDS) -> Route:
         """Returns a route. Raises RouteNotFound."""
         request = pb.GetRouteRequest(source=source)
-        response = await self._call_of_route(lambda stub, seconds: stub.GetRoute(request, timeout=seconds), timeout)
+        response = await self._call_of_route(request, timeout)
         return route_from_pb(response.route)
 
     async def list_routes(self, *, timeout: float = TIMEOUT_SECONDS) -> AsyncIterator[Route]:
         """Yields all routes by their source, in pages of 100."""
-        async for page in self._pages(lambda stub: stub.ListRoutes, pb.ListRoutesRequest(page_size=PAGE_SIZE), timeout):
+        async for page in self._pages(pb.ListRoutesRequest(page_size=PAGE_SIZE), timeout):
             for one in page.routes:
                 yield route_from_pb(one)
 
@@ -477,14 +471,14 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         """Removes a route. Messages that it has accepted are still copied. Raises Conflict if `etag` is given and outdated. Raises
         RouteNotFound; also if an earlier attempt of this call removed it but the response was lost."""
         request = pb.DeleteRouteRequest(source=source, etag=etag)
-        await self._call_of_route(lambda stub, seconds: stub.DeleteRoute(request, timeout=seconds), timeout)
+        await self._call_of_route(request, timeout)
 
     async def colocate_route(self, source: str, destinations: Sequence[str] = (), *, undo: bool = False, dry_run: bool = False,
                              timeout: float = TIMEOUT_SECONDS) -> list[Colocation]:
         """Moves the queues of a route's destinations, or of some, to the shards of its messages; with `undo`, back. Returns where they lie
         then: tenants with messages or dead letters stay until the next call. Raises RouteNotFound."""
         request = pb.ColocateRouteRequest(source=source, destinations=destinations, undo=undo, validate_only=dry_run)
-        response = await self._call_of_route(lambda stub, seconds: stub.ColocateRoute(request, timeout=seconds), timeout)
+        response = await self._call_of_route(request, timeout)
         return [Colocation(one.destination, one.source, one.tenants_left) for one in response.colocations]
 
     # Tokens
@@ -502,13 +496,13 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
                                        bytes_in_flight_max=count("bytes_in_flight_max", bytes_in_flight_max, 64))
         request = token_pb2.CreateTokenRequest(name=name, scopes=map(scope_to_pb, scopes), limits=limits,
                                                ttl=None if ttl is None else duration("ttl", ttl))
-        response = await self._call(lambda stub, seconds: stub.CreateToken(request, timeout=seconds), timeout)
+        response = await self._call(request, timeout)
         return token_from_pb(response.token), response.secret
 
     async def list_tokens(self, *, timeout: float = TIMEOUT_SECONDS) -> AsyncIterator[Token]:
         """Yields all tokens by id, in pages of 100."""
         request = token_pb2.ListTokensRequest(page_size=PAGE_SIZE)
-        async for page in self._pages(lambda stub: stub.ListTokens, request, timeout):
+        async for page in self._pages(request, timeout):
             for one in page.tokens:
                 yield token_from_pb(one)
 
@@ -516,7 +510,7 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         """Permanently revokes a token, and ends the streams that were opened with it. Raises NotFound."""
         request = token_pb2.RevokeTokenRequest(token_id=token_id)
         try:
-            await self._call(lambda stub, seconds: stub.RevokeToken(request, timeout=seconds), timeout)
+            await self._call(request, timeout)
         except NotFound as error:
             raise NotFound(str(error)) from None  # it is no destination that is missing
 
@@ -533,9 +527,9 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         if verdicts and isinstance(verdicts[0], SpillwayError):
             raise verdicts[0]
 
-    async def _call_of_route(self, call: Callable[[Any, float], Awaitable[T]], timeout: float) -> T:
+    async def _call_of_route(self, request: Any, timeout: float) -> Any:
         try:
-            return await self._call(call, timeout)
+            return await self._call(request, timeout)
         except DestinationNotFound as error:
             raise RouteNotFound(str(error)) from None
 

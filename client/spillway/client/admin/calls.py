@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Container
+from functools import partial
 from typing import Any, TypeVar
 
 import grpc
+from google.protobuf.message import Message
 from spillway.client.admin.convert import python_field
 from spillway.client.errors import InvalidArgument, SpillwayError, Unavailable, from_rpc_error
 from spillway.client.net.connection import Channels
@@ -33,8 +35,13 @@ class Calls:
         self._make_stub = stub
         self._stubs: dict[str, tuple[Any, Any]] = {}  # by address: the channel and its stub, kept because it is slow to make
 
-    async def _call(self, call: Callable[[Any, float], Awaitable[T]], timeout: float,
-                    attempt_seconds_max: float = ATTEMPT_SECONDS_MAX) -> T:
+    async def _call(self, request: Message, timeout: float, attempt_seconds_max: float = ATTEMPT_SECONDS_MAX) -> Any:
+        """Returns the response of the method that a request is named after, such as Explain for an ExplainRequest."""
+        method = request.DESCRIPTOR.name.removesuffix("Request")
+        return await self._at_any_node(lambda stub, seconds: getattr(stub, method)(request, timeout=seconds), timeout, attempt_seconds_max)
+
+    async def _at_any_node(self, call: Callable[[Any, float], Awaitable[T]], timeout: float,
+                           attempt_seconds_max: float = ATTEMPT_SECONDS_MAX) -> T:
         """Makes a call, and tries the next node as long as nodes are UNAVAILABLE. That includes nodes that do not know the call, as
         may be while a cluster is upgraded."""
         loop = asyncio.get_running_loop()
@@ -53,13 +60,10 @@ class Calls:
                 await asyncio.sleep(min(backoff.next(), max(deadline - loop.time(), 0)))
         raise last
 
-    async def _pages(self, method: Callable[[Any], Any], request: Any, timeout: float,
-                     attempt_seconds_max: float = ATTEMPT_SECONDS_MAX) -> AsyncIterator[Any]:
+    async def _pages(self, request: Any, timeout: float, attempt_seconds_max: float = ATTEMPT_SECONDS_MAX) -> AsyncIterator[Any]:
         """Yields the pages of a list, each with a `timeout` of its own. A caller who asks for the second page probably wants the rest, too.
         So from then on, the next page is fetched while the caller works on the present one."""
-        def fetch() -> Awaitable[Any]:
-            return self._call(lambda stub, seconds: method(stub)(request, timeout=seconds), timeout, attempt_seconds_max)
-
+        fetch = partial(self._call, request, timeout, attempt_seconds_max)
         page = await fetch()
         yield page
         ahead: asyncio.Future[Any] | None = None

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from spillway.client.admin.backup import BackupWriter, ChunkReader
 from spillway.client.admin.calls import TIMEOUT_SECONDS, Calls
@@ -18,7 +18,6 @@ from spillway.system.backup import Manifest
 from spillway.v1 import cluster_service_pb2 as pb
 from spillway.v1 import cluster_service_pb2_grpc as rpc
 
-T = TypeVar("T")
 BACKUP_ATTEMPTS = 8  # for each group, with pauses that grow: long enough for an election, or a node that starts again
 LAG_IN_STEP = 1000  # entries; not 0, because nodes answer at different moments and a busy shard writes hundreds a second
 _STATES = {int(state) for state in NodeState}
@@ -33,26 +32,26 @@ class Cluster(Calls):
 
     async def status(self, *, timeout: float = TIMEOUT_SECONDS) -> ClusterStatus:
         """Returns the nodes, the groups, what moves, what is wrong, and what to do about it. Nodes have two seconds to respond."""
-        response = await self._call(lambda stub, seconds: stub.GetClusterStatus(pb.GetClusterStatusRequest(), timeout=seconds), timeout)
+        response = await self._call(pb.GetClusterStatusRequest(), timeout)
         return status_from_pb(response)
 
     async def feature_level(self, *, timeout: float = TIMEOUT_SECONDS) -> int:
         """Returns the cluster's feature level, as one node knows it. Unlike `status`, it does not wait for other nodes."""
-        response = await self._call(lambda stub, seconds: stub.GetNodeStatus(pb.GetNodeStatusRequest(), timeout=seconds), timeout)
+        response = await self._call(pb.GetNodeStatusRequest(), timeout)
         return int(response.feature_level) or 1
 
     async def drain(self, node_id: str, *, timeout: float = TIMEOUT_SECONDS) -> None:
         """Moves every replica and leadership of a node to others. Returns when that is decided; `status` shows when it is done.
         Raises NodeNotFound, and InvalidArgument if too few nodes are left."""
-        await self._of_node(lambda stub, seconds: stub.DrainNode(pb.DrainNodeRequest(node_id=node_id), timeout=seconds), timeout)
+        await self._of_node(pb.DrainNodeRequest(node_id=node_id), timeout)
 
     async def undrain(self, node_id: str, *, timeout: float = TIMEOUT_SECONDS) -> None:
         """Undoes `drain`. Raises NodeNotFound, and InvalidArgument if the node is being removed."""
-        await self._of_node(lambda stub, seconds: stub.UndrainNode(pb.UndrainNodeRequest(node_id=node_id), timeout=seconds), timeout)
+        await self._of_node(pb.UndrainNodeRequest(node_id=node_id), timeout)
 
     async def remove(self, node_id: str, *, timeout: float = TIMEOUT_SECONDS) -> None:
         """Drains a node as `drain` does, then removes it from the cluster. Works for a dead node, too. Cannot be undone."""
-        await self._of_node(lambda stub, seconds: stub.RemoveNode(pb.RemoveNodeRequest(node_id=node_id), timeout=seconds), timeout)
+        await self._of_node(pb.RemoveNodeRequest(node_id=node_id), timeout)
 
     async def back_up(self, directory: str | Path, *, on_progress: Callable[[BackupProgress], None] = lambda progress: None) -> Manifest:
         """Writes a backup into a new or empty directory while the cluster keeps serving. It has everything that was acknowledged before
@@ -81,9 +80,9 @@ class Cluster(Calls):
                 return
         raise last
 
-    async def _of_node(self, call: Callable[[Any, float], Awaitable[T]], timeout: float) -> T:
+    async def _of_node(self, request: Any, timeout: float) -> None:
         try:
-            return await self._call(call, timeout)
+            await self._call(request, timeout)
         except DestinationNotFound as error:
             raise NodeNotFound(str(error)) from None
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable
-from typing import Any
 
 from spillway.client.admin.calls import ATTEMPT_SECONDS_MAX, Calls
 from spillway.client.admin.convert import moment
@@ -51,7 +50,7 @@ class ErasureCalls(Calls):
             raise wrong_type("cursor", cursor, "a str")
         request = pb.ListErasuresRequest(cursor=cursor.encode(errors="replace").decode())
         try:
-            page = await self._call(lambda stub, seconds: stub.ListErasures(request, timeout=seconds), timeout)
+            page = await self._call(request, timeout)
         except InternalError as error:
             if is_unknown_call(error):
                 return ErasurePage([], cursor, False)
@@ -91,14 +90,11 @@ class ErasureCalls(Calls):
     async def _for_all(self, method: str, tenant: str, keys: list[str] | None, timeout: float,
                        attempt_seconds_max: float = ATTEMPT_SECONDS_MAX, **fields: bool) -> list[Erasure]:
         """Makes as many calls as the keys need."""
-        async def one(some: list[str]) -> Any:
-            request = getattr(pb, f"{method}Request")(tenant=tenant, keys=some, whole_tenant=keys is None, **fields)
-            return await self._call(lambda stub, seconds: getattr(stub, method)(request, timeout=seconds), timeout, attempt_seconds_max)
-
         if not isinstance(tenant, str):
             raise wrong_type("tenant", tenant, "a str")
         calls = [[]] if keys is None else [keys[i:i + ERASURES_PER_REQUEST_MAX] for i in range(0, len(keys), ERASURES_PER_REQUEST_MAX)]
-        return [_erasure(tenant, told) for some in calls for told in (await one(some)).erasures]
+        requests = (getattr(pb, f"{method}Request")(tenant=tenant, keys=some, whole_tenant=keys is None, **fields) for some in calls)
+        return [_erasure(tenant, told) for one in requests for told in (await self._call(one, timeout, attempt_seconds_max)).erasures]
 
 
 def _listed(keys: str | Iterable[str]) -> list[str]:

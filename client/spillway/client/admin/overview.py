@@ -20,7 +20,7 @@ class OverviewCalls(Calls):
     async def describe_tenant(self, tenant: str, destinations: Iterable[str] = (), *, timeout: float = TIMEOUT_SECONDS) -> TenantOverview:
         """Returns how a tenant and its further endpoints stand in all destinations that know them, or in up to 100 named ones."""
         request = pb.DescribeTenantRequest(tenant=tenant, destinations=texts("destinations", destinations))
-        response = await self._call(lambda stub, seconds: stub.DescribeTenant(request, timeout=seconds), timeout)
+        response = await self._call(request, timeout)
         return TenantOverview(tuple(map(_standing, response.destinations)), tuple(response.similar), tuple(response.shards_missing),
                               response.truncated)
 
@@ -32,7 +32,7 @@ class OverviewCalls(Calls):
         if not 1 <= newest <= NEWEST_MAX:
             raise InvalidArgument("newest", f"is {newest}; it must be 1 to {NEWEST_MAX}")
         request = pb.SummarizeDeadLettersRequest(destination=destination, tenant=tenant, reason=reason, page_size=newest, thorough=thorough)
-        response = await self._call(lambda stub, seconds: stub.SummarizeDeadLetters(request, timeout=seconds), timeout, timeout)
+        response = await self._call(request, timeout, timeout)
         groups = tuple(DeadLetterGroup(one.reason, one.dead_letters, moment(one.first_time), moment(one.last_time), one.rest)
                        for one in response.groups)
         return DeadLetterSummary(response.dead_letters, response.dead_letters_incomplete, response.examined, groups,

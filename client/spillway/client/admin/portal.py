@@ -21,7 +21,7 @@ class PortalCalls(Calls):
         and targets by subscription. `base_url` is where customers reach `spillway web`; without it the link is only a path."""
         request = pb.CreatePortalLinkRequest(tenant=tenant, destinations=texts("destinations", destinations), read_only=read_only,
                                              base_url=base_url, ttl=None if ttl is None else duration("ttl", ttl))
-        made = await self._call(lambda stub, seconds: stub.CreatePortalLink(request, timeout=seconds), timeout)
+        made = await self._call(request, timeout)
         return PortalLink(made.url, moment(made.expire_time) if made.HasField("expire_time") else None, made.token_id, tuple(made.warnings))
 
     async def send_test_event(self, destination: str, tenant: str = "", *, text: str = "",
@@ -29,5 +29,5 @@ class PortalCalls(Calls):
         """Stores one message in a destination, past all routes: `text`, or else a sample. It expires after a minute. `attempts` shows
         what the receiver answers. Raises DestinationNotFound, and PermissionDenied for a `text` unless the token may produce it."""
         request = pb.SendTestEventRequest(destination=destination, tenant=tenant, text=text)
-        response = await self._call(lambda stub, seconds: stub.SendTestEvent(request, timeout=seconds), timeout)
+        response = await self._call(request, timeout)
         return SentTestEvent(response.message_id, response.key)

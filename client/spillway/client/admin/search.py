@@ -26,7 +26,7 @@ class SearchCalls(Calls):
         missing: set[int] = set()
         searched = 0
         while True:
-            page = await self._call(lambda stub, seconds: stub.SearchMessages(request, timeout=seconds), timeout)
+            page = await self._call(request, timeout)
             copies.update(((one.destination, one.tenant, one.shard, one.sequence), copy_from_pb(one)) for one in page.messages)
             missing.update(page.shards_missing)
             searched += page.searched

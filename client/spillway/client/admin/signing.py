@@ -21,5 +21,5 @@ class SigningCalls(Calls):
         # Made here, so that an attempt after a lost response brings the same secret, and changes nothing more.
         request = RotateSigningSecretRequest(destination=destination, tenant=tenant, signing_secret=signing_secret or new_signing_secret(),
                                              overlap=None if overlap is None else duration("overlap", overlap))
-        response = await self._call(lambda stub, seconds: stub.RotateSigningSecret(request, timeout=seconds), timeout)
+        response = await self._call(request, timeout)
         return Rotation(response.signing_secret, moment(response.overlap_end_time) if response.HasField("overlap_end_time") else None)

@@ -43,11 +43,8 @@ class TenantCalls(Calls):
         """Creates or replaces the settings of tenants, and returns what changed for each. `dry_run` only checks and compares.
 
         Sends up to a thousand in each call; `timeout` is for one call. After an error, those of earlier calls are stored."""
-        return await _change(tenants, lambda some: self._update(
-            pb.UpdateTenantsRequest(destination=destination, tenants=some, validate_only=dry_run), timeout))
-
-    async def _update(self, request: pb.UpdateTenantsRequest, timeout: float) -> pb.UpdateTenantsResponse:
-        return await self._call(lambda stub, seconds: stub.UpdateTenants(request, timeout=seconds), timeout, _attempt_seconds(timeout))
+        return await _change(tenants, lambda some: self._call(
+            pb.UpdateTenantsRequest(destination=destination, tenants=some, validate_only=dry_run), timeout, _attempt_seconds(timeout)))
 
     async def patch_tenants(self, destination: str, tenants: Iterable[Tenant], update_mask: Iterable[str] = (), *, dry_run: bool = False,
                             as_customer: bool = False, timeout: float = TIMEOUT_SECONDS) -> list[TenantChange]:
@@ -73,7 +70,7 @@ class TenantCalls(Calls):
             return call
 
         try:
-            return await self._call(attempt, timeout, _attempt_seconds(timeout))
+            return await self._at_any_node(attempt, timeout, _attempt_seconds(timeout))
         except Conflict:
             if attempts == 1 or request.validate_only:
                 raise
@@ -118,29 +115,26 @@ class TenantCalls(Calls):
         """Removes the settings of tenants, and returns how many had some. Their messages stay, and follow the destination's settings."""
         left, count = iter(dict.fromkeys([names] if isinstance(names, str) else names)), 0
         while some := list(islice(left, TENANTS_PER_REQUEST_MAX)):
-            count += (await self._delete(pb.DeleteTenantsRequest(destination=destination, tenants=some), timeout)).tenants
+            count += (await self._call(pb.DeleteTenantsRequest(destination=destination, tenants=some), timeout)).tenants
         return count
-
-    async def _delete(self, request: pb.DeleteTenantsRequest, timeout: float) -> pb.DeleteTenantsResponse:
-        return await self._call(lambda stub, seconds: stub.DeleteTenants(request, timeout=seconds), timeout)
 
     async def get_tenant(self, destination: str, name: str, *, timeout: float = TIMEOUT_SECONDS) -> Tenant | None:
         """Returns the settings of a tenant with its secrets, or None if it has no settings."""
         request = pb.GetTenantRequest(destination=destination, tenant=name)
-        response = await self._call(lambda stub, seconds: stub.GetTenant(request, timeout=seconds), timeout)
+        response = await self._call(request, timeout)
         return tenant_from_pb(response.tenant) if response.HasField("tenant") else None
 
     async def list_tenants(self, destination: str, *, secrets: bool = False, timeout: float = TIMEOUT_SECONDS) -> AsyncIterator[Tenant]:
         """Yields the tenants that have settings, unsorted. Signing secrets, client secrets and private keys come only with `secrets`."""
         request = pb.ListTenantsRequest(destination=destination, page_size=TENANTS_PER_REQUEST_MAX, secrets=secrets)
-        async for page in self._pages(lambda stub: stub.ListTenants, request, timeout):
+        async for page in self._pages(request, timeout):
             for one in page.tenants:
                 yield tenant_from_pb(one)
 
     async def attempts(self, destination: str, tenant: str, *, timeout: float = TIMEOUT_SECONDS) -> list[Attempt]:
         """Returns a tenant's last 20 HTTP requests that succeeded and the last 20 that failed, the newest first."""
         request = history_pb2.ListAttemptsRequest(destination=destination, tenant=tenant)
-        response = await self._call(lambda stub, seconds: stub.ListAttempts(request, timeout=seconds), timeout)
+        response = await self._call(request, timeout)
         for one in response.attempts:  # nodes before 0.5.0 leave it out
             one.tenant = tenant
         return [attempt_from_pb(one) for one in response.attempts]
@@ -149,7 +143,7 @@ class TenantCalls(Calls):
         """Works as `attempts`, for all tenants of a destination together. Raises Unavailable until all nodes run 0.5.0, and while a shard
         has no leader."""
         request = history_pb2.ListAttemptsRequest(destination=destination, all_tenants=True)
-        response = await self._call(lambda stub, seconds: stub.ListAttempts(request, timeout=seconds), timeout)
+        response = await self._call(request, timeout)
         if not response.all_tenants:
             raise Unavailable("the node is older than 0.5.0, and lists attempts only for one tenant; name one, or upgrade all nodes")
         if response.shards_missing:
@@ -165,7 +159,7 @@ class TenantCalls(Calls):
         request = counts_pb2.ListDeliveryCountsRequest(destination=destination, tenant=tenant, total=total,
                                                        page_size=TENANTS_PER_REQUEST_MAX)
         _set_times(request, since, until)
-        async for page in self._pages(lambda stub: stub.ListDeliveryCounts, request, timeout, timeout):
+        async for page in self._pages(request, timeout, timeout):
             for one in page.counts:
                 yield count_from_pb(one)
 
@@ -174,11 +168,11 @@ class TenantCalls(Calls):
         """Returns the rates, failures and latencies of the last hour or `day`, added up over at most 100 destinations, or over one tenant
         of them. Without destinations, it takes all that the token covers."""
         request = counts_pb2.GetHistoryRequest(destinations=texts("destinations", destinations), tenant=tenant, day=day)
-        return history_from_pb(await self._call(lambda stub, seconds: stub.GetHistory(request, timeout=seconds), timeout))
+        return history_from_pb(await self._call(request, timeout))
 
     async def record(self, request: history_pb2.RecordAttemptsRequest, timeout: float) -> None:
         """Reports attempts. For the dispatcher."""
-        await self._call(lambda stub, seconds: stub.RecordAttempts(request, timeout=seconds), timeout)
+        await self._call(request, timeout)
 
     async def swap_login_state(self, request: logins_pb2.SwapLoginStateRequest, timeout: float) -> logins_pb2.SwapLoginStateResponse:
         """Reads the state of a login, and may replace it. For the dispatcher."""
@@ -191,7 +185,7 @@ class TenantCalls(Calls):
                 return logins_pb2.SwapLoginStateResponse(unsupported=True)  # one older node holds the cluster's feature level down
             return response
 
-        return await self._call(at_node, timeout)
+        return await self._at_any_node(at_node, timeout)
 
     async def replay(self, destination: str, tenant: str | None = None, key: str | None = None, *, since: datetime | None = None,
                      until: datetime | None = None, message_id: str = "", dry_run: bool = False,
@@ -208,16 +202,12 @@ class TenantCalls(Calls):
                                                     to_endpoint=count("to_endpoint", to_endpoint), ignore_filter=ignore_filter)
         _set_times(request, since, until)
         await self.attempts(destination, tenant or "", timeout=min(timeout, TIMEOUT_SECONDS))  # fails soon if no node can serve it
-
-        async def call() -> history_pb2.ReplayMessagesResponse:
-            return await self._call(lambda stub, seconds: stub.ReplayMessages(request, timeout=seconds), timeout, timeout)
-
-        response = await call()
+        response = await self._call(request, timeout, timeout)
         if response.to_endpoint != to_endpoint:
             raise Unavailable("to_endpoint: the nodes are older than 0.6.0, and would send the copies to the first endpoint; upgrade them")
         if to_endpoint and not dry_run:
             request.validate_only = False
-            response = await call()
+            response = await self._call(request, timeout, timeout)
         return replayed_from_pb(response)
 
 
