@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -21,6 +22,7 @@ from spillway.cli.commands import messages
 from spillway.cli.input import files, records
 from spillway.cli.options import shared as options
 from spillway.cli.output import json_values
+from spillway.client import model
 from spillway.client.admin import convert
 from spillway.client.admin.cluster import status_from_pb
 from spillway.client.consumer import settlements
@@ -258,16 +260,17 @@ def _destination_again(found: pb.Destination) -> object:
 
 
 def _stats(found: pb.GetDestinationStatsResponse) -> object:
-    return convert.stats_from_pb(found.stats, tuple(found.shards_missing))
+    return convert.from_pb(model.DestinationStats, found.stats, shards_missing=tuple(found.shards_missing))
 
 
 _ADMIN: list[tuple[Any, Callable[[Any], object]]] = [
     (pb.Destination, _destination_again), (pb.Route, convert.route_from_pb), (pb.GetDestinationStatsResponse, _stats),
-    (pb.DeadLetter, convert.dead_letter_from_pb), (pb.Gate, convert.gate_from_pb),
-    (pb.ExplainResponse, convert.explanation_from_pb), (pb.PeekedMessage, convert.peeked_from_pb),
-    (pb.ListDestinationStatsResponse, convert.reports_from_pb), (pb.StuckQueue, convert.stuck_from_pb),
+    (pb.DeadLetter, convert.dead_letter_from_pb), (pb.Gate, partial(convert.from_pb, model.Gate)),
+    (pb.ExplainResponse, partial(convert.from_pb, model.Explanation)), (pb.PeekedMessage, convert.peeked_from_pb),
+    (pb.ListDestinationStatsResponse, convert.reports_from_pb), (pb.StuckQueue, partial(convert.from_pb, model.StuckQueue)),
     (pb.FoundMessage, convert.copy_from_pb),
-    (pb.FindMessageResponse, convert.found_from_pb), (pb.WaitingQueue, convert.waiting_from_pb),
+    (pb.FindMessageResponse, partial(convert.from_pb, model.FoundMessage, id="")),
+    (pb.WaitingQueue, partial(convert.from_pb, model.WaitingQueue)),
     (Token, convert.token_from_pb), (GetClusterStatusResponse, status_from_pb)]
 
 

@@ -16,20 +16,15 @@ from spillway.client.admin.convert import (
     destination_from_pb,
     destination_to_pb,
     duration,
-    explanation_from_pb,
-    found_from_pb,
-    gate_from_pb,
+    from_pb,
     ignored,
     peeked_from_pb,
     reports_from_pb,
     route_from_pb,
     route_to_pb,
     scope_to_pb,
-    stats_from_pb,
-    stuck_from_pb,
     token_from_pb,
     verdict_from_pb,
-    waiting_from_pb,
 )
 from spillway.client.admin.erasure import ErasureCalls
 from spillway.client.admin.overview import OverviewCalls
@@ -67,7 +62,6 @@ from spillway.client.model import (
     Retried,
     Route,
     StuckQueue,
-    TenantStats,
     Token,
     TokenScope,
     TopTenants,
@@ -166,7 +160,7 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         """Returns the counts of a destination in all shards. Raises DestinationNotFound."""
         request = pb.GetDestinationStatsRequest(name=name)
         response = await self._call(request, timeout)
-        return stats_from_pb(response.stats, tuple(response.shards_missing))
+        return from_pb(DestinationStats, response.stats, shards_missing=tuple(response.shards_missing))
 
     async def report_destinations(self, order: DestinationOrder = DestinationOrder.TROUBLE, limit: int = 20, pattern: str = "*", *,
                                   timeout: float = TIMEOUT_SECONDS) -> DestinationsReport:
@@ -199,8 +193,7 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         """Returns up to `limit` tenants (1 to 1000) with the most messages that wait or are leased. Raises DestinationNotFound."""
         request = pb.ListTopTenantsRequest(destination=destination, limit=_least_one("limit", limit))
         response = await self._call(request, timeout)
-        return TopTenants(tuple(TenantStats(one.tenant, one.messages, one.message_bytes) for one in response.tenants),
-                          tuple(response.shards_missing))
+        return from_pb(TopTenants, response)
 
     # Messages
 
@@ -209,7 +202,7 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         """Explains why a queue, a tenant or a destination is not moving, and when it will be empty. Raises DestinationNotFound."""
         request = pb.ExplainRequest(destination=destination, tenant=tenant, key=_key(tenant, key))
         response = await self._call(request, timeout)
-        return explanation_from_pb(response)
+        return from_pb(Explanation, response)
 
     async def peek(self, destination: str, tenant: str, key: str, limit: int = 10, *,
                    timeout: float = TIMEOUT_SECONDS) -> Peek:
@@ -232,7 +225,7 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
             if not is_unknown_call(error):
                 raise
             raise Unavailable(before_0_4.TOO_OLD) from None
-        return found_from_pb(response)
+        return from_pb(FoundMessage, response, id=response.message_id)
 
     async def purge(self, destination: str, tenant: str | None = None, key: str | None = None, *, dry_run: bool = False,
                     timeout: float = PURGE_TIMEOUT_SECONDS) -> Purged:
@@ -254,7 +247,7 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
                                        page_size=PAGE_SIZE if longest_waiting_first else STATS_PAGE_SIZE)
         attempt_seconds_max = timeout if longest_waiting_first else ATTEMPT_SECONDS_MAX  # another node would only begin the scan again
         async for one in self._queues(request, timeout, attempt_seconds_max):
-            yield waiting_from_pb(one)
+            yield from_pb(WaitingQueue, one)
 
     async def _queues(self, request: Any, timeout: float, attempt_seconds_max: float = ATTEMPT_SECONDS_MAX) -> AsyncIterator[Any]:
         missing: set[int] = set()
@@ -273,7 +266,7 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         Raises DestinationNotFound. If shards do not respond, raises Unavailable after the queues of the others."""
         request = pb.ListStuckQueuesRequest(destination=destination, tenant=tenant, page_size=PAGE_SIZE)
         async for one in self._queues(request, timeout):
-            yield stuck_from_pb(one)
+            yield from_pb(StuckQueue, one)
 
     async def retry_stuck_queues(self, destination: str, tenant: str | None = None, key: str | None = None, *,
                                  timeout: float = PURGE_TIMEOUT_SECONDS) -> Retried:
@@ -419,7 +412,7 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         request = pb.ListGatesRequest(destination=destination, page_size=PAGE_SIZE)
         async for page in self._pages(request, timeout):
             for one in page.gates:
-                yield gate_from_pb(one)
+                yield from_pb(Gate, one)
 
     # Routes
 

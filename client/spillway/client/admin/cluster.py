@@ -9,8 +9,9 @@ from typing import Any
 
 from spillway.client.admin.backup import BackupWriter, ChunkReader
 from spillway.client.admin.calls import TIMEOUT_SECONDS, Calls
+from spillway.client.admin.convert import from_pb, member
 from spillway.client.errors import DestinationNotFound, NodeNotFound, Unavailable
-from spillway.client.model import BackupProgress, ClusterStatus, GroupReport, NodeReport, NodeState, Problem, ProcessReport, ReplicaReport
+from spillway.client.model import BackupProgress, ClusterStatus, NodeReport, NodeState
 from spillway.client.net.connection import Channels
 from spillway.client.net.retry import Backoff
 from spillway.client.net.topology import Router
@@ -20,7 +21,6 @@ from spillway.v1 import cluster_service_pb2_grpc as rpc
 
 BACKUP_ATTEMPTS = 8  # for each group, with pauses that grow: long enough for an election, or a node that starts again
 LAG_IN_STEP = 1000  # entries; not 0, because nodes answer at different moments and a busy shard writes hundreds a second
-_STATES = {int(state) for state in NodeState}
 
 
 class Cluster(Calls):
@@ -98,14 +98,6 @@ def thin_without(found: ClusterStatus, node_id: str) -> tuple[int, ...]:
 
 def status_from_pb(response: pb.GetClusterStatusResponse) -> ClusterStatus:
     """Returns the status as the client's own values."""
-    return ClusterStatus(
-        response.cluster,
-        tuple(NodeReport(n.node.id, n.node.address, n.node.zone, n.node.host,
-                         NodeState(n.node.state) if n.node.state in _STATES else NodeState.UNSPECIFIED,
-                         n.reachable, n.version, n.replicas, n.leads, n.feature_max, n.disk_free_bytes, n.streams,
-                         n.streams_max, tuple(ProcessReport(p.id, p.address, p.reachable, p.pid, p.replicas, p.leads, p.streams)
-                                              for p in n.processes), n.seal_key_id) for n in response.nodes),
-        tuple(GroupReport(g.group, g.leader, g.term, tuple(g.wanted), tuple(g.voters), tuple(g.learners),
-                          tuple(ReplicaReport(r.node, r.applied_index, r.lag, r.role) for r in g.replicas), g.moving)
-              for g in response.groups),
-        tuple(Problem(p.what, p.remedy, p.urgent) for p in response.problems), response.feature_level or 1)
+    nodes = tuple(from_pb(NodeReport, one, id=one.node.id, address=one.node.address, zone=one.node.zone, host=one.node.host,
+                          state=member(NodeState, one.node.state)) for one in response.nodes)
+    return from_pb(ClusterStatus, response, nodes=nodes, feature_level=response.feature_level or 1)

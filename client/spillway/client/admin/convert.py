@@ -9,9 +9,11 @@ from __future__ import annotations
 import enum
 import json
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
-from typing import Any, TypeVar
+from functools import cache, partial
+from types import UnionType
+from typing import Any, TypeVar, get_args, get_origin, get_type_hints
 
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -21,36 +23,24 @@ from spillway.client.errors import InternalError, InvalidArgument, wrong_type
 from spillway.client.model import (
     Attempt,
     DeadLetter,
-    DeliveryCount,
     Destination,
     DestinationReport,
     DestinationsReport,
     DestinationStats,
-    Explanation,
     Failure,
     FailureKind,
-    FoundMessage,
-    Gate,
-    GateCause,
     History,
     HistoryPoint,
     MessageCopy,
-    MessageFate,
     PeekedMessage,
-    Problem,
     Replayed,
     Route,
     RouteTarget,
-    StallCause,
-    StuckQueue,
     Subscription,
     Tenant,
     Token,
     TokenScope,
     Verdict,
-    WaitingQueue,
-    WayOut,
-    WayOutKind,
 )
 from spillway.client.policy import CLASSES as POLICY_CLASSES
 from spillway.client.policy import NackPolicy
@@ -73,6 +63,7 @@ DURATION_SECONDS_MAX = 315_576_000_000  # google.protobuf.Duration allows no mor
 _NACK_POLICIES = frozenset(policy.value for policy in NackPolicy)  # later brokers may have others
 _OUTCOMES = {name.removeprefix("STATUS_OUTCOME_").lower(): number for name, number in pb.StatusOutcome.items() if number}
 _OUTCOME_NAMES = {number: name for name, number in _OUTCOMES.items()}
+T = TypeVar("T")
 E = TypeVar("E", bound=enum.Enum)
 
 # Names in the protocol -> names in Python, where they differ.
@@ -139,7 +130,7 @@ def _seconds(value: Duration) -> float:
     return float(value.seconds + value.nanos / 1e9)
 
 
-def _known(kind: type[E], value: int) -> E:
+def member(kind: type[E], value: int) -> E:
     """Translates a value of an enumeration. Values that only later brokers know become the one for 0."""
     try:
         return kind(value)
@@ -319,16 +310,9 @@ def attempt_from_pb(one: history_pb2.Attempt) -> Attempt:
 
 def history_from_pb(response: counts_pb2.GetHistoryResponse) -> History:
     """Returns the history of the last hour or day."""
-    *points, total = [HistoryPoint(moment(one.start_time), one.accepted, one.delivered, one.failed, one.dead_lettered,
-                                   one.latency_mean_ms / 1000, one.latency_max_ms / 1000, one.waiting if one.HasField("waiting") else None)
+    *points, total = [from_pb(HistoryPoint, one, latency_mean=one.latency_mean_ms / 1000, latency_max=one.latency_max_ms / 1000)
                       for one in (*response.points, response.total)]
-    return History(float(response.step_seconds), tuple(points), total, _moment_of(response, "complete_since_time"),
-                   tuple(response.nodes_missing), response.truncated)
-
-
-def count_from_pb(one: counts_pb2.DeliveryCount) -> DeliveryCount:
-    """Translates the counts of an hour."""
-    return DeliveryCount(one.tenant, moment(one.start_time), one.delivered, one.failed, one.dead_lettered, one.discarded)
+    return from_pb(History, response, step=float(response.step_seconds), points=tuple(points), total=total)
 
 
 # Routes
@@ -376,26 +360,40 @@ def scope_to_pb(scope: TokenScope) -> token_pb2.TokenScope:
 # Reports
 
 
-def failure_from_pb(found: Any) -> Failure | None:
-    """Translates the last failure of a destination, queue, gate or message, if there is one."""
-    if not found.HasField("last_failure"):
-        return None
-    failure = found.last_failure
-    kind = _known(FailureKind, failure.outcome)
+def from_pb(kind: type[T], message: Any, /, **others: Any) -> T:
+    """Makes a value of the client of the message whose fields have the same names. `others` has the fields that differ."""
+    fields = {name: None if optional and not message.HasField(name) else translate(getattr(message, name))
+              for name, optional, translate in _fields_of(kind) if name not in others}  # type: ignore[arg-type]  # classes can be hashed
+    return kind(**fields, **others)
+
+
+@cache
+def _fields_of(kind: type) -> list[tuple[str, bool, Callable[[Any], Any]]]:
+    """Returns for each field of a class its name, whether it may be None, and what translates its value."""
+    return [(name, isinstance(hint, UnionType), _translator(hint)) for name, hint in get_type_hints(kind).items()]
+
+
+def _translator(hint: Any) -> Callable[[Any], Any]:
+    if isinstance(hint, UnionType):
+        return _translator(get_args(hint)[0])
+    if get_origin(hint) is tuple:
+        item = _translator(get_args(hint)[0])
+        return lambda items: tuple(map(item, items))
+    if isinstance(hint, type) and issubclass(hint, enum.Enum):
+        return partial(member, hint)
+    return _TRANSLATORS.get(hint) or partial(from_pb, hint)
+
+
+def _failure_from_pb(failure: Any) -> Failure:
+    kind = member(FailureKind, failure.outcome)
     if kind is FailureKind.THROTTLED and not is_throttling(failure.reason):
         kind = FailureKind.PARKED
-    return Failure(moment(failure.fail_time), kind, failure.reason)
+    return from_pb(Failure, failure, kind=kind)
 
 
-def waiting_from_pb(one: pb.WaitingQueue) -> WaitingQueue:
-    """Translates a queue that has messages."""
-    return WaitingQueue(one.tenant, one.key, one.messages, one.message_bytes, moment(one.enqueue_time))
-
-
-def stuck_from_pb(one: pb.StuckQueue) -> StuckQueue:
-    """Translates a stuck queue."""
-    return StuckQueue(one.tenant, one.key, one.messages, one.sequence, one.attempts, moment(one.since_time),
-                      _moment_of(one, "retry_time"), one.leased, failure_from_pb(one))
+def dead_letter_from_pb(one: pb.DeadLetter) -> DeadLetter:
+    """Translates a dead letter."""
+    return from_pb(DeadLetter, one, id=one.message.id, headers=dict(one.message.headers), payload=one.message.payload)
 
 
 def reports_from_pb(response: pb.ListDestinationStatsResponse) -> DestinationsReport:
@@ -403,65 +401,22 @@ def reports_from_pb(response: pb.ListDestinationStatsResponse) -> DestinationsRe
     totals = response.totals
     missing = tuple(response.shards_missing)
     return DestinationsReport(
-        tuple(DestinationReport(one.name, stats_from_pb(one.stats, missing), one.http) for one in response.destinations),
+        tuple(DestinationReport(one.name, from_pb(DestinationStats, one.stats, shards_missing=missing), one.http)
+              for one in response.destinations),
         totals.destinations, totals.messages, totals.message_bytes, totals.dead_letters, totals.enqueued_total, totals.acked_total, missing)
-
-
-def stats_from_pb(stats: pb.DestinationStats, shards_missing: tuple[int, ...]) -> DestinationStats:
-    """Translates the counts of a destination."""
-    plain = {field.name: getattr(stats, field.name) for field in stats.DESCRIPTOR.fields
-             if field.message_type is None and field.name in DestinationStats.__dataclass_fields__}
-    return DestinationStats(**plain, oldest_enqueue_time=_moment_of(stats, "oldest_enqueue_time"),
-                            parked_until_time=_moment_of(stats, "parked_until_time"),
-                            last_overflow_time=_moment_of(stats, "last_overflow_time"),
-                            stuck_since_time=_moment_of(stats, "stuck_since_time"), last_failure=failure_from_pb(stats),
-                            enqueue_floor_time=_moment_of(stats, "enqueue_floor_time"), shards_missing=shards_missing)
-
-
-def dead_letter_from_pb(one: pb.DeadLetter) -> DeadLetter:
-    """Translates a dead letter."""
-    return DeadLetter(
-        shard=one.shard, sequence=one.sequence, destination=one.destination, tenant=one.tenant, key=one.key,
-        attempts=one.attempts, reason=one.reason, enqueue_time=moment(one.enqueue_time), dead_time=moment(one.dead_time),
-        id=one.message.id, headers=dict(one.message.headers), payload=one.message.payload)
-
-
-def gate_from_pb(one: pb.Gate) -> Gate:
-    """Translates a closed gate."""
-    return Gate(one.tenant if one.HasField("tenant") else None, _known(GateCause, one.cause), _moment_of(one, "until_time"),
-                one.step, one.reason, failure_from_pb(one))
-
-
-def explanation_from_pb(one: pb.ExplainResponse) -> Explanation:
-    """Translates an explanation."""
-    return Explanation(one.sentence, _known(StallCause, one.cause), _moment_of(one, "until_time"), one.messages,
-                       _moment_of(one, "drain_time"), one.remedy, failure_from_pb(one),
-                       tuple(Problem(p.what, p.remedy, p.urgent) for p in one.problems), one.slots_full)
 
 
 def peeked_from_pb(one: pb.PeekedMessage) -> PeekedMessage:
     """Translates a message that waits or is leased."""
-    return PeekedMessage(one.sequence, moment(one.enqueue_time), _moment_of(one, "deliver_time"),
-                         _moment_of(one, "expire_time"), one.attempts, one.leased, one.message.id,
-                         dict(one.message.headers), one.message.payload, failure_from_pb(one))
+    return from_pb(PeekedMessage, one, id=one.message.id, headers=dict(one.message.headers), payload=one.message.payload)
 
 
 def copy_from_pb(one: pb.FoundMessage) -> MessageCopy:
     """Translates a copy of a message."""
     whole = one.HasField("message")
-    return MessageCopy(
-        one.destination, one.tenant, one.key, one.shard, one.sequence, _known(MessageFate, one.fate), one.sentence, one.remedy,
-        explanation_from_pb(one.explanation) if one.HasField("explanation") else None, _moment_of(one, "enqueue_time"),
-        _moment_of(one, "dead_time"), one.reason, one.failed_attempts, one.ahead, one.ahead_incomplete, one.kept, one.replayed,
-        tuple(map(attempt_from_pb, one.attempts)), dict(one.message.headers) if whole else None, one.message.payload if whole else None)
+    return from_pb(MessageCopy, one, headers=dict(one.message.headers) if whole else None, payload=one.message.payload if whole else None)
 
 
-def found_from_pb(one: pb.FindMessageResponse) -> FoundMessage:
-    """Translates what became of a message."""
-    return FoundMessage(
-        one.sentence, _known(MessageFate, one.fate), one.remedy, one.tenant if one.HasField("tenant") else None,
-        one.key if one.HasField("key") else None, one.message_id, _moment_of(one, "enqueue_time"), one.attempts, one.ahead,
-        one.ahead_incomplete, _moment_of(one, "deliver_time"),
-        explanation_from_pb(one.explanation) if one.HasField("explanation") else None, one.consumer, _moment_of(one, "lease_end_time"),
-        _moment_of(one, "dead_time"), one.reason, tuple(one.targets), tuple(one.targets_left_out),
-        tuple(WayOut(_known(WayOutKind, way.kind), way.messages) for way in one.ways_out))
+_TRANSLATORS: dict[Any, Callable[[Any], Any]] = {  # for the types that `from_pb` cannot make field by field
+    str: str, bytes: bytes, int: int, float: float, bool: bool, datetime: moment, Failure: _failure_from_pb, Attempt: attempt_from_pb,
+    DeadLetter: dead_letter_from_pb}

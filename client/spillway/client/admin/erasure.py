@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Callable, Iterable
 
 from spillway.client.admin.calls import ATTEMPT_SECONDS_MAX, Calls
-from spillway.client.admin.convert import moment
+from spillway.client.admin.convert import from_pb
 from spillway.client.errors import InternalError, InvalidArgument, PermissionDenied, Unavailable, is_unknown_call, wrong_type
 from spillway.client.model import Erasure, ErasurePage, ErasureState, ListedErasure
 from spillway.client.net.retry import Backoff
@@ -55,9 +55,7 @@ class ErasureCalls(Calls):
             if is_unknown_call(error):
                 return ErasurePage([], cursor, False)
             raise
-        return ErasurePage([ListedErasure(one.tenant, one.digest, moment(one.request_time),
-                                          moment(one.erase_time) if one.HasField("erase_time") else None) for one in page.erasures],
-                           page.cursor, page.more)
+        return ErasurePage([from_pb(ListedErasure, one) for one in page.erasures], page.cursor, page.more)
 
     async def lift_suppressions(self, tenant: str, keys: str | Iterable[str] | None = None, *,
                                 timeout: float = ERASE_TIMEOUT_SECONDS) -> list[Erasure]:
@@ -113,7 +111,4 @@ def _listed(keys: str | Iterable[str]) -> list[str]:
 
 
 def _erasure(tenant: str, told: pb.Erasure) -> Erasure:
-    times = [moment(getattr(told, name)) if told.HasField(name) else None for name in ("request_time", "erase_time")]
-    return Erasure(tenant, told.key or None, _STATES.get(told.state, ErasureState.ERASING), told.suppressed, times[0], times[1],
-                   told.messages, told.dead_letters, told.kept_messages, told.attempts, told.settings, tuple(told.linked_keys),
-                   told.more_linked_keys, told.identified)
+    return from_pb(Erasure, told, tenant=tenant, key=told.key or None, state=_STATES.get(told.state, ErasureState.ERASING))

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from spillway.client.admin.calls import TIMEOUT_SECONDS, Calls
-from spillway.client.admin.convert import attempt_from_pb, dead_letter_from_pb, explanation_from_pb, moment
+from spillway.client.admin.convert import from_pb
 from spillway.client.errors import InvalidArgument, texts
-from spillway.client.model import DeadLetterGroup, DeadLetterSummary, TenantDestination, TenantOverview
+from spillway.client.model import DeadLetterSummary, TenantOverview
 from spillway.v1 import admin_service_pb2 as pb
 
 SUMMARY_TIMEOUT_SECONDS = 40.0  # a thorough one takes up to 10 s, and twice as long for the group of the rest
@@ -21,8 +21,7 @@ class OverviewCalls(Calls):
         """Returns how a tenant and its further endpoints stand in all destinations that know them, or in up to 100 named ones."""
         request = pb.DescribeTenantRequest(tenant=tenant, destinations=texts("destinations", destinations))
         response = await self._call(request, timeout)
-        return TenantOverview(tuple(map(_standing, response.destinations)), tuple(response.similar), tuple(response.shards_missing),
-                              response.truncated)
+        return from_pb(TenantOverview, response)
 
     async def summarize_dead_letters(self, destination: str, tenant: str | None = None, *, reason: str | None = None, newest: int = 20,
                                      thorough: bool = False, timeout: float = SUMMARY_TIMEOUT_SECONDS) -> DeadLetterSummary:
@@ -33,16 +32,4 @@ class OverviewCalls(Calls):
             raise InvalidArgument("newest", f"is {newest}; it must be 1 to {NEWEST_MAX}")
         request = pb.SummarizeDeadLettersRequest(destination=destination, tenant=tenant, reason=reason, page_size=newest, thorough=thorough)
         response = await self._call(request, timeout, timeout)
-        groups = tuple(DeadLetterGroup(one.reason, one.dead_letters, moment(one.first_time), moment(one.last_time), one.rest)
-                       for one in response.groups)
-        return DeadLetterSummary(response.dead_letters, response.dead_letters_incomplete, response.examined, groups,
-                                 tuple(map(dead_letter_from_pb, response.newest)), tuple(response.shards_missing))
-
-
-def _standing(one: pb.TenantDestination) -> TenantDestination:
-    return TenantDestination(
-        one.destination, one.tenant, one.messages, one.dead_letters, one.dead_letters_incomplete,
-        explanation_from_pb(one.explanation) if one.HasField("explanation") else None, one.paused, one.destination_paused,
-        attempt_from_pb(one.last_attempt) if one.HasField("last_attempt") else None, one.has_settings, one.disabled, one.disabled_reason,
-        one.source, one.subscribed, one.http, one.url_per_tenant, one.has_own_url, one.keeps_delivered, tuple(one.value_names),
-        one.offered_by, one.endpoints_max)
+        return from_pb(DeadLetterSummary, response)

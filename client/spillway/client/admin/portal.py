@@ -4,7 +4,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from spillway.client.admin.calls import TIMEOUT_SECONDS, Calls
-from spillway.client.admin.convert import duration, moment
+from spillway.client.admin.convert import duration, from_pb
 from spillway.client.errors import texts
 from spillway.client.model import PortalLink, SentTestEvent
 from spillway.v1 import portal_pb2 as pb
@@ -22,7 +22,7 @@ class PortalCalls(Calls):
         request = pb.CreatePortalLinkRequest(tenant=tenant, destinations=texts("destinations", destinations), read_only=read_only,
                                              base_url=base_url, ttl=None if ttl is None else duration("ttl", ttl))
         made = await self._call(request, timeout)
-        return PortalLink(made.url, moment(made.expire_time) if made.HasField("expire_time") else None, made.token_id, tuple(made.warnings))
+        return from_pb(PortalLink, made)
 
     async def send_test_event(self, destination: str, tenant: str = "", *, text: str = "",
                               timeout: float = TIMEOUT_SECONDS) -> SentTestEvent:

@@ -2,7 +2,7 @@
 from __future__ import annotations
 
 from spillway.client.admin.calls import TIMEOUT_SECONDS, Calls
-from spillway.client.admin.convert import duration, moment
+from spillway.client.admin.convert import duration, from_pb
 from spillway.client.model import Rotation
 from spillway.contract.http.rotation import new_signing_secret
 from spillway.v1.signing_pb2 import RotateSigningSecretRequest
@@ -22,4 +22,4 @@ class SigningCalls(Calls):
         request = RotateSigningSecretRequest(destination=destination, tenant=tenant, signing_secret=signing_secret or new_signing_secret(),
                                              overlap=None if overlap is None else duration("overlap", overlap))
         response = await self._call(request, timeout)
-        return Rotation(response.signing_secret, moment(response.overlap_end_time) if response.HasField("overlap_end_time") else None)
+        return from_pb(Rotation, response)

@@ -12,7 +12,7 @@ from spillway.client.admin.calls import ATTEMPT_SECONDS_MAX, TIMEOUT_SECONDS, Ca
 from spillway.client.admin.convert import (
     attempt_from_pb,
     count,
-    count_from_pb,
+    from_pb,
     history_from_pb,
     replayed_from_pb,
     tenant_from_pb,
@@ -161,7 +161,7 @@ class TenantCalls(Calls):
         _set_times(request, since, until)
         async for page in self._pages(request, timeout, timeout):
             for one in page.counts:
-                yield count_from_pb(one)
+                yield from_pb(DeliveryCount, one)
 
     async def history(self, destinations: Iterable[str] = (), tenant: str | None = None, *, day: bool = False,
                       timeout: float = TIMEOUT_SECONDS) -> History:

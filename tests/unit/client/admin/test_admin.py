@@ -4,6 +4,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 import grpc
@@ -45,6 +46,7 @@ from spillway.client import (
     Unavailable,
     WayOut,
     WayOutKind,
+    model,
     sync,
 )
 from spillway.client.admin import admin as admin_module
@@ -146,11 +148,12 @@ def test_no_field_of_the_protocol_is_forgotten() -> None:
 
 
 @pytest.mark.parametrize(("kind", "read"), [
-    (pb.DeadLetter, convert.dead_letter_from_pb), (pb.DestinationStats, lambda found: convert.stats_from_pb(found, ())),
-    (pb.ExplainResponse, convert.explanation_from_pb), (pb.Gate, convert.gate_from_pb),
-    (pb.FindMessageResponse, convert.found_from_pb), (pb.FoundMessage, convert.copy_from_pb),
-    (pb.PeekedMessage, convert.peeked_from_pb), (pb.StuckQueue, convert.stuck_from_pb),
-    (pb.WaitingQueue, convert.waiting_from_pb), (token_pb2.Token, convert.token_from_pb)])
+    (pb.DeadLetter, convert.dead_letter_from_pb),
+    (pb.DestinationStats, partial(convert.from_pb, model.DestinationStats, shards_missing=())),
+    (pb.ExplainResponse, partial(convert.from_pb, model.Explanation)), (pb.Gate, partial(convert.from_pb, model.Gate)),
+    (pb.FindMessageResponse, partial(convert.from_pb, model.FoundMessage, id="")), (pb.FoundMessage, convert.copy_from_pb),
+    (pb.PeekedMessage, convert.peeked_from_pb), (pb.StuckQueue, partial(convert.from_pb, model.StuckQueue)),
+    (pb.WaitingQueue, partial(convert.from_pb, model.WaitingQueue)), (token_pb2.Token, convert.token_from_pb)])
 def test_a_time_that_is_none_is_the_brokers_fault(kind: type[Any], read: Callable[[Any], object]) -> None:
     """An invalid time in any field of an answer raises InternalError, and not an error that callers do not expect."""
     times = [field.name for field in kind.DESCRIPTOR.fields if field.message_type is Timestamp.DESCRIPTOR]

@@ -12,8 +12,8 @@ from spillway.broker.core.diagnosis.last_deliveries import GENERATION_MS, Delive
 from spillway.broker.runtime.jobs.notices import event
 from spillway.broker.services.diagnosis.explain import merged
 from spillway.cli.commands.check.health import Bounds, Level, judge
-from spillway.client import DestinationReport, FailureKind
-from spillway.client.admin.convert import explanation_from_pb, stats_from_pb
+from spillway.client import DestinationReport, DestinationStats, Explanation, FailureKind
+from spillway.client.admin.convert import from_pb
 from spillway.contract.reasons import UNTRIED, is_throttling, reach_of
 from spillway.dispatcher.http.result import Failure
 from spillway.v1 import admin_service_pb2 as pb
@@ -109,7 +109,7 @@ async def test_only_throttling_is_called_so(leader, reason, throttled):
     await deliver(leader, "t", 1, OUTCOME_THROTTLED, reason=reason, delay=HOUR)
     told = await explain(leader, "t")
     assert "is parked until" in told.sentence and ("throttled" in told.sentence) == throttled
-    assert explanation_from_pb(told).last_failure.kind is (FailureKind.THROTTLED if throttled else FailureKind.PARKED)
+    assert from_pb(Explanation, told).last_failure.kind is (FailureKind.THROTTLED if throttled else FailureKind.PARKED)
     failure = event("id", Notice(Kind.FAILING, b"d\0t", 0, 1), told, 0)["last_failure"]
     assert failure["outcome"] == ("throttled" if throttled else "parked")
 
@@ -213,8 +213,8 @@ async def test_a_limit_that_failures_lowered_is_named(leader):
 
 async def test_check_mentions_full_slots_and_warns_if_they_last(leader):
     await behind(leader, 16, url="https://h/")
-    reports = {"d": DestinationReport("d", stats_from_pb(await stats(leader), ()), True)}
-    backlogs = {"d": explanation_from_pb(await explain(leader))}
+    reports = {"d": DestinationReport("d", from_pb(DestinationStats, await stats(leader), shards_missing=()), True)}
+    backlogs = {"d": from_pb(Explanation, await explain(leader))}
     cluster = type("Cluster", (), {"groups": (), "problems": ()})
     bounds = dict.fromkeys(("age", "backlog", "dead"), Bounds(None, None))
     for seconds, level in ((5, Level.OK), (61, Level.WARNING)):
