@@ -6,7 +6,6 @@ waits for credit. Settlements of one lease keep their order: one that ends the l
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import deque
 from collections.abc import Callable
 from typing import Any
@@ -23,8 +22,6 @@ from spillway.client.outcomes import ACK, DOWN, EXTEND, REJECT, RELEASE, RETRY, 
 from spillway.contract.limits import FRAME_BYTES_SOFT_MAX, SETTLEMENTS_PER_REQUEST_MAX
 from spillway.v1 import message_pb2
 from spillway.v1 import queue_service_pb2 as pb
-
-log = logging.getLogger("spillway.client")
 
 METHOD = "/spillway.v1.QueueService/Ack"
 EAGER_REQUESTS_MAX = 2  # in flight, however small the next one is

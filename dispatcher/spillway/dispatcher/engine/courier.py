@@ -17,7 +17,6 @@ decides who is next.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Iterable, Sequence
 from dataclasses import replace
 from enum import Enum
@@ -49,8 +48,6 @@ from spillway.system.telemetry.metrics import Histogram
 
 if TYPE_CHECKING:
     from spillway.client.spans import Tracing
-
-log = logging.getLogger("spillway.dispatcher")
 
 RUN_MESSAGES_MAX = 16  # short runs, so that a failure gives little back
 SKIPPED_MAX = 240  # further messages in a run, where many are skipped

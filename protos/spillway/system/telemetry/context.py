@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 TRACEPARENT, TRACESTATE = "traceparent", "tracestate"
 LENGTH = 55  # of a traceparent of version 00
-_HEADERS, _PAYLOAD = 0x12, 0x1A  # tags of spillway.v1.Message: headers = 2 (a map), payload = 3
+_HEADERS = 0x12  # the tag of spillway.v1.Message.headers, a map with the number 2
 _ENTRY = b"\x0a\x0btraceparent\x12\x37"  # key = 1, value = 2 of a map's entry; the value has 55 bytes
 _FORM = re.compile(r"00-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})", re.ASCII)
 _SAMPLED_FORM = re.compile(rb"00-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f][13579bdf]")
