@@ -4,10 +4,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable
-from typing import Any
 
 from spillway.client.admin.calls import ATTEMPT_SECONDS_MAX, Calls
-from spillway.client.admin.convert import moment
+from spillway.client.admin.convert import from_pb
 from spillway.client.errors import InternalError, InvalidArgument, PermissionDenied, Unavailable, is_unknown_call, wrong_type
 from spillway.client.model import Erasure, ErasurePage, ErasureState, ListedErasure
 from spillway.client.net.retry import Backoff
@@ -51,14 +50,12 @@ class ErasureCalls(Calls):
             raise wrong_type("cursor", cursor, "a str")
         request = pb.ListErasuresRequest(cursor=cursor.encode(errors="replace").decode())
         try:
-            page = await self._call(lambda stub, seconds: stub.ListErasures(request, timeout=seconds), timeout)
+            page = await self._call(request, timeout)
         except InternalError as error:
             if is_unknown_call(error):
                 return ErasurePage([], cursor, False)
             raise
-        return ErasurePage([ListedErasure(one.tenant, one.digest, moment(one.request_time),
-                                          moment(one.erase_time) if one.HasField("erase_time") else None) for one in page.erasures],
-                           page.cursor, page.more)
+        return ErasurePage([from_pb(ListedErasure, one) for one in page.erasures], page.cursor, page.more)
 
     async def lift_suppressions(self, tenant: str, keys: str | Iterable[str] | None = None, *,
                                 timeout: float = ERASE_TIMEOUT_SECONDS) -> list[Erasure]:
@@ -91,14 +88,11 @@ class ErasureCalls(Calls):
     async def _for_all(self, method: str, tenant: str, keys: list[str] | None, timeout: float,
                        attempt_seconds_max: float = ATTEMPT_SECONDS_MAX, **fields: bool) -> list[Erasure]:
         """Makes as many calls as the keys need."""
-        async def one(some: list[str]) -> Any:
-            request = getattr(pb, f"{method}Request")(tenant=tenant, keys=some, whole_tenant=keys is None, **fields)
-            return await self._call(lambda stub, seconds: getattr(stub, method)(request, timeout=seconds), timeout, attempt_seconds_max)
-
         if not isinstance(tenant, str):
             raise wrong_type("tenant", tenant, "a str")
         calls = [[]] if keys is None else [keys[i:i + ERASURES_PER_REQUEST_MAX] for i in range(0, len(keys), ERASURES_PER_REQUEST_MAX)]
-        return [_erasure(tenant, told) for some in calls for told in (await one(some)).erasures]
+        requests = (getattr(pb, f"{method}Request")(tenant=tenant, keys=some, whole_tenant=keys is None, **fields) for some in calls)
+        return [_erasure(tenant, told) for one in requests for told in (await self._call(one, timeout, attempt_seconds_max)).erasures]
 
 
 def _listed(keys: str | Iterable[str]) -> list[str]:
@@ -117,7 +111,4 @@ def _listed(keys: str | Iterable[str]) -> list[str]:
 
 
 def _erasure(tenant: str, told: pb.Erasure) -> Erasure:
-    times = [moment(getattr(told, name)) if told.HasField(name) else None for name in ("request_time", "erase_time")]
-    return Erasure(tenant, told.key or None, _STATES.get(told.state, ErasureState.ERASING), told.suppressed, times[0], times[1],
-                   told.messages, told.dead_letters, told.kept_messages, told.attempts, told.settings, tuple(told.linked_keys),
-                   told.more_linked_keys, told.identified)
+    return from_pb(Erasure, told, tenant=tenant, key=told.key or None, state=_STATES.get(told.state, ErasureState.ERASING))
