@@ -22,7 +22,7 @@ from spillway.broker.services.admin.convert.differences import differences
 from spillway.broker.services.admin.convert.http_target import warnings
 from spillway.broker.services.admin.convert.sealing import Sealer, builds_on_stored
 from spillway.broker.services.auth.access import visible
-from spillway.broker.services.auth.audit import note, note_one, side_rows
+from spillway.broker.services.auth.audit import is_noting, note, note_one
 from spillway.broker.services.rpc.fields import check_destination, check_size, parse_etag
 from spillway.broker.services.rpc.hidden_secrets import hide_in_destination
 from spillway.broker.services.rpc.local_shards import LocalShards
@@ -246,7 +246,7 @@ def _updated(before: d.Destination | None, stored: d.Destination, roles: AwsRole
 
 def _note_change(before: d.Destination | None, after: pb.Destination, several: bool = False) -> None:
     """Notes in the audit log what has changed. A new destination is compared with the defaults."""
-    if side_rows():
+    if is_noting():
         changed = differences(_plain() if before is None else destination_proto(before), after)
         if several:
             note_one(f"name={after.name}", changed=changed)
@@ -263,7 +263,7 @@ def _show(shown: Sequence[pb.Destination]) -> None:
     """Hides the secrets that the caller may not see, and notes in the audit log whose it gets."""
     for one in shown:
         hide_in_destination(one)
-    if side_rows() and (names := [one.name for one in shown if has_secrets(one.http)]):
+    if is_noting() and (names := [one.name for one in shown if has_secrets(one.http)]):
         note(secrets_of=names)
 
 

@@ -39,7 +39,7 @@ def gather() -> dict[str, Any]:
     return facts
 
 
-def side_rows() -> bool:
+def is_noting() -> bool:
     """Returns whether facts are collected for this call. They are not for calls of other nodes."""
     return _facts.get() is not None
 
