@@ -338,7 +338,8 @@ def test_a_benchmark_ends_by_time_and_asks_about_what_is_not_its_own(run: Run, n
     assert code == 1 and "destination 'mine' exists" in err
     assert run("bench", "latency", "-d", "mine", stdin="")[0] == 1
     assert done(run("destination", "stats", "mine", "-o", "json"))["messages"] == 3
-    assert run("bench", "consume", "-d", "mine", "--idle", "1s", "--yes")[1].startswith("consume: 3 messages")
+    assert run("bench", "consume", "-d", "mine", "--count", "3", "--idle", "50s", "--yes")[1].startswith("consume: 3 messages")
+    assert run("bench", "consume", "-d", "mine", "--idle", "200ms", "--yes")[1].startswith("consume: 0 messages")
     begun = time.monotonic()
     made = done(run("bench", "produce", "-n", "100000000", "--for", "1s", "-d", "new", "-o", "json"))["result"]
     assert 0 < made["messages"] < 100_000_000 and made["seconds"] >= 1

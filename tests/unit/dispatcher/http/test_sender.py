@@ -41,12 +41,14 @@ class Server:
         self.answers: dict[str, web.Response] = {}
         self.connections: set[object] = set()
         self.hanging = asyncio.Event()
+        self.delay = 0.0
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
         self.connections.add(request.transport)
         self.requests.append(Request(request.method, request.path, await request.read(), dict(request.headers)))
         if request.path == "/hang":
             await self.hanging.wait()
+        await asyncio.sleep(self.delay)
         answer = self.answers.get(request.path)
         if answer is None:
             return web.Response(status=204)
@@ -329,10 +331,10 @@ async def test_unusable_location(server: Server, location: str | None, detail: s
 
 async def test_redirects_share_the_timeout(server: Server) -> None:
     """The timeout is for all redirects together, because leases are extended for that long."""
-    server.redirect("/", "/hang")
-    started = time.monotonic()
-    answer = await post(local(server.url("/"), redirects_max=5, timeout=0.3))
-    assert answer.failure is Failure.TIMEOUT and time.monotonic() - started < 3.0
+    server.redirect("/", "/a")
+    server.redirect("/a", "/b")
+    server.delay = 0.2  # each response alone is in time, and a slow machine only makes their sum later
+    assert (await post(local(server.url("/"), redirects_max=5, timeout=0.5))).failure is Failure.TIMEOUT
 
 
 # Connections
