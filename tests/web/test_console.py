@@ -314,6 +314,22 @@ def test_the_token_leaves_room_for_the_password_of_a_proxy(page, server):
     assert 403 in responses and 401 not in responses
 
 
+def test_a_dialog_that_was_closed_does_not_take_the_next_one_with_it(page, server):
+    """A browser tells of the closing in a later task, which a quick key can overtake."""
+    server.send("twice", "x")
+    page.visit("show", destination="twice")
+    pause = button(page, "Pause").element_handle()
+    pause.click()
+    expect(button(page, "Cancel")).to_be_focused()
+    pause.evaluate("""(pause) => new Promise((told) => {
+      const dialog = document.querySelector("dialog");
+      dialog.addEventListener("close", () => setTimeout(told));
+      dialog.close();
+      pause.click();
+    })""")
+    assert page.locator("dialog[open]").count() == 1
+
+
 def test_the_keyboard_is_enough(page, server):
     def go_to(text):
         tab_to(page, text)

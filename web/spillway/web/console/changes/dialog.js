@@ -42,7 +42,8 @@ export function Dialogs() {
       removeEventListener("hashchange", close);
     };
   }, []);
-  return change && html`<${Dialog} key=${change.id} change=${change} closed=${() => setChange()} />`;
+  const closed = () => setChange((now) => (now === change ? undefined : now)); // a browser tells of it later, maybe after the next has opened
+  return change && html`<${Dialog} key=${change.id} change=${change} closed=${closed} />`;
 }
 
 /** Runs `work` after `ms`, and again for each new `question`. Returns its `answer` or `error`, `fresh` if that is for this question. */
