@@ -51,9 +51,9 @@ from spillway.broker.services.traffic.consumers import Subscriptions
 from spillway.broker.services.traffic.produce import Intake
 from spillway.broker.services.traffic.receive import Receivers
 from spillway.broker.services.traffic.send import Sending
+from spillway.broker.services.traffic.send_test_event import Trial
 from spillway.broker.services.traffic.simple import SimpleService
 from spillway.broker.services.traffic.streams import QueueService, StreamCount
-from spillway.broker.services.traffic.test_event import Trial
 
 
 def intake_of(node: Node, peer: bool = False) -> Intake:

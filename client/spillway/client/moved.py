@@ -15,8 +15,8 @@ _MOVES = (
     ("client", "client.programs", "connecting contexts exit_codes servers"),
     ("client", "client.sync", "loop_thread sync_admin>admin"),
     ("client.commands", "cli.commands", "applied>destinations_apply backup cluster cluster_status completion contexts dead_letters "
-                                        "destinations export find history messages operations plugin_help queues routes status stuck "
-                                        "sorting>top tenant_settings tenants tokens"),
+                                        "destinations export find history>past_deliveries messages operations plugin_help queues "
+                                        "routes status stuck sorting>top tenant_settings tenants tokens"),
     ("client.commands", "cli.commands.bench", "bench>command histogram loads"),
     ("client.commands", "cli.commands.check", "check>command health monitors>formats"),
     ("client.commands", "cli.commands.top", "top>command top_print>plain top_screen>screen traffic>rates traffic_tables>rows"),

@@ -451,7 +451,7 @@ async def test_nodes_that_would_ignore_the_endpoint_are_only_asked_to_count(scen
         return ReplayMessagesResponse(messages=1)
 
     monkeypatch.setattr(scene.admin, "attempts", AsyncMock())
-    monkeypatch.setattr(scene.admin, "_call", lambda call, *_: call(SimpleNamespace(ReplayMessages=older), 1))
+    monkeypatch.setattr(scene.admin, "_at_any_node", lambda call, *_: call(SimpleNamespace(ReplayMessages=older), 1))
     with pytest.raises(Unavailable, match="older than"):
         await scene.admin.replay(scene.tool, "acme", to_endpoint=2)
     assert asked == [True]

@@ -8,6 +8,7 @@ import pytest
 from spillway.client import Record, sync
 
 from tests.integration.broker.test_events import FLAGS, Make, Receiver, Run, dispatching, receiver
+from tests.waiting import block_until
 
 __all__ = ["receiver"]
 
@@ -37,15 +38,15 @@ def test_dead_endpoints_are_disabled_and_can_be_enabled(cluster: Make, receiver:
     with dispatching(processes.addresses[0], tmp_path / "dispatch.log"), sync.Client(processes.addresses[0]) as client:
         with client.producer() as producer:
             producer.send_many([Record("hooks", b"{}", name, f"k{i}") for name in names for i in range(4)])
-            receiver.until(lambda: bool(told("failing")))
+            block_until(lambda: bool(told("failing")))
             list(processes.nodes.values())[-1].kill()
 
             def all_disabled() -> bool:
                 producer.send_many([Record("hooks", b"{}", "well", "k")])  # shows that the fault is not the dispatcher's
                 return told("disabled") == names
 
-            receiver.until(all_disabled)
-        receiver.until(lambda: client.admin.destination_stats("hooks").dead_letters == 20)
+            block_until(all_disabled)
+        block_until(lambda: client.admin.destination_stats("hooks").dead_letters == 20)
 
         shown = json.loads(run("tenant", "show", "hooks", names[0], "-o", "json"))
         assert shown["settings"]["disabled"] and shown["settings"]["disabled_time"] and "HTTP 404" in shown["settings"]["disabled_reason"]
@@ -62,6 +63,6 @@ def test_dead_endpoints_are_disabled_and_can_be_enabled(cluster: Make, receiver:
             assert code == 0 or "no such dead letter" in err, err
             return receiver.delivered == 4
 
-        receiver.until(redriven)
-        receiver.until(lambda: told("recovered") == names[:1])
+        block_until(redriven)
+        block_until(lambda: told("recovered") == names[:1])
     assert told("failing") == names

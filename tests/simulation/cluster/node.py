@@ -34,7 +34,7 @@ from spillway.broker.services.peer.moves import MoveService
 from spillway.broker.services.peer.process import ProcessService
 from spillway.broker.services.peer.reports import ShareService
 from spillway.broker.services.peer.tenant_settings import SettingsService
-from spillway.broker.services.traffic import consumers, produce, test_event, workers
+from spillway.broker.services.traffic import consumers, produce, send_test_event, workers
 from spillway.broker.serving import admin_service, cluster_service, incident_service, member_service, queue_service, simple_service
 from spillway.cluster import regroup, snapshots, state_store
 from spillway.cluster.errors import StorageFailed, StoreRefused
@@ -571,7 +571,7 @@ def system(world: World) -> Iterator[None]:
         stack.enter_context(patch.object(state_store, "_options", lambda size: None))
         stack.enter_context(patch.object(disk, "shutil", Shutil))
         stack.enter_context(patch.object(upkeep, "malloc_trim", None))
-        for module in consumers, test_event:
+        for module in consumers, send_test_event:
             stack.enter_context(patch.object(module, "secrets", Secrets(world.rnd)))
         for module in (links, lease_proxy):
             stack.enter_context(patch.object(module, "grpc", world.rpc.module()))

@@ -304,7 +304,7 @@ async def _steady_route(stage: ClusterStage) -> None:
     """A route makes copies in another shard until the busy process rests, and then some more."""
     key = await _key_across(stage)
     stage.consume()
-    while not stage.nodes["n1"].node.linger.resting:
+    while not stage.nodes["n1"].node.rounds.resting:
         await stage.send("all", key=key)
         await asyncio.sleep(0.02)
     await stage.send("all", key=key)
