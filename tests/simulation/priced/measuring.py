@@ -115,8 +115,10 @@ async def _count(world: PricedWorld, seconds: float, troubles: list[Trouble], qu
         await asyncio.sleep(0.05)
     done = {name: rate for name, rate in done.items() if each or rate}
     # One slow call can outlast the counted time. That is not worth waiting for in a run that has failed.
+    # Beside all others, a turn comes about every 7 s, and an event needs one each to be stored, copied and leased.
+    patience = PATIENCE_SECONDS * (1 if len(troubles) < 2 else 2)
     while not all((done := {name: done[name] or rate for name, rate in rates()[0].items() if name in done}).values()):
-        if found.kept < 1 or loop.now > since + PATIENCE_SECONDS:
+        if found.kept < 1 or loop.now > since + patience:
             break
         await asyncio.sleep(0.1)
     longest = max((took for one in troubles for took in one.call_seconds()), default=0.0)
