@@ -137,6 +137,7 @@ async def test_of_withheld_secrets_only_those_that_sign_are_read(network):
     ((), {"url": OWN}, {"X-Key"}, ["OAuth token"]), (("credentials",), {"url": OWN}, set(), []),
     ((), {"url": "https://user:password@acme.example/"}, {"X-Key", "Authorization"}, []),
     ((), {"aws": {}, "headers": {"Authorization": "1"}, "set_by_customer": ["aws", "headers.authorization"]}, {"X-Key"}, ["OAuth token"])])
+@pytest.mark.interpreted  # as previews are
 async def test_a_preview_has_the_credentials_that_the_tenant_gets(withheld, own, headers, left_out):
     http = HttpTarget(SHARED, headers={"X-Key": "1"}, oauth2=EVERYTHING["oauth2"], withhold_from_tenants=withheld)
     shown, beyond = await preview(Destination("hooks", http=http), Tenant("acme", endpoint_from_pb(Endpoint(**own))), "k",
