@@ -18,7 +18,6 @@ MAY_SLEEP = {
         "integration/broker/test_far_apart.py:far", "integration/cli/test_streams_of_lines.py:test_a_slow_reader",
         "integration/stores/test_company_rules.py:test_slow_errors", "unit/client/fake_admin.py",
         "integration/recipes/speed.py:StandIn", "unit/cluster/raft/test_host.py:test_streams_get_several_rounds",
-        "unit/dispatcher/http/test_sender.py:Server",
         "unit/dispatcher/http1/test_pool.py:test_own_delay", "unit/dispatcher/test_delivery.py:test_a_long_run_gives"],
     "outlasts a time limit, beside real sockets": [
         "unit/broker/runtime/peers/test_forward_streams.py:test_nobody_waits_for_a_node",

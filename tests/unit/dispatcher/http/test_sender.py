@@ -16,6 +16,7 @@ from spillway.dispatcher.http.result import Failure
 from spillway.dispatcher.http.sender import Sender
 from spillway.dispatcher.http1 import resolver
 from spillway.dispatcher.http1.dial import AddressForbidden
+from spillway.dispatcher.http1.timeouts import Ticks
 from standardwebhooks import Webhook
 
 from tests.golden import golden
@@ -41,14 +42,12 @@ class Server:
         self.answers: dict[str, web.Response] = {}
         self.connections: set[object] = set()
         self.hanging = asyncio.Event()
-        self.delay = 0.0
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
         self.connections.add(request.transport)
         self.requests.append(Request(request.method, request.path, await request.read(), dict(request.headers)))
         if request.path == "/hang":
             await self.hanging.wait()
-        await asyncio.sleep(self.delay)
         answer = self.answers.get(request.path)
         if answer is None:
             return web.Response(status=204)
@@ -332,9 +331,11 @@ async def test_unusable_location(server: Server, location: str | None, detail: s
 async def test_redirects_share_the_timeout(server: Server) -> None:
     """The timeout is for all redirects together, because leases are extended for that long."""
     server.redirect("/", "/a")
-    server.redirect("/a", "/b")
-    server.delay = 0.2  # each response alone is in time, and a slow machine only makes their sum later
-    assert (await post(local(server.url("/"), redirects_max=5, timeout=0.5))).failure is Failure.TIMEOUT
+    server.redirect("/a", "/hang")
+    with connecting() as connections:
+        connections.ticks = Ticks(lambda: 0.4 * len(server.requests))  # so a timeout for each request would never end
+        with Sender(local(server.url("/"), redirects_max=5, timeout=0.5), connections, "spillway/test") as sender:
+            assert (await sender.post(b"", MESSAGE)).failure is Failure.TIMEOUT
 
 
 # Connections
