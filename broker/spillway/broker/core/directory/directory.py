@@ -196,6 +196,12 @@ class Directory:
             case Identity():
                 self.identity = record
 
+    def _put(self, record: Record, rows: _Rows) -> Record:
+        """Keeps a record in memory and in its row, and returns it."""
+        self._add(record)
+        rows.put(record)
+        return record
+
     def apply(self, index: int, entry: bytes) -> tuple[list[Change], list[tuple[bytes, bytes]], list[bytes]]:
         """Applies a committed log entry. Returns the changes, one for each command, the rows to put, and the keys of rows to delete. Raises
         CorruptEntry if the entry does not decode, and then nothing has changed."""
@@ -261,8 +267,7 @@ class Directory:
         if old is None and len(self._names) == len(self.destinations):
             insort(self._names, name)
         traits = c.destination.traits | (old.traits if old is not None else 0)
-        change.record = self.destinations[name] = replace(c.destination, revision=index, traits=traits)
-        rows.put(change.record)
+        change.record = self._put(replace(c.destination, revision=index, traits=traits), rows)
 
     def _drop_destination(self, c: DropDestination, change: Change, rows: _Rows) -> None:
         old = self.destinations.get(c.name)
@@ -290,8 +295,7 @@ class Directory:
         return next((r.source for r in self.routes.values() if any(t.destination == name for t in r.targets)), None)
 
     def _put_route(self, c: PutRoute, index: int, change: Change, rows: _Rows) -> None:
-        source = c.route.source
-        change.record = old = self.routes.get(source)
+        change.record = old = self.routes.get(c.route.source)
         change.outcome = _may_put(old, c.create, c.replace, c.etag)
         if change.outcome == OK:
             change.outcome, change.why = self._check_route(c.route)
@@ -301,8 +305,7 @@ class Directory:
             return
 
         self.routes_revision += 1
-        change.record = self.routes[source] = replace(c.route, revision=index)
-        rows.put(change.record)
+        change.record = self._put(replace(c.route, revision=index), rows)
 
     def _check_route(self, route: Route) -> tuple[int, str]:
         """Returns the outcome of a route, and details: its targets must exist, and may not lead back to its source."""
@@ -366,14 +369,11 @@ class Directory:
             return
         for one in c.moved:
             if one.source or one.stayed or one.moved_ms:
-                self._add(record := replace(one, revision=index))
-                rows.put(record)
+                self._put(replace(one, revision=index), rows)
             else:
                 self.colocation.records.pop(one.destination, None)
                 rows.delete(one)
-        change.record = Moving(index, c.closed)
-        self._add(change.record)
-        rows.put(change.record)
+        change.record = self._put(Moving(index, c.closed), rows)
 
     # Operators' gates and tokens
 
@@ -391,8 +391,7 @@ class Directory:
         elif known is None and len(self.holds) >= HOLDS_MAX:
             change.outcome = FULL
         else:
-            change.record = self.holds[c.subject] = hold
-            rows.put(hold)
+            change.record = self._put(hold, rows)
 
     def _put_token(self, c: PutToken, index: int, change: Change, rows: _Rows) -> None:
         if c.token.token_id in self.tokens:
@@ -401,8 +400,7 @@ class Directory:
             change.outcome = FULL
         else:
             self.tokens_revision += 1
-            change.record = self.tokens[c.token.token_id] = replace(c.token, revision=index)
-            rows.put(change.record)
+            change.record = self._put(replace(c.token, revision=index), rows)
 
     def _drop_token(self, c: DropToken, change: Change, rows: _Rows) -> None:
         old = self.tokens.pop(c.token_id, None) or self.links.by_id.get(c.token_id)
@@ -441,9 +439,9 @@ class Directory:
             return
 
         self.nodes_revision += 1
-        change.record = self.members[node_id] = replace(c.member, revision=index)
-        rows.put(change.record)
-        self._put_homes(c.homes, index, rows)
+        change.record = self._put(replace(c.member, revision=index), rows)
+        for home in c.homes:
+            self._put(replace(home, revision=index), rows)
 
     def _drop_member(self, c: DropMember, change: Change, rows: _Rows) -> None:
         old = self.members.get(c.node_id)
@@ -468,12 +466,11 @@ class Directory:
 
         self.nodes_revision += 1
         if c.cluster_id and self.identity is None:
-            self.identity = Identity(c.cluster_id, index)
-            rows.put(self.identity)
+            self._put(Identity(c.cluster_id, index), rows)
         for member in c.members if c.first else ():
-            self.members[member.node_id] = replace(member, revision=index)
-            rows.put(self.members[member.node_id])
-        self._put_homes(c.homes, index, rows)
+            self._put(replace(member, revision=index), rows)
+        for home in c.homes:
+            self._put(replace(home, revision=index), rows)
 
     def _check_homes(self, homes: Sequence[Home], known: Container[str], change: Change) -> None:
         """Refuses a change if a shard would belong to an unknown node."""
@@ -481,16 +478,9 @@ class Directory:
         if unknown is not None:
             change.outcome, change.why = UNKNOWN_TARGET, unknown
 
-    def _put_homes(self, homes: Sequence[Home], index: int, rows: _Rows) -> None:
-        for home in homes:
-            self.homes[home.shard] = replace(home, revision=index)
-            rows.put(self.homes[home.shard])
-
     def _raise(self, c: Raise, index: int, change: Change, rows: _Rows) -> None:
         if c.level > self.level:
-            self.level = c.level
-            change.record = Level(c.level, index)
-            rows.put(change.record)
+            change.record = self._put(Level(c.level, index), rows)
         else:
             change.outcome = EXISTS
 

@@ -95,10 +95,6 @@ class Destination(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_f
     http: HttpTarget | None = None
     traits: Count = 0  # of its tenants' settings, see `core.tenant_settings`; a change of the destination only ever adds some
 
-    def current(self) -> Destination:
-        """Returns itself, as the older shapes return this one."""
-        return self
-
     def stored(self) -> Destination | DestinationV2:
         """Returns the oldest shape that can hold all of it."""
         http = self.http
@@ -282,16 +278,13 @@ def encode_record(record: Record) -> bytes:
 def decode_record(key: bytes, value: bytes) -> Record:
     """Returns the record of a row. Raises CorruptEntry."""
     try:
-        if not key.startswith(_KIND):
-            old: DestinationV1 | DestinationV2 | Destination = _decode_destination(value)
-            return old.current()
-        decode = _DECODERS.get(key[:2])
+        decode = _DECODERS.get(key[:2]) if key.startswith(_KIND) else _decode_destination
         if decode is None:
             raise ValueError("it is of a kind that this version does not know")
         record = decode(value)
         if isinstance(record, Hold):
             check_subject(record.subject)
-        return record.current() if isinstance(record, RouteV1) else record
+        return record.current() if isinstance(record, DestinationV1 | DestinationV2 | RouteV1) else record
     except (msgspec.DecodeError, UnicodeDecodeError, ValueError) as e:
         raise CorruptEntry(f"the row {key!r} of the directory does not decode: {e}{_newer(key, value)}") from e
 
