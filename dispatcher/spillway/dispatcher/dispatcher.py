@@ -164,11 +164,9 @@ class Dispatcher:
 
     async def _pause(self, seconds: float) -> None:
         """Waits, but not beyond `stop`."""
-        try:
+        with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._stop.wait()
-        except TimeoutError:
-            pass
 
     async def _finish(self, grace_seconds: float) -> None:
         """Begins no more requests, waits for those under way, and gives them up after the grace."""

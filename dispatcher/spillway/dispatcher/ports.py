@@ -320,8 +320,8 @@ def message_of(item: Item) -> Message:
     return item[0].run.message_at(item[1])
 
 
-class Delivery(Protocol):
-    """Sends the messages of one run, each in a request of its own."""
+class AnyDelivery(Protocol):
+    """Sends messages of one tenant, singly or in batches."""
 
     @property
     def own_endpoint(self) -> bool:
@@ -335,6 +335,13 @@ class Delivery(Protocol):
     def own_mapping(self) -> bool:
         """Whether `prepare` uses the tenant's own expressions, values or secrets, so that failures say nothing about the destination."""
 
+    def release(self) -> None:
+        """Frees the memory of what was prepared last. Call it in the end if it `maps`, whatever has happened."""
+
+
+class Delivery(AnyDelivery, Protocol):
+    """Sends the messages of one run, each in a request of its own."""
+
     async def prepare(self, message: Message) -> Outcome | None:
         """Maps a message for the next `send`, and returns within about 4 seconds. Raises only for cancellation.
 
@@ -347,9 +354,6 @@ class Delivery(Protocol):
             - PARK, with a delay: the tenant's mappings have used up their share of the time, or of the memory.
         """
 
-    def release(self) -> None:
-        """Frees the memory of what was prepared last. Call it in the end if it `maps`, whatever has happened."""
-
     async def send(self, message: Message, gap: Gap | None, traced: bool) -> Report:
         """Sends a message, and returns within the target's timeout. Raises only for cancellation.
 
@@ -360,20 +364,8 @@ class Delivery(Protocol):
         """
 
 
-class BatchDelivery(Protocol):
+class BatchDelivery(AnyDelivery, Protocol):
     """Sends the messages of one tenant's bundle, many in a request."""
-
-    @property
-    def own_endpoint(self) -> bool:
-        """See Delivery."""
-
-    @property
-    def maps(self) -> bool:
-        """See Delivery."""
-
-    @property
-    def own_mapping(self) -> bool:
-        """See Delivery."""
 
     @property
     def partial(self) -> bool:
@@ -385,9 +377,6 @@ class BatchDelivery(Protocol):
 
     async def prepare(self, runs: Sequence[Run]) -> None:
         """Maps the messages of a bundle for `encode`; see Delivery."""
-
-    def release(self) -> None:
-        """See Delivery."""
 
     def encode(self, run: Run) -> tuple[list[bytes], Outcome | None]:
         """Returns a run's messages as events, up to the first that cannot be part of a batch, and that one's outcome if there is one.

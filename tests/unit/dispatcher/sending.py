@@ -5,7 +5,7 @@ import asyncio
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import replace
 
 from spillway.client import HttpTarget
@@ -88,7 +88,7 @@ def connecting(names: LookUp = look_up, limit: int = 100, clock: Callable[[], fl
 def sending(target: ResolvedTarget, names: LookUp = look_up, check: AddressCheck | None = None,
             wall: Callable[[], float] = time.time) -> Iterator[Sender]:
     """Makes one sender."""
-    with connecting(names) as connections, Sender(target, connections, "spillway/test", check, wall) as sender:
+    with connecting(names) as connections, closing(Sender(target, connections, "spillway/test", check, wall)) as sender:
         yield sender
 
 

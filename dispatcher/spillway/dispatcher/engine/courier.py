@@ -31,7 +31,7 @@ from spillway.dispatcher.ports import (
     DELIVERED,
     RELEASED,
     Action,
-    BatchDelivery,
+    AnyDelivery,
     Channel,
     Clocks,
     Delivery,
@@ -258,7 +258,7 @@ class Courier:
             return outcome
         return self.unmapped(delivery, run, message, outcome, self.blame.next_number())
 
-    def unmapped(self, delivery: Delivery | BatchDelivery, run: Run, message: Message, guess: Outcome, number: int) -> Outcome:
+    def unmapped(self, delivery: AnyDelivery, run: Run, message: Message, guess: Outcome, number: int) -> Outcome:
         """Returns what to do with a message that the current target's mapping has failed for, and notes the attempt. `number` is from
         `Blame.next_number`."""
         outcome, now = guess, self._monotonic()

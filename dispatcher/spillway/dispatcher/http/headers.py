@@ -122,7 +122,7 @@ def message_headers(headers: Mapping[str, str]) -> dict[str, str]:
         elif _CONTROL.search(value):
             continue
         else:
-            value = encode_beyond_ascii(value.strip())
+            value = quote(value.strip(), safe=_PRINTABLE + " %")
         dropped.add(lower)
         kept["Content-Type" if lower == "content-type" else name] = value
     return kept
@@ -158,8 +158,3 @@ def encode(name: str) -> str:
     if name.isascii() and name.isprintable() and " " not in name and "%" not in name:
         return name
     return quote(name, safe=_PRINTABLE)
-
-
-def encode_beyond_ascii(value: str) -> str:
-    """Returns the value with the characters beyond ASCII percent-encoded, and no others."""
-    return "".join(c if c.isascii() else quote(c) for c in value)

@@ -17,8 +17,7 @@ from base64 import b64encode
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from types import TracebackType
-from typing import Final, Self
+from typing import Final
 from weakref import WeakValueDictionary
 
 from spillway.contract.http.authentication import logins_of
@@ -154,12 +153,6 @@ class Sender:
     def close(self) -> None:
         """Closes its idle connections now, and the others when their requests are done."""
         self._connections.close(self._pool)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        self.close()
 
     async def post(self, payload: bytes, headers: Mapping[str, str], line: RequestLine | None = None) -> Result:
         """Sends a request and waits for the whole response, within the target's timeout. If redirects are followed, the result is that

@@ -40,7 +40,6 @@ class Worker(Child):
     def __init__(self, urgent: bool) -> None:
         """See Child."""
         super().__init__("spillway.dispatcher.mapping.worker", NICENESS, urgent)
-        self.timer: asyncio.TimerHandle | None = None  # ends it while it is idle
 
 
 class Workers:
@@ -50,7 +49,7 @@ class Workers:
         """`memory_bytes` is the limit of the dispatcher's container."""
         most = WORKERS_MAX if memory_bytes is None else max(1, min(WORKERS_MAX, memory_bytes // CONTAINER_BYTES))
         self._each = max(1, most - 1)  # for a destination
-        self._idle: list[Worker] = []
+        self._idle: dict[Worker, asyncio.TimerHandle] = {}  # with the timer that ends each; the one used last at the end
         self._busy = 0
         self._most = most
         self._all = asyncio.Semaphore(most)
@@ -104,28 +103,22 @@ class Workers:
             raise
         finally:
             self._busy -= 1
-        worker.timer = asyncio.get_running_loop().call_later(IDLE_SECONDS, self._retire, worker)
-        self._idle.append(worker)
+        self._idle[worker] = asyncio.get_running_loop().call_later(IDLE_SECONDS, self._retire, worker)
         return _decode(response)
 
     def _take(self, urgent: bool) -> Worker:
         if not urgent and len(self._idle) == 1 and self._busy + 1 < self._most:
             return Worker(urgent)
         while self._idle:
-            worker = self._idle[-1]
+            worker, timer = self._idle.popitem()
+            timer.cancel()
             if worker.process.poll() is None:
-                self._leave_idle(worker)
                 return worker
-            self._retire(worker)
+            worker.end()
         return Worker(urgent)
 
-    def _leave_idle(self, worker: Worker) -> None:
-        self._idle.remove(worker)
-        if worker.timer is not None:
-            worker.timer.cancel()
-
     def _retire(self, worker: Worker) -> None:
-        self._leave_idle(worker)
+        self._idle.pop(worker).cancel()
         worker.end()
 
 

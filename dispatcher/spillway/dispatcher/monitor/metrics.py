@@ -5,10 +5,9 @@ own; the others count as `other`.
 """
 from __future__ import annotations
 
-from typing import Protocol
-
-from spillway.dispatcher.engine.counts import NAMES, Total, Totals, values
+from spillway.dispatcher.engine.counts import NAMES, Total, values
 from spillway.dispatcher.engine.courier import Courier, Gate
+from spillway.dispatcher.engine.destinations import Destinations
 from spillway.system.telemetry import process
 from spillway.system.telemetry.metrics import MILLISECOND_POWERS, Family, Metric, Sample, Value
 
@@ -29,39 +28,7 @@ REACHABLE = Metric("spillway_dispatcher_broker_reachable", "gauge", "1", "1 whil
 ALL = [HTTP, OUTCOMES, IN_FLIGHT, CONCURRENCY, CIRCUIT, FAILURES, DESTINATIONS, NOT_DELIVERED, REACHABLE, *process.ALL]
 
 
-class Measured(Protocol):
-    """What metrics are collected from: `Destinations`."""
-
-    @property
-    def totals(self) -> Totals:
-        """What ended couriers did."""
-
-    @property
-    def unusable(self) -> int:
-        """How many destinations have a target that cannot be used."""
-
-    def couriers(self) -> list[tuple[str, Courier]]:
-        """Returns the couriers with their destinations' names."""
-
-
-class _Level:
-    """Sums up what the couriers of a label are doing now."""
-
-    def __init__(self) -> None:
-        self.in_flight = 0
-        self.concurrency_max = 0
-        self.parked = 0  # 1 if the gate of any of them is not open
-        self.failures_in_a_row = 0  # the most of all of them
-
-    def add(self, courier: Courier) -> None:
-        """Adds a courier."""
-        self.in_flight += courier.in_flight
-        self.concurrency_max += courier.slots
-        self.parked = max(self.parked, int(courier.gate is not Gate.OPEN))
-        self.failures_in_a_row = max(self.failures_in_a_row, courier.failures_in_a_row)
-
-
-async def collect(destinations: Measured, reachable: bool) -> list[Family]:
+async def collect(destinations: Destinations, reachable: bool) -> list[Family]:
     """Returns all metrics as they are now. `reachable` tells whether a node of the broker can be reached."""
     samples: dict[Metric, list[Sample]] = {metric: [] for metric in ALL}
 
@@ -70,20 +37,20 @@ async def collect(destinations: Measured, reachable: bool) -> list[Family]:
 
     couriers = [(destinations.totals.label(name), courier) for name, courier in destinations.couriers()]
     totals = destinations.totals.copy()
-    levels: dict[str, _Level] = {}
+    running: dict[str, list[Courier]] = {}
     for label, courier in couriers:
         totals.setdefault(label, Total()).add(courier.counts, courier.latency)
-        levels.setdefault(label, _Level()).add(courier)
+        running.setdefault(label, []).append(courier)
 
     for label, total in totals.items():
         for outcome, count in zip(NAMES, values(total.counts), strict=True):
             add(OUTCOMES, count, label, outcome)
         add(HTTP, total.latency, label)
-    for label, level in levels.items():
-        add(IN_FLIGHT, level.in_flight, label)
-        add(CONCURRENCY, level.concurrency_max, label)
-        add(CIRCUIT, level.parked, label)
-        add(FAILURES, level.failures_in_a_row, label)
+    for label, group in running.items():
+        add(IN_FLIGHT, sum(one.in_flight for one in group), label)
+        add(CONCURRENCY, sum(one.slots for one in group), label)
+        add(CIRCUIT, int(any(one.gate is not Gate.OPEN for one in group)), label)
+        add(FAILURES, max(one.failures_in_a_row for one in group), label)
 
     add(DESTINATIONS, len(couriers))
     add(NOT_DELIVERED, destinations.unusable)

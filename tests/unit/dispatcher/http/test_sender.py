@@ -6,7 +6,7 @@ import socket
 import time
 from base64 import b64encode
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from typing import NamedTuple
 
 import pytest
@@ -334,7 +334,7 @@ async def test_redirects_share_the_timeout(server: Server) -> None:
     server.redirect("/a", "/hang")
     with connecting() as connections:
         connections.ticks = Ticks(lambda: 0.4 * len(server.requests))  # so a timeout for each request would never end
-        with Sender(local(server.url("/"), redirects_max=5, timeout=0.5), connections, "spillway/test") as sender:
+        with closing(Sender(local(server.url("/"), redirects_max=5, timeout=0.5), connections, "spillway/test")) as sender:
             assert (await sender.post(b"", MESSAGE)).failure is Failure.TIMEOUT
 
 

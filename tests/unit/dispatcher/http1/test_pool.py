@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from contextlib import ExitStack, asynccontextmanager, closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -159,7 +159,7 @@ async def test_idle_and_old_connections() -> None:
     """Idle connections end before receivers forget them. Busy ones end, too, so that a name's new address is used."""
     now = 1000.0
     async with receiving() as receiver:
-        with connecting(clock=lambda: now) as connections, Sender(local(receiver.url()), connections, "test") as sender:
+        with connecting(clock=lambda: now) as connections, closing(Sender(local(receiver.url()), connections, "test")) as sender:
             await sender.post(b"", MESSAGE)
             now += IDLE_SECONDS - 0.1
             await sender.post(b"", MESSAGE)
@@ -282,7 +282,7 @@ async def hang(connection: int, request: int, writer: asyncio.StreamWriter) -> N
 def many(count: int, target: ResolvedTarget, connections: Connections) -> Iterator[list[Sender]]:
     """Makes a sender for each of `count` destinations."""
     with ExitStack() as stack:
-        yield [stack.enter_context(Sender(target, connections, "test")) for _ in range(count)]
+        yield [stack.enter_context(closing(Sender(target, connections, "test"))) for _ in range(count)]
 
 
 async def test_hanging_destinations_leave_room() -> None:
@@ -292,7 +292,7 @@ async def test_hanging_destinations_leave_room() -> None:
             tasks = [asyncio.create_task(sender.post(b"", MESSAGE)) for sender in stuck for _ in range(90)]
             await hanging.until(lambda: len(hanging.requests) >= 71)
             for _ in range(5):
-                with Sender(local(healthy.url()), connections, "test") as sender:
+                with closing(Sender(local(healthy.url()), connections, "test")) as sender:
                     answers = await asyncio.gather(*(sender.post(b"", MESSAGE) for _ in range(10)))
                 assert [answer.status for answer in answers] == [200] * 10
             assert len(hanging.requests) == 45 + 23 + 3, "half, then all but the last quarter, then an eighth of what is left"
@@ -341,7 +341,7 @@ async def test_unused_connections_make_room() -> None:
 async def test_connections_belong_to_their_destination() -> None:
     """A destination that may not use private addresses gets no connection from another one that may, even to the same address."""
     async with receiving() as receiver:
-        with connecting() as connections, Sender(local(receiver.url()), connections, "test") as allowed:
+        with connecting() as connections, closing(Sender(local(receiver.url()), connections, "test")) as allowed:
             other = Sender(public(receiver.url()), connections, "test")
             assert (await allowed.post(b"", MESSAGE)).status == 200
             assert (await other.post(b"", MESSAGE)).failure is Failure.FORBIDDEN

@@ -3,7 +3,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from contextlib import suppress
+from contextlib import closing, suppress
 from itertools import count
 
 import pytest
@@ -142,8 +142,8 @@ async def test_costly_responses_delay_their_own_receiver() -> None:
         writer.write(b"HTTP/1.1 207 Multi-Status\r\nContent-Length: 2\r\n\r\n[]")
 
     async with receiving(answer) as receiver:
-        with (connecting() as connections, Sender(local(receiver.url()), connections, "test") as costly,
-              Sender(local(receiver.url() + "other"), connections, "test") as other):
+        with (connecting() as connections, closing(Sender(local(receiver.url()), connections, "test")) as costly,
+              closing(Sender(local(receiver.url() + "other"), connections, "test")) as other):
             first = await costly.post(b"", MESSAGE)
             connections.shares.cpu_time = lambda: 0.0
             with first.metered(OWN_SECONDS):

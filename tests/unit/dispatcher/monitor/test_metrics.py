@@ -28,7 +28,7 @@ class Destinations:
         self.unusable = 0
 
     def couriers(self) -> list[tuple[str, Any]]:
-        """See Measured."""
+        """Returns the couriers with their destinations' names."""
         return list(self.running.items())
 
     def end(self, name: str) -> None:
