@@ -2,15 +2,15 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Annotated, Any, NoReturn
+from typing import TYPE_CHECKING, Annotated
 
 import typer
-from spillway.cli.frame.running import confirmed, connect, run_async
-from spillway.cli.options.shared import HERE, Connection, DryRun, Format, Output, command, moment_or_ago, seconds
+from spillway.cli.frame.running import command, confirmed, connect
+from spillway.cli.options.shared import HERE, Connection, DryRun, Format, Output, moment_or_ago, seconds
 from spillway.cli.output.formatting import plural, size, subject
 from spillway.cli.output.printing import print_done, remark
 from spillway.cli.plugins import missing
@@ -40,7 +40,7 @@ def typed_time(text: str | Typed) -> Typed:
 
 @command(app, examples=("spillway scrub ./spillway-archive", "spillway scrub ./spillway-archive --expire-after 90d --dry-run",
                         "spillway scrub ./spillway-archive --verify"))
-def scrub(
+async def scrub(
     store: Annotated[str, typer.Argument(help="The archive: s3://BUCKET/PREFIX, gs://..., az://..., or a directory.", metavar="STORE")],
     verify: Annotated[bool, typer.Option("--verify", help="Only read everything and name what is damaged; needs no cluster.")] = False,
     expire_after: Annotated[float | None, typer.Option(parser=seconds, metavar="DURATION", help=(
@@ -48,14 +48,14 @@ def scrub(
     dry_run: DryRun = False,
     output: Format = Output.TABLE,
     connection: Connection = HERE,
-) -> None:
+) -> int:
     """Removes the events of erased users from an archive. It rewrites the objects that have any. Replays skip those events even before."""
     if expire_after is not None and verify:
         raise typer.BadParameter("it works only without --verify", param_hint="--expire-after")
     if expire_after is not None and expire_after < EXPIRY_SECONDS_MIN:
         raise typer.BadParameter("it must be at least 1d; write months as days, such as 180d", param_hint="--expire-after")
 
-    async def work(archive: Archive) -> int:
+    async with _opened(store, "STORE") as archive:
         from spillway.archive import scrub
         from spillway.system.stores import Bucket
 
@@ -90,17 +90,15 @@ def scrub(
         print_done(f"{archive.store.url}: {'; '.join(notes)}", output, **vars(report), dry_run=dry_run)
         return EXIT_FAILED if report.damaged or report.unread else 0
 
-    _run(store, "STORE", work)
 
-
-def replay_from(store: str, destination: str, tenant: str | None, key: str | None, since: Typed | None, until: Typed | None, *,
-                queued_max: int | None, restart: bool, skip_damaged: bool, wait: bool, filtered: bool, dry_run: bool, yes: bool,
-                output: Output, connection: Connection) -> NoReturn:
+async def replay_from(store: str, destination: str, tenant: str | None, key: str | None, since: Typed | None, until: Typed | None, *,
+                      queued_max: int | None, restart: bool, skip_damaged: bool, wait: bool, filtered: bool, dry_run: bool, yes: bool,
+                      output: Output, connection: Connection) -> int:
     """Does `spillway replay --from`."""
     if since and until and since.moment >= until.moment:
         raise typer.BadParameter("it must be before --until", param_hint="--since")
 
-    async def work(archive: Archive) -> int:
+    async with _opened(store, "--from") as archive:
         from spillway.archive import bookmark
         from spillway.archive.events import ms_of, time_text
         from spillway.archive.replay import QUEUED_MAX, Replay
@@ -140,8 +138,6 @@ def replay_from(store: str, destination: str, tenant: str | None, key: str | Non
                    opted_out=mark.opted_out, filtered=mark.filtered, may_be_skipped=may_skip, dry_run=dry_run)
         return EXIT_FAILED if mark.refused else 0
 
-    _run(store, "--from", work)
-
 
 async def may_be_skipped(admin: Admin, destination: str, tenant: str | None) -> bool:
     """Returns whether a filter judges messages after they are queued, as far as the token may know."""
@@ -156,7 +152,8 @@ async def may_be_skipped(admin: Admin, destination: str, tenant: str | None) -> 
     return any(filters)
 
 
-def _run(url: str, hint: str, work: Callable[[Archive], Coroutine[Any, Any, int]]) -> NoReturn:
+@asynccontextmanager
+async def _opened(url: str, hint: str) -> AsyncIterator[Archive]:
     from spillway.system.stores import StoreError, open_store
 
     try:
@@ -168,14 +165,11 @@ def _run(url: str, hint: str, work: Callable[[Archive], Coroutine[Any, Any, int]
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint=hint) from None
 
-    async def guarded() -> int:
-        try:
-            return await work(archive)
-        except StoreError as error:
-            remark(f"spillway: {error}; the same command goes on where this one stopped")
-            return EXIT_FAILED
-
-    run_async(guarded)
+    try:
+        yield archive
+    except StoreError as error:
+        remark(f"spillway: {error}; the same command goes on where this one stopped")
+        raise typer.Exit(EXIT_FAILED) from None
 
 
 @asynccontextmanager

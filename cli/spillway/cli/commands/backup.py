@@ -4,15 +4,15 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from spillway.cli.frame.running import connect, run_async
-from spillway.cli.options.shared import HERE, Connection, Format, Output, command
+from spillway.cli.frame.running import command, connect
+from spillway.cli.options.shared import HERE, Connection, Format, Output
 from spillway.cli.output.formatting import plural, size, when
 from spillway.cli.output.json_values import plain
 from spillway.cli.output.printing import print_done
 from spillway.cli.output.progress import Bar
 
 if TYPE_CHECKING:
-    from spillway.client import BackupProgress, Manifest
+    from spillway.client import BackupProgress
 
 Directory = Annotated[str, typer.Argument(metavar="DIRECTORY", help=(
     "A new or empty directory, or a URL: s3://BUCKET/PREFIX, gs://... or az://..."))]
@@ -22,29 +22,22 @@ app = typer.Typer()
 
 
 @command(app, examples=("spillway backup ./backup-1", "spillway backup --verify ./backup-1"))
-def backup(directory: Directory, verify: Verify = False, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+async def backup(directory: Directory, verify: Verify = False, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
     """Writes a backup of the whole cluster while it serves. It contains everything acknowledged before it began. `spillway restore`
     makes a new cluster from it."""
     from spillway.client import verify_backup
     from spillway.system.stores import locate
 
-    async def work() -> int:
-        with Bar("checking" if verify else "writing") as bar:
-            def show(progress: BackupProgress) -> None:
-                bar.show(progress.groups_done, progress.groups or None, f"groups, {size(progress.bytes)}")
+    with Bar("checking" if verify else "writing") as bar:
+        def show(progress: BackupProgress) -> None:
+            bar.show(progress.groups_done, progress.groups or None, f"groups, {size(progress.bytes)}")
 
-            if verify:
-                found = verify_backup(directory, show)
-            else:
-                async with connect(connection) as client:
-                    found = await client.cluster.back_up(directory, on_progress=show)
-        _print(str(locate(directory)), found, verify, output)
-        return 0
-
-    run_async(work)
-
-
-def _print(directory: str, found: Manifest, verified: bool, output: Output) -> None:
-    print_done(f"{'verified' if verified else 'written'}: {directory}, cluster {found.cluster!r} as of {when(found.begun)} or later, "
+        if verify:
+            found = verify_backup(directory, show)
+        else:
+            async with connect(connection) as client:
+                found = await client.cluster.back_up(directory, on_progress=show)
+    where = str(locate(directory))
+    print_done(f"{'verified' if verify else 'written'}: {where}, cluster {found.cluster!r} as of {when(found.begun)} or later, "
                f"{plural(found.shards, 'shard')}, {found.bytes:,} bytes",
-               output, directory=directory, **plain(found), bytes=found.bytes, rows=found.rows)
+               output, directory=where, **plain(found), bytes=found.bytes, rows=found.rows)

@@ -8,8 +8,8 @@ import time
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from spillway.cli.frame.running import confirmed, connect, run_async
-from spillway.cli.options.shared import HERE, Connection, Format, Output, Stream, StreamFormat, Yes, command, seconds
+from spillway.cli.frame.running import command, confirmed, connect
+from spillway.cli.options.shared import HERE, Connection, Format, Output, Stream, StreamFormat, Yes, seconds
 from spillway.cli.output.formatting import plural
 from spillway.cli.output.printing import print_done
 from spillway.client.programs.exit_codes import EXIT_UNAVAILABLE
@@ -29,71 +29,61 @@ POLL_SECONDS = 0.5
     "spillway cluster status",
     "spillway cluster status --until-healthy --timeout 60s -o json",
     "spillway cluster status --watch --interval 5s"))
-def status(
+async def status(
     watch: Annotated[bool, typer.Option("--watch", "-w", help="Keep refreshing until interrupted.")] = False,
     until_healthy: Annotated[bool, typer.Option("--until-healthy", help="Wait until nothing is wrong.")] = False,
     timeout: Annotated[float, typer.Option(parser=seconds, metavar="DURATION", help="Let --until-healthy wait at most this long.")] = 600.0,
     interval: Annotated[float, typer.Option(parser=seconds, metavar="DURATION", help="Refresh interval.")] = 2.0,
     output: StreamFormat = Stream.TABLE,
     connection: Connection = HERE,
-) -> None:
+) -> int:
     """Shows nodes, shards, what is wrong and what to do. With --watch, -o jsonl prints a line for each refresh.
 
     Exit code 4 if something is wrong."""
     if watch and until_healthy:
         raise typer.BadParameter("give either --watch or --until-healthy", param_hint="--until-healthy")
 
-    async def show() -> int:
-        from spillway.cli.commands import cluster_status
+    from spillway.cli.commands import cluster_status
 
-        async with connect(connection) as client:
-            if watch:
-                return await cluster_status.watch(client, interval, output)
-            return await cluster_status.show(client, until_healthy, timeout, interval, output)
-
-    run_async(show)
+    async with connect(connection) as client:
+        if watch:
+            return await cluster_status.watch(client, interval, output)
+        return await cluster_status.show(client, until_healthy, timeout, interval, output)
 
 
 @command(app, "drain", examples=("spillway cluster drain n2 --wait 10m",))
-def drain(node: NodeId, wait: Wait = 600.0, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+async def drain(node: NodeId, wait: Wait = 600.0, output: Format = Output.TABLE, connection: Connection = HERE) -> int:
     """Moves all replicas of a node to other nodes. The node stays in the cluster: `undrain` takes it back, `remove` takes it out."""
-    _leave("drain", node, wait, output, connection)
+    return await _leave("drain", node, wait, output, connection)
 
 
 @command(app, "undrain", examples=("spillway cluster undrain n2",))
-def undrain(node: NodeId, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+async def undrain(node: NodeId, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
     """Gives a drained node its share of replicas again."""
-    async def work() -> int:
-        async with connect(connection) as client:
-            await client.cluster.undrain(node)
-        print_done(f"node {node} gets replicas again", output, node=node, state="active")
-        return 0
-
-    run_async(work)
+    async with connect(connection) as client:
+        await client.cluster.undrain(node)
+    print_done(f"node {node} gets replicas again", output, node=node, state="active")
 
 
 @command(app, "remove", examples=("spillway cluster remove n2 --yes",))
-def remove(node: NodeId, wait: Wait = 600.0, yes: Yes = False, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+async def remove(node: NodeId, wait: Wait = 600.0, yes: Yes = False, output: Format = Output.TABLE, connection: Connection = HERE) -> int:
     """Drains a node, then removes it from the cluster. Also removes permanently failed nodes. This cannot be undone."""
     confirmed(f"Remove node {node} from the cluster permanently?", yes)
-    _leave("remove", node, wait, output, connection)
+    return await _leave("remove", node, wait, output, connection)
 
 
-def _leave(what: str, node: str, wait: float, output: Output, connection: Connection) -> None:
+async def _leave(what: str, node: str, wait: float, output: Output, connection: Connection) -> int:
     """Drains or removes a node, and says how far that is after `wait`."""
-    async def work() -> int:
-        async with connect(connection) as client:
-            await (client.cluster.drain(node) if what == "drain" else client.cluster.remove(node))
-            left = await _wait(client, node, wait)
+    async with connect(connection) as client:
+        await (client.cluster.drain(node) if what == "drain" else client.cluster.remove(node))
+        left = await _wait(client, node, wait)
 
-        if left:
-            print_done(f"node {node} still has {plural(left, 'replica')}; they keep moving", output, node=node, replicas_left=left)
-            return EXIT_UNAVAILABLE if wait else 0
-        print_done(f"node {node} has no replicas left" if what == "drain" else f"node {node} has left the cluster; stop it",
-                   output, node=node, replicas_left=0)
-        return 0
-
-    run_async(work)
+    if left:
+        print_done(f"node {node} still has {plural(left, 'replica')}; they keep moving", output, node=node, replicas_left=left)
+        return EXIT_UNAVAILABLE if wait else 0
+    print_done(f"node {node} has no replicas left" if what == "drain" else f"node {node} has left the cluster; stop it",
+               output, node=node, replicas_left=0)
+    return 0
 
 
 async def _wait(client: Client, node: str, wait: float) -> int:
@@ -115,7 +105,7 @@ async def _wait(client: Client, node: str, wait: float) -> int:
 
 
 @command(app, "stoppable", examples=("spillway cluster stoppable n2 --wait 10m",))
-def stoppable(
+async def stoppable(
     node: Annotated[str, typer.Argument(help="The node's id.", metavar="NODE", envvar="SPILLWAY_NODE_ID")],
     wait: Annotated[float, typer.Option("--wait", parser=seconds, metavar="DURATION", help=(
         "Wait at most this long until it can."))] = 0.0,
@@ -123,33 +113,30 @@ def stoppable(
         "Take at least this long, so that load balancers can take the node out."))] = 0.0,
     output: Format = Output.TABLE,
     connection: Connection = HERE,
-) -> None:
+) -> int:
     """Checks whether a node can be stopped safely. Every shard must keep its majority without it.
 
     Exit code 4 if it cannot."""
+    import asyncio
+
     from spillway.client.admin.cluster import thin_without
     from spillway.client.errors import Unavailable
 
-    async def work() -> int:
-        import asyncio
+    begun = time.monotonic()
+    until = begun + max(wait, settle)
+    why = ""
+    thin: tuple[int, ...] = ()
+    async with connect(connection) as client:
+        while True:
+            try:
+                thin = thin_without(await client.cluster.status(timeout=max(POLL_SECONDS, min(5.0, until - time.monotonic()))), node)
+                why = "no majority without it: " + ", ".join(f"shard {n}" if n else "the meta group" for n in thin) if thin else ""
+            except Unavailable as error:
+                why = str(error)
+            if (left := (until if why else begun + settle) - time.monotonic()) <= 0:
+                break
+            await asyncio.sleep(min(POLL_SECONDS, left))
 
-        begun = time.monotonic()
-        until = begun + max(wait, settle)
-        why = ""
-        thin: tuple[int, ...] = ()
-        async with connect(connection) as client:
-            while True:
-                try:
-                    thin = thin_without(await client.cluster.status(timeout=max(POLL_SECONDS, min(5.0, until - time.monotonic()))), node)
-                    why = "no majority without it: " + ", ".join(f"shard {n}" if n else "the meta group" for n in thin) if thin else ""
-                except Unavailable as error:
-                    why = str(error)
-                if (left := (until if why else begun + settle) - time.monotonic()) <= 0:
-                    break
-                await asyncio.sleep(min(POLL_SECONDS, left))
-
-        print_done(f"node {node} should not be stopped now: {why}" if why else f"node {node} can be stopped", output, node=node,
-                   stoppable=not why, thin=list(thin))
-        return EXIT_UNAVAILABLE if why else 0
-
-    run_async(work)
+    print_done(f"node {node} should not be stopped now: {why}" if why else f"node {node} can be stopped", output, node=node,
+               stoppable=not why, thin=list(thin))
+    return EXIT_UNAVAILABLE if why else 0

@@ -7,7 +7,8 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
-from spillway.cli.options.shared import COMPLETE, PROGRAM, Format, Output, command
+from spillway.cli.frame.running import command
+from spillway.cli.options.shared import COMPLETE, PROGRAM, Format, Output
 from spillway.cli.output.printing import print_done
 
 app = typer.Typer(no_args_is_help=True, help="Sets up your shell to complete commands and options.")

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
-from spillway.cli.frame.running import confirmed
-from spillway.cli.options.shared import Format, Output, Yes, command, context_names, contexts
+from spillway.cli.frame.running import command, confirmed
+from spillway.cli.options.shared import Format, Output, Yes, context_names, contexts
 from spillway.cli.output.printing import print_done, print_json, print_one, remark, say
 from spillway.cli.output.tables import print_table
 from spillway.client.net.addresses import addresses

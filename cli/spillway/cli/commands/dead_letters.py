@@ -5,21 +5,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from spillway.cli.commands.find import receipt_of
-from spillway.cli.frame.running import confirmed, run_admin, with_admin
+from spillway.cli.frame.running import admin_of, command, confirmed
 from spillway.cli.frame.selection import KeyOption, WholeDestination, WholeTenant, selected_key
-from spillway.cli.options.shared import (
-    HERE,
-    Connection,
-    DestinationName,
-    DryRun,
-    Format,
-    KeyName,
-    Output,
-    TenantName,
-    Yes,
-    command,
-    seconds,
-)
+from spillway.cli.options.shared import HERE, Connection, DestinationName, DryRun, Format, KeyName, Output, TenantName, Yes, seconds
 from spillway.cli.output.formatting import plural, preview, silent_shards, subject, when
 from spillway.cli.output.json_values import plain, with_payload
 from spillway.cli.output.long_lists import LeftOut, listed
@@ -28,7 +16,7 @@ from spillway.cli.output.progress import Bar
 from spillway.cli.output.tables import print_table
 
 if TYPE_CHECKING:
-    from spillway.client import Admin, DeadLetter, GivenUp
+    from spillway.client import Admin, GivenUp
 
 app = typer.Typer(no_args_is_help=True, help="Lists, redrives and removes undeliverable messages.")
 
@@ -38,7 +26,6 @@ Only = Annotated[Any, typer.Option("--receipt", parser=receipt_of, metavar="SHAR
 @command(app, "list", aliases=("ls",), examples=(
     "spillway dead-letter list billing",
     "spillway dead-letter list billing acme -n 0 -o json"))
-@with_admin
 async def list_some(
     admin: Admin,
     destination: DestinationName,
@@ -51,7 +38,7 @@ async def list_some(
     Exit code 4 if some shards did not respond."""
     found, left_out = await listed(admin.list_dead_letters(destination, tenant=tenant), limit)
     if output is Output.JSON:
-        print_json([_plain(one) for one in found])
+        print_json([with_payload(plain(one), one.payload) for one in found])
     elif not found:
         say(f"{subject(destination, tenant)} has no dead letters")
     else:
@@ -62,7 +49,6 @@ async def list_some(
 
 
 @command(app, "reasons", examples=("spillway dead-letter reasons billing", "spillway dead-letter reasons billing acme --thorough -o json"))
-@with_admin
 async def reasons(
     admin: Admin,
     destination: DestinationName,
@@ -91,7 +77,7 @@ async def reasons(
     "spillway dead-letter add billing acme --key=user-1 --reason 'order deleted'",
     "spillway dead-letter add billing --stuck-for 1h --attempts 20 --dry-run",
     "spillway dead-letter add billing --whole-destination --stuck-for 1h --yes"))
-def add(
+async def add(
     destination: DestinationName,
     tenant: TenantName = None,
     key: KeyName = None,
@@ -111,7 +97,7 @@ def add(
     queues, and `dead-letter redrive` puts the messages back."""
     key = selected_key(tenant, key, key_option, whole_tenant, whole_destination, warns=yes)
 
-    async def work(admin: Admin) -> int:
+    async with admin_of(connection) as admin:
         async def skip(dry_run: bool) -> GivenUp:
             return await admin.dead_letter_stuck_queues(destination, tenant, key, stuck_seconds=stuck_for, attempts=attempts, reason=reason,
                                                         dry_run=dry_run)
@@ -126,36 +112,30 @@ def add(
                    f"{subject(destination, tenant, key)}", output, dead_letters=found.dead_letters, leased=found.leased, dry_run=dry_run)
         if found.leased:
             remark(f"{plural(found.leased, 'message')} stayed because consumers have leased them; try again later")
-        return 0
-
-    run_admin(connection, work)
 
 
 @command(app, "purge", examples=(
     "spillway dead-letter purge billing acme --dry-run",
     "spillway dead-letter purge billing --whole-destination --yes"))
-def purge(destination: DestinationName, tenant: TenantName = None, only: Only = None, whole_tenant: WholeTenant = False,
-          whole_destination: WholeDestination = False, yes: Yes = False, dry_run: DryRun = False, output: Format = Output.TABLE,
-          connection: Connection = HERE) -> None:
+async def purge(destination: DestinationName, tenant: TenantName = None, only: Only = None, whole_tenant: WholeTenant = False,
+                whole_destination: WholeDestination = False, yes: Yes = False, dry_run: DryRun = False, output: Format = Output.TABLE,
+                connection: Connection = HERE) -> None:
     """Removes the dead letters of a destination or tenant. This cannot be undone."""
     selected_key(tenant, None, None, whole_tenant, whole_destination, warns=yes and only is None)
 
-    async def work(admin: Admin) -> int:
+    async with admin_of(connection) as admin:
         count = await admin.purge_dead_letters(destination, tenant, only=only, dry_run=True)
         if not dry_run and count:
             confirmed(f"remove {plural(count, 'dead letter')} of {subject(destination, tenant)} permanently?", yes)
             count = await admin.purge_dead_letters(destination, tenant, only=only)
         print_done(f"{'would be removed' if dry_run else 'removed'}: {plural(count, 'dead letter')} of "
                    f"{subject(destination, tenant)}", output, dead_letters=count, dry_run=dry_run)
-        return 0
-
-    run_admin(connection, work)
 
 
 @command(app, "redrive", examples=(
     "spillway dead-letter redrive billing --dry-run",
     "spillway dlq redrive billing acme --rate 100"))
-def redrive(
+async def redrive(
     destination: DestinationName,
     tenant: TenantName = None,
     key: KeyName = None,
@@ -171,7 +151,7 @@ def redrive(
     """Puts dead letters back at the head of their queues. Their order is kept. If it is interrupted, run it again for the rest."""
     key = selected_key(tenant, key, key_option, whole_tenant, whole_destination)
 
-    async def work(admin: Admin) -> int:
+    async with admin_of(connection) as admin:
         total = count = 0
         async for step in admin.redrive_dead_letters(destination, tenant, key, messages_per_second=rate, only=only, dry_run=True):
             total = count = step.redriven
@@ -187,12 +167,3 @@ def redrive(
                     remark(f"{count} of {plural(total, 'dead letter')} put back")
         print_done(f"{'would be put back' if dry_run else 'put back'}: {plural(count, 'dead letter')} of "
                    f"{subject(destination, tenant, key)}", output, redriven=count, dry_run=dry_run)
-        return 0
-
-    run_admin(connection, work)
-
-
-def _plain(letter: DeadLetter) -> dict[str, Any]:
-    out = plain(letter)
-    del out["payload"]
-    return with_payload(out, letter.payload)

@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from spillway.cli.commands.destinations_apply import apply_file, exists, told, warn
+from spillway.cli.commands.destinations_apply import apply_file, exists, told
 from spillway.cli.commands.dry_run import Trial
-from spillway.cli.frame.running import confirmed, run_admin, with_admin
+from spillway.cli.frame.running import admin_of, command, confirmed
 from spillway.cli.input.named_values import field_texts
 from spillway.cli.options.policy_fields import NOTHING, Given, policy_options
-from spillway.cli.options.shared import HERE, Connection, DestinationName, DryRun, FieldFiles, Fields, Format, Output, Yes, command, seconds
+from spillway.cli.options.shared import HERE, Connection, DestinationName, DryRun, FieldFiles, Fields, Format, Output, Yes, seconds
 from spillway.cli.output.json_values import masked, plain
 from spillway.cli.output.printing import JsonList, emit, print_done, print_json, print_one, remark, say
 from spillway.cli.output.tables import print_table
@@ -31,46 +31,41 @@ REPORT_SECONDS = 3.0  # by which a dispatcher has reported the attempt of a mess
 
 @command(app, "list", aliases=("ls",), examples=("spillway destination list",
     "spillway destination list -o json"))
-def list_all(
+async def list_all(
+    admin: Admin,
     limit: Annotated[int | None, typer.Option("--limit", "-n", min=0, show_default="100 in a table, else 0", help=(
         "List at most this many; 0 lists all."))] = None,
     output: Format = Output.TABLE,
-    connection: Connection = HERE,
 ) -> None:
     """Lists destinations by name. `spillway top` shows how they are doing."""
     most = limit if limit is not None else TABLE_ROWS if output is Output.TABLE else 0
 
-    async def show(admin: Admin) -> int:
-        found: list[Destination] = []
-        more = False
-        count = 0
-        printed = JsonList()
-        async for one in admin.list_destinations():
-            if most and count == most:
-                more = True
-                break
-            count += 1
-            if output is Output.JSON:
-                printed.add(masked(one, for_programs=True))
-            else:
-                found.append(one)
+    found: list[Destination] = []
+    more = False
+    count = 0
+    printed = JsonList()
+    async for one in admin.list_destinations():
+        if most and count == most:
+            more = True
+            break
+        count += 1
         if output is Output.JSON:
-            printed.end()
+            printed.add(masked(one, for_programs=True))
         else:
-            print_table(("name", "order", "nack policy", "lease", "http"), [
-                (one.name, "no" if one.policy.ordered is False else "yes",
-                 one.policy.nack_policy.name.lower() if one.policy.nack_policy else "",
-                 f"{one.policy.lease_seconds:g} s" if one.policy.lease_seconds else "",
-                 (hidden(URL, one.http.url) or "a URL for each tenant") if one.http else "") for one in found])
-        if more:
-            remark(f"there are more than {most}: --limit shows them")
-        return 0
-
-    run_admin(connection, show)
+            found.append(one)
+    if output is Output.JSON:
+        printed.end()
+    else:
+        print_table(("name", "order", "nack policy", "lease", "http"), [
+            (one.name, "no" if one.policy.ordered is False else "yes",
+             one.policy.nack_policy.name.lower() if one.policy.nack_policy else "",
+             f"{one.policy.lease_seconds:g} s" if one.policy.lease_seconds else "",
+             (hidden(URL, one.http.url) or "a URL for each tenant") if one.http else "") for one in found])
+    if more:
+        remark(f"there are more than {most}: --limit shows them")
 
 
 @command(app, "show", examples=("spillway destination show billing",))
-@with_admin
 async def show_one(
     admin: Admin,
     name: DestinationName,
@@ -84,7 +79,6 @@ async def show_one(
 
 @command(app, "delete", aliases=("rm",), examples=(
     "spillway destination delete crm --yes",))
-@with_admin
 async def delete(admin: Admin, name: DestinationName, yes: Yes = False, output: Format = Output.TABLE) -> None:
     """Deletes an empty destination and its policy. `spillway purge` and `spillway dead-letter purge` empty one."""
     await admin.get_destination(name)  # raises before the question if it does not exist
@@ -96,7 +90,6 @@ async def delete(admin: Admin, name: DestinationName, yes: Yes = False, output: 
 @command(app, "stats", examples=(
     "spillway destination stats billing",
     "spillway destination stats billing -o json"))
-@with_admin
 async def stats(admin: Admin, name: DestinationName, output: Format = Output.TABLE) -> int:
     """Shows the counts of a destination.
 
@@ -108,7 +101,7 @@ async def stats(admin: Admin, name: DestinationName, output: Format = Output.TAB
 
 @command(app, "test", examples=("spillway destination test billing acme --wait 0",
                                 "spillway destination test billing --event '{\"n\": 1}' --wait 0"))
-def send_test(
+async def send_test(
     name: DestinationName,
     tenant: Annotated[str, typer.Argument(help="The tenant; by default the one without a name.", metavar="TENANT")] = "",
     event: Annotated[str | None, typer.Option("--event", metavar="TEXT", help="The payload; by default a sample track event.")] = None,
@@ -116,14 +109,14 @@ def send_test(
         "How long to wait for the response; 0 only sends."))] = None,
     output: Format = Output.TABLE,
     connection: Connection = HERE,
-) -> None:
+) -> int:
     """Sends a test event, and shows the receiver's response. The event expires after a minute.
 
     Exit code 1 if it failed, or still waits."""
     if event == "":
         raise typer.BadParameter("it is empty; give a payload, or leave the option out to send a sample", param_hint="--event")
 
-    async def work(admin: Admin) -> int:
+    async with admin_of(connection) as admin:
         sent = await admin.send_test_event(name, tenant, text=event or "")
         attempt, waits = (None, None) if wait == 0 else await _outcome(admin, name, tenant, sent.key, wait or 15.0)
         if output is Output.JSON:
@@ -141,8 +134,6 @@ def send_test(
             say(f"{sent.message_id} is queued" if wait == 0 else
                 f"{sent.message_id} is gone, and no request is known: a consumer took it, or it was skipped, dropped or suppressed")
         return EXIT_FAILED if waits is not None or (attempt is not None and attempt.failed) else 0
-
-    run_admin(connection, work)
 
 
 async def _outcome(admin: Admin, name: str, tenant: str, key: str, wait: float) -> tuple[Attempt | None, Explanation | None]:
@@ -172,7 +163,7 @@ async def _outcome(admin: Admin, name: str, tenant: str, key: str, wait: float) 
     "spillway destination apply -f policy.toml --dry-run",
     "spillway destination apply -f policy.toml"))
 @policy_options(policy="DeliveryPolicy", http="HttpTarget")
-def apply(
+async def apply(
     name: Annotated[str | None, typer.Argument(help="The destination.", metavar="DESTINATION")] = None,
     file: Annotated[Path | None, typer.Option("--file", "-f", metavar="FILE", help=(
         "Apply the destinations in this file, TOML or JSON, instead of a name and options; see docs/reference/policies.md."))] = None,
@@ -207,17 +198,18 @@ def apply(
             raise typer.BadParameter("cannot be combined with a name, a recipe or policy options", param_hint="--file")
         if create:
             raise typer.BadParameter("needs a name or --recipe", param_hint="--create")
-        apply_file(file, blanks, dry_run, output, connection)
-    if recipe is not None:
+        await apply_file(file, blanks, dry_run, output, connection)
+    elif recipe is not None:
         found = _recipe(recipe)
         if "url" in found.blanks and "url" in http:
             blanks["url"] = http["url"]
-        apply_file(found.path, blanks, dry_run, output, connection, changed, create)
-    if blanks:
+        await apply_file(found.path, blanks, dry_run, output, connection, changed, create)
+    elif blanks:
         raise typer.BadParameter("needs --recipe or --file", param_hint="--set")
-    if name is None:
+    elif name is None:
         raise typer.BadParameter("give a name, or --file", param_hint="DESTINATION")
-    _apply_options(name, changed, create, dry_run, output, connection)
+    else:
+        await _apply_options(name, changed, create, dry_run, output, connection)
 
 
 @command(app, "recipes", examples=("spillway destination recipes", "spillway destination recipes slack > slack.toml"))
@@ -250,13 +242,13 @@ def _recipe(name: str) -> Recipe:
         raise typer.BadParameter(error.description, param_hint="RECIPE") from None
 
 
-def _apply_options(name: str, changed: Callable[[Destination], Destination], only_new: bool, dry_run: bool, output: Output,
-                   connection: Connection) -> None:
+async def _apply_options(name: str, changed: Callable[[Destination], Destination], only_new: bool, dry_run: bool, output: Output,
+                         connection: Connection) -> None:
     """Changes the fields that the user gave, and shows the destination."""
     from spillway.client import Destination, DestinationNotFound
     from spillway.client.files.policy_changes import compared
 
-    async def apply_one(admin: Admin) -> int:
+    async with admin_of(connection) as admin:
         created = False
         try:
             old = await admin.get_destination(name)
@@ -272,10 +264,8 @@ def _apply_options(name: str, changed: Callable[[Destination], Destination], onl
         if output is Output.TABLE:
             result, changes = compared(old, done, created)
             remark("\n".join(told(name, result, changes, dry_run)))
-        warn(done)
-        return 0
-
-    run_admin(connection, apply_one)
+        for warning in done.warnings:
+            remark(f"spillway: warning: {warning}")
 
 
 def _changed(old: Destination, policy: Given, http: Given) -> Destination:

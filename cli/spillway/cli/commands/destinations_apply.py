@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from spillway.cli.commands.dry_run import Trial, tried
-from spillway.cli.frame.running import run_admin
+from spillway.cli.frame.running import admin_of
 from spillway.cli.options.shared import Connection, Output
 from spillway.cli.output.printing import print_json, remark, say
 from spillway.cli.output.progress import Bar
@@ -26,14 +26,14 @@ AT_ONCE = 100  # destinations in one batch
 AHEAD = 3  # batches under way while earlier ones are reported
 
 
-def apply_file(path: Path, blanks: Mapping[str, str], dry_run: bool, output: Output, connection: Connection,
-               adjusted: Callable[[Destination], Destination] = lambda one: one, only_new: bool = False) -> None:
+async def apply_file(path: Path, blanks: Mapping[str, str], dry_run: bool, output: Output, connection: Connection,
+                     adjusted: Callable[[Destination], Destination] = lambda one: one, only_new: bool = False) -> None:
     """Applies a file, and reports each batch of destinations as soon as it is done. Stops after the first batch that has an error. With
     `only_new`, a destination that exists is one."""
     from spillway.client.files.policy_file import load_destinations, only_other_tables, other_tables
     from spillway.client.files.recipes import read_filled
 
-    async def apply_all(admin: Admin) -> int:
+    async with admin_of(connection) as admin:
         with Bar(f"reading {path}"):
             tables = read_filled(path, blanks)
             wanted = {} if only_other_tables("destination", tables) else load_destinations(path, tables)
@@ -63,9 +63,6 @@ def apply_file(path: Path, blanks: Mapping[str, str], dry_run: bool, output: Out
 
         if not wanted or other_tables(path, "destination", tables):
             remark(f"{path} {'also' if wanted else 'only'} has routes; apply them: {program()} route apply -f {quoted(str(path))}")
-        return 0
-
-    run_admin(connection, apply_all)
 
 
 class _Applied(NamedTuple):
@@ -172,9 +169,3 @@ def told(name: str, result: str, changes: Changes, dry_run: bool) -> list[str]:
 
     would = "would be " if dry_run and result != "unchanged" else ""
     return [f"{name}: {would}{result}", *(f"  {line}" for line in worded(changes))]
-
-
-def warn(stored: Destination) -> None:
-    """Prints why a stored destination may not work."""
-    for warning in stored.warnings:
-        remark(f"spillway: warning: {warning}")

@@ -6,8 +6,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from spillway.cli.frame.running import confirmed, run_admin
-from spillway.cli.options.shared import HERE, Connection, DryRun, Format, Output, Yes, command
+from spillway.cli.frame.running import admin_of, command, confirmed
+from spillway.cli.options.shared import HERE, Connection, DryRun, Format, Output, Yes
 from spillway.cli.output.formatting import plural, when
 from spillway.cli.output.json_values import plain
 from spillway.cli.output.printing import print_json, remark, say
@@ -35,7 +35,7 @@ app = typer.Typer()
 
 @command(app, examples=("spillway erase acme --key=user-1 --linked --dry-run", "spillway erase acme --key=user-1 --suppress --yes",
                         "spillway erase acme --whole-tenant --yes"))
-def erase(
+async def erase(
     tenant: Tenant,
     words: Words = None,
     key: Keys = None,
@@ -56,15 +56,17 @@ def erase(
         raise typer.BadParameter("it needs users; give --key=ID or --file", param_hint="--linked")
     if "-" in (file or ()) and not yes and not dry_run:
         raise typer.BadParameter("standard input cannot also confirm; add --dry-run or --yes", param_hint="--file")
+    users = _users(words, key, file, column, whole_tenant, warns=True)
 
-    async def work(admin: Admin) -> int:
+    async with admin_of(connection) as admin:
         async def call(**options: bool) -> list[Erasure]:
             if users is None:
                 return [await admin.erase_tenant(tenant, **options)]
             return await admin.erase_users(tenant, _keys(users), **options)
 
         if users == {}:
-            return _print([], "nothing was erased: the list of users is empty", output)
+            _print([], "nothing was erased: the list of users is empty", output)
+            return
         if users and linked:
             seen = await _with_linked(admin, tenant, users)
         elif dry_run or not yes:
@@ -75,26 +77,24 @@ def erase(
 
         who = _who(tenant, users)
         if dry_run:
-            return _print(seen, f"would be erased: {who} ({_counts(seen)})", output)
+            _print(seen, f"would be erased: {who} ({_counts(seen)})", output)
+            return
         if not yes:
             confirmed(f"erase {who} ({_counts(seen)}) permanently?", False)
         found = await call(suppress=suppress, wait=not no_wait)
         if not seen and not no_wait:
             _warn(users, found)
         after = "; future messages are dropped" if all(one.suppressed for one in found) else ""
-        return _print(found, (f"erasing {who}" if no_wait else f"erased {who} ({_counts(found)})") + after, output)
-
-    users = _users(words, key, file, column, whole_tenant, warns=True)
-    run_admin(connection, work)
+        _print(found, (f"erasing {who}" if no_wait else f"erased {who} ({_counts(found)})") + after, output)
 
 
 @command(app, examples=("spillway erasure acme --key=user-1", "spillway erasure acme --whole-tenant -o json"))
-def erasure(tenant: Tenant, words: Words = None, key: Keys = None, file: Files = None, column: Column = None, whole_tenant: Whole = False,
-            output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+async def erasure(tenant: Tenant, words: Words = None, key: Keys = None, file: Files = None, column: Column = None,
+                  whole_tenant: Whole = False, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
     """Shows how far the erasure of a tenant or of users has come. Also shows whether they are suppressed."""
     users = _users(words, key, file, column, whole_tenant, warns=False)
 
-    async def show(admin: Admin) -> int:
+    async with admin_of(connection) as admin:
         found = await admin.erasures(tenant, None if users is None else _keys(users))
         if output is Output.JSON:
             print_json(plain(found))
@@ -102,22 +102,17 @@ def erasure(tenant: Tenant, words: Words = None, key: Keys = None, file: Files =
             print_table(("key", "state", "suppressed", "requested", "erased", "removed"), [
                 (one.key or "(all)", one.state.name.lower(), "yes" if one.suppressed else "no", when(one.request_time),
                  when(one.erase_time), _counts([one]) if one.erase_time else "") for one in found])
-        return 0
-
-    run_admin(connection, show)
 
 
 @command(app, examples=("spillway unsuppress acme --key=user-1",))
-def unsuppress(tenant: Tenant, words: Words = None, key: Keys = None, file: Files = None, column: Column = None,
-               whole_tenant: Whole = False, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+async def unsuppress(tenant: Tenant, words: Words = None, key: Keys = None, file: Files = None, column: Column = None,
+                     whole_tenant: Whole = False, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
     """Stores messages again after `erase --suppress`. Succeeds if nothing was suppressed."""
     users = _users(words, key, file, column, whole_tenant, warns=True)
 
-    async def work(admin: Admin) -> int:
+    async with admin_of(connection) as admin:
         found = await admin.lift_suppressions(tenant, None if users is None else _keys(users))
-        return _print(found, f"not suppressed: {_who(tenant, users)}", output)
-
-    run_admin(connection, work)
+        _print(found, f"not suppressed: {_who(tenant, users)}", output)
 
 
 def _users(words: list[str] | None, ids: list[str] | None, files: list[str] | None, column: str | None, whole_tenant: bool,
@@ -210,12 +205,11 @@ def _quoted(keys: list[str]) -> str:
     return ", ".join(map(repr, keys))
 
 
-def _print(found: list[Erasure], sentence: str, output: Output) -> int:
+def _print(found: list[Erasure], sentence: str, output: Output) -> None:
     if output is Output.JSON:
         print_json(plain(found))
     else:
         say(sentence)
-    return 0
 
 
 def _who(tenant: str, users: Users | None) -> str:

@@ -7,8 +7,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from spillway.cli.frame.running import run_admin
-from spillway.cli.options.shared import HERE, Connection, command
+from spillway.cli.frame.running import command
 from spillway.cli.output.formatting import plural
 from spillway.cli.output.printing import emit, print_json, remark
 from spillway.contract.http.fields import has_secrets
@@ -29,48 +28,44 @@ class FileForm(enum.StrEnum):
 
 
 @command(app, examples=("spillway export > all.toml", "spillway export 'crm*' -o json"))
-def export(
+async def export(
+    admin: Admin,
     pattern: Annotated[list[str] | None, typer.Argument(help="Destinations, or patterns with *. Without it, all.", metavar="DESTINATION",
                                                         show_default=False)] = None,
     output: Annotated[FileForm, typer.Option("--output", "-o", help="Format of the file.")] = FileForm.TOML,
-    connection: Connection = HERE,
 ) -> None:
     """Prints destinations and routes as a policy file. `destination apply -f` and `route apply -f` restore them from it, in either order.
     The file includes secrets. `tenant export` prints the settings of tenants."""
+    from spillway.client.files.policy_export import as_tables
+
     patterns = pattern or ["*"]
 
     def wanted(name: str) -> bool:
         return any(fnmatch.fnmatchcase(name, one) for one in patterns)
 
-    async def work(admin: Admin) -> int:
-        from spillway.client.files.policy_export import as_tables
+    secrets = count = 0
+    tables: dict[str, list[dict[str, Any]]] = {}
 
-        secrets = count = 0
-        tables: dict[str, list[dict[str, Any]]] = {}
-
-        def take(found: dict[str, list[dict[str, Any]]]) -> None:
-            """Prints TOML at once, and collects JSON, which is one object."""
-            nonlocal count
-            count += sum(map(len, found.values()))
-            if output is FileForm.JSON:
-                for kind, some in found.items():
-                    tables.setdefault(kind, []).extend(some)
-            else:
-                emit("".join(_toml(kind, one) for kind, some in found.items() for one in some).encode())
-
-        async for some in _definitions(admin, wanted):
-            secrets += sum(has_secrets(one.http) for one in some)
-            take(as_tables(some, []))
-        take(as_tables([], [one async for one in admin.list_routes() if wanted(one.source)]))
+    def take(found: dict[str, list[dict[str, Any]]]) -> None:
+        """Prints TOML at once, and collects JSON, which is one object."""
+        nonlocal count
+        count += sum(map(len, found.values()))
         if output is FileForm.JSON:
-            print_json(tables)
-        if not count:
-            remark("no destination or route matches")
-        if secrets:
-            remark(f"{plural(secrets, 'destination')} with secrets: keep the file as a secret")
-        return 0
+            for kind, some in found.items():
+                tables.setdefault(kind, []).extend(some)
+        else:
+            emit("".join(_toml(kind, one) for kind, some in found.items() for one in some).encode())
 
-    run_admin(connection, work)
+    async for some in _definitions(admin, wanted):
+        secrets += sum(has_secrets(one.http) for one in some)
+        take(as_tables(some, []))
+    take(as_tables([], [one async for one in admin.list_routes() if wanted(one.source)]))
+    if output is FileForm.JSON:
+        print_json(tables)
+    if not count:
+        remark("no destination or route matches")
+    if secrets:
+        remark(f"{plural(secrets, 'destination')} with secrets: keep the file as a secret")
 
 
 def _toml(kind: str, table: dict[str, Any]) -> str:

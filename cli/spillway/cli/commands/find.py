@@ -5,8 +5,8 @@ import re
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from spillway.cli.frame.running import run_admin
-from spillway.cli.options.shared import HERE, Connection, Format, KeyName, Output, TenantName, command
+from spillway.cli.frame.running import admin_of, command
+from spillway.cli.options.shared import HERE, Connection, Format, KeyName, Output, TenantName
 from spillway.cli.output.formatting import silent_shards, subject, told_failure, when
 from spillway.cli.output.json_values import plain
 from spillway.cli.output.printing import print_json, remark, say
@@ -38,7 +38,7 @@ def receipt_of(text: str | Receipt) -> Receipt:
                         "spillway find billing --receipt 17/123456789 -o json",
                         "spillway find --id evt-17 --first",
                         "spillway find '*' acme --id evt-17"))
-def find(
+async def find(
     destination: Annotated[str | None, typer.Argument(metavar="DESTINATION", help=(
         "The destination. With --id, '*' or none means all."))] = None,
     tenant: TenantName = None,
@@ -50,7 +50,7 @@ def find(
     first: Annotated[bool, typer.Option("--first", help="With --id: stop at the first tenant and key that have it.")] = False,
     output: Format = Output.TABLE,
     connection: Connection = HERE,
-) -> None:
+) -> int:
     """Finds a message that is missing, by its id or receipt. Says where it waits and why, who has leased it, or how it ended.
 
     DESTINATION may be the source of a route. TENANT and KEY make the search faster.
@@ -59,12 +59,12 @@ def find(
     if (receipt is None) == (message_id is None):
         raise typer.BadParameter("give either --id or --receipt")
     if message_id is not None:
-        run_admin(connection, lambda admin: _by_id(admin, message_id, None if destination == "*" else destination, tenant, key, first,
-                                                   output))
-    elif destination is None or first:
+        async with admin_of(connection) as admin:
+            return await _by_id(admin, message_id, None if destination == "*" else destination, tenant, key, first, output)
+    if destination is None or first:
         raise typer.BadParameter("--first needs --id" if first else "--receipt needs DESTINATION")
-    else:
-        run_admin(connection, lambda admin: _by_receipt(admin, receipt, destination, tenant, key, output))
+    async with admin_of(connection) as admin:
+        return await _by_receipt(admin, receipt, destination, tenant, key, output)
 
 
 async def _by_receipt(admin: Admin, receipt: Receipt, destination: str, tenant: str | None, key: str | None, output: Output) -> int:

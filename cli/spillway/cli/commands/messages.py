@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from spillway.cli.frame.running import CONNECT_SECONDS, connect, run_async
-from spillway.cli.options.shared import HERE, Connection, Stream, StreamFormat, command, moment, seconds
+from spillway.cli.frame.running import CONNECT_SECONDS, command, connect
+from spillway.cli.options.shared import HERE, Connection, Stream, StreamFormat, moment, seconds
 from spillway.cli.output.formatting import plural
 from spillway.cli.output.json_values import with_payload
 from spillway.cli.output.printing import emit, emit_patiently, line_of, remark
@@ -31,7 +31,7 @@ app = typer.Typer()
                         "spillway produce billing --file events.jsonl --json",
                         "spillway produce billing --file orders.csv --csv --key-field customer",
                         "spillway produce billing --file invoice.pdf --whole --delay 5m --ttl 1d"))
-def produce(
+async def produce(
     destination: Annotated[str, typer.Argument(help="The destination, or the source of a route.", metavar="DESTINATION")],
     payload: Annotated[str | None, typer.Argument(help="The message. Without it, messages come from --file or standard input.",
                                                   metavar="PAYLOAD", show_default=False)] = None,
@@ -61,7 +61,7 @@ def produce(
     dedup_field: Annotated[str, typer.Option(metavar="NAME", help="Take the --dedup-id from this field.")] = "",
     output: StreamFormat = Stream.TABLE,
     connection: Connection = HERE,
-) -> None:
+) -> int:
     """Sends messages, and returns once all are stored. Without PAYLOAD, each line of the input is a message."""
     from spillway.cli.input.records import Form, read
     from spillway.cli.input.resume import Ended, Interrupted, Numbered, send
@@ -86,37 +86,34 @@ def produce(
             remark("sending each line as it is, the header too; to send each row as a JSON object, use --csv")
         batches = read(file, form, template, fields, delimiter, nameless=tenant == "")
 
-    async def run() -> int:
-        bar, total = _bar(file), 0
+    bar, total = _bar(file), 0
 
-        def stored(place: int, receipts: list[Receipt]) -> None:
-            nonlocal total
-            total += len(receipts)
-            if output is not Stream.TABLE:
-                emit(b"".join(line_of({"shard": one.shard, "sequence": one.sequence, "duplicate": one.duplicate}) for one in receipts))
-            bar.show(place, note=plural(total, "message"))
+    def stored(place: int, receipts: list[Receipt]) -> None:
+        nonlocal total
+        total += len(receipts)
+        if output is not Stream.TABLE:
+            emit(b"".join(line_of({"shard": one.shard, "sequence": one.sequence, "duplicate": one.duplicate}) for one in receipts))
+        bar.show(place, note=plural(total, "message"))
 
-        async with connect(connection) as client:
-            await client.wait_ready(CONNECT_SECONDS)
-            with bar:
-                async with client.producer() as producer:
-                    try:
-                        await send(producer, batches, stored)
-                    except Ended as ended:
-                        await producer.close(flush=False)  # `send` has already waited for what was under way
-                        remark(f"spillway: {ended}")
-                        return EXIT_INTERRUPTED if isinstance(ended, Interrupted) else EXIT_FAILED
+    async with connect(connection) as client:
+        await client.wait_ready(CONNECT_SECONDS)
+        with bar:
+            async with client.producer() as producer:
+                try:
+                    await send(producer, batches, stored)
+                except Ended as ended:
+                    await producer.close(flush=False)  # `send` has already waited for what was under way
+                    remark(f"spillway: {ended}")
+                    return EXIT_INTERRUPTED if isinstance(ended, Interrupted) else EXIT_FAILED
 
-        if output is Stream.TABLE:
-            remark(f"{plural(total, 'message')} stored")
-        return 0
-
-    run_async(run)
+    if output is Stream.TABLE:
+        remark(f"{plural(total, 'message')} stored")
+    return 0
 
 
 @command(app, examples=("spillway consume billing --count 1", "spillway consume 'billing' crm --idle 1 -o jsonl",
                         "spillway consume billing -n 1 --no-ack"))
-def consume(
+async def consume(
     destination: Annotated[list[str], typer.Argument(help="Destinations, or patterns with *.", metavar="DESTINATION")],
     count: Annotated[int, typer.Option("--count", "-n", help="Stop after this many messages; 0 never stops.")] = 0,
     no_ack: Annotated[bool, typer.Option("--no-ack", help=(
@@ -127,28 +124,24 @@ def consume(
     connection: Connection = HERE,
 ) -> None:
     """Prints messages as they arrive, then acknowledges them."""
-    async def take() -> int:
-        async with connect(connection) as client:
-            await client.wait_ready(CONNECT_SECONDS)
-            credit = min(count, 256) if count else 256
-            async with client.consumer(destination, name="spillway consume", credit_messages=credit) as consumer:
-                taken = 0
-                while not count or taken < count:
-                    if taken or 0 < idle <= SILENT_SECONDS:
-                        message = await consumer.next_message(idle or None)
-                    elif (message := await consumer.next_message(SILENT_SECONDS)) is None:
-                        remark(f"waiting for messages of {', '.join(destination)}; Ctrl-C stops")
-                        message = await consumer.next_message(idle - SILENT_SECONDS if idle else None)
-                    if message is None:
-                        break
+    async with connect(connection) as client:
+        await client.wait_ready(CONNECT_SECONDS)
+        credit = min(count, 256) if count else 256
+        async with client.consumer(destination, name="spillway consume", credit_messages=credit) as consumer:
+            taken = 0
+            while not count or taken < count:
+                if taken or 0 < idle <= SILENT_SECONDS:
+                    message = await consumer.next_message(idle or None)
+                elif (message := await consumer.next_message(SILENT_SECONDS)) is None:
+                    remark(f"waiting for messages of {', '.join(destination)}; Ctrl-C stops")
+                    message = await consumer.next_message(idle - SILENT_SECONDS if idle else None)
+                if message is None:
+                    break
 
-                    taken += 1
-                    await emit_patiently(message.payload + b"\n" if output is Stream.TABLE else line_of(_message(message)))
-                    if not no_ack:
-                        message.ack()
-        return 0
-
-    run_async(take)
+                taken += 1
+                await emit_patiently(message.payload + b"\n" if output is Stream.TABLE else line_of(_message(message)))
+                if not no_ack:
+                    message.ack()
 
 
 def _bar(file: Path | None) -> Bar:

@@ -4,21 +4,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from spillway.cli.frame.running import confirmed, run_admin, with_admin
+from spillway.cli.frame.running import admin_of, command, confirmed
 from spillway.cli.frame.selection import KeyOption, WholeDestination, WholeTenant, selected_key
-from spillway.cli.options.shared import (
-    HERE,
-    Connection,
-    DestinationName,
-    DryRun,
-    Format,
-    KeyName,
-    Output,
-    TenantName,
-    Yes,
-    command,
-    seconds,
-)
+from spillway.cli.options.shared import HERE, Connection, DestinationName, DryRun, Format, KeyName, Output, TenantName, Yes, seconds
 from spillway.cli.output.formatting import plural, subject, told_failure, when
 from spillway.cli.output.json_values import plain
 from spillway.cli.output.printing import print_done, print_json, print_list, say
@@ -35,7 +23,6 @@ app = typer.Typer()
 
 
 @command(app, examples=("spillway gates billing",))
-@with_admin
 async def gates(admin: Admin, destination: DestinationName, output: Format = Output.TABLE) -> None:
     """Lists what is paused or parked in a destination. The destination itself comes first, then its tenants."""
     found = [one async for one in admin.list_gates(destination)]
@@ -46,7 +33,6 @@ async def gates(admin: Admin, destination: DestinationName, output: Format = Out
 
 
 @command(app, examples=("spillway pause billing --reason maintenance", "spillway pause billing acme"))
-@with_admin
 async def pause(admin: Admin, destination: DestinationName, tenant: TenantName = None, reason: Reason = "",
                 output: Format = Output.TABLE) -> None:
     """Stops deliveries of a destination or tenant until resumed. Leases continue, and producers can still send."""
@@ -55,7 +41,6 @@ async def pause(admin: Admin, destination: DestinationName, tenant: TenantName =
 
 
 @command(app, examples=("spillway resume billing", "spillway resume billing acme"))
-@with_admin
 async def resume(admin: Admin, destination: DestinationName, tenant: TenantName = None, output: Format = Output.TABLE) -> None:
     """Resumes deliveries after pause. Succeeds if nothing was paused."""
     await admin.resume(destination, tenant)
@@ -63,7 +48,6 @@ async def resume(admin: Admin, destination: DestinationName, tenant: TenantName 
 
 
 @command(app, examples=("spillway park billing acme --for 10m --reason 'too loud'",))
-@with_admin
 async def park(
     admin: Admin,
     destination: DestinationName,
@@ -79,7 +63,6 @@ async def park(
 
 
 @command(app, examples=("spillway unpark billing acme",))
-@with_admin
 async def unpark(admin: Admin, destination: DestinationName, tenant: TenantName = None, output: Format = Output.TABLE) -> None:
     """Resumes parked deliveries, also those parked after failures. What is paused stays paused."""
     await admin.unpark(destination, tenant)
@@ -87,7 +70,6 @@ async def unpark(admin: Admin, destination: DestinationName, tenant: TenantName 
 
 
 @command(app, examples=("spillway explain billing", "spillway explain billing acme user-1", "spillway explain billing acme -o json"))
-@with_admin
 async def explain(admin: Admin, destination: DestinationName, tenant: TenantName = None, key: KeyName = None,
                   output: Format = Output.TABLE) -> None:
     """Explains why messages are not delivered, and what to do. Also says when a destination, a tenant or a queue will be empty."""
@@ -105,22 +87,19 @@ async def explain(admin: Admin, destination: DestinationName, tenant: TenantName
 
 
 @command(app, examples=("spillway purge billing acme --key=user-1 --dry-run", "spillway purge billing acme --whole-tenant --yes"))
-def purge(destination: DestinationName, tenant: TenantName = None, key: KeyName = None, key_option: KeyOption = None,
-          whole_tenant: WholeTenant = False, whole_destination: WholeDestination = False, yes: Yes = False, dry_run: DryRun = False,
-          output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+async def purge(destination: DestinationName, tenant: TenantName = None, key: KeyName = None, key_option: KeyOption = None,
+                whole_tenant: WholeTenant = False, whole_destination: WholeDestination = False, yes: Yes = False, dry_run: DryRun = False,
+                output: Format = Output.TABLE, connection: Connection = HERE) -> None:
     """Removes all messages of a destination, tenant or queue. This cannot be undone. Dead letters stay."""
     key = selected_key(tenant, key, key_option, whole_tenant, whole_destination, warns=yes)
 
     def told(found: Purged) -> str:
         return f"{plural(found.messages, 'message')} of {plural(found.queues, 'queue')} of {subject(destination, tenant, key)}"
 
-    async def work(admin: Admin) -> int:
+    async with admin_of(connection) as admin:
         found = await admin.purge(destination, tenant, key, dry_run=True)
         if not dry_run and found.messages:
             confirmed(f"remove {told(found)} permanently?", yes)
             found = await admin.purge(destination, tenant, key)
         print_done(f"{'would be removed' if dry_run else 'removed'}: {told(found)}", output, messages=found.messages,
                    queues=found.queues, dry_run=dry_run)
-        return 0
-
-    run_admin(connection, work)

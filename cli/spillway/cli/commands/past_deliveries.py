@@ -8,21 +8,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 from spillway.cli.commands.archive import MAY_SKIP, Typed, may_be_skipped, replay_from, typed_time
-from spillway.cli.frame.running import confirmed, run_admin, with_admin
+from spillway.cli.frame.running import admin_of, command, confirmed
 from spillway.cli.frame.selection import KeyOption, WholeDestination, WholeTenant, selected_key
-from spillway.cli.options.shared import (
-    HERE,
-    Connection,
-    DestinationName,
-    DryRun,
-    Format,
-    KeyName,
-    Output,
-    TenantName,
-    Yes,
-    command,
-    moment_or_ago,
-)
+from spillway.cli.options.shared import HERE, Connection, DestinationName, DryRun, Format, KeyName, Output, TenantName, Yes, moment_or_ago
 from spillway.cli.output.formatting import plural, subject, when
 from spillway.cli.output.json_values import plain
 from spillway.cli.output.printing import print_done, print_list, remark
@@ -38,7 +26,7 @@ OTHERS_SECONDS = 2.0  # for the attempts of all tenants, if nobody has asked for
 
 @command(app, examples=("spillway attempts billing acme", "spillway attempts billing acme --failed -o json",
                         "spillway attempts billing --all-tenants"))
-def attempts(
+async def attempts(
     destination: DestinationName,
     tenant: Annotated[str | None, typer.Argument(metavar="TENANT", help=(
         "The tenant; by default the one without a name. If that has no attempts, a table shows those of all tenants."))] = None,
@@ -48,12 +36,12 @@ def attempts(
     connection: Connection = HERE,
 ) -> None:
     """Shows a tenant's last HTTP requests and their responses. These are up to 20 that succeeded and 20 that failed, the newest first."""
+    from spillway.client import PermissionDenied, Unavailable
+
     if all_tenants and tenant is not None:
         raise typer.BadParameter("it works only without a tenant", param_hint="--all-tenants")
 
-    async def show(admin: Admin) -> int:
-        from spillway.client import PermissionDenied, Unavailable
-
+    async with admin_of(connection) as admin:
         whole = all_tenants
         found = await (admin.attempts_of_all(destination) if whole else admin.attempts(destination, tenant or ""))
         if not found and not whole and tenant is None and output is not Output.JSON:  # programs get what they always got
@@ -64,9 +52,6 @@ def attempts(
                  one.message_id, one.answer) for one in found)
         print_list(found, output, ("time", *["tenant"] * whole, "status", "ms", "outcome", "message", "response"), rows,
                    f"{subject(destination, None if whole else tenant or '')} has no such attempts")
-        return 0
-
-    run_admin(connection, show)
 
 
 def _outcome(one: Attempt) -> str:
@@ -75,7 +60,6 @@ def _outcome(one: Attempt) -> str:
 
 
 @command(app, examples=("spillway counts billing acme --since 24h", "spillway counts billing --total --since 30d -o json"))
-@with_admin
 async def counts(
     admin: Admin,
     destination: DestinationName,
@@ -98,7 +82,7 @@ async def counts(
 
 @command(app, examples=("spillway replay billing acme --id evt-17 --yes", "spillway replay billing acme --since 2h --until 30m --dry-run",
                         "spillway replay billing --whole-destination --from spillway-archive -y"))
-def replay(
+async def replay(
     destination: DestinationName,
     tenant: TenantName = None,
     key: KeyName = None,
@@ -125,7 +109,7 @@ def replay(
     yes: Yes = False,
     output: Format = Output.TABLE,
     connection: Connection = HERE,
-) -> None:
+) -> int:
     """Sends delivered or archived messages again, in order. Without --from, the destination must keep what it has delivered
     (--keep-delivered)."""
     others = ({"--id": message_id is not None, "--request-id": request_id} if store is not None else
@@ -138,12 +122,13 @@ def replay(
     key = selected_key(tenant, key, key_option, whole_tenant, whole_destination, warns=yes and not dry_run and message_id is None)
     target = f"{tenant}#{to_endpoint}" if to_endpoint else tenant
     if store is not None:
-        replay_from(store, destination, target, key, since, until, queued_max=queued_max, restart=restart, skip_damaged=skip_damaged,
-                    wait=not no_wait, filtered=not no_filter, dry_run=dry_run, yes=yes, output=output, connection=connection)
+        return await replay_from(store, destination, target, key, since, until, queued_max=queued_max, restart=restart,
+                                 skip_damaged=skip_damaged, wait=not no_wait, filtered=not no_filter, dry_run=dry_run, yes=yes,
+                                 output=output, connection=connection)
     if message_id == "":
         raise typer.BadParameter("it is empty; give an id, or leave the option out to send all messages again", param_hint="--id")
 
-    async def work(admin: Admin) -> int:
+    async with admin_of(connection) as admin:
         call = partial(admin.replay, destination, tenant, key, since=since.moment if since else None, until=until.moment if until else None,
                        message_id=message_id or "", request_id=request_id, to_endpoint=to_endpoint or 0, ignore_filter=no_filter)
         what = subject(destination, target, key)
@@ -164,8 +149,6 @@ def replay(
         print_done(f"{what}: {'; '.join(filter(None, notes))}", output, messages=int(count), dry_run=dry_run,
                    oldest_time=plain(count.oldest_time), evicted_time=plain(count.evicted_time), may_be_skipped=may_skip)
         return 0
-
-    run_admin(connection, work)
 
 
 async def _owner_has_kept(admin: Admin, destination: str, tenant: str) -> bool:

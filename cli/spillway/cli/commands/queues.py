@@ -1,11 +1,11 @@
 """Shows queues and their messages: queues, peek."""
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
-from spillway.cli.frame.running import run_admin, with_admin
-from spillway.cli.options.shared import HERE, Connection, DestinationName, Format, KeyName, Output, TenantName, command
+from spillway.cli.frame.running import admin_of, command
+from spillway.cli.options.shared import HERE, Connection, DestinationName, Format, KeyName, Output, TenantName
 from spillway.cli.output.formatting import plural, preview, size, subject, told_failure, when
 from spillway.cli.output.json_values import plain, with_payload
 from spillway.cli.output.long_lists import listed
@@ -13,13 +13,12 @@ from spillway.cli.output.printing import print_json, print_list, remark, say
 from spillway.cli.output.tables import print_table
 
 if TYPE_CHECKING:
-    from spillway.client import Admin, Peek, PeekedMessage
+    from spillway.client import Admin, Peek
 
 app = typer.Typer()
 
 
 @command(app, examples=("spillway queues billing", "spillway queues billing acme -n 0 -o json"))
-@with_admin
 async def queues(
     admin: Admin,
     destination: DestinationName,
@@ -39,14 +38,14 @@ async def queues(
 
 
 @command(app, examples=("spillway peek billing", "spillway peek billing acme user-1", "spillway peek billing acme user-1 -n 2 -o json"))
-def peek(
+async def peek(
     destination: DestinationName,
     tenant: TenantName = None,
     key: KeyName = None,
     limit: Annotated[int, typer.Option("--limit", "-n", help="Show at most this many messages; 1 to 100.")] = 10,
     output: Format = Output.TABLE,
     connection: Connection = HERE,
-) -> None:
+) -> int:
     """Shows the first messages of a queue, without taking them. Without KEY, shows the first message of each queue; those that have waited
     longest come first.
 
@@ -54,12 +53,12 @@ def peek(
     if not 1 <= limit <= 100:
         raise typer.BadParameter(f"{limit} is not 1 to 100", param_hint="--limit")
 
-    async def show(admin: Admin) -> int:
+    async with admin_of(connection) as admin:
         if tenant is None or key is None:
             return await _show_heads(admin, destination, tenant, limit, output)
         found = await admin.peek(destination, tenant, key, limit)
         if output is Output.JSON:
-            print_json({"messages": [_message(one) for one in found.messages], "total": found.total})
+            print_json({"messages": [with_payload(plain(one), one.payload) for one in found.messages], "total": found.total})
         else:
             print_table(("sequence", "enqueued", "not before", "failed", "leased", "id", "payload"), [
                 (str(one.sequence), when(one.enqueue_time), when(one.deliver_time), str(one.attempts or ""),
@@ -68,8 +67,6 @@ def peek(
                 remark(f"last failure of the first message: {told_failure(found.messages[0].last_failure)}")
             remark(f"{len(found.messages)} of {plural(found.total, 'message')}")
         return 0
-
-    run_admin(connection, show)
 
 
 async def _show_heads(admin: Admin, destination: str, tenant: str | None, limit: int, output: Output) -> int:
@@ -81,8 +78,8 @@ async def _show_heads(admin: Admin, destination: str, tenant: str | None, limit:
     heads = [(queue, peek.messages[0], peek.total) for queue, peek in zip(found, peeks, strict=True) if peek.messages]
 
     if output is Output.JSON:
-        print_json({"queues": [{"tenant": queue.tenant, "key": queue.key, "messages": total, "first": _message(first)}
-                               for queue, first, total in heads]})
+        print_json({"queues": [{"tenant": queue.tenant, "key": queue.key, "messages": total,
+                                "first": with_payload(plain(first), first.payload)} for queue, first, total in heads]})
     elif not heads:
         say(f"nothing waits in {subject(destination, tenant)}")
     else:
@@ -90,8 +87,3 @@ async def _show_heads(admin: Admin, destination: str, tenant: str | None, limit:
             (queue.tenant or "''", queue.key or "''", str(total), when(first.enqueue_time), str(first.attempts or ""),
              "yes" if first.leased else "", first.id, preview(first.payload)) for queue, first, total in heads])
     return left_out.told()
-
-
-def _message(one: PeekedMessage) -> dict[str, Any]:
-    message = plain(one)
-    return with_payload({name: message[name] for name in message if name != "payload"}, one.payload)

@@ -4,9 +4,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from spillway.cli.frame.running import run_admin, with_admin
+from spillway.cli.frame.running import admin_of, command
 from spillway.cli.frame.selection import KeyOption, WholeDestination, WholeTenant, selected_key
-from spillway.cli.options.shared import HERE, Connection, DestinationName, Format, KeyName, Output, TenantName, command
+from spillway.cli.options.shared import HERE, Connection, DestinationName, Format, KeyName, Output, TenantName
 from spillway.cli.output.formatting import plural, subject, told_failure, when
 from spillway.cli.output.long_lists import listed
 from spillway.cli.output.printing import print_done, print_list
@@ -18,7 +18,6 @@ app = typer.Typer()
 
 
 @command(app, examples=("spillway stuck billing", "spillway stuck billing acme -n 0 -o json"))
-@with_admin
 async def stuck(
     admin: Admin,
     destination: DestinationName,
@@ -38,18 +37,15 @@ async def stuck(
 
 
 @command(app, examples=("spillway retry billing", "spillway retry billing acme --key=user-1"))
-def retry(destination: DestinationName, tenant: TenantName = None, key: KeyName = None, key_option: KeyOption = None,
-          whole_tenant: WholeTenant = False, whole_destination: WholeDestination = False, output: Format = Output.TABLE,
-          connection: Connection = HERE) -> None:
+async def retry(destination: DestinationName, tenant: TenantName = None, key: KeyName = None, key_option: KeyOption = None,
+                whole_tenant: WholeTenant = False, whole_destination: WholeDestination = False, output: Format = Output.TABLE,
+                connection: Connection = HERE) -> None:
     """Retries stuck queues now, without waiting for their backoff. Also resumes deliveries that are parked after failures, but not what an
     operator paused or parked."""
     key = selected_key(tenant, key, key_option, whole_tenant, whole_destination)
 
-    async def work(admin: Admin) -> int:
+    async with admin_of(connection) as admin:
         done = await admin.retry_stuck_queues(destination, tenant, key)
         gates = f"; opened {plural(done.gates, 'gate')}" if done.gates else ""
         print_done(f"retrying now: {plural(done.queues, 'queue')} of {subject(destination, tenant, key)}{gates}", output,
                    queues=done.queues, gates=done.gates)
-        return 0
-
-    run_admin(connection, work)

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from spillway.cli.frame.running import confirmed, connect, run_admin, run_async, with_admin
+from spillway.cli.frame.running import admin_of, command, confirmed, connect
 from spillway.cli.input.named_values import check_one_stdin, field_texts, named_values
-from spillway.cli.options.shared import HERE, Connection, DryRun, FieldFiles, Fields, Format, Output, ValueFiles, Yes, command
+from spillway.cli.options.shared import HERE, Connection, DryRun, FieldFiles, Fields, Format, Output, ValueFiles, Yes
 from spillway.cli.output.formatting import plural
 from spillway.cli.output.printing import JsonList, emit, line_of, print_done, remark, say
 
@@ -34,7 +34,7 @@ class Form(enum.StrEnum):
 @command(app, examples=("spillway tenant apply hooks acme --url https://acme.example/events",
                         "spillway tenant apply hooks acme --with limit.messages_per_second=50",
                         "spillway tenant apply hooks acme --disable", "spillway tenant apply hooks -f tenants.jsonl --merge --dry-run"))
-def apply(
+async def apply(
     destination: Place,
     tenant: Annotated[str | None, typer.Argument(help="The tenant.", metavar="TENANT")] = None,
     file: Annotated[Path | None, typer.Option("--file", "-f", metavar="FILE", help=(
@@ -80,14 +80,10 @@ def apply(
     mask = [path for path, said in (("http.url", url), ("filter", wanted), ("disabled", disabled)) if said is not None]
     mask += [f"http.values.{name}" for name in values]
 
-    async def work() -> int:
-        one, paths = with_texts(given, texts), mask + update_mask(texts)
-        async with connect(connection) as client:
-            await _report(_apply_one(client, destination, one, paths, dry_run) if file is None else
-                          apply_file(client.admin, destination, file, delimiter, merge, dry_run), dry_run, output)
-        return 0
-
-    run_async(work)
+    one, paths = with_texts(given, texts), mask + update_mask(texts)
+    async with connect(connection) as client:
+        await _report(_apply_one(client, destination, one, paths, dry_run) if file is None else
+                      apply_file(client.admin, destination, file, delimiter, merge, dry_run), dry_run, output)
 
 
 async def _apply_one(client: Client, destination: str, given: Tenant, mask: list[str], dry_run: bool) -> AsyncIterator[TenantChange]:
@@ -135,7 +131,6 @@ async def _report(changes: AsyncIterator[TenantChange], dry_run: bool, output: O
 
 
 @command(app, examples=("spillway tenant export hooks > tenants.jsonl",))
-@with_admin
 async def export(
     admin: Admin,
     destination: Place,
@@ -158,7 +153,7 @@ async def export(
 
 
 @command(app, aliases=("rm",), examples=("spillway tenant delete hooks acme --yes", "spillway tenant delete hooks --all --yes"))
-def delete(
+async def delete(
     destination: Place,
     tenants: Annotated[list[str] | None, typer.Argument(help="The tenants.", metavar="TENANT", show_default=False)] = None,
     every: Annotated[bool, typer.Option("--all", help="Delete the settings of all tenants.")] = False,
@@ -172,11 +167,8 @@ def delete(
     if bool(tenants) == every:
         raise typer.BadParameter("give either tenants or --all", param_hint="TENANT")
 
-    async def work(admin: Admin) -> int:
+    async with admin_of(connection) as admin:
         names = tenants or [one.name async for one in admin.list_tenants(destination)]
         confirmed(f"delete the settings of {plural(len(names), 'tenant')} of {destination!r}?", yes)
         count = await admin.delete_tenants(destination, names)
         print_done(f"deleted the settings of {plural(count, 'tenant')}", output, destination=destination, tenants=count)
-        return 0
-
-    run_admin(connection, work)

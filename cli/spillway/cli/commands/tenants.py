@@ -11,9 +11,9 @@ import typer
 from spillway.cli.commands import operations, tenant_settings
 from spillway.cli.commands.dry_run import Trial
 from spillway.cli.commands.tenant_settings import Place
-from spillway.cli.frame.running import run_admin, with_admin
+from spillway.cli.frame.running import admin_of, command
 from spillway.cli.options.policy_fields import NOTHING, Given, policy_options
-from spillway.cli.options.shared import HERE, Connection, DestinationName, DryRun, Format, Output, command
+from spillway.cli.options.shared import HERE, Connection, DestinationName, DryRun, Format, Output
 from spillway.cli.output.formatting import silent_shards, size, subject, when
 from spillway.cli.output.json_values import flat, masked, plain
 from spillway.cli.output.long_lists import LeftOut, listed
@@ -32,7 +32,6 @@ CONFLICTS_MAX = 5  # how often to retry a change because somebody else changed t
 
 
 @command(app, "list", aliases=("ls",), examples=("spillway tenant list billing", "spillway tenant list billing -n 3 -o json"))
-@with_admin
 async def list_some(
     admin: Admin,
     destination: Place,
@@ -158,7 +157,6 @@ async def _settings(admin: Admin, destination: str, tenant: str) -> Settings | N
 
 
 @command(app, "show", examples=("spillway tenant show billing acme",))
-@with_admin
 async def show_one(admin: Admin, destination: Place, tenant: Tenant, output: Format = Output.TABLE) -> int:
     """Shows the backlog, gate, policy and settings of one tenant. Also says why its messages are not delivered.
 
@@ -179,7 +177,6 @@ async def show_one(admin: Admin, destination: Place, tenant: Tenant, output: For
 
 
 @command(app, "overview", examples=("spillway tenant overview acme", "spillway tenant overview acme billing crm -o json"))
-@with_admin
 async def overview(
     admin: Admin,
     tenant: Tenant,
@@ -217,7 +214,7 @@ def _standing(one: TenantDestination) -> str:
 
 @command(app, "limits", examples=("spillway tenant limits billing acme", "spillway tenant limits billing acme --clear"))
 @policy_options(limit="Limit", retention="Retention", own="TenantPolicy")
-def limits(
+async def limits(
     destination: DestinationName,
     tenant: Tenant,
     limit: Given = NOTHING,
@@ -233,7 +230,7 @@ def limits(
     """Shows or changes a tenant's entry in the destination's policy. Omitted options keep their value.
 
     This is the older way to limit a tenant. Prefer `tenant apply --file`, whose tenant settings win."""
-    from spillway.client import Conflict, Limit, Retention
+    from spillway.client import Limit, Retention
     from spillway.client import TenantPolicy as Policy
 
     ways = (bool(limit or retention or own), unlimited, clear)
@@ -252,33 +249,32 @@ def limits(
             new = dataclasses.replace(new, retention=dataclasses.replace(new.retention or Retention(), **retention))
         return new
 
-    async def change(admin: Admin) -> int:
-        for attempt in range(CONFLICTS_MAX):
-            found: Destination = await admin.get_destination(destination)
-            old = found.policy.tenants.get(tenant)
-            new = changed(old) if any(ways) else old
-            if any(ways):
-                tenants = {name: policy for name, policy in found.policy.tenants.items() if name != tenant}
-                if new is not None:
-                    tenants[tenant] = new
-                wanted = dataclasses.replace(found, policy=dataclasses.replace(found.policy, tenants=tenants))
-                try:
-                    if dry_run:
-                        await Trial(admin).check(wanted)
-                    else:
-                        new = (await admin.update_destination(wanted)).policy.tenants.get(tenant)
-                except Conflict:
-                    if attempt + 1 == CONFLICTS_MAX:
-                        raise
-                    continue
+    async with admin_of(connection) as admin:
+        if any(ways):
+            policy = await _change_policy(admin, destination, tenant, changed, dry_run)
+        else:
+            policy = (await admin.get_destination(destination)).policy.tenants.get(tenant)
+        _print_limits(destination, tenant, policy, output)
+        if (settings := await _settings(admin, destination, tenant)) is not None and settings.policy is not None:
+            remark("spillway: warning: what `tenant apply` has set for this tenant wins over these limits; `tenant show` has both")
 
-            _print_limits(destination, tenant, new, output)
-            if (settings := await _settings(admin, destination, tenant)) is not None and settings.policy is not None:
-                remark("spillway: warning: what `tenant apply` has set for this tenant wins over these limits; `tenant show` has both")
-            return 0
-        raise AssertionError("the last attempt returns or raises")
 
-    run_admin(connection, change)
+async def _change_policy(admin: Admin, destination: str, tenant: str, changed: Callable[[TenantPolicy | None], TenantPolicy | None],
+                         dry_run: bool, attempt: int = 1) -> TenantPolicy | None:
+    """Changes a tenant's entry in the destination's policy, and returns it."""
+    from spillway.client import Conflict
+
+    found = await admin.get_destination(destination)
+    tenants = dict(found.policy.tenants)
+    if (new := changed(tenants.pop(tenant, None))) is not None:
+        tenants[tenant] = new
+    wanted = dataclasses.replace(found, policy=dataclasses.replace(found.policy, tenants=tenants))
+    try:
+        return (await (Trial(admin).check(wanted) if dry_run else admin.update_destination(wanted))).policy.tenants.get(tenant)
+    except Conflict:
+        if attempt == CONFLICTS_MAX:
+            raise
+    return await _change_policy(admin, destination, tenant, changed, dry_run, attempt + 1)
 
 
 def _print_limits(destination: str, tenant: str, policy: TenantPolicy | None, output: Output) -> None:
@@ -296,29 +292,29 @@ def _print_limits(destination: str, tenant: str, policy: TenantPolicy | None, ou
 
 
 @command(app, "pause", examples=("spillway tenant pause billing acme --reason 'asked for it'",))
-def pause(destination: DestinationName, tenant: Tenant, reason: operations.Reason = "", output: Format = Output.TABLE,
-          connection: Connection = HERE) -> None:
+async def pause(admin: Admin, destination: DestinationName, tenant: Tenant, reason: operations.Reason = "",
+                output: Format = Output.TABLE) -> None:
     """Stops deliveries of a tenant until resumed. Leases continue, and producers can still send."""
-    operations.pause(destination, tenant, reason, output, connection=connection)
+    await operations.pause(admin, destination, tenant, reason, output)
 
 
 @command(app, "resume", examples=("spillway tenant resume billing acme",))
-def resume(destination: DestinationName, tenant: Tenant, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+async def resume(admin: Admin, destination: DestinationName, tenant: Tenant, output: Format = Output.TABLE) -> None:
     """Resumes deliveries after pause. Succeeds if nothing was paused."""
-    operations.resume(destination, tenant, output, connection=connection)
+    await operations.resume(admin, destination, tenant, output)
 
 
 @command(app, "park", examples=("spillway tenant park billing acme --for 10m",))
-def park(destination: DestinationName, tenant: Tenant, duration: operations.ParkFor = 600.0, reason: operations.Reason = "",
-         output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+async def park(admin: Admin, destination: DestinationName, tenant: Tenant, duration: operations.ParkFor = 600.0,
+               reason: operations.Reason = "", output: Format = Output.TABLE) -> None:
     """Stops deliveries for some time. Otherwise the same as pause."""
-    operations.park(destination, tenant, duration, reason, output, connection=connection)
+    await operations.park(admin, destination, tenant, duration, reason, output)
 
 
 @command(app, "unpark", examples=("spillway tenant unpark billing acme",))
-def unpark(destination: DestinationName, tenant: Tenant, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+async def unpark(admin: Admin, destination: DestinationName, tenant: Tenant, output: Format = Output.TABLE) -> None:
     """Resumes parked deliveries, also those parked after failures. What is paused stays paused."""
-    operations.unpark(destination, tenant, output, connection=connection)
+    await operations.unpark(admin, destination, tenant, output)
 
 
 def _row(name: str, counts: TenantStats | None, gate: Gate | None, policy: TenantPolicy | None, own: Settings | None) -> dict[str, Any]:

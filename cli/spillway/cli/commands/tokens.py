@@ -4,8 +4,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from spillway.cli.frame.running import confirmed, run_admin, with_admin
-from spillway.cli.options.shared import HERE, Connection, Format, Output, Yes, command, seconds
+from spillway.cli.frame.running import admin_of, command, confirmed
+from spillway.cli.options.shared import HERE, Connection, Format, Output, Yes, seconds
 from spillway.cli.output.formatting import when
 from spillway.cli.output.json_values import plain
 from spillway.cli.output.printing import print_done, print_json, print_list, remark, say
@@ -22,7 +22,7 @@ PATTERN = "PATTERN"
                                   "spillway token create acme --produce events --manage '*' --tenant acme",
                                   "spillway token create dashboard --read '*'",
                                   "spillway token create busy --produce '*' --messages-per-second 500"))
-def create(
+async def create(
     name: Annotated[str, typer.Argument(help="What the token is for.", metavar="NAME")] = "",
     produce: Annotated[list[str] | None, typer.Option("--produce", metavar=PATTERN, help=(
         "Allow producing to this destination; * is a wildcard. All options for scopes are repeatable."))] = None,
@@ -67,7 +67,7 @@ def create(
     if manage and not tenant:  # a customer who got this token by mistake could send everybody's events to itself
         raise typer.BadParameter("--manage needs --tenant; '*' stands for all tenants")
 
-    async def work(client: Admin) -> int:
+    async with admin_of(connection) as client:
         token, secret = await client.create_token(name, scopes, ttl=expires, streams_max=streams_max,
                                                   messages_per_second=messages_per_second, bytes_in_flight_max=bytes_in_flight_max)
         if output is Output.JSON:
@@ -75,15 +75,11 @@ def create(
         else:
             remark(f"token {token.token_id}: {_scopes(token)}; it is not shown again:")
             say(secret)
-        return 0
-
-    run_admin(connection, work)
 
 
 @command(app, "link", examples=("spillway token link acme",
                                 "spillway token link acme --destination billing --read-only --expires 1d",
                                 "spillway token link acme --web-url https://example.com/spillway"))
-@with_admin
 async def link(
     admin: Admin,
     tenant: Annotated[str, typer.Argument(help="The customer's tenant.", metavar="TENANT")],
@@ -95,22 +91,20 @@ async def link(
     web_url: Annotated[str, typer.Option("--web-url", envvar="SPILLWAY_WEB_URL", metavar="URL", help=(
         "Where customers reach `spillway web`."))] = "http://127.0.0.1:8070",
     output: Format = Output.TABLE,
-) -> int:
+) -> None:
     """Prints a short-lived link to a customer's own page. `spillway token revoke` ends it sooner."""
     made = await admin.create_portal_link(tenant, destinations or (), ttl=expires, read_only=read_only, base_url=web_url)
     for warning in made.warnings:
         remark(f"warning: {warning}")
     if output is Output.JSON:
         print_json(plain(made))
-        return 0
+        return
     if made.token_id:
         remark(f"link {made.token_id} ends at {when(made.expire_time)}:")
     say(made.url)
-    return 0
 
 
 @command(app, "list", aliases=("ls",), examples=("spillway token list", "spillway token list -o json"))
-@with_admin
 async def list_all(admin: Admin, output: Format = Output.TABLE) -> None:
     """Lists all tokens, without their secrets. Links are not listed."""
     found = [one async for one in admin.list_tokens()]
@@ -119,7 +113,7 @@ async def list_all(admin: Admin, output: Format = Output.TABLE) -> None:
 
 
 @command(app, "revoke", examples=("spillway token revoke 8f3b2c1d9a7e --yes",))
-def revoke(
+async def revoke(
     token_id: Annotated[str, typer.Argument(help="The token's id, as `token list` shows it.", metavar="ID")],
     yes: Yes = False,
     output: Format = Output.TABLE,
@@ -128,12 +122,9 @@ def revoke(
     """Revokes a token. It stops working on every node, and streams that were opened with it end. This cannot be undone."""
     confirmed(f"Revoke the token {token_id} permanently?", yes)
 
-    async def work(admin: Admin) -> int:
+    async with admin_of(connection) as admin:
         await admin.revoke_token(token_id)
         print_done(f"token {token_id} is revoked", output, token_id=token_id, state="revoked")
-        return 0
-
-    run_admin(connection, work)
 
 
 def _scopes(token: Token) -> str:

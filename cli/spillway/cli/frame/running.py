@@ -1,15 +1,17 @@
-"""Runs the coroutine of a command: connects to the cluster, asks for confirmation, and turns errors into exit codes."""
+"""Defines and runs commands: connects to the cluster, asks for confirmation, and turns errors into exit codes."""
 from __future__ import annotations
 
 import functools
 import inspect
 import sys
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 import typer
 from spillway.cli.frame.signals import at_once, end_if_terminated, on_sigterm
+from spillway.cli.options.arguments import Command
+from spillway.cli.options.shared import connected, examples_text
 from spillway.cli.output.printing import remark
 from spillway.client.programs.connecting import Connection
 from spillway.client.programs.connecting import connect as client_of
@@ -20,9 +22,50 @@ if TYPE_CHECKING:
 
 CONNECT_SECONDS = 10.0
 
+Function = TypeVar("Function", bound=Callable[..., Any])
+Work = Callable[..., Coroutine[Any, Any, int | None]]  # returns the exit code, or None for 0
 
-def run_async(work: Callable[[], Coroutine[Any, Any, int]]) -> NoReturn:
-    """Runs a coroutine, which returns the exit code, and ends the command. Prints an error as one line."""
+
+def command(app: typer.Typer, name: str | None = None, *, examples: Sequence[str] = (),
+            aliases: Sequence[str] = ()) -> Callable[[Function], Function]:
+    """Makes a function a command of `app`.
+
+    A coroutine function is `Work`, and its command gets all options of a connection. If its first parameter is `admin`, it is called once
+    the client is open. One that checks its arguments before it connects, or needs the whole client, has a parameter `connection` instead.
+
+    `examples` are shown below the help; in their order, each must work as it stands on an empty cluster of one node. `aliases` are further
+    names, which the help does not list.
+    """
+    epilog = examples_text(examples)
+
+    def made(function: Function) -> Function:
+        callback = _blocking(function) if inspect.iscoroutinefunction(function) else function
+        app.command(name, epilog=epilog, cls=Command)(callback)
+        for alias in aliases:
+            app.command(alias, epilog=epilog, cls=Command, hidden=True)(callback)
+        return function
+
+    return made
+
+
+def _blocking(work: Work) -> Callable[..., None]:
+    signature = inspect.signature(work, eval_str=True, locals={"Admin": Any})  # help must not wait for the real class
+    first, *others = signature.parameters.values()
+    takes_admin = first.name == "admin"
+
+    async def with_admin(connection: Connection, **arguments: Any) -> int | None:
+        async with admin_of(connection) as admin:
+            return await work(admin, **arguments)
+
+    @functools.wraps(work)
+    def function(**arguments: Any) -> None:
+        _run(functools.partial(with_admin if takes_admin else work, **arguments))
+
+    return connected(function, signature.replace(parameters=others) if takes_admin else signature)
+
+
+def _run(work: Work) -> NoReturn:
+    """Runs a coroutine, and ends the command. Prints an error as one line."""
     import asyncio
 
     from spillway.client.errors import SpillwayError
@@ -31,7 +74,7 @@ def run_async(work: Callable[[], Coroutine[Any, Any, int]]) -> NoReturn:
         task = asyncio.current_task()
         assert task is not None
         with on_sigterm(task.cancel):
-            return await work()
+            return await work() or 0
 
     try:
         try:
@@ -51,31 +94,6 @@ def run_async(work: Callable[[], Coroutine[Any, Any, int]]) -> NoReturn:
     raise typer.Exit(code)
 
 
-def run_admin(connection: Connection, work: Callable[[Admin], Coroutine[Any, Any, int]]) -> NoReturn:
-    """Connects, and runs a coroutine that needs only admin calls. See `run_async`."""
-    async def connected() -> int:
-        async with connect(connection) as client:
-            return await work(client.admin)
-
-    run_async(connected)
-
-
-def with_admin(work: Callable[..., Coroutine[Any, Any, int | None]]) -> Callable[..., None]:
-    """Makes a command's function of a coroutine that takes `admin` first, and returns the exit code, or None for 0. The function takes
-    `connection` instead. A command that checks its arguments before it connects calls `run_admin` itself."""
-    @functools.wraps(work)
-    def function(*arguments: Any, connection: Connection, **options: Any) -> None:
-        async def call(admin: Admin) -> int:
-            return await work(admin, *arguments, **options) or 0
-
-        run_admin(connection, call)
-
-    _, *own = inspect.signature(work, eval_str=True, locals={"Admin": Any}).parameters.values()  # help must not wait for the real class
-    connection = inspect.Parameter("connection", inspect.Parameter.KEYWORD_ONLY)
-    function.__signature__ = inspect.Signature([*own, connection])  # type: ignore[attr-defined]
-    return function
-
-
 @asynccontextmanager
 async def connect(connection: Connection) -> AsyncIterator[Client]:
     """Opens a client. Raises Unavailable at once if no node answers."""
@@ -84,6 +102,13 @@ async def connect(connection: Connection) -> AsyncIterator[Client]:
     await somebody(connection.address)
     async with client_of(connection) as client:
         yield client
+
+
+@asynccontextmanager
+async def admin_of(connection: Connection) -> AsyncIterator[Admin]:
+    """Opens a client, for a command that needs only admin calls."""
+    async with connect(connection) as client:
+        yield client.admin
 
 
 def confirmed(question: str, yes: bool) -> None:

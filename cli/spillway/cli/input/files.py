@@ -8,8 +8,8 @@ import codecs
 import json
 import re
 import zlib
-from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from spillway.cli.input.json_numbers import DECODER
 from spillway.client.errors import InvalidArgument
@@ -22,10 +22,7 @@ CHUNK_BYTES = 1 << 18  # gzip data may be a thousand times as large when decompr
 _GZIP, _UTF8, _UTF16 = b"\x1f\x8b", codecs.BOM_UTF8, (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _MARKS = (_GZIP, _UTF8, *_UTF16)
 _SPACE = re.compile(r"\s*")
-
-
-class _Decoder(Protocol):
-    def __call__(self, data: bytes, final: bool) -> bytes: ...
+_Decoder = Callable[[bytes, bool], bytes]  # of some data, and whether that is the last
 
 
 class Text:
@@ -33,23 +30,15 @@ class Text:
 
     def __init__(self, source: Source) -> None:
         self._source = source
-        self._decode: _Decoder | None = None
+        self._decode = _ByMark()
         self.taken = 0  # bytes read from the source
 
     def read(self, size: int, /) -> bytes:
         """See Source. Raises InvalidArgument if the data is damaged."""
-        head = b""
         while True:
             data = self._source.read(size) or b""
             self.taken += len(data)
-            ended = not data
-            if self._decode is None:
-                head += data
-                if data and _undecided(head):
-                    continue
-                self._decode, data = _decoder(head)
-            decoded = self._decode(data, ended)
-            if decoded or ended:
+            if (decoded := self._decode(data, not data)) or not data:
                 return decoded
 
     def lines(self) -> Iterator[list[tuple[int, bytes]]]:
@@ -65,9 +54,20 @@ class Text:
             yield [(number + 1, rest.removesuffix(b"\r"))]
 
 
-def _undecided(head: bytes) -> bool:
-    """Returns whether more bytes could complete one of the marks."""
-    return any(mark.startswith(head) and mark != head for mark in _MARKS)
+class _ByMark:
+    """Decodes as the first bytes say."""
+
+    def __init__(self) -> None:
+        self._decode: _Decoder | None = None
+        self._head = b""  # kept while more bytes could complete one of the marks
+
+    def __call__(self, data: bytes, final: bool) -> bytes:
+        if self._decode is None:
+            self._head += data
+            if not final and any(mark.startswith(self._head) and mark != self._head for mark in _MARKS):
+                return b""
+            self._decode, data = _decoder(self._head)
+        return self._decode(data, final)
 
 
 def _decoder(head: bytes) -> tuple[_Decoder, bytes]:
@@ -97,8 +97,7 @@ class _Gzip:
 
     def __init__(self) -> None:
         self._member = zlib.decompressobj(31)
-        self._decode: _Decoder | None = None
-        self._head = b""  # kept until it shows how to decode
+        self._decode = _ByMark()
 
     def __call__(self, data: bytes, final: bool) -> bytes:
         out = b""
@@ -112,11 +111,6 @@ class _Gzip:
             raise InvalidArgument("input", f"the gzip data is damaged: {error}") from None
         if final and not self._member.eof:
             raise InvalidArgument("input", "the gzip data ends too early; part of the file is missing")
-        if self._decode is None:
-            self._head += out
-            if not final and _undecided(self._head):
-                return b""
-            self._decode, out = _decoder(self._head)
         return self._decode(out, final)
 
 

@@ -18,22 +18,22 @@ Given = Mapping[str, Any]  # field -> value, of the options that the user gave
 NOTHING: Given = MappingProxyType({})  # marks the parameter that `policy_options` fills
 
 
-def policy_options(**tables: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Wraps a function so that it has the options of a policy, an HTTP target or a part of one, instead of a parameter.
+def policy_options(**tables: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """Wraps a coroutine function so that it has the options of a policy, an HTTP target or a part of one, instead of a parameter.
 
     `tables` maps each such parameter to its key in FIELDS. The function gets the values there as a `Given`.
     """
     fields = {name: [field for field in FIELDS[kind] if field.option] for name, kind in tables.items()}
 
-    def made(function: Callable[..., None]) -> Callable[..., None]:
+    def made(function: Callable[..., Any]) -> Callable[..., Any]:
         signature = inspect.signature(function, eval_str=True)
 
         @functools.wraps(function)
-        def callback(**arguments: Any) -> None:
+        async def callback(**arguments: Any) -> Any:
             for name, some in fields.items():
                 values = [(field, arguments.pop(field.name)) for field in some]
                 arguments[name] = {field.name: _value(field, value) for field, value in values if value is not None}
-            function(**arguments)
+            return await function(**arguments)
 
         parameters: list[inspect.Parameter] = []
         for one in signature.parameters.values():

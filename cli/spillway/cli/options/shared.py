@@ -1,4 +1,4 @@
-"""Defines commands, and the arguments and options that several of them have."""
+"""Defines the arguments and options that several commands have."""
 from __future__ import annotations
 
 import enum
@@ -8,10 +8,10 @@ import os
 import re
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import typer
-from spillway.cli.options.arguments import CONNECTION, Command
+from spillway.cli.options.arguments import CONNECTION
 from spillway.client.programs.connecting import ADDRESS, OPTIONS, Option, resolve
 from spillway.client.programs.connecting import Connection as Connection  # commands import it from here
 from spillway.client.programs.contexts import ContextError, Contexts, default_path
@@ -51,36 +51,14 @@ FieldFiles = Annotated[list[str] | None, typer.Option("--with-file", metavar="KE
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show what would change.")]
 HERE = Connection()  # marks the parameter that `command` fills with what the user gave
 
-Function = TypeVar("Function", bound=Callable[..., None])
-
-
-def command(app: typer.Typer, name: str | None = None, *, examples: Sequence[str] = (), aliases: Sequence[str] = (),
-            **options: Any) -> Callable[[Function], Function]:
-    """Makes a function a command of `app`.
-
-    If the function has a parameter `connection`, the command gets all options of a connection. `examples` are shown below the help; in
-    their order, each must work as it stands on an empty cluster of one node. `aliases` are further names, which the help does not list.
-    """
-    epilog = examples_text(examples)
-
-    def made(function: Function) -> Function:
-        callback = _connected(function) if "connection" in inspect.signature(function).parameters else function
-        app.command(name, epilog=epilog, cls=Command, **options)(callback)
-        for alias in aliases:
-            app.command(alias, epilog=epilog, cls=Command, hidden=True, **options)(callback)
-        return function
-
-    return made
-
 
 def examples_text(examples: Sequence[str]) -> str | None:
     """Formats the examples for the end of a command's help."""
     return "\b\nExamples:\n" + "\n".join(f"  {line}" for line in examples) if examples else None
 
 
-def _connected(function: Callable[..., None]) -> Callable[..., None]:
+def connected(function: Callable[..., None], signature: inspect.Signature) -> Callable[..., None]:
     """Wraps a function so that it has the options of a connection instead of its parameter `connection`."""
-    signature = inspect.signature(function, eval_str=True)
     own = [parameter for parameter in signature.parameters.values() if parameter.name != "connection"]
 
     @functools.wraps(function)

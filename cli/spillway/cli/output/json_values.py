@@ -11,7 +11,8 @@ __all__ = ["flat", "masked", "now", "plain", "with_payload"]
 
 
 def with_payload(message: dict[str, Any], payload: bytes) -> dict[str, Any]:
-    """Adds a payload to a message: as text, or as base64 if it is not UTF-8."""
+    """Makes a payload the last field of a message: as text, or as base64 if it is not UTF-8."""
+    message.pop("payload", None)
     try:
         message["payload"] = payload.decode()
     except UnicodeDecodeError:

@@ -37,15 +37,11 @@ def table(head: tuple[str, ...], rows: Sequence[tuple[str, ...]], numbers: Seque
 
 
 def print_fitted(head: tuple[str, ...], rows: Sequence[tuple[str, ...]], numbers: Sequence[str], spare: Sequence[str]) -> None:
-    """Prints a table that is `fitted` to the terminal."""
+    """Prints a table that is `fitted` to the terminal. Files and other programs get whole lines."""
     from rich.console import Console
 
-    Console(soft_wrap=True, width=LINE_CHARACTERS_MAX).print(fitted(head, rows, numbers, screen_width(), spare))
-
-
-def screen_width() -> int:
-    """Returns how many characters fit on a line of the terminal. Files and other programs get whole lines."""
-    return shutil.get_terminal_size().columns if sys.stdout.isatty() else LINE_CHARACTERS_MAX
+    width = shutil.get_terminal_size().columns if sys.stdout.isatty() else LINE_CHARACTERS_MAX
+    Console(soft_wrap=True, width=LINE_CHARACTERS_MAX).print(fitted(head, rows, numbers, width, spare))
 
 
 def fitted(head: tuple[str, ...], rows: Sequence[tuple[str, ...]], numbers: Sequence[str], width: int, spare: Sequence[str]) -> Table:

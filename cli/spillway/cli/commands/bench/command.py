@@ -4,12 +4,13 @@ from __future__ import annotations
 import os
 import platform
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from spillway.cli.frame.running import CONNECT_SECONDS, confirmed, connect, run_async
-from spillway.cli.options.shared import HERE, Connection, Format, Output, Yes, command, seconds, size_of
+from spillway.cli.frame.running import CONNECT_SECONDS, command, confirmed, connect
+from spillway.cli.options.shared import HERE, Connection, Format, Output, Yes, seconds, size_of
 from spillway.cli.output.formatting import plural, size
 from spillway.cli.output.json_values import now
 from spillway.cli.output.printing import print_json, remark, say
@@ -20,7 +21,6 @@ from spillway.contract.text import arguments
 from spillway.system.program import program
 
 if TYPE_CHECKING:
-    from spillway.cli.commands.bench.loads import Progress
     from spillway.client import Client
 
 OWN = "bench"  # benchmarks may take what waits in this destination without asking
@@ -38,7 +38,7 @@ Count = Annotated[int, typer.Option("--count", "-n", min=1, max=COUNT_MAX, help=
 
 @command(app, "produce", examples=("spillway bench produce --count 2000 --size 1KiB --tenants 10 --keys 10",
                                    "spillway bench produce --count 100000000 --for 2s -o json"))
-def produce(
+async def produce(
     count: Count = 100_000,
     for_: For = 60.0,
     payload_bytes: Size = 1024,
@@ -48,17 +48,16 @@ def produce(
     yes: Yes = False,
     output: Format = Output.TABLE,
     connection: Connection = HERE,
-) -> None:
+) -> int:
     """Sends messages as fast as the cluster stores them. They stay, for `bench consume` or `purge`."""
     from spillway.cli.commands.bench import loads
 
-    settings: dict[str, Any] = {"count": count, "seconds": _bounded(for_), "payload_bytes": payload_bytes, "tenants": tenants, "keys": keys}
-    _run("produce", destination, settings, lambda client, progress: loads.produce(client, destination, progress=progress, **settings),
-         yes, output, connection, empty=False)
+    settings = {"count": count, "seconds": _bounded(for_), "payload_bytes": payload_bytes, "tenants": tenants, "keys": keys}
+    return await _run("produce", loads.produce, destination, settings, yes, output, connection, empty=False)
 
 
 @command(app, "consume", examples=("spillway bench consume --idle 1s", "spillway bench consume --count 1000 --idle 1s -o json"))
-def consume(
+async def consume(
     count: Count = 1_000_000,
     for_: For = 60.0,
     idle: Annotated[float, typer.Option(parser=seconds, metavar="DURATION", help="Stop after this long without a message.")] = 5.0,
@@ -66,17 +65,16 @@ def consume(
     yes: Yes = False,
     output: Format = Output.TABLE,
     connection: Connection = HERE,
-) -> None:
+) -> int:
     """Leases and acknowledges messages as fast as they come. `bench produce` can send them before."""
     from spillway.cli.commands.bench import loads
 
-    settings: dict[str, Any] = {"count": count, "seconds": _bounded(for_), "idle": idle}
-    _run("consume", destination, settings, lambda client, progress: loads.consume(client, destination, progress=progress, **settings),
-         yes, output, connection, empty=False)
+    settings = {"count": count, "seconds": _bounded(for_), "idle": idle}
+    return await _run("consume", loads.consume, destination, settings, yes, output, connection, empty=False)
 
 
 @command(app, "latency", examples=("spillway bench latency --rate 50 --count 100", "spillway bench latency --rate 50 --for 2s -o json"))
-def latency(
+async def latency(
     rate: Annotated[float, typer.Option(min=0.1, max=100_000, help="Send this many messages per second.")] = 100.0,
     count: Count = COUNT_MAX,
     for_: For = 10.0,
@@ -86,18 +84,16 @@ def latency(
     yes: Yes = False,
     output: Format = Output.TABLE,
     connection: Connection = HERE,
-) -> None:
+) -> int:
     """Measures how long messages take at a steady rate. It times when each one is stored, delivered and settled."""
     from spillway.cli.commands.bench import loads
 
-    settings: dict[str, Any] = {"rate": rate, "count": count, "seconds": _bounded(for_), "payload_bytes": _stamped(payload_bytes),
-                                "keys": keys}
-    _run("latency", destination, settings, lambda client, progress: loads.latency(client, destination, progress=progress, **settings),
-         yes, output, connection, empty=True)
+    settings = {"rate": rate, "count": count, "seconds": _bounded(for_), "payload_bytes": _stamped(payload_bytes), "keys": keys}
+    return await _run("latency", loads.latency, destination, settings, yes, output, connection, empty=True)
 
 
 @command(app, "fairness", examples=("spillway bench fairness --tenants 5 --dump 2000 --for 2s",))
-def fairness(
+async def fairness(
     tenants: Annotated[int, typer.Option(min=1, max=10_000, help="Use this many quiet tenants.")] = 20,
     rate: Annotated[float, typer.Option(min=0.01, max=1000, help="Each quiet tenant sends this many messages per second.")] = 2.0,
     dump: Annotated[int, typer.Option(min=0, max=10_000_000, help="Another tenant sends this many messages at once.")] = 20_000,
@@ -110,15 +106,14 @@ def fairness(
     yes: Yes = False,
     output: Format = Output.TABLE,
     connection: Connection = HERE,
-) -> None:
+) -> int:
     """Measures how long quiet tenants wait beside a noisy one. First they are alone for the time of --for. Then another tenant sends a
     backlog, and they continue for as long again."""
     from spillway.cli.commands.bench import loads
 
-    settings: dict[str, Any] = {"tenants": tenants, "rate": rate, "dump": dump, "seconds": _bounded(for_), "handlers": handlers,
+    settings = {"tenants": tenants, "rate": rate, "dump": dump, "seconds": _bounded(for_), "handlers": handlers,
                 "handler_seconds": handler_seconds, "payload_bytes": _stamped(payload_bytes)}
-    _run("fairness", destination, settings, lambda client, progress: loads.fairness(client, destination, progress=progress, **settings),
-         yes, output, connection, empty=True)
+    return await _run("fairness", loads.fairness, destination, settings, yes, output, connection, empty=True)
 
 
 # Inner
@@ -136,38 +131,35 @@ def _stamped(payload_bytes: int) -> int:
     return max(payload_bytes, STAMP_BYTES)  # each payload says when it was sent
 
 
-def _run(mode: str, destination: str, settings: dict[str, Any], load: Callable[[Client, Progress], Awaitable[dict[str, Any]]], yes: bool,
-         output: Output, connection: Connection, empty: bool) -> None:
+async def _run(mode: str, load: Callable[..., Awaitable[dict[str, Any]]], destination: str, settings: dict[str, Any], yes: bool,
+               output: Output, connection: Connection, empty: bool) -> int:
     """Runs a load and prints its result. With `empty`, purges the destination before and after."""
-    async def work() -> int:
-        async with connect(connection) as client:
-            await client.wait_ready(CONNECT_SECONDS)
-            await _prepare(client, destination, yes)
-            if empty:
-                await client.admin.purge(destination)
+    async with connect(connection) as client:
+        await client.wait_ready(CONNECT_SECONDS)
+        await _prepare(client, destination, yes)
+        if empty:
+            await client.admin.purge(destination)
 
-            begun = now()
-            with Bar(mode, total=1.0) as bar:
-                found = await load(client, lambda share: bar.show(min(share, 1.0)))
-            if empty:
-                await client.admin.purge(destination)
-            result = {"mode": mode, "destination": destination, "time": begun, "result": found, "settings": settings,
-                      "cluster": await _cluster(client), "client": _client()}
+        begun = now()
+        with Bar(mode, total=1.0) as bar:
+            found = await load(client, destination, progress=lambda share: bar.show(min(share, 1.0)), **settings)
+        if empty:
+            await client.admin.purge(destination)
+        result = {"mode": mode, "destination": destination, "time": begun, "result": found, "settings": settings,
+                  "cluster": await _cluster(client), "client": _client()}
 
-        if output is Output.JSON:
-            print_json(result)
-        else:
-            _print(mode, found)
-        if found.get("failed"):
-            remark(f"spillway: {plural(found['failed'], 'message')} not stored: {found['error']}")
-        if found.get("lost"):
-            remark(f"spillway: {plural(found['lost'], 'message')} did not come back in time")
-        if mode == "produce" and found["messages"] and output is Output.TABLE:
-            remark(f"they stay in {destination!r}; receive them with {program()} bench consume, or remove them: "
-                   f"{program()} purge {arguments(destination)}")
-        return EXIT_FAILED if found.get("failed") or found.get("lost") else 0
-
-    run_async(work)
+    if output is Output.JSON:
+        print_json(result)
+    else:
+        _print(mode, found)
+    if found.get("failed"):
+        remark(f"spillway: {plural(found['failed'], 'message')} not stored: {found['error']}")
+    if found.get("lost"):
+        remark(f"spillway: {plural(found['lost'], 'message')} did not come back in time")
+    if mode == "produce" and found["messages"] and output is Output.TABLE:
+        remark(f"they stay in {destination!r}; receive them with {program()} bench consume, or remove them: "
+               f"{program()} purge {arguments(destination)}")
+    return EXIT_FAILED if found.get("failed") or found.get("lost") else 0
 
 
 async def _prepare(client: Client, destination: str, yes: bool) -> None:
@@ -177,10 +169,8 @@ async def _prepare(client: Client, destination: str, yes: bool) -> None:
     try:
         await client.admin.get_destination(destination)
     except DestinationNotFound:
-        try:
+        with suppress(AlreadyExists):
             await client.admin.create_destination(destination)
-        except AlreadyExists:
-            pass
     else:
         if destination != OWN:
             confirmed(f"destination {destination!r} exists; load it, and remove the messages that wait there?", yes)

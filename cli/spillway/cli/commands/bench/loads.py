@@ -12,13 +12,11 @@ import struct
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from spillway.cli.commands.bench.histogram import Histogram
+from spillway.client import Client, Consumer, LeasedRun, PartialFailure, Producer, Record
 from spillway.primitives.waiting import wait_until
-
-if TYPE_CHECKING:
-    from spillway.client import Client, Consumer, LeasedRun, Producer, Record
 
 BATCH_RECORDS = 256
 BATCHES_MAX = 16  # under way at a time
@@ -35,8 +33,6 @@ Progress = Callable[[float], None]  # called with the part that is done, 0 to 1
 async def produce(client: Client, destination: str, *, count: int, seconds: float, payload_bytes: int, tenants: int, keys: int,
                   progress: Progress) -> dict[str, Any]:
     """Sends as fast as the cluster stores, with `keys` keys for each of `tenants` tenants."""
-    from spillway.client import PartialFailure, Record
-
     body = os.urandom(payload_bytes)
     stored = Histogram()
     pending: deque[asyncio.Task[None]] = deque()
@@ -159,8 +155,6 @@ async def fairness(client: Client, destination: str, *, tenants: int, rate: floa
     Quiet tenants send at a steady rate for twice `seconds`. Halfway, the noisy tenant sends `dump` messages at once. `handlers` handlers
     serve them all, and take `handler_seconds` for each message.
     """
-    from spillway.client import Record
-
     mark = os.urandom(8)
     padding = bytes(max(payload_bytes - STAMP_BYTES, 0))
     alone, beside = Histogram(), Histogram()

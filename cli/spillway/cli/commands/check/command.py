@@ -8,8 +8,8 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from spillway.cli.frame.running import connect, run_async
-from spillway.cli.options.shared import HERE, Connection, command, seconds
+from spillway.cli.frame.running import command, connect
+from spillway.cli.options.shared import HERE, Connection, seconds
 
 if TYPE_CHECKING:
     from spillway.cli.commands.check.health import Bounds
@@ -32,7 +32,7 @@ class Form(enum.StrEnum):
 
 @command(app, examples=("spillway check", "spillway check --age-warning 2m --age-critical 10m --format nagios",
                         "spillway check --filter 'bill*' --format prometheus > check.prom"))
-def check(
+async def check(
     filter_: Annotated[str, typer.Option("--filter", metavar="PATTERN", help=(
         "Check only matching destinations; * is a wildcard."))] = "*",
     age_warning: Annotated[float | None, typer.Option(parser=seconds, metavar="DURATION", help=(
@@ -44,7 +44,7 @@ def check(
     dead_critical: Annotated[int | None, typer.Option(min=1, metavar="N", help="Critical at this many dead letters.")] = None,
     output: Annotated[Form, typer.Option("--output", "--format", "-o", help="Format of the report.")] = Form.TABLE,
     connection: Connection = HERE,
-) -> None:
+) -> int:
     """Checks the cluster and its destinations for a monitor. Exit code 0: OK, 1: warning, 2: critical, 3: unknown.
 
     Critical: a shard has no leader, or a node refuses messages or clients because its disk is full or it has too many streams.
@@ -55,33 +55,29 @@ def check(
     Of many destinations, it checks the worst of each kind; for JSON and Prometheus, it reports all."""
     from spillway.cli.commands.check.formats import print_report
     from spillway.cli.commands.check.health import Bounds, Finding, Level, judge, worst
+    from spillway.client import SpillwayError
 
     bounds = {"age": Bounds(age_warning, age_critical), "backlog": Bounds(backlog_warning, backlog_critical),
               "dead": Bounds(dead_warning, dead_critical)}
 
-    async def look() -> int:
-        from spillway.client import SpillwayError
+    reports: dict[str, DestinationReport] = {}
+    total = 0
+    try:
+        async with connect(connection) as client:
+            status = await client.cluster.status()
+            if output in (Form.JSON, Form.PROMETHEUS):
+                reports = await _all(client.admin, filter_)
+                total = len(reports)
+            else:
+                total, reports = await _worst_of_each(client.admin, filter_, bounds, output is Form.NAGIOS)
+            backlogs = await _backlogs(client.admin, reports)
+    except SpillwayError as error:
+        findings = [Finding(Level.UNKNOWN, "", str(error))]
+    else:
+        findings = judge(status, reports, bounds, datetime.now(UTC), backlogs)
 
-        reports: dict[str, DestinationReport] = {}
-        total = 0
-        try:
-            async with connect(connection) as client:
-                status = await client.cluster.status()
-                if output in (Form.JSON, Form.PROMETHEUS):
-                    reports = await _all(client.admin, filter_)
-                    total = len(reports)
-                else:
-                    total, reports = await _worst_of_each(client.admin, filter_, bounds, output is Form.NAGIOS)
-                backlogs = await _backlogs(client.admin, reports)
-        except SpillwayError as error:
-            findings = [Finding(Level.UNKNOWN, "", str(error))]
-        else:
-            findings = judge(status, reports, bounds, datetime.now(UTC), backlogs)
-
-        print_report(output, findings, total, reports, bounds)
-        return worst(findings)
-
-    run_async(look)
+    print_report(output, findings, total, reports, bounds)
+    return worst(findings)
 
 
 async def _all(admin: Admin, pattern: str) -> dict[str, DestinationReport]:

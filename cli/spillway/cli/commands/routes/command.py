@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from spillway.cli.commands.dry_run import Trial
 from spillway.cli.commands.routes.order import targets_first
-from spillway.cli.frame.running import with_admin
-from spillway.cli.options.shared import DryRun, Format, Output, SourceName, command, seconds
+from spillway.cli.frame.running import command
+from spillway.cli.options.shared import DryRun, Format, Output, SourceName, seconds
 from spillway.cli.output.json_values import plain
 from spillway.cli.output.printing import print_done, print_json, remark, say
 from spillway.cli.output.tables import print_table
@@ -28,7 +28,6 @@ LISTED_MAX = 10  # targets by subscription that a list names for one route
 
 
 @command(app, "list", aliases=("ls",), examples=("spillway route list",))
-@with_admin
 async def list_all(admin: Admin, output: Format = Output.TABLE) -> None:
     """Lists all routes by source."""
     found = [one async for one in admin.list_routes()]
@@ -41,7 +40,6 @@ async def list_all(admin: Admin, output: Format = Output.TABLE) -> None:
 
 
 @command(app, "show", examples=("spillway route show events",))
-@with_admin
 async def show_one(admin: Admin, source: SourceName, output: Format = Output.TABLE) -> None:
     """Shows one route."""
     _print_one(await admin.get_route(source), output)
@@ -51,7 +49,6 @@ async def show_one(admin: Admin, source: SourceName, output: Format = Output.TAB
     "spillway route create orders billing",
     "spillway route create identify billing crm --by-subscription",
     'spillway route create pages billing crm --filter \'headers["kind"] == "page"\''))
-@with_admin
 async def create(
     admin: Admin,
     source: SourceName,
@@ -77,7 +74,6 @@ async def create(
 @command(app, "apply", examples=(
     "spillway route apply -f policy.toml --dry-run",
     "spillway route apply -f policy.toml"))
-@with_admin
 async def apply(
     admin: Admin,
     file: Annotated[Path, typer.Option("--file", "-f", metavar="FILE.toml", help="File with routes; see docs/reference/policies.md.")],
@@ -177,7 +173,6 @@ def _print_changes(old: Sequence[RouteTarget], new: Sequence[RouteTarget]) -> No
 
 
 @command(app, "colocate", examples=("spillway route colocate events --dry-run", "spillway route colocate events metrics"))
-@with_admin
 async def colocate(
     admin: Admin,
     source: SourceName,
@@ -204,7 +199,6 @@ async def colocate(
 
 
 @command(app, "delete", examples=("spillway route delete orders",))
-@with_admin
 async def delete(admin: Admin, source: SourceName, output: Format = Output.TABLE) -> None:
     """Deletes a route. Messages that it has accepted are still copied."""
     await admin.delete_route(source)

@@ -5,9 +5,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from spillway.cli.frame.running import run_admin, with_admin
+from spillway.cli.frame.running import admin_of, command
 from spillway.cli.input.named_values import check_one_stdin, named_values, value_in
-from spillway.cli.options.shared import HERE, Connection, DryRun, Format, Output, SourceName, ValueFiles, command
+from spillway.cli.options.shared import HERE, Connection, DryRun, Format, Output, SourceName, ValueFiles
 from spillway.cli.output.printing import print_done, remark
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ Target = Annotated[str, typer.Argument(help="A target of the route; hooks#2 is t
 @command(app, examples=("spillway subscribe track acme hooks --url https://acme.example/events",
                         "spillway subscribe track acme hooks --header-file X-Api-Key=key.txt",
                         "spillway subscribe track acme hooks --value-file api_key=key.txt"))
-def subscribe(
+async def subscribe(
     source: SourceName,
     tenant: Tenant,
     target: Target,
@@ -53,16 +53,12 @@ def subscribe(
     headers, values = named_values("--header", header, header_file), named_values("--value", value, value_file)
     http = Endpoint((url or "") if url_file is None else value_in(url_file, "--url-file"), headers, values=values)
 
-    async def work(admin: Admin) -> int:
+    async with admin_of(connection) as admin:
         change = await admin.subscribe(source, tenant, target, filter=wanted, http=http, dry_run=dry_run)
         _report(change, source, target, "subscribes to", "already subscribes to", dry_run, output)
-        return 0
-
-    run_admin(connection, work)
 
 
 @command(app, examples=("spillway unsubscribe track acme hooks",))
-@with_admin
 async def unsubscribe(admin: Admin, source: SourceName, tenant: Tenant, target: Target, dry_run: DryRun = False,
                       output: Format = Output.TABLE) -> None:
     """Switches a route's target off for a tenant. Succeeds if it was not on.

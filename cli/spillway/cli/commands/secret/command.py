@@ -6,15 +6,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from spillway.cli.frame.running import connect, run_admin, run_async
+from spillway.cli.frame.running import admin_of, command, connect
 from spillway.cli.frame.selection import selected_key
-from spillway.cli.options.shared import HERE, Connection, DestinationName, DryRun, Format, Output, command, seconds
+from spillway.cli.frame.signals import at_once
+from spillway.cli.options.shared import HERE, Connection, DestinationName, DryRun, Format, Output, seconds
 from spillway.cli.output.formatting import subject, when
 from spillway.cli.output.json_values import plain
 from spillway.cli.output.printing import print_json, remark, say
 
 if TYPE_CHECKING:
-    from spillway.client import Admin
     from spillway.contract.http.seal_keys import PrivateKeys
 
 app = typer.Typer(no_args_is_help=True, help="Rotates signing secrets, and seals secrets at rest.")
@@ -23,7 +23,7 @@ KeyFile = Annotated[Path, typer.Argument(help="The file of private keys, which d
 
 @command(app, examples=("spillway secret rotate billing --whole-destination", "spillway secret rotate hooks acme --overlap 7d",
                         "spillway secret rotate hooks acme --overlap 0"))
-def rotate(
+async def rotate(
     destination: DestinationName,
     tenant: Annotated[str | None, typer.Argument(help="The tenant; without it, the destination's own secret.", metavar="TENANT")] = None,
     whole_destination: Annotated[bool, typer.Option("--whole-destination", help=(
@@ -38,7 +38,7 @@ def rotate(
     Standard output has only the secret. If nodes seal secrets, it is not shown again."""
     selected_key(tenant, None, None, False, whole_destination, warns=tenant is None)
 
-    async def work(admin: Admin) -> int:
+    async with admin_of(connection) as admin:
         made = await admin.rotate_signing_secret(destination, tenant, overlap=overlap)
         if output is Output.JSON:
             print_json({"destination": destination, "tenant": tenant, **plain(made)})
@@ -47,9 +47,6 @@ def rotate(
             remark(f"{whose} are signed with this secret alone:" if made.overlap_end_time is None else
                    f"{whose} are signed with this secret, and until {when(made.overlap_end_time)} also as before:")
             say(made.signing_secret)
-        return 0
-
-    run_admin(connection, work)
 
 
 @command(app, "new-key", examples=("spillway secret new-key seal-keys.pem",))
@@ -81,20 +78,17 @@ def new_key(file: KeyFile, output: Format = Output.TABLE) -> None:
 
 
 @command(app, examples=("spillway secret reseal seal-keys.pem --dry-run", "spillway secret reseal seal-keys.pem"))
-def reseal(file: KeyFile, dry_run: DryRun = False, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+async def reseal(file: KeyFile, dry_run: DryRun = False, output: Format = Output.TABLE, connection: Connection = HERE) -> int:
     """Seals all stored secrets with the nodes' key. That includes those in clear. Says which keys can be removed from the file.
 
     Secrets are opened here, not at the nodes. It is safe beside other changes; if it is interrupted, run it again. Exit code 1 if some
     secrets are left."""
     from spillway.cli.commands.secret.resealing import reseal_all
 
-    keys = _keys(file)
-
-    async def work() -> int:
-        async with connect(connection) as client:
-            return await reseal_all(client, keys, dry_run, output)
-
-    run_async(work)
+    with at_once():  # it may be a pipe
+        keys = _keys(file)
+    async with connect(connection) as client:
+        return await reseal_all(client, keys, dry_run, output)
 
 
 def _keys(file: Path) -> PrivateKeys:

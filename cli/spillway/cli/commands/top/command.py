@@ -5,8 +5,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 from spillway.cli.commands.top import Sort
-from spillway.cli.frame.running import run_admin
-from spillway.cli.options.shared import HERE, Connection, Stream, StreamFormat, command, seconds
+from spillway.cli.frame.running import command
+from spillway.cli.options.shared import Stream, StreamFormat, seconds
 
 if TYPE_CHECKING:
     from spillway.client import Admin
@@ -17,7 +17,8 @@ INTERVAL_MIN = 0.2  # seconds; shorter ones would load the cluster
 
 @command(app, examples=("spillway top", "spillway top --once --sort backlog", "spillway top --filter 'crm*' --once -o json",
                         "spillway top billing --once"))
-def top(
+async def top(
+    admin: Admin,
     destination: Annotated[str | None, typer.Argument(help="Show the tenants of this destination.", metavar="DESTINATION",
                                                       show_default=False)] = None,
     interval: Annotated[float, typer.Option(parser=seconds, metavar="DURATION", help="Refresh interval; at least 200ms.")] = 2.0,
@@ -28,8 +29,7 @@ def top(
         "Show only matching destinations; * is a wildcard."))] = "*",
     limit: Annotated[int, typer.Option("--limit", "-n", min=1, max=1000, help="Show at most this many; 1 to 1000.")] = 20,
     output: StreamFormat = Stream.TABLE,
-    connection: Connection = HERE,
-) -> None:
+) -> int:
     """Shows what destinations are doing, worst first. Those with the oldest messages come first; of one destination, the tenants with the
     most messages.
 
@@ -41,15 +41,11 @@ def top(
     from spillway.cli.output.terminal import is_terminal
 
     interval = max(interval, INTERVAL_MIN)
+    watch = Watch(admin, filter_)
+    if output is Stream.JSONL and not once:
+        return await plain.lines(watch, destination, interval, sort, limit)
+    if output is Stream.TABLE and not once and is_terminal():
+        from spillway.cli.commands.top.screen import refresh
 
-    async def show(admin: Admin) -> int:
-        watch = Watch(admin, filter_)
-        if output is Stream.JSONL and not once:
-            return await plain.lines(watch, destination, interval, sort, limit)
-        if output is Stream.TABLE and not once and is_terminal():
-            from spillway.cli.commands.top.screen import refresh
-
-            return await refresh(watch, destination, interval, sort, limit)
-        return await plain.once(watch, destination, interval, sort, limit, output)
-
-    run_admin(connection, show)
+        return await refresh(watch, destination, interval, sort, limit)
+    return await plain.once(watch, destination, interval, sort, limit, output)

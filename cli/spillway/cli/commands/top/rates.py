@@ -5,15 +5,12 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
 
 from spillway.cli.commands.top import Sort
 from spillway.cli.output.formatting import plural, span, told_failure
+from spillway.client import Admin, DestinationOrder, DestinationsReport, DestinationStats, Gate, TopTenants
 
-if TYPE_CHECKING:
-    from spillway.client import Admin, DestinationsReport, DestinationStats, Gate, TopTenants
-
-    Counted = DestinationsReport | DestinationStats
+Counted = DestinationsReport | DestinationStats
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,14 +67,12 @@ class Watch:
 
     async def destinations(self, sort: Sort, limit: int) -> list[Row]:
         """Returns the destinations that come first, and sets `sums` for all."""
-        from spillway.client import DestinationOrder
-
         order = {Sort.AGE: DestinationOrder.AGE, Sort.BACKLOG: DestinationOrder.MESSAGES, Sort.RATE: DestinationOrder.RATE,
                  Sort.NAME: DestinationOrder.NAME}[sort]
         found = await self._admin.report_destinations(order, limit, self._pattern)
         moment, today = time.monotonic(), datetime.now(UTC)
         self.shards_missing = set(found.shards_missing)
-        self.sums = sums(found, self._sums_before, moment)
+        self.sums = Sums(found.total, found.messages, found.message_bytes, *_rates(found, self._sums_before, moment))
         self._sums_before = moment, found
         rows = [destination_row(one.name, one.stats, self._before.get(one.name), moment, today, one.http) for one in found.destinations]
         self._before = {one.name: (moment, one.stats) for one in found.destinations}
@@ -99,11 +94,6 @@ class Watch:
                 grows = (one.messages - messages) / max(moment - then, 1e-9)
             rows.append(TenantRow(one.tenant, _gate(gates.get(one.tenant) or gates.get(None)), one.messages, one.message_bytes, grows))
         return rows, found
-
-
-def sums(found: DestinationsReport, before: tuple[float, DestinationsReport] | None, moment: float) -> Sums:
-    """Adds up all destinations. Rates come from the counts now and at `before`; `moment` is now, in seconds."""
-    return Sums(found.total, found.messages, found.message_bytes, *_rates(found, before, moment))
 
 
 def _rates(now: Counted, before: tuple[float, Counted] | None, moment: float) -> tuple[float | None, float | None]:

@@ -5,8 +5,9 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from shutil import get_terminal_size
-from typing import TYPE_CHECKING
 
+from rich.console import Group, RenderableType
+from rich.text import Text
 from spillway.cli.commands.top import Sort
 from spillway.cli.commands.top.rates import Row, Sums, TenantRow, Watch
 from spillway.cli.commands.top.rows import DESTINATION_HEAD, NUMBERS, SPARE, TENANT_HEAD, destination_rows, summary, tenant_rows
@@ -15,9 +16,6 @@ from spillway.cli.output.tables import fitted
 from spillway.cli.output.terminal import Keys, screen
 from spillway.client.errors import NotFound, Unavailable
 from spillway.contract.text import printable
-
-if TYPE_CHECKING:
-    from rich.console import RenderableType
 
 
 @dataclass(slots=True)
@@ -84,9 +82,6 @@ async def refresh(watch: Watch, destination: str | None, interval: float, sort: 
 
 def drawn(view: View, rows: Sequence[Row], sums: Sums, tenants: Sequence[TenantRow], trouble: str, width: int) -> RenderableType:
     """Lays out the screen: a title, what is wrong, the table, the last failure of the marked row, and the keys."""
-    from rich.console import Group
-    from rich.text import Text
-
     failure = ""
     if view.destination is None:
         table = fitted(DESTINATION_HEAD, destination_rows(rows), NUMBERS, width, SPARE)
