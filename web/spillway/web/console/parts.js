@@ -41,10 +41,13 @@ export function Heading({ kind, title, above = [], children }) {
 
 export const Section = ({ title, children }) => html`<section><h2>${title}</h2>${children}</section>`;
 
-/** Shows its content, and so makes its calls, only while it is open. */
-export function Folded({ title, children }) {
+/** Shows its content, and so makes its calls, only while it is open. `forced` opens it. */
+export function Folded({ title, forced, children }) {
   const [open, setOpen] = useState(false);
-  return html`<details onToggle=${(event) => setOpen(event.currentTarget.open)}><summary>${title}</summary>${open && children}</details>`;
+  return html`
+    <details open=${open || forced} onToggle=${(event) => setOpen(event.currentTarget.open)}>
+      <summary>${title}</summary>${(open || forced) && children}
+    </details>`;
 }
 
 /** Shows the result of `useCall`, and says if it is old or incomplete. */

@@ -1,7 +1,8 @@
 // Shows the fields of a form, and reads them. A field is an entry of `fields.js`, or like one. It may also have a `label`, an `initial`
 // text, `required`, `lines` if its text is long, `folded` for the title of the section that hides it, and `off` for what a switch then
 // says. All values are texts.
-import { html, useState } from "../ui.js";
+import { Folded } from "../parts.js";
+import { html } from "../ui.js";
 import { failure, name } from "../words.js";
 
 const isTable = (field) => ["table", "statuses"].includes(field.kind);
@@ -84,20 +85,12 @@ function Field({ field, text, set, wrong }) {
     </div>`;
 }
 
-function Group({ title, faulty, children }) {
-  const [open, setOpen] = useState(false);
-  return html`
-    <details open=${open || faulty} onToggle=${(event) => setOpen(event.currentTarget.open)}>
-      <summary>${title}</summary>${(open || faulty) && children}
-    </details>`;
-}
-
 /** `wrong` is a result of `blame`. */
 export function Fields({ fields, values, set, wrong }) {
   const within = (title) => fields.filter((field) => field.folded === title);
   const show = (field) => html`<${Field} key=${field.key} field=${field} text=${values[field.key]} set=${set} wrong=${wrong} />`;
   const group = (title) => html`
-    <${Group} key=${title} title=${title} faulty=${within(title).some((one) => one.key === wrong?.key)}>${within(title).map(show)}<//>`;
+    <${Folded} key=${title} title=${title} forced=${within(title).some((one) => one.key === wrong?.key)}>${within(title).map(show)}<//>`;
   return html`
     <div class="fields">${within(undefined).map(show)}${[...new Set(fields.map((one) => one.folded))].filter(Boolean).map(group)}</div>`;
 }
