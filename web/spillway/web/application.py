@@ -39,7 +39,7 @@ def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[],
     receiving, bodies = Receiving(nodes, joining), Bodies(parse_time)
     messages, segment, cors = Messages(receiving, joining), Segment(joining, tokens, bodies, parse_time), Cors(origins)
     administration, previewer = Administration(nodes), Previewer()
-    forms = Forms(nodes, administration.forget, previewer)
+    forms = Forms(nodes, administration.recent.forget, previewer)
 
     def check(request: web.Request, for_pages: bool = False) -> None:
         if hosts is not None:

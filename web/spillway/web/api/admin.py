@@ -38,7 +38,7 @@ class Administration:
 
     def __init__(self, nodes: Nodes) -> None:
         self._nodes = nodes
-        self._recent = Recent(self._seconds_left)
+        self.recent = Recent(self._seconds_left)
 
     async def _seconds_left(self, token: str) -> float:
         return seconds_left(GetCallerResponse.FromString(await self._nodes.call("AdminService/GetCaller", b"", token)))
@@ -58,7 +58,7 @@ class Administration:
             return _line(method, answer, wants_base64(request.headers), is_strict(request.headers))
 
         if name in SHARED and request.headers.get("Cache-Control") == "max-stale" and not is_strict(request.headers):
-            answer = await self._recent.get(token, name.encode() + hashlib.sha256(data).digest(), fetch, SHARED[name])
+            answer = await self.recent.get(token, name.encode() + hashlib.sha256(data).digest(), fetch, SHARED[name])
             return web.Response(body=answer.body, content_type="application/json", headers={
                 "Spillway-Time": str(answer.unix_ms), "Age": str(max(0, int(time.time() - answer.unix_ms / 1000)))})
         try:
@@ -67,11 +67,7 @@ class Administration:
             return web.Response(body=await fetch(), content_type="application/json")
         finally:
             if not reads:
-                self._recent.forget(token)
-
-    def forget(self, token: str) -> None:
-        """Drops the shared answers of a token that has changed something by another path."""
-        self._recent.forget(token)
+                self.recent.forget(token)
 
     async def _stream(self, request: web.Request, method: Any, path: str, data: bytes) -> web.StreamResponse:
         """Writes a line for each response. An error after the first is the last line."""

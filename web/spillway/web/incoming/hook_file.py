@@ -8,6 +8,7 @@ from pathlib import Path
 import msgspec
 from spillway.client.errors import InvalidArgument
 from spillway.contract.files.text import parse_toml, text_of
+from spillway.contract.hashing import is_name
 from spillway.contract.http.secrets import SYMMETRIC, signing_key
 from spillway.contract.limits import NAME_BYTES_MAX
 from spillway.web.api.shape_errors import misfit
@@ -64,7 +65,7 @@ def _check_target(where: str, hook: Hook) -> None:
     if not hook.destination or "*" in hook.destination:
         raise InvalidArgument(f"{where}.destination", "must be a name, without '*'")
     for field, name in (("destination", hook.destination), ("tenant", hook.tenant)):
-        if len(name.encode()) > NAME_BYTES_MAX or re.search(r"[\x00-\x1f\x7f-\x9f]", name):
+        if not is_name(name):
             raise InvalidArgument(f"{where}.{field}", f"must have at most {NAME_BYTES_MAX} bytes, and no control characters")
     if hook.key_field and (hook.key_field.startswith("$.") or "[" in hook.key_field or not all(hook.key_field.split("."))):
         raise InvalidArgument(f"{where}.key_field", 'must be names of fields or positions in lists, separated by dots, as '

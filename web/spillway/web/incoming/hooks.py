@@ -22,14 +22,13 @@ from spillway.web.guards.parse_time import STRANGERS, ParseTime, Work
 from spillway.web.guards.requests import token_of
 from spillway.web.incoming.hook_file import Hook
 from spillway.web.incoming.hook_headers import is_kept
-from spillway.web.incoming.keys_and_ids import as_name, text_in
+from spillway.web.incoming.keys_and_ids import Fields, as_name, fields_of, text_in
 from spillway.web.incoming.signatures import fault, sender_of
 from spillway.web.monitor.traces import carry_trace
 
 log = logging.getLogger("spillway.web")
 
-_Fields = dict[str, msgspec.Raw]  # what is nested stays unparsed
-_object, _array = msgspec.json.Decoder(_Fields).decode, msgspec.json.Decoder(list[msgspec.Raw]).decode
+_array = msgspec.json.Decoder(list[msgspec.Raw]).decode
 
 
 class Hooks:
@@ -77,7 +76,7 @@ class Hooks:
             self._check_origin(request)
         with work:
             event = _event(body) if hook.sender or hook.key_field else b""
-            field = partial(_text, event, _fields(event) if event else {})
+            field = partial(_text, event, fields_of(event) if event else None)
             if hook.sender == "slack" and field("type") == "url_verification":
                 return json_response({"challenge": field("challenge")})
             wanted = _request(hook, _headers(request, hook), body, field)
@@ -119,20 +118,13 @@ def _event(body: bytes) -> bytes:
     return body.removeprefix(BOM_UTF8)
 
 
-def _fields(value: bytes | msgspec.Raw) -> _Fields:
-    try:
-        return _object(value)
-    except (ValueError, RecursionError):
-        return {}
-
-
-def _text(value: bytes | msgspec.Raw, fields: _Fields, path: str) -> str:
+def _text(value: bytes | msgspec.Raw, fields: Fields | None, path: str) -> str:
     """Returns the text or number at a path such as "items.0.id", or "". `fields` are those of `value`, which is parsed only once."""
     step, _, rest = path.partition(".")
     try:
-        if not fields and step.isdecimal():
-            fields = {step: _array(value)[int(step)]}
-        return _text(fields[step], _fields(fields[step]), rest) if rest else text_in(fields, step)
+        if not fields:
+            fields = {step: _array(value)[int(step)]} if step.isdecimal() else {}
+        return _text(fields[step], fields_of(fields[step]), rest) if rest else text_in(fields, step)
     except (ValueError, LookupError, RecursionError):
         return ""
 

@@ -6,7 +6,17 @@ from collections.abc import Mapping
 import msgspec
 from spillway.contract.hashing import as_name as as_name
 
+Fields = dict[str, msgspec.Raw]  # of a JSON object; what is nested stays unparsed
+OBJECT = msgspec.json.Decoder(Fields)
 _string = msgspec.json.Decoder(str).decode
+
+
+def fields_of(value: bytes | msgspec.Raw) -> Fields | None:
+    """Returns None for anything but a JSON object."""
+    try:
+        return OBJECT.decode(value)
+    except (ValueError, RecursionError):
+        return None
 
 
 def text_in(fields: Mapping[str, msgspec.Raw], field: str) -> str:

@@ -14,13 +14,11 @@ from spillway.v1.simple_service_pb2 import SendRequest
 from spillway.web.api.json_form import FIELDS_MAX, check_marks, decoded
 from spillway.web.errors import Refusal, invalid
 from spillway.web.incoming.json_repair import mended
-from spillway.web.incoming.keys_and_ids import as_name, name_in, text_in
+from spillway.web.incoming.keys_and_ids import OBJECT, Fields, as_name, fields_of, name_in, text_in
 from spillway.web.incoming.segment_body import OddBody, SegmentBody
 
 EVENT_BYTES_MAX = FRAME_BYTES_MAX // 2  # no node takes a larger payload
 HEADER_BYTES_MAX = 2048  # of an event's name; even percent-encoded, it then fits into the 8 KiB of headers that receivers take
-
-_Object = dict[str, msgspec.Raw]
 
 
 class Records(NamedTuple):
@@ -31,9 +29,9 @@ class Records(NamedTuple):
     rejected: dict[int, str]  # by position: why an event has no record
 
 
-_BATCH, _ODD_BATCH, _OBJECT = msgspec.json.Decoder(SegmentBody), msgspec.json.Decoder(OddBody), msgspec.json.Decoder(_Object)
+_BATCH, _ODD_BATCH = msgspec.json.Decoder(SegmentBody), msgspec.json.Decoder(OddBody)
 _encode, _string = msgspec.json.Encoder().encode, msgspec.json.Decoder(str).decode
-_NO_OBJECT: _Object = {}  # stands in a batch for any other value
+_NO_OBJECT: Fields = {}  # stands in a batch for any other value
 _NOTHING = (b"", b"null", b'""', b"[]")  # PHP writes an empty object as []
 
 
@@ -47,15 +45,15 @@ def read(body: bytes, event_type: str) -> SegmentBody:
     except Refusal:
         check_marks(body, b",", FIELDS_MAX)
     odd = decoded(mended(body), _ODD_BATCH)
-    events = [_NO_OBJECT if (event := _fields(one)) is None else event for one in odd.batch]
+    events = [_NO_OBJECT if (event := fields_of(one)) is None else event for one in odd.batch]
     return SegmentBody(events, odd.context, odd.integrations, odd.sent_at, odd.write_key)
 
 
 def _single(body: bytes, event_type: str) -> SegmentBody:
     try:
-        event = decoded(body, _OBJECT)
+        event = decoded(body, OBJECT)
     except Refusal:
-        event = decoded(mended(body), _OBJECT)
+        event = decoded(mended(body), OBJECT)
     if not event:
         raise invalid("body", "is empty; send the event as a JSON object")
     return SegmentBody([event | {"type": msgspec.Raw(_encode(event_type))}], write_key=text_in(event, "writeKey"))
@@ -65,7 +63,7 @@ def records(given: SegmentBody, destination: str, tenant: str, now: datetime) ->
     """Returns a record for each event, in the queue of its user. `now` is in UTC. Raises Refusal."""
     made, size = Records(SendRequest(), [], {}), 0
     add, clock = made.request.records.add, _Clock(now, given.sent_at)
-    shared = [(name, value, _fields(value)) for name, value in (("context", given.context), ("integrations", given.integrations))
+    shared = [(name, value, fields_of(value)) for name, value in (("context", given.context), ("integrations", given.integrations))
               if bytes(value) not in _NOTHING]
     shared_bytes = len(given.context) + len(given.integrations) + len(given.sent_at)  # copied also for an event that is then rejected
     events: list[dict[str, Any]] = given.batch  # they get values that are not Raw
@@ -77,7 +75,7 @@ def records(given: SegmentBody, destination: str, tenant: str, now: datetime) ->
         for name, value, fields in shared:
             if bytes(own := event.get(name, b"")) in _NOTHING:
                 event[name] = value
-            elif fields and (own_fields := _fields(own)) is not None:
+            elif fields and (own_fields := fields_of(own)) is not None:
                 event[name] = fields | own_fields
         clock.stamp(event)
         event_id = dedup_id = name_in(event, "messageId")
@@ -101,14 +99,7 @@ def records(given: SegmentBody, destination: str, tenant: str, now: datetime) ->
     return made
 
 
-def _fields(value: msgspec.Raw) -> _Object | None:
-    try:
-        return _OBJECT.decode(value)
-    except (ValueError, RecursionError):
-        return None
-
-
-def _header(event: _Object, field: str) -> str:
+def _header(event: Fields, field: str) -> str:
     text = text_in(event, field)
     return text if len(text.encode()) <= HEADER_BYTES_MAX else as_name(text)
 
@@ -143,7 +134,7 @@ class _Clock:
             event["timestamp"] = original
 
 
-def _given(event: _Object, field: str) -> msgspec.Raw | None:
+def _given(event: Fields, field: str) -> msgspec.Raw | None:
     value = event.get(field)
     return None if value is None or bytes(value) in _NOTHING else value
 
