@@ -372,6 +372,3 @@ def _poured(levels: list[int], amount: int) -> list[int]:
         level = levels[i]
     each, rest = divmod(amount, count)
     return [level + each + (1 if i < rest else 0) - levels[i] for i in range(count)] + [0] * (len(levels) - count)
-
-
-__all__ = ["CYCLE_SECONDS", "HINTS_FROM", "REST_SECONDS", "Change", "CreditSplitter"]

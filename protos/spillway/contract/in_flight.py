@@ -105,6 +105,3 @@ class InFlight(Generic[Request]):
         if (not alive and silence > DEAD_SECONDS_MAX) or now - self._sent[0].at > self._answer_seconds_max:
             return "does not respond"
         return ""
-
-
-__all__ = ["DEAD_SECONDS_MAX", "MOVED_SECONDS_MAX", "WATCH_SECONDS", "InFlight"]

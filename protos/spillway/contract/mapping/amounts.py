@@ -81,10 +81,7 @@ class Cost:
     """Tells the most time that something takes, given the sizes of the variables."""
 
     def __init__(self, time: Amount) -> None:
-        factors: Amount = {}
-        for parts, factor in time.items():
-            plain = tuple(map(_plain, parts))
-            factors[plain] = factors.get(plain, 0.0) + factor
+        factors = _summed((tuple(map(_plain, parts)), factor) for parts, factor in time.items())
         self._own = {parts[0]: factor for parts, factor in factors.items() if len(parts) == 1}
         # Fields are together no larger than their map. So the worst input has all its size in the field that costs most.
         self._steepest: dict[Part, float] = {}
@@ -120,17 +117,18 @@ def _plain(part: Part) -> Part:
     return part[:-1] if part[-1] in (HELD, MADE) else part
 
 
-def _gathered(terms: Iterable[tuple[tuple[Part, ...], float]]) -> Amount:
+def _summed(terms: Iterable[tuple[tuple[Part, ...], float]]) -> Amount:
     found: Amount = {}
     for parts, factor in terms:
         found[parts] = found.get(parts, 0.0) + factor
+    return found
+
+
+def _gathered(terms: Iterable[tuple[tuple[Part, ...], float]]) -> Amount:
+    found = _summed(terms)
     return _coarse(found) if len(found) > TERMS_MAX else found
 
 
 def _coarse(amount: Amount) -> Amount:
     """Returns an amount with whole variables in place of their parts."""
-    found: Amount = {}
-    for parts, factor in amount.items():
-        whole: tuple[Part, ...] = tuple((part[0], MADE) for part in parts)
-        found[whole] = found.get(whole, 0.0) + factor
-    return found
+    return _summed((tuple((part[0], MADE) for part in parts), factor) for parts, factor in amount.items())

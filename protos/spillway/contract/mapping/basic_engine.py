@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import importlib.util
 import sys
+from collections.abc import Callable
 from importlib.machinery import PathFinder
-from typing import Any, Protocol, cast
+from types import ModuleType
+from typing import Any, Protocol
 
 
 class Program(Protocol):
@@ -18,12 +20,7 @@ class Program(Protocol):
         """Returns the value of the expression. Raises whatever the extension raises; its panics are BaseExceptions."""
 
 
-class _Extension(Protocol):
-    def compile(self, text: str) -> Program:
-        """Compiles an expression. Raises ValueError, or a panic of the parser."""
-
-
-def _extension() -> _Extension:
+def _extension() -> ModuleType:
     name = "cel.cel"
     if name not in sys.modules:  # a process can load an extension only once
         package = importlib.util.find_spec("cel")
@@ -33,7 +30,7 @@ def _extension() -> _Extension:
         module = importlib.util.module_from_spec(found)
         found.loader.exec_module(module)
         sys.modules[name] = module
-    return cast(_Extension, sys.modules[name])
+    return sys.modules[name]
 
 
-compile_expression = _extension().compile
+compile_expression: Callable[[str], Program] = _extension().compile  # raises ValueError, or a panic of the parser

@@ -63,7 +63,9 @@ class Bucket(Store):
         return await _in_thread(self._request, folder, "listed", lambda client: dict(sorted(_objects(client, folder, 1000))))
 
     async def folders(self, folder: str) -> builtins.list[str]:
-        return await _in_thread(self._folders, checked_folder(folder))
+        folder = checked_folder(folder)
+        found = await _in_thread(self._request, folder, "listed", lambda client: client.list_with_delimiter(folder or None))
+        return sorted(path.rpartition("/")[2] for path in found["common_prefixes"])
 
     async def delete(self, path: str) -> None:
         with contextlib.suppress(Missing):
@@ -87,10 +89,6 @@ class Bucket(Store):
 
     def _get(self, path: str, start: int, end: int | None) -> bytes:
         return self._request(path, "read", lambda client: _range(client, path, start, end))
-
-    def _folders(self, folder: str) -> builtins.list[str]:
-        found = self._request(folder, "listed", lambda client: client.list_with_delimiter(folder or None))
-        return sorted(path.rpartition("/")[2] for path in found["common_prefixes"])
 
     def _request(self, path: str, verb: str, work: Callable[[Client], _T]) -> _T:
         """Does some work with the client, and again if what made it fail is gone."""

@@ -33,15 +33,23 @@ _STORAGE_CLASS = re.compile(r"<(?:StorageClass|AccessTier)>([A-Z_]{1,32})<")
 _LOCKED = re.compile(r"ObjectLocked|BlobImmutableDueTo|[rR]etentionPolicyNotMet|ObjectUnderActiveHold|protected by object lock|"
                      r"WORM protected")
 _NO_CHECKSUM = re.compile(r"<Code>(InvalidRequest|MissingContentMD5)<|(?i:content-md5|x-amz-checksum)")
-_KMS = re.compile(r"<Code>KMS\.|perform: kms:")
-_DENIED = re.compile(r"explicit deny")
 _NO_BUCKET = re.compile(r"<Code>(NoSuchBucket|ContainerNotFound)<|specified (bucket|container) does not exist")
-_FULL = re.compile(r"status code: 507|<Code>\w*(StorageFull|QuotaExceeded)\w*<")
-_OTHER_REGION = re.compile(r"redirect without LOCATION|<Code>(PermanentRedirect|IllegalLocationConstraintException)<|"
-                           r"the region '[\w-]+' is wrong")
 _NO_TOKEN = re.compile(r"TokenRequest|token request")
 _TOO_SLOW = re.compile(r"\bTimedOut\b|kind: Timeout")
 _UNREACHABLE = re.compile(r"HTTP error|HttpError")
+_IDLE = re.compile(r"<Code>RequestTimeout<")
+_REASONS: tuple[tuple[re.Pattern[str] | str, str], ...] = (  # the first that is found counts
+    (_NO_BUCKET, "the bucket does not exist"),
+    (r"redirect without LOCATION|<Code>(PermanentRedirect|IllegalLocationConstraintException)<|the region '[\w-]+' is wrong",
+     "the bucket is in another region; set AWS_REGION"),
+    (r"status code: 507|<Code>\w*(StorageFull|QuotaExceeded)\w*<", "the store is full{detail}"),
+    (_COLD, "it is in a cold storage class, {classes}; restore it in the bucket first{detail}"),
+    (_LOCKED, "it is locked by Object Lock, a retention policy or a hold{detail}"),
+    (r"<Code>KMS\.|perform: kms:", "the KMS key of the bucket or object cannot be used{detail}"),
+    (r"<Code>RequestTimeTooSkewed</Code>", "this machine's clock is wrong{detail}"),
+    (r"explicit deny", "a policy denies it; if that demands encryption, set AWS_SERVER_SIDE_ENCRYPTION{detail}"),
+    (_IDLE, "the store is too slow: the request timed out{detail}"),
+)
 
 
 class Misconfigured(Exception):
@@ -156,7 +164,7 @@ def wants_checksum(error: Exception) -> bool:
 
 def is_idle_timeout(error: Exception) -> bool:
     """Tells whether S3 got tired of waiting for a body. It means "try again" by that, but obstore sees only the status 400."""
-    return "<Code>RequestTimeout<" in str(error)
+    return bool(_IDLE.search(str(error)))
 
 
 def is_beyond_the_end(error: Exception) -> bool:
@@ -179,25 +187,10 @@ def reason(error: Exception) -> str:
 
     status, code = _status(error), _CODE.search(text)
     detail = f" (HTTP {status}{', ' + code[1] if code else ''})" if status else ""
-    if _NO_BUCKET.search(text):
-        return "the bucket does not exist"
-    if _OTHER_REGION.search(text):
-        return "the bucket is in another region; set AWS_REGION"
-    if _FULL.search(text):
-        return f"the store is full{detail}"
-    if _COLD.search(text):
-        named = ", ".join(dict.fromkeys(_STORAGE_CLASS.findall(text))) or "such as Glacier or Archive"
-        return f"it is in a cold storage class, {named}; restore it in the bucket first{detail}"
-    if _LOCKED.search(text):
-        return f"it is locked by Object Lock, a retention policy or a hold{detail}"
-    if _KMS.search(text):
-        return f"the KMS key of the bucket or object cannot be used{detail}"
-    if code and code[1] == "RequestTimeTooSkewed":
-        return f"this machine's clock is wrong{detail}"
-    if _DENIED.search(text):
-        return f"a policy denies it; if that demands encryption, set AWS_SERVER_SIDE_ENCRYPTION{detail}"
-    if is_idle_timeout(error):
-        return f"the store is too slow: the request timed out{detail}"
+    classes = ", ".join(dict.fromkeys(_STORAGE_CLASS.findall(text))) or "such as Glacier or Archive"
+    for pattern, words in _REASONS:
+        if re.search(pattern, text):
+            return words.format(detail=detail, classes=classes)
     if status in ("401", "403") or (code and "Token" in code[1]):
         return f"the login was refused, or lacks the permission{detail}"
     if _NO_TOKEN.search(text) or kind == "UnauthenticatedError":

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import NamedTuple
 
 from spillway.primitives.bounded_map import BoundedMap
+from spillway.primitives.cancelling import cancel_all
 from spillway.system.listening import bound_host
 from spillway.system.telemetry.metrics import OPEN_METRICS, TEXT, Family, render
 
@@ -57,9 +58,7 @@ class PageServer:
         """Stops listening, and closes all connections."""
         if self._server is not None:
             self._server.close()
-        for task in self._serving:
-            task.cancel()
-        await asyncio.gather(*self._serving, return_exceptions=True)
+        await cancel_all(self._serving)
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._silent[writer] = None
