@@ -3,14 +3,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from copy import deepcopy
 from typing import Any, NamedTuple
 
 import grpc
 from spillway.broker.core import features
 from spillway.broker.core.access import RESEND
 from spillway.broker.core.rows import DEAD, DeadRow, numbered_key, sequence_of
-from spillway.broker.errors import NotFound, RequestError, TooMuch, Unavailable
+from spillway.broker.errors import NotFound, TooMuch, Unavailable
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.spare_time import SCAN_PAGE
 from spillway.broker.runtime.limits.budgets import Budgets
@@ -19,10 +18,12 @@ from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.admin.redrive import Redrive
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.rpc.failures import dead_letter_proto
+from spillway.broker.services.rpc.fields import number
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import PAGE_BYTES_MAX, page_size, shard_position, shard_token
-from spillway.broker.services.rpc.shard_leaders import LONG_CALL_SECONDS, ShardLeaders, is_exhausted
+from spillway.broker.services.rpc.shard_leaders import LONG_CALL_SECONDS, ShardLeaders, copy_with
+from spillway.broker.services.rpc.status import tolerating
 from spillway.broker.services.rpc.subjects import subject_of_request
 from spillway.broker.services.rpc.visible_tenants import Seen, seen_in
 from spillway.contract.hashing import PART, queue_key
@@ -136,11 +137,8 @@ class DeadLetters:
 
     async def _find(self, request: pb.RedriveDeadLettersRequest) -> list[_Found]:
         """Returns the leaders that have dead letters which a request means."""
-        counting = deepcopy(request)
-        counting.validate_only = True
-
         async def count(leader: str, shards: list[int]) -> _Found:
-            responses = self._shards.stream(leader, shards, self.RedriveDeadLettersHere, counting)
+            responses = self._shards.stream(leader, shards, self.RedriveDeadLettersHere, copy_with(request, validate_only=True))
             return _Found(leader, shards, sum([one.redriven async for one in responses]))
 
         return [one for one in (await self._shards.ask_each(count, Need.INSIST))[0] if one.letters]
@@ -173,17 +171,12 @@ class DeadLetters:
         refusals: list[Exception] = []
 
         async def redrive(i: int, one: _Found) -> None:
-            part = deepcopy(request)
-            part.messages_per_second = max(REDRIVE_PER_SECOND_MIN, rate * one.letters / total)
-            try:
+            part = copy_with(request, messages_per_second=max(REDRIVE_PER_SECOND_MIN, rate * one.letters / total))
+            with tolerating(TooMuch, refusals):  # other nodes have other tenants
                 async for answer in self._shards.stream(one.leader, one.shards, self.RedriveDeadLettersHere, part):
                     if not answer.done:
                         counts[i] = answer.redriven
                         changed.set()
-            except (TooMuch, grpc.aio.AioRpcError) as error:
-                if not is_exhausted(error):
-                    raise
-                refusals.append(error)  # other nodes have other tenants
 
         def ended(work: asyncio.Future[Any]) -> None:
             changed.set()
@@ -232,10 +225,7 @@ class DeadLetters:
 
 
 def _rate(request: pb.RedriveDeadLettersRequest) -> float:
-    rate = request.messages_per_second or REDRIVE_PER_SECOND
-    if not REDRIVE_PER_SECOND_MIN <= rate <= REDRIVE_PER_SECOND_MAX:
-        raise RequestError("messages_per_second", f"is {rate:g}; it must be {REDRIVE_PER_SECOND_MIN:g} to {REDRIVE_PER_SECOND_MAX:g}")
-    return rate
+    return number("messages_per_second", request.messages_per_second or REDRIVE_PER_SECOND, REDRIVE_PER_SECOND_MIN, REDRIVE_PER_SECOND_MAX)
 
 
 def _following(key: bytes, row: DeadRow, seen: Seen) -> bytes | None:

@@ -149,10 +149,8 @@ def add_stats(total: pb.DestinationStats, part: pb.DestinationStats) -> None:
         if part.HasField(field) and (not total.HasField(field)  # type: ignore[arg-type]
                                      or getattr(part, field).ToMilliseconds() < getattr(total, field).ToMilliseconds()):
             getattr(total, field).CopyFrom(getattr(part, field))
-    if part.last_overflow_time.ToMilliseconds() > total.last_overflow_time.ToMilliseconds():
-        total.last_overflow_time.CopyFrom(part.last_overflow_time)
+    for field in ("last_overflow_time", "parked_until_time"):
+        if getattr(part, field).ToMilliseconds() > getattr(total, field).ToMilliseconds():
+            getattr(total, field).CopyFrom(getattr(part, field))
     if later(part.last_failure, total.last_failure):
         total.last_failure.CopyFrom(part.last_failure)
-    if part.HasField("parked_until_time") and (
-            part.parked_until_time.ToMilliseconds() > total.parked_until_time.ToMilliseconds()):
-        total.parked_until_time.CopyFrom(part.parked_until_time)

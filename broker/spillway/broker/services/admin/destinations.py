@@ -27,7 +27,7 @@ from spillway.broker.services.rpc.fields import check_destination, check_size, p
 from spillway.broker.services.rpc.hidden_secrets import hide_in_destination
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
-from spillway.broker.services.rpc.pages import PAGE_BYTES_MAX, page_size, take_page, token, token_name
+from spillway.broker.services.rpc.pages import page_size, take_page, token, token_name
 from spillway.broker.services.rpc.principal import current
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS
 from spillway.broker.services.rpc.status import status_of
@@ -208,16 +208,8 @@ class Destinations:
 
     def _known_here(self, names: Iterable[str]) -> list[pb.Destination]:
         """Returns the definitions that this node has, up to the size of a page."""
-        found = []
-        room = PAGE_BYTES_MAX
-        for name in names:
-            known = self._meta.get(name)
-            if known is not None:
-                found.append(destination_proto(known))
-                room -= found[-1].ByteSize()
-                if room <= 0:
-                    break
-        return found
+        known = [one for name in names if (one := self._meta.get(name)) is not None]
+        return take_page(known, len(known), destination_proto)[0]
 
     async def ListDestinations(self, request: pb.ListDestinationsRequest, context: Any) -> pb.ListDestinationsResponse:
         """See admin_service.proto."""

@@ -2,11 +2,9 @@
 from __future__ import annotations
 
 import asyncio
-import base64
 from contextlib import suppress
 from typing import Any
 
-import grpc
 from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 from spillway.broker.core import erasure as x
@@ -21,7 +19,9 @@ from spillway.broker.services.auth.audit import note
 from spillway.broker.services.rpc.fields import check_name
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
+from spillway.broker.services.rpc.pages import token, token_bytes
 from spillway.broker.services.rpc.shard_leaders import LONG_CALL_SECONDS, ShardLeaders
+from spillway.broker.services.rpc.status import tolerating
 from spillway.contract.hashing import digest_of, is_name, shard_of_tenant, where_stored
 from spillway.contract.limits import ERASURES_PER_REQUEST_MAX, NAME_BYTES_MAX
 from spillway.peer.v1.erasure_service_pb2 import STEP_COUNT, FeedCursor, StepOrder
@@ -81,7 +81,7 @@ class Erasure:
     async def ListErasures(self, request: pb.ListErasuresRequest, context: Any) -> pb.ListErasuresResponse:
         """See admin_service.proto."""
         page, cursor = await self._feed.everywhere(_cursor(request.cursor))
-        page.cursor = base64.urlsafe_b64encode(cursor.SerializeToString()).decode()
+        page.cursor = token(cursor.SerializeToString())
         return page
 
     async def ListErasuresHere(self, request: pb.ListErasuresRequest, local: LocalShards) -> pb.ListErasuresResponse:
@@ -116,12 +116,8 @@ class Erasure:
 
     async def _end_link(self, token_id: str) -> None:
         """It may have ended meanwhile."""
-        try:
-            with suppress(NotFound):
-                await self._leader.revoke(token_id)
-        except grpc.aio.AioRpcError as error:
-            if error.code() is not grpc.StatusCode.NOT_FOUND:
-                raise
+        with tolerating(NotFound):
+            await self._leader.revoke(token_id)
 
     def _led(self, tenant: bytes) -> Led:
         return Led(self._context, self._shards.shards, self._number(tenant))
@@ -155,8 +151,8 @@ class Erasure:
 
 def _cursor(text: str) -> FeedCursor:
     if len(text) <= CURSOR_CHARACTERS_MAX:
-        with suppress(ValueError, DecodeError):
-            return FeedCursor.FromString(base64.b64decode(text, b"-_", validate=True))
+        with suppress(RequestError, DecodeError):
+            return FeedCursor.FromString(token_bytes(text))
     raise RequestError("cursor", "is not from a response of ListErasures; leave it empty to start from the beginning")
 
 

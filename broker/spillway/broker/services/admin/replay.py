@@ -11,14 +11,13 @@ from collections.abc import Iterator
 from copy import deepcopy
 from typing import Any
 
-import grpc
 from spillway.broker.core import features
 from spillway.broker.core.admission import prices
 from spillway.broker.core.entry import Option
 from spillway.broker.core.policy import owner_of, suffixes_of
 from spillway.broker.core.rows import DEAD, KEPT, KeptRow, numbered_key, sequence_of
 from spillway.broker.core.shard.kept import REPLAYED
-from spillway.broker.core.subjects import tenant_subject_of
+from spillway.broker.core.subjects import key_of, tenant_subject_of
 from spillway.broker.errors import RequestError, TooMuch, Unavailable
 from spillway.broker.runtime.base.admission import IMPORTS
 from spillway.broker.runtime.base.calls import Call, RecordBatch
@@ -34,7 +33,8 @@ from spillway.broker.services.diagnosis.tenant_search import STEP_BYTES, count_r
 from spillway.broker.services.rpc.fields import check_name
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
-from spillway.broker.services.rpc.shard_leaders import LONG_CALL_SECONDS, ShardLeaders, is_exhausted
+from spillway.broker.services.rpc.shard_leaders import LONG_CALL_SECONDS, ShardLeaders, copy_with
+from spillway.broker.services.rpc.status import tolerating
 from spillway.broker.services.rpc.subjects import gate_of, subject_of_request
 from spillway.broker.services.rpc.unhurried import UNHURRIED
 from spillway.broker.services.traffic.record_checks import DIGEST_BYTES
@@ -73,7 +73,7 @@ class Replay:
         if not request.HasField("end_time"):  # or it would chase new deliveries
             request.end_time.FromMilliseconds(self._context.now_ms() + 1)
         if request.to_endpoint and not request.validate_only:  # so that it is refused before the first copy
-            await self.ReplayMessages(_counting(request), context)
+            await self.ReplayMessages(copy_with(request, validate_only=True), context)
         total = pb.ReplayMessagesResponse()
         left = None if request.validate_only else context.time_remaining()
         try:
@@ -108,12 +108,8 @@ class Replay:
         async def ask(leader: str, shards: list[int]) -> pb.ReplayMessagesResponse:
             part = pb.ReplayMessagesResponse()
             for number in shards:
-                try:
+                with tolerating(TooMuch, refusals):  # other shards have other tenants
                     _add(part, await self._ask(leader, number, span))
-                except (TooMuch, grpc.aio.AioRpcError) as error:
-                    if not is_exhausted(error):
-                        raise
-                    refusals.append(error)  # other shards have other tenants
             return part
 
         parts, _ = await self._shards.ask_each(ask, Need.INSIST)
@@ -156,7 +152,7 @@ class Replay:
             return await self._shards.ask(leader, [number], self.ReplayMessagesHere, asked, LONG_CALL_SECONDS)
 
         if leader != self._shards.own and (quota := current_quota()) is not None and quota.rated and not request.validate_only:
-            for left in range((await call(_counting(request))).messages, 0, -PAGE):
+            for left in range((await call(copy_with(request, validate_only=True))).messages, 0, -PAGE):
                 await quota.wait_for_records(min(left, PAGE))
         return await call(request)
 
@@ -288,12 +284,6 @@ def _check_ids(request: pb.ReplayMessagesRequest) -> None:
     check_name("message_id", request.message_id, empty=True)
 
 
-def _counting(request: pb.ReplayMessagesRequest) -> pb.ReplayMessagesRequest:
-    counting = pb.ReplayMessagesRequest(validate_only=True)
-    counting.MergeFrom(request)
-    return counting
-
-
 def _suffix(request: pb.ReplayMessagesRequest) -> bytes:
     """Returns what follows the tenant's name in the queues of the copies."""
     return b"#%d" % request.to_endpoint if request.to_endpoint else b""
@@ -336,7 +326,7 @@ def _add(total: pb.ReplayMessagesResponse, part: pb.ReplayMessagesResponse) -> N
 def _fits(request: pb.ReplayMessagesRequest, place: str, row: KeptRow) -> bool:
     """Returns whether a request means a kept message. `place` is its uid, which a request may name without the tag."""
     return (_ms(request.start_time) <= row.enqueue_ms < _ms(request.end_time)
-            and (not request.HasField("key") or row.queue.partition(PART)[0].rpartition(b"\0")[2] == request.key.encode())
+            and (not request.HasField("key") or key_of(row.queue) == request.key.encode())
             and (request.message_id in ("", place, "-".join(place.split("-")[:2]))
                  or request.message_id == Message.FromString(row.body).id))
 

@@ -2,9 +2,8 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Any
+from typing import Any, cast
 
-import grpc
 from google.protobuf.duration_pb2 import Duration
 from spillway.broker.core import directory as d
 from spillway.broker.core import features
@@ -12,16 +11,17 @@ from spillway.broker.core.access import ADMIN, READ
 from spillway.broker.errors import NotFound, PermissionDenied, RequestError
 from spillway.broker.runtime.jobs.moves.driver import Mover
 from spillway.broker.services.admin.convert.differences import differences
+from spillway.broker.services.admin.convert.tenant import checked_filter
 from spillway.broker.services.auth.access import visible
 from spillway.broker.services.auth.audit import note
-from spillway.broker.services.rpc.fields import check_destination, duration_ms, parse_etag
+from spillway.broker.services.rpc.fields import check_destination, check_some, duration, parse_etag
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import page_size, take_page, token, token_name
 from spillway.broker.services.rpc.principal import current
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS
+from spillway.broker.services.rpc.status import tolerating
 from spillway.broker.services.traffic.fanout import COPIES_MAX, FILTERS_MICROSECONDS_MAX, cost_of
-from spillway.contract.filters import FilterError, compile_filter
 from spillway.contract.limits import DEDUP_MS_MAX, DEDUP_MS_MIN
 from spillway.v1 import admin_service_pb2 as pb
 
@@ -44,15 +44,7 @@ class Routes:
         """See admin_service.proto."""
         wanted = parse_route(request.route)
         self._meta.check_level(wanted)
-        if (created := await self._leader.elsewhere(request, pb.CreateRouteResponse)) is not None:
-            note(changed=differences(pb.Route(), created.route))
-            return created
-        check_copies(self._meta.directory, wanted)
-        stored = await self._meta.put_route(wanted, create=True, replace=False, etag=0)
-        note(changed=differences(pb.Route(), route_proto(stored)))
-        await self._mover.place_new()
-        self._leader.made(context)
-        return pb.CreateRouteResponse(route=route_proto(stored))
+        return pb.CreateRouteResponse(route=await self._put(request, context, wanted, pb.Route(), create=True, replace=False, etag=0))
 
     async def UpdateRoute(self, request: pb.UpdateRouteRequest, context: Any) -> pb.UpdateRouteResponse:
         """See admin_service.proto."""
@@ -63,15 +55,21 @@ class Routes:
         etag = parse_etag("route.etag", request.route.etag)
         old = self._meta.directory.routes.get(wanted.source)
         before = pb.Route() if old is None else route_proto(old)
-        if (updated := await self._leader.elsewhere(request, pb.UpdateRouteResponse)) is not None:
-            note(changed=differences(before, updated.route))
-            return updated
+        stored = await self._put(request, context, wanted, before, create=request.allow_missing, replace=True, etag=etag)
+        return pb.UpdateRouteResponse(route=stored)
+
+    async def _put(self, request: Any, context: Any, wanted: d.Route, before: pb.Route, create: bool, replace: bool, etag: int) -> pb.Route:
+        """Stores a route, or has the meta group's leader do so. Notes in the audit log how it differs from `before`."""
+        made: Any = await self._leader.elsewhere(request, object)
+        if made is not None:
+            note(changed=differences(before, made.route))
+            return cast(pb.Route, made.route)
         check_copies(self._meta.directory, wanted)
-        stored = await self._meta.put_route(wanted, create=request.allow_missing, replace=True, etag=etag)
-        note(changed=differences(before, route_proto(stored)))
+        stored = route_proto(await self._meta.put_route(wanted, create=create, replace=replace, etag=etag))
+        note(changed=differences(before, stored))
         await self._mover.place_new()
         self._leader.made(context)
-        return pb.UpdateRouteResponse(route=route_proto(stored))
+        return stored
 
     async def GetRoute(self, request: pb.GetRouteRequest, context: Any) -> pb.GetRouteResponse:
         """See admin_service.proto. Only the meta group's leader can tell that a route does not exist."""
@@ -99,17 +97,12 @@ class Routes:
         grants = current().grants
         if grants is None or grants.everything[ADMIN]:
             return etag
-        try:
+        with tolerating(NotFound):
             found = await self._route(source, current_one=True)
-        except NotFound:
-            return etag
-        except grpc.aio.AioRpcError as error:
-            if error.code() is grpc.StatusCode.NOT_FOUND:
-                return etag
-            raise
-        if not covers(found):
-            raise _hidden(source)
-        return etag or found.etag
+            if not covers(found):
+                raise _hidden(source)
+            return etag or found.etag
+        return etag
 
     async def ListRoutes(self, request: pb.ListRoutesRequest, context: Any) -> pb.ListRoutesResponse:
         """See admin_service.proto."""
@@ -207,8 +200,7 @@ def _hidden(source: str) -> PermissionDenied:
 def parse_route(message: pb.Route) -> d.Route:
     """Returns a route as it is stored. Raises RequestError naming the field."""
     check_destination("route.source", message.source)
-    if not 1 <= len(message.targets) <= TARGETS_MAX:
-        raise RequestError("route.targets", f"has {len(message.targets)} targets; it must have 1 to {TARGETS_MAX}")
+    check_some("route.targets", len(message.targets), TARGETS_MAX, "targets")
     if (count := sum(not target.by_subscription for target in message.targets)) > TARGETS_FOR_ALL_MAX:
         raise RequestError("route.targets", f"has {count} targets for all tenants; at most {TARGETS_FOR_ALL_MAX}: give the others "
                                             "by_subscription")
@@ -221,18 +213,12 @@ def parse_route(message: pb.Route) -> d.Route:
         if target.destination in targets:
             raise RequestError(f"{field}.destination", f"{target.destination!r} appears twice; join the filters with ||")
         if target.filter:
-            try:
-                if why := compile_filter(target.filter).never:
-                    raise FilterError(why)
-            except FilterError as error:
-                raise RequestError(f"{field}.filter", str(error)) from None
+            checked_filter(f"{field}.filter", target.filter)
         if target.over_budget not in pb.OverBudget.values():
             raise RequestError(f"{field}.over_budget", f"{target.over_budget} is not a rule of OverBudget")
         skips = target.over_budget == pb.OVER_BUDGET_SKIP if target.over_budget else target.by_subscription
         targets[target.destination] = d.Target(target.destination, target.filter, skips, target.by_subscription)
-    dedup_ms = 0
-    if message.HasField("dedup_window"):
-        dedup_ms = duration_ms("route.dedup_window", message.dedup_window, DEDUP_MS_MIN, DEDUP_MS_MAX)
+    dedup_ms = duration("route", message, "dedup_window", DEDUP_MS_MIN, DEDUP_MS_MAX, 0)
     return d.Route(message.source, 0, tuple(targets.values()), dedup_ms)
 
 

@@ -21,9 +21,9 @@ from spillway.broker.services.admin.tenant_store import CHANGE_SECONDS, TenantSt
 from spillway.broker.services.auth.tenant_scopes import is_customer, may_create
 from spillway.broker.services.rpc.fields import check_name, duration_ms
 from spillway.broker.services.rpc.meta_leader import MetaLeader
-from spillway.broker.services.rpc.shard_leaders import ShardLeaders
+from spillway.broker.services.rpc.shard_leaders import ShardLeaders, copy_with
 from spillway.contract.hashing import shard_of_tenant
-from spillway.contract.http.customers import URL
+from spillway.contract.http.inheritance import effective
 from spillway.contract.http.rotation import OVERLAP_SECONDS, OVERLAP_SECONDS_MAX, new_signing_secret
 from spillway.contract.http.secrets import SIGNING_FORMS, signing_key
 from spillway.v1.admin_service_pb2 import HttpTarget, PatchTenantsRequest, Tenant
@@ -75,13 +75,11 @@ class SigningSecrets:
             return _response(secret, last_end(http), now)
 
     async def _of_tenant(self, request: RotateSigningSecretRequest, known: Destination, overlap: float) -> RotateSigningSecretResponse:
-        signed = bool(_target(known).signing_secrets)
+        target = _target(known)
         request.existing_only |= not may_create(known.name, [request.tenant])
         request.as_customer |= is_customer(known.name)
         if (SOME | LOGINS) & ~known.traits and not request.validate_only:
-            trial = RotateSigningSecretRequest(validate_only=True)
-            trial.MergeFrom(request)
-            await self._of_tenant(trial, known, overlap)  # traits stay for ever
+            await self._of_tenant(copy_with(request, validate_only=True), known, overlap)  # traits stay for ever
             await self._store.add_traits({known.name: SOME | LOGINS})
         subject = f"{known.name}\0{request.tenant}".encode()
         number = shard_of_tenant(subject, self._shards.count)
@@ -92,7 +90,7 @@ class SigningSecrets:
 
         def rotated(old: TenantSettings | None) -> TenantSettings:
             tenant = tenant_proto(request.tenant, old or UNSET)
-            rotate(tenant.http, secret, now, overlap, inherits=signed and URL not in tenant.http.set_by_customer)
+            rotate(tenant.http, secret, now, overlap, inherits=bool(effective(target, tenant.http).lent.signing_secrets))
             given = patched(Tenant(name=request.tenant), tenant, _SIGNING)  # any other part would count as the customer's choice
             return stored_settings(self._sealer, Item("tenant", known, given), PatchTenantsRequest(
                 existing_only=request.existing_only, as_customer=request.as_customer), _SIGNING, old)

@@ -31,7 +31,7 @@ from spillway.broker.services.rpc.fields import check_name, count, entry
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.principal import current
-from spillway.broker.services.rpc.shard_leaders import ShardLeaders
+from spillway.broker.services.rpc.shard_leaders import ShardLeaders, copy_with
 from spillway.contract.filters import WHOLE_LEVEL, level_of_filter
 from spillway.contract.http.customers import ECHO
 from spillway.contract.http.fields import levels
@@ -151,10 +151,8 @@ class TenantChanges:
             request.as_customer |= check_subscriptions(route, ((one.given.name, subscriptions_in(one.given, paths)) for one in items))
             items, besides = await self._resolve(route, items, paths)
 
-        merge = pb.PatchTenantsRequest()
-        merge.CopyFrom(request)
+        merge = copy_with(request, existing_only=False)  # the tenant's row on the route stands for these
         merge.ClearField("update_mask")
-        merge.existing_only = False  # the tenant's row on the route stands for these
         written = [one.item for one in besides if one.item.given.http.ByteSize()]
         told = await self._at_leaders([one.item for one in besides], merge, True)
         if not request.validate_only and (written or len(items) > 1):

@@ -13,7 +13,7 @@ from spillway.broker.core.tenant_settings import UNSET, TenantSettings
 from spillway.broker.errors import RequestError, Unavailable
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.peers.tenant_cache import TenantCache
-from spillway.broker.services.rpc.fields import check_name
+from spillway.broker.services.rpc.fields import check_name, check_some
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
 from spillway.contract.hashing import shard_of_tenant
@@ -122,8 +122,7 @@ class TenantStore:
 
 def check_names(names: Sequence[str], suffix: str) -> None:
     """Checks the names of a request's tenants. `suffix` follows the path of one in errors. Raises RequestError."""
-    if not 0 < len(names) <= TENANTS_PER_REQUEST_MAX:
-        raise RequestError("tenants", f"has {len(names)} entries; it must have 1 to {TENANTS_PER_REQUEST_MAX}")
+    check_some("tenants", len(names), TENANTS_PER_REQUEST_MAX)
     seen: set[str] = set()
     for i, name in enumerate(names):
         check_name(f"tenants[{i}]{suffix}", name, empty=True)

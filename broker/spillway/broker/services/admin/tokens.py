@@ -12,7 +12,7 @@ from spillway.broker.core.bounds import COUNT_MAX, NUMBER_MAX, TIME_MS_MAX
 from spillway.broker.errors import RequestError
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.auth.portal_links import NO_TOKENS, checked_ttl_ms, url_of, warnings_of
-from spillway.broker.services.rpc.fields import check_name, count, duration_ms
+from spillway.broker.services.rpc.fields import check_name, check_some, count, duration_ms
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import page_size, take_page, token, token_name
@@ -108,8 +108,7 @@ class Tokens:
 def parse_token(request: pb.CreateTokenRequest, token_id: str, digest: bytes, now: int) -> Token:
     """Returns the token that a request asks for. Raises RequestError."""
     check_name("name", request.name, empty=True)
-    if not 0 < len(request.scopes) <= SCOPES_MAX:
-        raise RequestError("scopes", f"has {len(request.scopes)} entries; it must have 1 to {SCOPES_MAX}")
+    check_some("scopes", len(request.scopes), SCOPES_MAX)
 
     scopes = []
     for i, scope in enumerate(request.scopes):

@@ -48,11 +48,6 @@ HEALTH = "/grpc.health.v1.Health/"  # needs no token
 _NEEDED = {ADMIN: "admin", READ: "read or admin", MANAGE: "manage", RESEND: "resend or admin"}
 
 
-def only_reads(method: str) -> bool:
-    """Returns whether a call shows no payloads, and changes no messages and no settings."""
-    return rule_of(method).reads
-
-
 def visible(destination: str, action: int = READ) -> bool:
     """Returns whether the caller may read a destination or a route's source, or do something else there, for all tenants."""
     grants = current().grants

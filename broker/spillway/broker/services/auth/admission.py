@@ -13,7 +13,8 @@ from typing import Any
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.membership.freshness import STARTING, Freshness
 from spillway.broker.runtime.peers.leaders import WAIT_SECONDS
-from spillway.broker.services.auth.access import HEALTH, only_reads
+from spillway.broker.services.auth.access import HEALTH
+from spillway.broker.services.auth.rules import rule_of
 from spillway.broker.services.rpc.intercept import intercept
 from spillway.broker.services.rpc.principal import bears_stored_token
 from spillway.broker.services.rpc.status import abort
@@ -78,7 +79,7 @@ class Admission:
         if doubt.concerns_all:
             return "" if doubt.why == STARTING and method in _ABOUT_NODES else doubt.why
         # Reads stay possible, as a cluster without a quorum has no other node that could explain it.
-        return doubt.why if doubt.why and self._tokens and not only_reads(method) and bears_stored_token(metadata) else ""
+        return doubt.why if doubt.why and self._tokens and not rule_of(method).reads and bears_stored_token(metadata) else ""
 
     def _recheck(self) -> None:
         self._changed.set()

@@ -106,7 +106,7 @@ class Causes:
     def _of_gate(self, subject: bytes, closed: Closed, called: str = "") -> Cause:
         what = called or ("the tenant" if b"\0" in subject else "the destination")
         words = command_words(closed.subject or subject)
-        reason = _only_for(subject, _in_brackets(closed.reason))
+        reason = _only_for(subject, in_brackets(closed.reason))
         if closed.keeper is Keeper.PAUSE:
             return Cause(pb.STALL_CAUSE_PAUSED, f"{what} is paused by an operator{reason}",
                          _only_for(subject, f"deliver again: spillway resume {words}", ASK))
@@ -119,7 +119,7 @@ class Causes:
         last = self._shards.last_failure(subject)
         word = _how_it_failed(subject, last)
         times = counted(closed.step, "time")
-        failure = _only_for(subject, _in_brackets(told(last)))
+        failure = _only_for(subject, in_brackets(told(last)))
         remedy = _only_for(subject, f"fix its receiver, then retry now: spillway retry {words}", ASK)
         if closed.state == CLOSED:
             return Cause(pb.STALL_CAUSE_PARKED, f"{what} is parked until {moment(closed.until_ms)}, as it {word} {times} in a row"
@@ -167,7 +167,7 @@ class Causes:
     @staticmethod
     def _of_failure(kind: int, subject: bytes, failure: Failure, called: str = "") -> Cause:
         what = called or ("the tenant" if b"\0" in subject else "the destination")
-        return Cause(kind, f"the last deliveries of {what} failed{_only_for(subject, _in_brackets(told(failure)))}",
+        return Cause(kind, f"the last deliveries of {what} failed{_only_for(subject, in_brackets(told(failure)))}",
                      _only_for(subject, f"fix its receiver, then retry now: spillway retry {command_words(subject)}", ASK))
 
     def _limited(self, subject: bytes, what: str) -> Cause | None:
@@ -188,7 +188,7 @@ class Causes:
         if tenant is not None and flow.tenancy.requests_auto and self._progress.recent_failure(subject) is None:
             return Cause(pb.STALL_CAUSE_LIMIT, f"{what} has reached its automatic concurrency limit ({out})")
         if tenant is None or flow.tenancy.requests_auto or limit.leases_max < flow.tenancy.requests_max:
-            failure = _only_for(subject, _in_brackets(told(self._shards.last_failure(subject))))
+            failure = _only_for(subject, in_brackets(told(self._shards.last_failure(subject))))
             return Cause(pb.STALL_CAUSE_LIMIT, f"failures have lowered the limit of {what} to {counted(limit.leases_max, 'lease')} at a "
                          f"time{failure}", "fix its receiver; the limit rises again as deliveries succeed", slots_full=True)
         if (last := self._progress.failing(subject)) is not None:
@@ -207,7 +207,7 @@ class Causes:
                 return Cause(pb.STALL_CAUSE_NO_CREDIT, "it has reached its automatic concurrency limit, or the capacity of its "
                              "dispatchers", "if the receiver can take more and a dispatcher uses a whole core, start another")
             return Cause(pb.STALL_CAUSE_NO_CREDIT, "it has reached its automatic concurrency limit, which recent failures may have lowered"
-                         f"{_only_for(name, _in_brackets(told(failure)))}", "fix its receiver; the limit rises again as deliveries succeed")
+                         f"{_only_for(name, in_brackets(told(failure)))}", "fix its receiver; the limit rises again as deliveries succeed")
 
         # This node has only its part of the leases, and some of them are always between two requests.
         own_part = http.concurrency_max * len(self._shards.led()) / self._shard_count
@@ -250,7 +250,7 @@ class Causes:
             return None
         if self._shards.has_stuck(subject):
             return Cause(pb.STALL_CAUSE_BACKOFF, "all its queues wait for the end of a backoff or a delay"
-                         f"{_in_brackets(told(self._shards.last_failure(subject)))}",
+                         f"{in_brackets(told(self._shards.last_failure(subject)))}",
                          f"list what fails: spillway stuck {command_words(subject)}; retry now: spillway retry {command_words(subject)}")
         return Cause(pb.STALL_CAUSE_DELAYED, "all its queues wait for the end of a delay")
 
@@ -268,7 +268,7 @@ class Causes:
         if queue.not_before > now:
             words = command_words(queue.key)
             return Cause(pb.STALL_CAUSE_BACKOFF, f"its head (sequence {sequence}) failed {counted(queue.attempts, 'time')}"
-                         f"{_in_brackets(told(runtime.state.failures.of(queue.key)))} and is tried again at {moment(queue.not_before)}",
+                         f"{in_brackets(told(runtime.state.failures.of(queue.key)))} and is tried again at {moment(queue.not_before)}",
                          f"retry now: spillway retry {words}; or skip this message: spillway dead-letter add {words}",
                          queue.not_before)
         if deliver > now:
@@ -292,6 +292,11 @@ def moment(ms: int) -> str:
     return datetime.fromtimestamp(ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
 
 
+def in_brackets(reason: str) -> str:
+    """Returns a reason as it follows a clause; "" for none."""
+    return f" ({printable(reason)})" if reason else ""
+
+
 def _only_for(subject: bytes, text: str, instead: str = "") -> str:
     """Marks a text for callers who may see all of a destination, or of a tenant. Others read `instead`."""
     destination, _, tenant = subject.decode().partition("\0")
@@ -307,7 +312,3 @@ def _how_it_failed(subject: bytes, failure: Failure | None) -> str:
     if b"\0" not in subject:
         return "was down"
     return "was throttled" if failure is not None and failure.outcome == THROTTLED and is_throttling(failure.reason) else "failed"
-
-
-def _in_brackets(text: str) -> str:
-    return f" ({printable(text)})" if text else ""

@@ -96,8 +96,7 @@ class Find:
         if not request.shard:
             raise RequestError("shard", "is 0; shards count from 1")
         try:
-            await self._leader.check_subject(request.destination, request.tenant if request.HasField("tenant") else None,
-                                           request.key if request.HasField("key") else None)
+            await self._leader.check_subject(*subject_of_request(request))
         except NotFound:
             if request.destination not in self._meta.directory.routes:
                 raise

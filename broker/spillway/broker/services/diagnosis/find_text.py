@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from spillway.broker.services.diagnosis.explain_text import counted, moment
+from spillway.broker.services.diagnosis.explain_text import counted, in_brackets, moment
 from spillway.contract.text import arguments, printable
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.queue_service_pb2 import OUTCOME_ACK
@@ -87,12 +87,13 @@ def words_of_copy(copy: pb.FoundMessage) -> Words:
     if copy.fate == pb.MESSAGE_FATE_GONE:
         last = copy.attempts[0]
         return (f"Message {receipt} is no longer there. Its last known attempt, at {moment(last.start_unix_ms)}, failed"
-                f"{_because(f'HTTP {last.status}' if last.status else last.answer)}. A later one may have delivered it, or it was removed.",
+                f"{in_brackets(f'HTTP {last.status}' if last.status else last.answer)}. A later one may have delivered it, or it was "
+                "removed.",
                 f"look for the header Spillway-Sequence: {copy.sequence} in the log of its receiver")
 
     success = next((one for one in copy.attempts if one.outcome == OUTCOME_ACK), None)
     how = (": a consumer has acknowledged it" if success is None else
-           f" at {moment(success.start_unix_ms)}{_because(f'HTTP {success.status}' if success.status else '')}")
+           f" at {moment(success.start_unix_ms)}{in_brackets(f'HTTP {success.status}' if success.status else '')}")
     again = f"to send it again: spillway replay {arguments(copy.destination, copy.tenant, id=f'{copy.shard}-{copy.sequence}')}"
     return f"Message {receipt} was delivered{how}.", again if copy.kept else ""
 
@@ -118,13 +119,13 @@ def _leased(receipt: str, answer: pb.FindMessageResponse) -> Words:
     sentence = (f"Message {receipt} is being delivered{_behind(answer)}: {who} has leased it until "
                 f"{moment(answer.lease_end_time.ToMilliseconds())}, unless the lease is extended.")
     if answer.attempts:
-        sentence += f" It has failed {counted(answer.attempts, 'time')} before{_because(answer.reason)}."
+        sentence += f" It has failed {counted(answer.attempts, 'time')} before{in_brackets(answer.reason)}."
     return sentence, "if that consumer hangs, restart it; others get the message once the lease has ended"
 
 
 def _dead_letter(receipt: str, request: pb.FindMessageRequest, answer: pb.FindMessageResponse) -> Words:
     attempts = f", after {counted(answer.attempts, 'attempt')}" if answer.attempts else ""
-    return (f"Message {receipt} could not be delivered{_because(answer.reason)}. It has been a dead letter since "
+    return (f"Message {receipt} could not be delivered{in_brackets(answer.reason)}. It has been a dead letter since "
             f"{moment(answer.dead_time.ToMilliseconds())}{attempts}.",
             "correct what made it fail, then put back the dead letters of its queue: spillway dead-letter redrive "
             f"{arguments(request.destination, answer.tenant, answer.key)}")
@@ -132,10 +133,6 @@ def _dead_letter(receipt: str, request: pb.FindMessageRequest, answer: pb.FindMe
 
 def _behind(answer: pb.FindMessageResponse) -> str:
     return f", behind {'more than ' if answer.ahead_incomplete else ''}{counted(answer.ahead, 'other')}" if answer.ahead else ""
-
-
-def _because(reason: str) -> str:
-    return f" ({printable(reason)})" if reason else ""
 
 
 # Messages that are gone

@@ -9,7 +9,6 @@ The copies of an event have the same tenant and key. If an unfinished sweep has 
 from __future__ import annotations
 
 import asyncio
-from copy import deepcopy
 from typing import Any, NamedTuple
 
 from spillway.broker.core import features
@@ -29,7 +28,7 @@ from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.principal import current
 from spillway.broker.services.rpc.redaction import tell_all
-from spillway.broker.services.rpc.shard_leaders import ShardLeaders
+from spillway.broker.services.rpc.shard_leaders import ShardLeaders, copy_with
 from spillway.contract.hashing import shard_of_tenant
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.queue_service_pb2 import OUTCOME_ACK
@@ -97,9 +96,7 @@ class Search:
 
     async def ask(self, leader: str, shards: list[int], request: pb.SearchMessagesRequest, order: Order) -> Answer:
         """Has a leader carry out an order. Raises as `ShardLeaders.ask`."""
-        asked = deepcopy(request)
-        asked.page_token = written(order)
-        response = await self.shards.ask(leader, shards, self.SearchMessagesHere, asked)
+        response = await self.shards.ask(leader, shards, self.SearchMessagesHere, copy_with(request, page_token=written(order)))
         return Answer(shards, response, read(Report, response.next_page_token))
 
 
@@ -153,10 +150,9 @@ class _Page:
                     cursor.sweeps.append(Progress(bytearray(self._shards.count)))
 
     async def _sweep_for_user(self) -> None:
-        cursor, request = self._cursor, pb.SearchMessagesRequest()
-        request.CopyFrom(self._request)
-        request.tenant, request.key = cursor.users[-len(cursor.sweeps)]
-        for copy in await self._sweep(request, cursor.sweeps[0], patient=False):
+        cursor = self._cursor
+        tenant, key = cursor.users[-len(cursor.sweeps)]
+        for copy in await self._sweep(copy_with(self._request, tenant=tenant, key=key), cursor.sweeps[0], patient=False):
             self._add(copy)
         if not cursor.sweeps[0].left():
             del cursor.sweeps[0]

@@ -59,6 +59,12 @@ def check_size(field: str, size: int, most: int, unit: str) -> None:
         raise RequestError(field, f"has {size} {unit}; at most {most}")
 
 
+def check_some(field: str, size: int, most: int, unit: str = "entries") -> None:
+    """Raises RequestError if a list is empty, or longer than `most`."""
+    if not 0 < size <= most:
+        raise RequestError(field, f"has {size} {unit}; it must have 1 to {most}")
+
+
 def duration_ms(field: str, duration: Duration, minimum: int, maximum: int) -> int:
     """Returns a duration in whole milliseconds, rounded up. Raises RequestError if it is outside the limits, which are in milliseconds."""
     if duration.seconds < 0 or duration.nanos < 0:

@@ -12,8 +12,7 @@ from contextlib import AbstractAsyncContextManager, aclosing, suppress
 from copy import deepcopy
 from typing import Any, TypeVar, cast
 
-import grpc
-from spillway.broker.errors import TooMuch, Unavailable
+from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.peers.all_leaders import Ask, Need, ask_leaders, response_of
 from spillway.broker.runtime.peers.leaders import Leaders
@@ -200,6 +199,9 @@ def method_of(request: Any) -> str:
     return type(request).__name__.removesuffix("Request")
 
 
-def is_exhausted(error: Exception) -> bool:
-    """Returns whether this node or another one has refused something as too much."""
-    return isinstance(error, TooMuch) or (isinstance(error, grpc.aio.AioRpcError) and error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED)
+def copy_with(request: Part, **fields: object) -> Part:
+    """Returns a copy of a request in which some scalar fields have other values."""
+    copy = deepcopy(request)
+    for name, value in fields.items():
+        setattr(copy, name, value)
+    return copy

@@ -6,12 +6,11 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import AsyncIterator
-from contextlib import aclosing
+from collections.abc import AsyncIterator, Iterator
+from contextlib import aclosing, contextmanager
 from typing import Any, NoReturn
 
 import grpc
-from google.protobuf import any_pb2
 from google.rpc import error_details_pb2, status_pb2
 from grpc_status import rpc_status
 from spillway.broker import errors as e
@@ -42,6 +41,18 @@ def error_of_item(item: ItemError) -> e.BrokerError:
     return kind(f"{item.field}: {item.description}")
 
 
+@contextmanager
+def tolerating(kind: type[e.BrokerError], errors: list[Exception] | None = None) -> Iterator[None]:
+    """Suppresses errors of a kind, also if another node responds with their status. Appends them to `errors`."""
+    try:
+        yield
+    except (kind, grpc.aio.AioRpcError) as error:
+        if isinstance(error, grpc.aio.AioRpcError) and (kind, error.code()) not in (row[:2] for row in _CODES):
+            raise
+        if errors is not None:
+            errors.append(error)
+
+
 def status_of(error: Exception) -> status_pb2.Status:
     """Returns the google.rpc.Status of an error. An error that is not in the table becomes INTERNAL without details."""
     for kind, code, reason in _CODES:
@@ -57,22 +68,16 @@ def status_of(error: Exception) -> status_pb2.Status:
         info.metadata["field"] = error.field
         details.append(error_details_pb2.BadRequest(field_violations=[
             error_details_pb2.BadRequest.FieldViolation(field=error.field, description=error.description)]))
-    if isinstance(error, e.Unavailable):
-        if error.leader:
-            info.metadata["leader"] = error.leader
+    if isinstance(error, e.Unavailable) and error.leader:
+        info.metadata["leader"] = error.leader
+    if isinstance(error, e.Unavailable | e.TooMuch):
         retry = error_details_pb2.RetryInfo()
-        retry.retry_delay.FromMilliseconds(100)
-        details.append(retry)
-    if isinstance(error, e.TooMuch):
-        retry = error_details_pb2.RetryInfo()
-        retry.retry_delay.FromMilliseconds(int(error.retry_seconds * 1000))
+        retry.retry_delay.FromMilliseconds(int(error.retry_seconds * 1000) if isinstance(error, e.TooMuch) else 100)
         details.append(retry)
 
     status = status_pb2.Status(code=code.value[0], message=str(error))
     for detail in details:
-        packed = any_pb2.Any()
-        packed.Pack(detail)
-        status.details.append(packed)
+        status.details.add().Pack(detail)
     return status
 
 

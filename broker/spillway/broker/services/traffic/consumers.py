@@ -6,7 +6,6 @@ import secrets
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Literal
 
 from spillway.broker.core.access import ADMIN, LEASE, Grants
 from spillway.broker.core.directory import Destination
@@ -22,7 +21,7 @@ from spillway.broker.runtime.peers.lease_proxy import LeaseProxy, Network
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.broker.services.auth.access import denied, restricted
 from spillway.broker.services.auth.origins import session_from
-from spillway.broker.services.rpc.fields import check_name, count, duration_ms
+from spillway.broker.services.rpc.fields import check_name, check_some, count, duration
 from spillway.broker.services.rpc.principal import current
 from spillway.contract.limits import (
     BATCH_BYTES_MAX,
@@ -78,8 +77,8 @@ class Subscriptions:
         """Subscribes the caller. Its leases go to the subscriber's buffer, or else to `taker`. Raises RequestError, PermissionDenied."""
         patterns = _check_subscribe(subscribe)
         grants, admin = _authorize(subscribe, patterns)
-        lease_ms = _duration_ms(subscribe, "lease_duration", LEASE_MS_MIN, LEASE_MS_MAX)
-        release_after_ms = _duration_ms(subscribe, "release_after", RELEASE_AFTER_MS_MIN, RELEASE_AFTER_MS_MAX)
+        lease_ms = duration("subscribe", subscribe, "lease_duration", LEASE_MS_MIN, LEASE_MS_MAX, 0)
+        release_after_ms = duration("subscribe", subscribe, "release_after", RELEASE_AFTER_MS_MIN, RELEASE_AFTER_MS_MAX, 0)
 
         numbered = bool(subscribe.stream)
         consumer = Consumer(subscribe.consumer, subscribe.run_messages_max, lease_ms, self._name_session(subscribe, patterns))
@@ -209,23 +208,17 @@ def _authorize(subscribe: Subscribe, patterns: list[str]) -> tuple[Grants | None
     return grants, admin
 
 
-def _duration_ms(subscribe: Subscribe, field: Literal["lease_duration", "release_after"], least: int, most: int) -> int:
-    return duration_ms(f"subscribe.{field}", getattr(subscribe, field), least, most) if subscribe.HasField(field) else 0
-
-
 def _check_subscribe(subscribe: Subscribe) -> list[str]:
     patterns = list(subscribe.destinations)
     patterns_max = DEMAND_DESTINATIONS_MAX if subscribe.on_demand else SUBSCRIBE_DESTINATIONS_MAX
-    if not 0 < len(patterns) <= patterns_max:
-        raise RequestError("subscribe.destinations", f"has {len(patterns)} entries; it must have 1 to {patterns_max}")
+    check_some("subscribe.destinations", len(patterns), patterns_max)
     for i, pattern in enumerate(patterns):
         check_name(f"subscribe.destinations[{i}]", pattern)
     check_name("subscribe.consumer", subscribe.consumer, empty=True)
     check_name("subscribe.session", subscribe.session, empty=True)
     if len(subscribe.session.encode()) > PRODUCER_ID_BYTES_MAX:
         raise RequestError("subscribe.session", f"has more than {PRODUCER_ID_BYTES_MAX} bytes")
-    if subscribe.run_messages_max > RUN_MESSAGES_MAX:
-        raise RequestError("subscribe.run_messages_max", f"is {subscribe.run_messages_max}; at most {RUN_MESSAGES_MAX}")
+    count("subscribe.run_messages_max", subscribe.run_messages_max, RUN_MESSAGES_MAX)
     if subscribe.credit.messages < 0 or subscribe.credit.bytes < 0:
         raise RequestError("subscribe.credit", "must not be negative")
     if subscribe.on_demand and not subscribe.local_only:
@@ -246,9 +239,7 @@ def _wanted(patterns: list[str], http_only: bool, grants: Grants | None, admin: 
 
 
 def _check_demand(demand: Demand) -> None:
-    if not 0 < len(demand.destinations) <= DEMAND_DESTINATIONS_MAX:
-        raise RequestError("demand.destinations",
-                           f"has {len(demand.destinations)} entries; it must have 1 to {DEMAND_DESTINATIONS_MAX}")
+    check_some("demand.destinations", len(demand.destinations), DEMAND_DESTINATIONS_MAX)
     for i, one in enumerate(demand.destinations):
         if one.run_messages_max > RUN_MESSAGES_MAX:
             raise RequestError(f"demand.destinations[{i}].run_messages_max", f"is {one.run_messages_max}; at most {RUN_MESSAGES_MAX}")

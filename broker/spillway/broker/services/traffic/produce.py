@@ -28,7 +28,7 @@ from spillway.broker.runtime.peers.reroute import Reroute
 from spillway.broker.runtime.peers.tenant_cache import TenantCache
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.broker.services.auth.origins import IDENTITY_BYTES_MAX, Origins
-from spillway.broker.services.rpc.fields import check_name
+from spillway.broker.services.rpc.fields import check_name, check_some
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.traffic import fast_parse
 from spillway.broker.services.traffic.auto_create import create, without
@@ -293,8 +293,7 @@ def _parse(data: bytes) -> tuple[ProduceRequest, ProduceRequestView]:
         parsed, view = ProduceRequest.FromString(data), ProduceRequestView.FromString(data)
     except DecodeError:
         raise RequestError("request", f"does not parse as {ProduceRequest.DESCRIPTOR.full_name}") from None
-    if not 0 < len(view.records) <= RECORDS_PER_REQUEST_MAX:
-        raise RequestError("records", f"has {len(view.records)} records; it must have 1 to {RECORDS_PER_REQUEST_MAX}")
+    check_some("records", len(view.records), RECORDS_PER_REQUEST_MAX, "records")
     return parsed, view
 
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from spillway.broker.errors import RequestError
 from spillway.broker.runtime.base.calls import Error
-from spillway.broker.services.rpc.fields import duration_ms
+from spillway.broker.services.rpc.fields import check_size, duration_ms
 from spillway.contract import limits
 from spillway.contract.text import cut
 from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT, ERROR_CODE_STALE_TOKEN, ItemError
@@ -46,8 +46,7 @@ class Settlements:
         self._positions: list[list[int]] = []  # for each settlement: the handles that share its result
         self._behind: list[tuple[int, int]] = []  # handles behind a failure: their position, and the failure's settlement
         self._refused: list[tuple[int, int, str]] = []  # position, code, description
-        if len(requests) > ENTRIES_MAX:
-            raise RequestError(field, f"has {len(requests)} entries; at most {ENTRIES_MAX}")
+        check_size(field, len(requests), ENTRIES_MAX, "entries")
 
         leases: dict[Lease, list[_Handle]] = {}
         position = 0

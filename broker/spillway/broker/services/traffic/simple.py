@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import grpc
 from spillway.broker.core.access import LEASE, PRODUCE
-from spillway.broker.errors import RequestError, TooMuch, Unavailable
+from spillway.broker.errors import TooMuch, Unavailable
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.load import Load
 from spillway.broker.runtime.peers.leaders import Leaders
@@ -15,7 +15,7 @@ from spillway.broker.services.auth.access import denied, restricted
 from spillway.broker.services.auth.audit import Audit
 from spillway.broker.services.auth.origins import session_from
 from spillway.broker.services.auth.quotas import Quota, current_quota
-from spillway.broker.services.rpc.fields import check_name, count, duration_ms
+from spillway.broker.services.rpc.fields import check_name, check_some, count, duration_ms
 from spillway.broker.services.rpc.principal import current
 from spillway.broker.services.rpc.redaction import tell
 from spillway.broker.services.rpc.status import error_of_item, guard
@@ -71,7 +71,7 @@ class SimpleService:
 
     async def Send(self, request: Sent, context: Any) -> bytes:
         """See simple_service.proto."""
-        records = _some("records", request.records, limits.RECORDS_PER_REQUEST_MAX)
+        check_some("records", len(records := request.records), limits.RECORDS_PER_REQUEST_MAX)
         bill = self._bill(request.views, grants := restricted(PRODUCE))
         if not bill.ready:
             await bill.read()
@@ -117,7 +117,7 @@ class SimpleService:
 
     async def Settle(self, request: pb.SettleRequest, context: Any) -> pb.SettleResponse:
         """See simple_service.proto."""
-        _some("handles", request.handles, limits.SETTLEMENTS_PER_REQUEST_MAX)
+        check_some("handles", len(request.handles), limits.SETTLEMENTS_PER_REQUEST_MAX)
         settlements = Settlements([request])
         await self._gathering.join(token := _token())
         errors = await self._settle(settlements)
@@ -214,9 +214,3 @@ def _token() -> str:
     """Returns a name for the caller's token or certificate."""
     principal = current()
     return principal.key or principal.name
-
-
-def _some(field: str, items: Sequence[Any], most: int) -> Sequence[Any]:
-    if not 0 < len(items) <= most:
-        raise RequestError(field, f"has {len(items)} entries; it must have 1 to {most}")
-    return items

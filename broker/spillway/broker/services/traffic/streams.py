@@ -123,31 +123,22 @@ class QueueService:
         config = self._context.config
         grants = restricted(PRODUCE)
         origins = None if self.peer else Origins(current(), config.shards)
-
-        def respond(call: Call) -> bytes:
-            self._note_denied(call, context, "Produce")
-            return self._produced(call)
-
-        await self._pump(requests, context, lambda data: self._intake.ingest(stream, data, grants, origins),
-                         self._produced if grants is None else respond, lambda: self._load.ingress_bytes > config.ingress_bytes_max,
-                         parcels, produces=True)
+        respond = self._produced if grants is None else partial(self._audited, self._produced, context, "Produce")
+        await self._pump(requests, context, lambda data: self._intake.ingest(stream, data, grants, origins), respond,
+                         lambda: self._load.ingress_bytes > config.ingress_bytes_max, parcels, produces=True)
 
     async def ack(self, requests: AsyncIterator[bytes], context: Any, parcels: bool = False) -> None:
         """Serves an Ack stream. Reads requests ahead of their answers, and answers in order, except in parcels."""
         await self._admit(context)
         grants = restricted(LEASE)
+        respond = _ack_response if grants is None else partial(self._audited, _ack_response, context, "Ack")
+        await self._pump(requests, context, lambda data: self._settle(data, grants), respond, lambda: False, parcels)
 
-        def respond(call: Call) -> bytes:
-            self._note_denied(call, context, "Ack")
-            return _ack_response(call)
-
-        await self._pump(requests, context, lambda data: self._settle(data, grants), _ack_response if grants is None else respond,
-                         lambda: False, parcels)
-
-    def _note_denied(self, call: Call, context: Any, method: str) -> None:
-        """Writes to the audit log which records or settlements were refused for lack of a scope."""
+    def _audited(self, respond: Callable[[Call], bytes], context: Any, method: str, call: Call) -> bytes:
+        """Returns the response to a call. Writes to the audit log which records or settlements were refused for lack of a scope."""
         for why, times in Counter(why for _, code, _, why in call.errors if code == ERROR_CODE_PERMISSION_DENIED).items():
             self._audit.refused(current().name, context, "QueueService/" + method, "", "PERMISSION_DENIED", why, times)
+        return respond(call)
 
     def _produced(self, call: Call) -> bytes:
         if call.repeated and not self.peer:

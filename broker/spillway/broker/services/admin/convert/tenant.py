@@ -10,7 +10,7 @@ from spillway.broker.services.admin.convert.destination import parse_tenant_poli
 from spillway.broker.services.admin.convert.endpoints import check_endpoint
 from spillway.broker.services.admin.convert.http_target import checked
 from spillway.broker.services.rpc.fields import check_name, entry
-from spillway.contract.filters import FilterError, compile_filter
+from spillway.contract.filters import Filter, FilterError, compile_filter
 from spillway.contract.http.guard import remove_guard
 from spillway.contract.http.sealed import clear_message_size
 from spillway.contract.limits import SUBSCRIPTIONS_MAX
@@ -80,15 +80,20 @@ def _parse_subscriptions(field: str, given: Mapping[str, pb.Subscription], old: 
     return found
 
 
-def _check_filter(field: str, text: str) -> int:
-    """Returns the cost of a filter. Raises RequestError."""
+def checked_filter(field: str, text: str) -> Filter:
+    """Returns a filter of a tenant or a route. Raises RequestError if it does not compile, or fails on every message."""
     try:
         compiled = compile_filter(text)
     except FilterError as error:
         raise RequestError(field, str(error)) from None
     if compiled.never:
         raise RequestError(field, compiled.never)
-    if compiled.cost > FILTER_MICROSECONDS_MAX:
+    return compiled
+
+
+def _check_filter(field: str, text: str) -> int:
+    """Returns the cost of a tenant's filter. Raises RequestError."""
+    if (compiled := checked_filter(field, text)).cost > FILTER_MICROSECONDS_MAX:
         raise RequestError(field, f"may take {compiled.cost} µs for a message; at most {FILTER_MICROSECONDS_MAX}: name the headers that it "
                                   "reads, and use simpler regular expressions")
     return compiled.cost
