@@ -119,12 +119,14 @@ async def test_sends_that_wait_for_the_buffer_are_not_overtaken() -> None:
 
 async def test_a_send_that_is_cancelled_in_its_moment_gives_the_room_back_once() -> None:
     """A waiting send is cancelled just when it gets room, before it has heard of either. The room is given back only once."""
-    async with serving() as (_, client), client.producer(in_flight_bytes_max=3000) as producer:
+    async with serving() as (cluster, client), client.producer(in_flight_bytes_max=3000) as producer:
+        cluster.nodes["n1"].hang.clear()  # or the second may stop waiting before this test looks
         first = asyncio.ensure_future(producer.send("d", bytes(2700)))
         second = asyncio.ensure_future(producer.send("d", bytes(2700)))
         await until(lambda: producer._vacancy)
         second.cancel()
         producer._vacated()
+        cluster.nodes["n1"].hang.set()
         await asyncio.wait((first, second))
         await producer.flush()
         assert producer._room == producer._room_max
