@@ -188,7 +188,7 @@ def test_the_clients_names_are_where_they_are_looked_for() -> None:
     tree = ast.parse(Path(str(module.__file__)).read_text())
     block = next(node for node in tree.body if isinstance(node, ast.If))
     seen = {name.name: part.module for part in block.body if isinstance(part, ast.ImportFrom) for name in part.names}
-    assert seen == module._HOME_OF
+    assert seen == {name: getattr(module, name).__module__ for name in seen}
     assert sorted(seen) == sorted(module.__all__)
     assert [name for name in seen if getattr(module, name).__name__ != name] == []
     assert not hasattr(module, "nothing")
