@@ -218,6 +218,17 @@ def said(error: grpc.Call | grpc.aio.AioRpcError) -> str:
     return details if found is None else f"no connection to {found[1]}: {found[2]}"
 
 
+# By the names of gRPC's statuses and of ErrorCodes, because neither is imported yet. The others are an InternalError.
+_OF_STATUS: dict[str, type[SpillwayError]] = {
+    "NOT_FOUND": DestinationNotFound, "ALREADY_EXISTS": AlreadyExists, "ABORTED": Conflict, "FAILED_PRECONDITION": StaleLease,
+    "PERMISSION_DENIED": PermissionDenied, "UNAUTHENTICATED": PermissionDenied, "RESOURCE_EXHAUSTED": ResourceExhausted,
+    "UNAVAILABLE": Unavailable, "CANCELLED": Unavailable, "DEADLINE_EXCEEDED": Unavailable}
+_OF_ITEM: dict[str, type[SpillwayError]] = {
+    "ERROR_CODE_DESTINATION_NOT_FOUND": DestinationNotFound, "ERROR_CODE_UNAVAILABLE": Unavailable, "ERROR_CODE_OVER_BUDGET": OverBudget,
+    "ERROR_CODE_RESOURCE_EXHAUSTED": ResourceExhausted, "ERROR_CODE_STALE_TOKEN": StaleLease,
+    "ERROR_CODE_PERMISSION_DENIED": PermissionDenied}
+
+
 def from_rpc_error(error: grpc.RpcError) -> SpillwayError:
     """Returns the package's error for a failed call. Only this function looks into gRPC's errors."""
     import grpc
@@ -233,60 +244,23 @@ def from_status(code: int, details: str) -> SpillwayError:
     return _of_status(next((known for known in grpc.StatusCode if known.value[0] == code), None), details)
 
 
-def is_unknown_call(error: InternalError) -> bool:
-    """Returns whether a call failed because no node of the cluster knows it."""
-    return str(error).startswith("UNIMPLEMENTED")
-
-
 def _of_status(code: grpc.StatusCode | None, details: str) -> SpillwayError:
-    import grpc
-
-    status = grpc.StatusCode
-    match code:
-        case status.INVALID_ARGUMENT | status.OUT_OF_RANGE:
-            field, colon, description = details.partition(": ")
-            named = colon and field and " " not in field
-            return InvalidArgument(field if named else "", description if named else details)
-        case status.NOT_FOUND:
-            return DestinationNotFound(details)
-        case status.ALREADY_EXISTS:
-            return AlreadyExists(details)
-        case status.ABORTED:
-            return Conflict(details)
-        case status.PERMISSION_DENIED | status.UNAUTHENTICATED:
-            return PermissionDenied(details)
-        case status.RESOURCE_EXHAUSTED:
-            return ResourceExhausted(details)
-        case status.FAILED_PRECONDITION:
-            return StaleLease(details)
-        case status.UNAVAILABLE | status.CANCELLED | status.DEADLINE_EXCEEDED | None:
-            return Unavailable(details)
-        case status.INTERNAL | status.UNKNOWN if "from Core" in details or details == "Stream removed":
-            return Unavailable(details)  # gRPC's status for a connection that breaks during a write
-        case _:
-            return InternalError(f"{code.name}: {details}")
+    name = "UNAVAILABLE" if code is None else code.name
+    if name in ("INVALID_ARGUMENT", "OUT_OF_RANGE"):
+        field, colon, description = details.partition(": ")
+        named = colon and field and " " not in field
+        return InvalidArgument(field if named else "", description if named else details)
+    if name in ("INTERNAL", "UNKNOWN") and ("from Core" in details or details == "Stream removed"):
+        return Unavailable(details)  # gRPC's status for a connection that breaks during a write
+    return _OF_STATUS[name](details) if name in _OF_STATUS else InternalError(f"{name}: {details}")
 
 
 def from_item_error(item: message_pb2.ItemError) -> SpillwayError:
     """Returns the package's error for a refused item of a batch."""
     from spillway.v1 import message_pb2
 
-    code, text = item.code, item.description
-    match code:
-        case message_pb2.ERROR_CODE_INVALID_ARGUMENT:
-            return InvalidArgument(item.field, text)
-        case message_pb2.ERROR_CODE_DESTINATION_NOT_FOUND:
-            return DestinationNotFound(text)
-        case message_pb2.ERROR_CODE_UNAVAILABLE:
-            return Unavailable(text)
-        case message_pb2.ERROR_CODE_RESOURCE_EXHAUSTED:
-            return ResourceExhausted(text)
-        case message_pb2.ERROR_CODE_OVER_BUDGET:
-            return OverBudget(text)
-        case message_pb2.ERROR_CODE_STALE_TOKEN:
-            return StaleLease(text)
-        case message_pb2.ERROR_CODE_PERMISSION_DENIED:
-            return PermissionDenied(text)
-        case _:
-            known = message_pb2.ErrorCode.DESCRIPTOR.values_by_number.get(code)  # None: from a later version
-            return InternalError(f"{code if known is None else known.name}: {text}")
+    if item.code == message_pb2.ERROR_CODE_INVALID_ARGUMENT:
+        return InvalidArgument(item.field, item.description)
+    known = message_pb2.ErrorCode.DESCRIPTOR.values_by_number.get(item.code)  # None: from a later version
+    name = str(item.code) if known is None else known.name
+    return _OF_ITEM[name](item.description) if name in _OF_ITEM else InternalError(f"{name}: {item.description}")

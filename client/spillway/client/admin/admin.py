@@ -8,7 +8,7 @@ from typing import Any, TypeVar, cast
 
 import grpc
 from spillway.client.admin import before_0_4, chunked
-from spillway.client.admin.calls import ATTEMPT_SECONDS_MAX, TIMEOUT_SECONDS, in_python, translated
+from spillway.client.admin.calls import ATTEMPT_SECONDS_MAX, TIMEOUT_SECONDS, IfKnown, in_python, translated
 from spillway.client.admin.cluster import Cluster
 from spillway.client.admin.convert import (
     count,
@@ -32,17 +32,7 @@ from spillway.client.admin.portal import PortalCalls
 from spillway.client.admin.search import SearchCalls
 from spillway.client.admin.signing import SigningCalls
 from spillway.client.admin.tenants import TenantCalls
-from spillway.client.errors import (
-    DestinationNotFound,
-    InternalError,
-    InvalidArgument,
-    NotFound,
-    RouteNotFound,
-    SpillwayError,
-    Unavailable,
-    from_status,
-    is_unknown_call,
-)
+from spillway.client.errors import InvalidArgument, NotFound, RouteNotFound, SpillwayError, Unavailable, from_status
 from spillway.client.model import (
     Colocation,
     DeadLetter,
@@ -168,26 +158,20 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         `pattern`. In a pattern, '*' stands for any run of characters. Costs much the same however many destinations there are."""
         request = pb.ListDestinationStatsRequest(order=pb.DestinationOrder.ValueType(order.value), page_size=_least_one("limit", limit),
                                                  pattern=pattern)
-        try:
-            response = await self._call(request, timeout)
-        except InternalError as error:
-            if not is_unknown_call(error):
-                raise
-            return await before_0_4.report_destinations(self, order, limit, pattern)
-        return reports_from_pb(response)
+        with IfKnown():
+            return reports_from_pb(await self._call(request, timeout))
+        return await before_0_4.report_destinations(self, order, limit, pattern)
 
     async def list_destination_stats(self, pattern: str = "*", *, timeout: float = TIMEOUT_SECONDS) -> AsyncIterator[DestinationReport]:
         """Yields the counts of all destinations whose names fit `pattern`, by name, in pages of 1000."""
         request = pb.ListDestinationStatsRequest(pattern=pattern, page_size=STATS_PAGE_SIZE)
-        try:
+        with IfKnown():
             async for page in self._pages(request, timeout):
                 for one in reports_from_pb(page).destinations:
                     yield one
-        except InternalError as error:
-            if not is_unknown_call(error):
-                raise
-            for one in (await before_0_4.report_destinations(self, DestinationOrder.NAME, 0, pattern)).destinations:
-                yield one
+            return
+        for one in (await before_0_4.report_destinations(self, DestinationOrder.NAME, 0, pattern)).destinations:
+            yield one
 
     async def top_tenants(self, destination: str, limit: int = 10, *, timeout: float = TIMEOUT_SECONDS) -> TopTenants:
         """Returns up to `limit` tenants (1 to 1000) with the most messages that wait or are leased. Raises DestinationNotFound."""
@@ -219,13 +203,10 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         destination. Raises DestinationNotFound."""
         request = pb.FindMessageRequest(destination=destination, tenant=tenant, key=_key(tenant, key), shard=count("shard", receipt.shard),
                                         sequence=count("sequence", receipt.sequence, 64), duplicate=receipt.duplicate)
-        try:
+        with IfKnown():
             response = await self._call(request, timeout, FIND_ATTEMPT_SECONDS_MAX)
-        except InternalError as error:
-            if not is_unknown_call(error):
-                raise
-            raise Unavailable(before_0_4.TOO_OLD) from None
-        return from_pb(FoundMessage, response, id=response.message_id)
+            return from_pb(FoundMessage, response, id=response.message_id)
+        raise Unavailable(before_0_4.TOO_OLD)
 
     async def purge(self, destination: str, tenant: str | None = None, key: str | None = None, *, dry_run: bool = False,
                     timeout: float = PURGE_TIMEOUT_SECONDS) -> Purged:
@@ -429,7 +410,7 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         Conflict if its etag is set and outdated, and InvalidArgument as `create_route` does."""
         request = pb.UpdateRouteRequest(route=route_to_pb(route), allow_missing=create)
         await self._check_subscriptions_known(route, timeout)
-        response = await self._call_of_route(request, timeout)
+        response = await self._call_about(RouteNotFound, request, timeout)
         return route_from_pb(response.route)
 
     async def validate(self, destinations: Sequence[Destination] = (), routes: Sequence[Route] = (), *,
@@ -440,18 +421,15 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         request = pb.ValidateDefinitionsRequest(destinations=map(destination_to_pb, destinations), routes=map(route_to_pb, routes))
         if max(len(destinations), len(routes)) > DEFINITIONS_PER_REQUEST_MAX or request.ByteSize() > FRAME_BYTES_MAX:
             return None
-        try:
+        with IfKnown():
             response = await self._call(request, timeout, FIND_ATTEMPT_SECONDS_MAX)
-        except InternalError as error:
-            if not is_unknown_call(error):
-                raise
-            return None
-        return [in_python(from_status(one.code, one.message)) if one.code else verdict_from_pb(one) for one in response.verdicts]
+            return [in_python(from_status(one.code, one.message)) if one.code else verdict_from_pb(one) for one in response.verdicts]
+        return None
 
     async def get_route(self, source: str, *, timeout: float = TIMEOUT_SECONDS) -> Route:
         """Returns a route. Raises RouteNotFound."""
         request = pb.GetRouteRequest(source=source)
-        response = await self._call_of_route(request, timeout)
+        response = await self._call_about(RouteNotFound, request, timeout)
         return route_from_pb(response.route)
 
     async def list_routes(self, *, timeout: float = TIMEOUT_SECONDS) -> AsyncIterator[Route]:
@@ -464,14 +442,14 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         """Removes a route. Messages that it has accepted are still copied. Raises Conflict if `etag` is given and outdated. Raises
         RouteNotFound; also if an earlier attempt of this call removed it but the response was lost."""
         request = pb.DeleteRouteRequest(source=source, etag=etag)
-        await self._call_of_route(request, timeout)
+        await self._call_about(RouteNotFound, request, timeout)
 
     async def colocate_route(self, source: str, destinations: Sequence[str] = (), *, undo: bool = False, dry_run: bool = False,
                              timeout: float = TIMEOUT_SECONDS) -> list[Colocation]:
         """Moves the queues of a route's destinations, or of some, to the shards of its messages; with `undo`, back. Returns where they lie
         then: tenants with messages or dead letters stay until the next call. Raises RouteNotFound."""
         request = pb.ColocateRouteRequest(source=source, destinations=destinations, undo=undo, validate_only=dry_run)
-        response = await self._call_of_route(request, timeout)
+        response = await self._call_about(RouteNotFound, request, timeout)
         return [Colocation(one.destination, one.source, one.tenants_left) for one in response.colocations]
 
     # Tokens
@@ -502,10 +480,7 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
     async def revoke_token(self, token_id: str, *, timeout: float = TIMEOUT_SECONDS) -> None:
         """Permanently revokes a token, and ends the streams that were opened with it. Raises NotFound."""
         request = token_pb2.RevokeTokenRequest(token_id=token_id)
-        try:
-            await self._call(request, timeout)
-        except NotFound as error:
-            raise NotFound(str(error)) from None  # it is no destination that is missing
+        await self._call_about(NotFound, request, timeout)
 
     # Inner
 
@@ -519,12 +494,6 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
             raise Unavailable("by_subscription: the nodes are older than 0.5.0, and would copy the messages of all tenants; upgrade them")
         if verdicts and isinstance(verdicts[0], SpillwayError):
             raise verdicts[0]
-
-    async def _call_of_route(self, request: Any, timeout: float) -> Any:
-        try:
-            return await self._call(request, timeout)
-        except DestinationNotFound as error:
-            raise RouteNotFound(str(error)) from None
 
 
 async def _next(call: grpc.aio.UnaryStreamCall[Any, T], channel: grpc.aio.Channel, address: str, heard: Callable[[], None]) -> T | None:

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 import grpc
 from google.protobuf.message import Message
 from spillway.client.admin.convert import python_field
-from spillway.client.errors import InvalidArgument, SpillwayError, Unavailable, from_rpc_error
+from spillway.client.errors import InternalError, InvalidArgument, NotFound, SpillwayError, Unavailable, from_rpc_error
 from spillway.client.net.connection import Channels
 from spillway.client.net.retry import Backoff
 from spillway.client.net.topology import Router
@@ -39,6 +39,13 @@ class Calls:
         """Returns the response of the method that a request is named after, such as Explain for an ExplainRequest."""
         method = request.DESCRIPTOR.name.removesuffix("Request")
         return await self._at_any_node(lambda stub, seconds: getattr(stub, method)(request, timeout=seconds), timeout, attempt_seconds_max)
+
+    async def _call_about(self, missing: type[NotFound], request: Message, timeout: float) -> Any:
+        """Works as `_call`, for calls about something else than a destination. Raises `missing` if that does not exist."""
+        try:
+            return await self._call(request, timeout)
+        except NotFound as error:
+            raise missing(str(error)) from None
 
     async def _at_any_node(self, call: Callable[[Any, float], Awaitable[T]], timeout: float,
                            attempt_seconds_max: float = ATTEMPT_SECONDS_MAX) -> T:
@@ -122,6 +129,16 @@ class Calls:
         addresses = [a for a in known if a not in older] or known
         order = [addresses[(turn + i) % len(addresses)] for i in range(len(addresses))]
         return next((a for a in order if self._router.health.is_up(a)), order[0])
+
+
+class IfKnown:
+    """Ends a `with` block without an error if no node of the cluster knows its call. What follows the block is for such older nodes."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        return isinstance(error, InternalError) and str(error).startswith("UNIMPLEMENTED")
 
 
 def translated(error: grpc.RpcError) -> SpillwayError:

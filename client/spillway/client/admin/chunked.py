@@ -4,9 +4,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Protocol
 
-from spillway.client.admin.calls import in_python
+from spillway.client.admin.calls import IfKnown, in_python
 from spillway.client.admin.convert import destination_from_pb, destination_to_pb, ignored
-from spillway.client.errors import DestinationNotFound, InternalError, SpillwayError, Unavailable, from_status, is_unknown_call
+from spillway.client.errors import DestinationNotFound, InternalError, SpillwayError, Unavailable, from_status
 from spillway.client.model import Destination
 from spillway.contract.limits import FRAME_BYTES_SOFT_MAX, OTHER_DESTINATIONS_MAX
 from spillway.v1 import admin_service_pb2 as pb
@@ -52,11 +52,10 @@ async def update(calls: Calls, destinations: Sequence[Destination], create: bool
     """Returns each destination as it is stored now, or the error that refused it."""
     results: list[Result] = []
     for requests in _requests(destinations, create):
-        try:
+        response = None
+        with IfKnown():
             response = await calls.update(pb.UpdateDestinationsRequest(requests=requests), timeout)
-        except InternalError as error:
-            if not is_unknown_call(error):
-                raise
+        if response is None:
             for one in destinations[len(results):]:  # the cluster is of an older version
                 results.append(await _update_one(calls, one, create, timeout))
             return results

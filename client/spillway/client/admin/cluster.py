@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 from spillway.client.admin.backup import BackupWriter, ChunkReader
 from spillway.client.admin.calls import TIMEOUT_SECONDS, Calls
 from spillway.client.admin.convert import from_pb, member
-from spillway.client.errors import DestinationNotFound, NodeNotFound, Unavailable
+from spillway.client.errors import NodeNotFound, Unavailable
 from spillway.client.model import BackupProgress, ClusterStatus, NodeReport, NodeState
 from spillway.client.net.connection import Channels
 from spillway.client.net.retry import Backoff
@@ -43,15 +42,15 @@ class Cluster(Calls):
     async def drain(self, node_id: str, *, timeout: float = TIMEOUT_SECONDS) -> None:
         """Moves every replica and leadership of a node to others. Returns when that is decided; `status` shows when it is done.
         Raises NodeNotFound, and InvalidArgument if too few nodes are left."""
-        await self._of_node(pb.DrainNodeRequest(node_id=node_id), timeout)
+        await self._call_about(NodeNotFound, pb.DrainNodeRequest(node_id=node_id), timeout)
 
     async def undrain(self, node_id: str, *, timeout: float = TIMEOUT_SECONDS) -> None:
         """Undoes `drain`. Raises NodeNotFound, and InvalidArgument if the node is being removed."""
-        await self._of_node(pb.UndrainNodeRequest(node_id=node_id), timeout)
+        await self._call_about(NodeNotFound, pb.UndrainNodeRequest(node_id=node_id), timeout)
 
     async def remove(self, node_id: str, *, timeout: float = TIMEOUT_SECONDS) -> None:
         """Drains a node as `drain` does, then removes it from the cluster. Works for a dead node, too. Cannot be undone."""
-        await self._of_node(pb.RemoveNodeRequest(node_id=node_id), timeout)
+        await self._call_about(NodeNotFound, pb.RemoveNodeRequest(node_id=node_id), timeout)
 
     async def back_up(self, directory: str | Path, *, on_progress: Callable[[BackupProgress], None] = lambda progress: None) -> Manifest:
         """Writes a backup into a new or empty directory while the cluster keeps serving. It has everything that was acknowledged before
@@ -79,12 +78,6 @@ class Cluster(Calls):
             else:
                 return
         raise last
-
-    async def _of_node(self, request: Any, timeout: float) -> None:
-        try:
-            await self._call(request, timeout)
-        except DestinationNotFound as error:
-            raise NodeNotFound(str(error)) from None
 
 
 def thin_without(found: ClusterStatus, node_id: str) -> tuple[int, ...]:

@@ -5,9 +5,9 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Iterable
 
-from spillway.client.admin.calls import ATTEMPT_SECONDS_MAX, Calls
+from spillway.client.admin.calls import ATTEMPT_SECONDS_MAX, Calls, IfKnown
 from spillway.client.admin.convert import from_pb
-from spillway.client.errors import InternalError, InvalidArgument, PermissionDenied, Unavailable, is_unknown_call, wrong_type
+from spillway.client.errors import InvalidArgument, PermissionDenied, Unavailable, wrong_type
 from spillway.client.model import Erasure, ErasurePage, ErasureState, ListedErasure
 from spillway.client.net.retry import Backoff
 from spillway.contract.hashing import is_name, where_stored
@@ -49,13 +49,10 @@ class ErasureCalls(Calls):
         if not isinstance(cursor, str):
             raise wrong_type("cursor", cursor, "a str")
         request = pb.ListErasuresRequest(cursor=cursor.encode(errors="replace").decode())
-        try:
+        with IfKnown():
             page = await self._call(request, timeout)
-        except InternalError as error:
-            if is_unknown_call(error):
-                return ErasurePage([], cursor, False)
-            raise
-        return ErasurePage([from_pb(ListedErasure, one) for one in page.erasures], page.cursor, page.more)
+            return ErasurePage([from_pb(ListedErasure, one) for one in page.erasures], page.cursor, page.more)
+        return ErasurePage([], cursor, False)
 
     async def lift_suppressions(self, tenant: str, keys: str | Iterable[str] | None = None, *,
                                 timeout: float = ERASE_TIMEOUT_SECONDS) -> list[Erasure]:

@@ -8,7 +8,7 @@ from itertools import islice
 from typing import Any
 
 import grpc
-from spillway.client.admin.calls import ATTEMPT_SECONDS_MAX, TIMEOUT_SECONDS, Calls
+from spillway.client.admin.calls import ATTEMPT_SECONDS_MAX, TIMEOUT_SECONDS, Calls, IfKnown
 from spillway.client.admin.convert import (
     attempt_from_pb,
     count,
@@ -19,7 +19,7 @@ from spillway.client.admin.convert import (
     tenant_to_pb,
 )
 from spillway.client.endpoints import Endpoint
-from spillway.client.errors import Conflict, InternalError, InvalidArgument, OutcomeUnknown, Unavailable, is_unknown_call, texts, wrong_type
+from spillway.client.errors import Conflict, InvalidArgument, OutcomeUnknown, Unavailable, texts, wrong_type
 from spillway.client.model import Attempt, DeliveryCount, History, Replayed, Subscription, Tenant, TenantChange
 from spillway.contract.http.sealed import listed_secrets
 from spillway.contract.ids import unique_id
@@ -70,16 +70,14 @@ class TenantCalls(Calls):
             return call
 
         try:
-            return await self._at_any_node(attempt, timeout, _attempt_seconds(timeout))
+            with IfKnown():
+                return await self._at_any_node(attempt, timeout, _attempt_seconds(timeout))
         except Conflict:
             if attempts == 1 or request.validate_only:
                 raise
             raise OutcomeUnknown("the etag is outdated, perhaps by an earlier attempt of this call, which got no response; read the tenant "
                                  "again to see whether it has the change") from None
-        except InternalError as error:
-            if not is_unknown_call(error):
-                raise
-            raise Unavailable("the nodes are older than 0.5.0, and can only replace whole tenants; upgrade them all") from None
+        raise Unavailable("the nodes are older than 0.5.0, and can only replace whole tenants; upgrade them all")
 
     async def subscribe(self, source: str, tenant: str, target: str, *, filter: str | None = None, http: Endpoint | None = None,
                         dry_run: bool = False, as_customer: bool = False, timeout: float = TIMEOUT_SECONDS) -> TenantChange:

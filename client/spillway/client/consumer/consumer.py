@@ -16,9 +16,9 @@ import enum
 import logging
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, ClassVar, Self
+from typing import TYPE_CHECKING, ClassVar, Generic, Self, TypeVar
 
 from spillway.client.consumer.lease_streams import FORWARD_SECONDS, LeaseStream
 from spillway.client.consumer.settlements import Settler
@@ -50,6 +50,8 @@ CREDIT_MESSAGES = 256
 CREDIT_BYTES = 16 << 20
 LEASE_TOTAL_SECONDS = 3600.0
 RESUBSCRIBE_SECONDS = 0.25  # after a change of leader, until both nodes are told which leases arrived
+
+T = TypeVar("T")
 
 
 class ConsumerState(enum.Enum):
@@ -173,11 +175,11 @@ class Consumer:
             self._partly.extend(run.messages)
 
     def __aiter__(self) -> AsyncIterator[LeasedMessage]:
-        return _Messages(self)
+        return _UntilClosed(self.next_message)
 
     def runs(self) -> AsyncIterator[LeasedRun]:
         """Iterates over runs: the fast path. Ends when the consumer is closed."""
-        return _Runs(self)
+        return _UntilClosed(self._take)
 
     async def _take(self) -> LeasedRun:
         while True:
@@ -542,38 +544,22 @@ class Consumer:
         await self._settler.close()
 
 
-class _Runs:
-    __slots__ = ("_consumer",)
+class _UntilClosed(Generic[T]):
+    """Iterates over what a consumer hands out. Unlike a generator, it can be shared by tasks, and outlives a cancellation."""
 
-    def __init__(self, consumer: Consumer) -> None:
-        self._consumer = consumer
+    def __init__(self, take: Callable[[], Awaitable[T | None]]) -> None:
+        self._take = take
 
-    def __aiter__(self) -> _Runs:
+    def __aiter__(self) -> _UntilClosed[T]:
         return self
 
-    async def __anext__(self) -> LeasedRun:
+    async def __anext__(self) -> T:
         try:
-            return await self._consumer._take()
+            taken = await self._take()
         except Closed:
             raise StopAsyncIteration from None
-
-
-class _Messages:
-    __slots__ = ("_consumer",)
-
-    def __init__(self, consumer: Consumer) -> None:
-        self._consumer = consumer
-
-    def __aiter__(self) -> _Messages:
-        return self
-
-    async def __anext__(self) -> LeasedMessage:
-        try:
-            message = await self._consumer.next_message()
-        except Closed:
-            raise StopAsyncIteration from None
-        assert message is not None
-        return message
+        assert taken is not None
+        return taken
 
 
 def _check(destinations: Sequence[str], name: str, credit_messages: int, credit_bytes: int, run_messages_max: int,

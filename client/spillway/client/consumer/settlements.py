@@ -8,9 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
-from typing import Any
 
-import grpc
 from spillway.client.errors import Closed, SpillwayError, StaleLease, from_item_error
 from spillway.client.leases import LeasedRun, Settlement
 from spillway.client.net import frames
@@ -51,19 +49,7 @@ class _Stream(RequestStream[_Request]):
         self.pending: deque[Settlement] = deque()
         self._sent_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
-        super().__init__(address, settler._router.health)
-
-    def channel(self) -> grpc.aio.Channel:
-        return self.settler._channels.get(self.address, "ack")
-
-    def reconnect(self) -> None:
-        self.settler._channels.replace(self.address, "ack")
-
-    def open(self) -> grpc.aio.StreamStreamCall[Any, Any]:
-        return self.channel().stream_stream(METHOD, None, pb.AckResponse.FromString)()
-
-    def token(self) -> str:
-        return self.settler._channels.token()
+        super().__init__(address, settler._router.health, settler._channels, "ack", METHOD, pb.AckResponse.FromString)
 
     def fill(self) -> _Request | None:
         pending = self.pending

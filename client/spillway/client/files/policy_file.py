@@ -54,13 +54,11 @@ class Cell(str):
 
 def parse_duration(value: str | float) -> float:
     """Returns the seconds of "30s", "1h30m", "250ms", "7d" or a number of seconds. Raises ValueError saying what is wrong."""
-    if isinstance(value, bool) or not isinstance(value, str | int | float):
-        raise ValueError(f"{value!r} is not a duration, such as \"30s\", \"5m\", \"1h\", \"7d\" or a number of seconds")
-    if isinstance(value, int | float):
+    if isinstance(value, int | float) and not isinstance(value, bool):
         return _finite(value)
-    if re.fullmatch(r"\s*\d+(?:\.\d+)?\s*", value, re.ASCII):
+    if isinstance(value, str) and re.fullmatch(r"\s*\d+(?:\.\d+)?\s*", value, re.ASCII):
         return _finite(value)
-    if len(value) > 100 or not re.fullmatch(r"\s*(?:\d+(?:\.\d+)?\s*(?:ms|[smhd])\s*)+", value, re.ASCII):
+    if not isinstance(value, str) or len(value) > 100 or not re.fullmatch(r"\s*(?:\d+(?:\.\d+)?\s*(?:ms|[smhd])\s*)+", value, re.ASCII):
         raise ValueError(f"{value!r} is not a duration, such as \"30s\", \"5m\", \"1h\", \"7d\" or a number of seconds")
     parts = re.findall(r"(\d+(?:\.\d+)?)\s*(ms|[smhd])\s*", value, re.ASCII)
     return round(sum(_finite(number) * _UNIT_SECONDS[unit] for number, unit in parts), 6)
@@ -127,12 +125,8 @@ def _may_be_secret(path: str) -> bool:
     return mistaken or bool(secret_at(inner)) or any(known.startswith(f"{inner}.") for known in SECRETS)
 
 
-def _number(path: str, value: Any) -> float:
-    number = _typed((int, float), "a number")(path, value)
-    try:
-        return _finite(number)
-    except ValueError as error:
-        raise InvalidArgument(path, str(error)) from None
+def _number(path: str, value: Any) -> Any:
+    return _with(_finite)(path, _typed((int, float), "a number")(path, value))
 
 
 def _concurrency(path: str, value: Any) -> int | str:
@@ -289,16 +283,12 @@ def load_destinations(path: Path, tables: Any = None) -> dict[str, Destination]:
     `tables` is what `read_tables` returned for the file, if that was called before. Raises InvalidArgument naming the file and the key; two
     destinations with the same name are an error, too.
     """
-    found = {where: _checked(path, "destination", where, table) for where, table in _tables(path, "destination", tables).items()}
-    _unique(path, {where: one.name for where, one in found.items()}, "name")
-    return found
+    return _load(path, "destination", "name", tables)
 
 
 def load_routes(path: Path, tables: Any = None) -> dict[str, Route]:
     """Returns the routes of a file, as `load_destinations` does. Sources must be unique."""
-    found = {where: _checked(path, "route", where, table) for where, table in _tables(path, "route", tables).items()}
-    _unique(path, {where: one.source for where, one in found.items()}, "source")
-    return found
+    return _load(path, "route", "source", tables)
 
 
 def parse_destination(table: Any) -> Destination:
@@ -393,16 +383,17 @@ def _tables(path: Path, kind: str, found: Any = None) -> dict[str, Mapping[str, 
     return {f"{kind}[{i}]": one for i, one in enumerate(tables)}
 
 
-def _checked(path: Path, kind: str, where: str, table: Mapping[str, Any]) -> Any:
+def _load(path: Path, kind: str, key: str, tables: Any) -> dict[str, Any]:
+    """Returns the destinations or routes of a file by the paths of their tables. No two may have the same value of `key`."""
+    of_kind = _tables(path, kind, tables)
     try:
-        return _parsed(kind, where, table)
+        found = {where: _parsed(kind, where, table) for where, table in of_kind.items()}
     except InvalidArgument as error:
         raise InvalidArgument(f"{path}: {error.field}", error.description) from None
 
-
-def _unique(path: Path, names: Mapping[str, str], key: str) -> None:
     first: dict[str, str] = {}
-    for where, name in names.items():
-        if name in first:
+    for where, one in found.items():
+        if (name := getattr(one, key)) in first:
             raise InvalidArgument(f"{path}: {where}.{key}", f"{first[name]} is called {name!r}, too")
         first[name] = where
+    return found

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Generic, TypeVar
 
 import grpc
 from spillway.client.errors import InternalError, SpillwayError, Unavailable, from_rpc_error
-from spillway.client.net.connection import Health, answers
+from spillway.client.net.connection import Channels, Health, Kind, answers
 from spillway.client.net.retry import is_final
 from spillway.contract.in_flight import WATCH_SECONDS, InFlight
 from spillway.v1.message_pb2 import ItemError
@@ -37,31 +37,20 @@ B = TypeVar("B", bound=Request)
 class RequestStream(Generic[B]):
     """Keeps one stream to one node going while there is work."""
 
-    def __init__(self, address: str, health: Health) -> None:
+    def __init__(self, address: str, health: Health, channels: Channels, kind: Kind, method: str, decode: Callable[[bytes], Any]) -> None:
+        """`method` is the full name of the call, and `decode` parses its responses."""
         self.address = address
         self.health = health
+        self._channels = channels
+        self._kind = kind
+        self._method = method
+        self._decode = decode
         self.in_flight: InFlight[B] = InFlight(ANSWER_SECONDS_MAX)
         self._work = asyncio.Event()
         self._loop = asyncio.get_running_loop()
         self._task = asyncio.create_task(self._run(), name=f"spillway {type(self).__name__} {address}")
 
     # To be provided
-
-    def channel(self) -> grpc.aio.Channel:
-        """Returns the channel that carries the call."""
-        raise NotImplementedError
-
-    def reconnect(self) -> None:
-        """Makes the next call use a new connection."""
-        raise NotImplementedError
-
-    def open(self) -> grpc.aio.StreamStreamCall[Any, Any]:
-        """Opens the call."""
-        raise NotImplementedError
-
-    def token(self) -> str:
-        """Returns the token that a call opened now carries."""
-        raise NotImplementedError
 
     def fill(self) -> B | None:
         """Returns the next request, or None if there is nothing to send now. `wake` makes the stream ask again."""
@@ -111,8 +100,9 @@ class RequestStream(Generic[B]):
 
     async def _serve(self) -> tuple[SpillwayError, bool]:
         """Runs one call until it ends. Returns why it ended, and whether it would end the same way on any node."""
-        token = self.token()
-        call = self.open()
+        token = self._channels.token()
+        channel = self._channels.get(self.address, self._kind)
+        call: grpc.aio.StreamStreamCall[Any, Any] = channel.stream_stream(self._method, None, self._decode)()
         reader = asyncio.create_task(self._read(call))
         writer = asyncio.create_task(self._write(call))
         question: asyncio.Task[bool] | None = None
@@ -127,7 +117,7 @@ class RequestStream(Generic[B]):
                 if question is not None and question.done():
                     alive, question = question.result(), None
                     if not alive:
-                        self.reconnect()
+                        self._channels.replace(self.address, self._kind)
                         return Unavailable(f"{self.address} does not respond"), False
                 now = self._loop.time()
                 if reason := self.in_flight.given_up(now, self.moved):
@@ -144,7 +134,7 @@ class RequestStream(Generic[B]):
 
         for result in ended:
             if isinstance(result, grpc.aio.AioRpcError):
-                return from_rpc_error(result), is_final(result.code()) and self.token() == token  # a new one may work
+                return from_rpc_error(result), is_final(result.code()) and self._channels.token() == token  # a new one may work
         for result in ended:
             if isinstance(result, InternalError):
                 return result, True
@@ -153,7 +143,7 @@ class RequestStream(Generic[B]):
         return Unavailable(f"{self.address} ended the stream"), False
 
     async def _alive(self) -> bool:
-        alive = await answers(self.channel(), QUESTION_SECONDS_MAX)
+        alive = await answers(self._channels.get(self.address, self._kind), QUESTION_SECONDS_MAX)
         if alive:
             self.in_flight.heard(self._loop.time())
         return alive

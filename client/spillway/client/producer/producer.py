@@ -14,9 +14,8 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from datetime import datetime
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-import grpc
 from spillway.client.errors import (
     BufferFull,
     Closed,
@@ -153,19 +152,7 @@ class _Stream(RequestStream[_Request]):
         self.ready: deque[_Track] = deque()
         self.first_at: float | None = None  # when `ready` began to wait; for linger
         self.alarm = 0.0  # when a timer will wake the stream; for linger
-        super().__init__(address, producer._router.health)
-
-    def channel(self) -> grpc.aio.Channel:
-        return self.producer._channels.get(self.address, "produce")
-
-    def reconnect(self) -> None:
-        self.producer._channels.replace(self.address, "produce")
-
-    def open(self) -> grpc.aio.StreamStreamCall[Any, Any]:
-        return self.channel().stream_stream(METHOD, None, pb.ProduceResponse.FromString)()
-
-    def token(self) -> str:
-        return self.producer._channels.token()
+        super().__init__(address, producer._router.health, producer._channels, "produce", METHOD, pb.ProduceResponse.FromString)
 
     def offer(self, track: _Track) -> None:
         """Queues a track that has something to send."""
@@ -207,21 +194,15 @@ class _Stream(RequestStream[_Request]):
 
         for _ in range(len(ready)):
             track = ready.popleft()
-            if track.producer_id != producer_id or not track.sendable:
-                if track.sendable:
-                    ready.append(track)
-                else:
-                    track.queued = False
-                continue
-
-            entries, size = track.take(records, room - frames.NUMBER_BYTES, oversize=not parts)
-            if entries:
-                parts.append((track, entries))
-                for entry in entries:
-                    pieces.append(entry.body)
-                    pieces.append(number(entry.number))
-                room -= size + frames.NUMBER_BYTES * len(entries)
-                records -= len(entries)
+            if track.producer_id == producer_id and track.sendable:
+                entries, size = track.take(records, room - frames.NUMBER_BYTES, oversize=not parts)
+                if entries:
+                    parts.append((track, entries))
+                    for entry in entries:
+                        pieces.append(entry.body)
+                        pieces.append(number(entry.number))
+                    room -= size + frames.NUMBER_BYTES * len(entries)
+                    records -= len(entries)
 
             if track.sendable:
                 ready.append(track)
@@ -348,13 +329,9 @@ class Producer:
             except TimeoutError:
                 raise SendTimeout("the buffer stayed full", outcome_unknown=False) from None
 
-        if deadline is None:
-            try:
-                return await future
-            except asyncio.CancelledError:
-                self._forget(track, entry)
-                raise
         try:
+            if deadline is None:
+                return await future
             async with asyncio.timeout_at(deadline):
                 return await future
         except TimeoutError:
@@ -700,38 +677,28 @@ class Producer:
         for i in response.duplicates:
             sequences[i] = -sequences[i]
 
-        errors = response.errors
-        start = 0
-        if not errors:
-            for track, entries in batch.parts:
-                end = start + len(entries)
-                with _Freed(self, track):
-                    track.stored(entries, sequences[start:end])
-                track.backoff.reset()
-                start = end
-                if track.blocked:
-                    self._blocked(track)
-                elif not track.queued:
-                    self._offer(track)
-        else:
+        refusals: dict[int, Refusal] = {}
+        if errors := response.errors:
             refusals = {item.index: Refusal(verdict_of(item.code, item.field), from_item_error(item)) for item in errors}
             self._warn(next(iter(refusals.values())).error)
             if any(refusal.verdict is Verdict.UNKNOWN for refusal in refusals.values()):
                 self._router.watch.suspect(stream.address, alive=True)  # another node may know a new leader
 
-            for track, entries in batch.parts:
-                end = start + len(entries)
-                refused = {i - start: refusals[i] for i in range(start, end) if i in refusals}
-                with _Freed(self, track):
-                    if refused:
-                        track.mixed(entries, sequences[start:end], refused)
-                    else:
-                        track.stored(entries, sequences[start:end])
-                start = end
-                if track.blocked:
-                    self._blocked(track)
+        start = 0
+        for track, entries in batch.parts:
+            end = start + len(entries)
+            with _Freed(self, track):
+                if refusals and (refused := {i - start: refusals[i] for i in range(start, end) if i in refusals}):
+                    track.mixed(entries, sequences[start:end], refused)
                 else:
-                    self._offer(track)
+                    track.stored(entries, sequences[start:end])
+            if not refusals:
+                track.backoff.reset()
+            start = end
+            if track.blocked:
+                self._blocked(track)
+            elif not track.queued:
+                self._offer(track)
 
         if self._vacancy is not None:
             self._vacated()

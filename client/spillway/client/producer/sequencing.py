@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from spillway.client.errors import OutcomeUnknown, SpillwayError, in_doubt
 from spillway.client.model import Receipt
@@ -60,14 +60,11 @@ class Entry:
         self.gap = False  # the last answer was OUT_OF_SEQUENCE although it was `first`
 
 
-class Refusal:
+class Refusal(NamedTuple):
     """Says why one record of a batch was not stored."""
 
-    __slots__ = ("error", "verdict")
-
-    def __init__(self, verdict: Verdict, error: SpillwayError) -> None:
-        self.verdict = verdict
-        self.error = error
+    verdict: Verdict
+    error: SpillwayError
 
 
 class Track:

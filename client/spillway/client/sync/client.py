@@ -4,11 +4,12 @@ from __future__ import annotations
 import asyncio
 import atexit
 import logging
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from multiprocessing import parent_process
 from multiprocessing.util import Finalize
 from types import TracebackType
-from typing import Any
+from typing import Any, TypeVar
 
 from spillway.client import forks
 from spillway.client.errors import Closed
@@ -20,6 +21,8 @@ from spillway.client.sync.loop_thread import LoopThread
 log = logging.getLogger("spillway.client")
 
 EXIT_SECONDS = 5.0  # how long a program that ends without closing its clients waits for what it has sent and settled
+
+T = TypeVar("T")
 
 
 class Client(ClientMethods):
@@ -129,20 +132,14 @@ class Consumer(ConsumerMethods):
         self.close()
 
     def __iter__(self) -> Iterator[LeasedMessage]:
-        while True:
-            try:
-                message = self.next_message()
-            except Closed:
-                return
-            assert message is not None
-            yield message
+        return _until_closed(self.next_message)
 
     def runs(self) -> Iterator[LeasedRun]:
         """See `spillway.client.Consumer.runs`."""
-        while True:
-            try:
-                run = self.next_run()
-            except Closed:
-                return
-            assert run is not None
-            yield run
+        return _until_closed(self.next_run)
+
+
+def _until_closed(take: Callable[[], T | None]) -> Iterator[T]:
+    with suppress(Closed):
+        while (taken := take()) is not None:
+            yield taken

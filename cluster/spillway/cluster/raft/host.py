@@ -199,7 +199,7 @@ class RaftHost:
         self._last_tick = 0.0
         self._swept_at = 0.0
         self._written = 0
-        self._event: asyncio.Event | None = None
+        self._event = asyncio.Event()  # wakes `run`
         self._stopping = False
         self._tasks: dict[int, asyncio.Task[None]] = {}  # group -> task that fetches a snapshot
 
@@ -273,8 +273,7 @@ class RaftHost:
     def wake(self, group: int) -> None:
         """Asks for a turn soon, because the group's state machine has something to propose."""
         self._woken[group] = None
-        if self._event is not None:
-            self._event.set()
+        self._event.set()
 
     def shed(self, group: int, index: int) -> bool:
         """Has the entries below an index removed from a group's log, however short that is. Returns whether they are gone. They stay until
@@ -411,8 +410,7 @@ class RaftHost:
     def _enqueue(self, peer: str, epoch: int, action: Callable[[], None]) -> None:
         """Leaves something for the next turn. With a `peer`, it is dropped if the connection `epoch` has ended by then."""
         self._input.append((peer, epoch, action))
-        if self._event is not None:
-            self._event.set()
+        self._event.set()
 
     def _on_connected(self, peer: str, epoch: int, hello: PeerHello) -> None:
         self._epochs[peer] = epoch
@@ -793,14 +791,13 @@ class RaftHost:
         if self.failed is None:
             self.failed = error
             self._stopping = True
-            if self._event is not None:
-                self._event.set()
+            self._event.set()
             self._fatal(error)
 
     async def run(self) -> None:
         """Runs turns until `stop`. Every exception is fatal."""
         loop = asyncio.get_running_loop()
-        event = self._event = asyncio.Event()
+        event = self._event
         now = self.clock.monotonic
         try:
             self.transport.start(self.handlers())
@@ -853,6 +850,5 @@ class RaftHost:
         """Hands all leaderships over, which takes at most `seconds`, then ends `run`. The transport and the store stay open."""
         await self.hand_over(seconds)
         self._stopping = True
-        if self._event is not None:
-            self._event.set()
+        self._event.set()
         await cancel_all(self._tasks.values())
