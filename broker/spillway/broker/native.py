@@ -20,4 +20,5 @@ _PACKAGES = {
     "cluster.raft": "group guard journal outgoing progress wire",
     "primitives": "token_bucket",
 }
-LIBRARY = Library(Path(__file__).parent, _PACKAGES, sources=("broker", "cluster", "system", "contract", "primitives"))
+LIBRARY = Library(Path(__file__).parent, _PACKAGES, sources=("broker", "cluster", "system", "contract", "primitives"),
+                  again=("spillway.primitives.token_bucket",))

@@ -1,6 +1,6 @@
 """Limits a rate with a token bucket (Turner, "New directions in communications", 1986). Pure: time is an argument, in any unit.
 
-Nodes compile this module, as their scheduler uses it for each lease. So a process that runs a node must import `spillway.broker` first.
+Nodes compile this module, as their scheduler uses it for each lease. Code that imports it earlier keeps the interpreted class.
 """
 from __future__ import annotations
 

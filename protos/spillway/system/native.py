@@ -25,12 +25,13 @@ VARIABLE = "SPILLWAY_NATIVE"
 class Library:
     """Stands for the compiled modules of one program."""
 
-    def __init__(self, home: Path, packages: Mapping[str, str], sources: Sequence[str]) -> None:
+    def __init__(self, home: Path, packages: Mapping[str, str], sources: Sequence[str], again: Sequence[str] = ()) -> None:
         """
         Args:
             home: the folder of the program's package.
             packages: the names of the modules, separated by spaces, by their packages below `spillway`.
             sources: the packages below `spillway` that the modules import from.
+            again: modules that may have been imported before. Their earlier users keep them, so their objects must never change hands.
         """
         self.name = home.name
         self.folder = home / "_native"
@@ -39,6 +40,7 @@ class Library:
         self.code = f"{self.group}__mypyc"  # has the code of all modules; the file of each module only points to it
         self.why_interpreted = "its library was not loaded"  # "" once it is
         self._sources = sources
+        self._again = again
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         """See importlib.abc.MetaPathFinder."""
@@ -55,6 +57,8 @@ class Library:
             return f"{VARIABLE} is 0"
         if why := self.unfit():
             return why
+        for name in self._again:
+            sys.modules.pop(name, None)
         if early := next((name for name in self.modules if name in sys.modules), None):
             return f"{early} was imported before its library was loaded"
 

@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import sys
+from copy import copy
 from pathlib import Path
 
 import pytest
@@ -57,6 +58,15 @@ def test_compiled_and_interpreted_modules_are_never_mixed(library: native.Librar
     """If one module is interpreted already, all are."""
     monkeypatch.setitem(sys.modules, "spillway.nowhere.at_all", spillway)
     assert "imported before" in golden(library.load())
+
+
+def test_a_module_that_other_programs_use_is_imported_again(library: native.Library, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node runs compiled even if its process has used the token bucket before."""
+    bucket = "spillway.primitives.token_bucket"
+    monkeypatch.setitem(sys.modules, bucket, spillway)
+    node = copy(LIBRARY)
+    vars(node).update(folder=library.folder, modules=(bucket,), code=library.code, stamp=library.stamp, why_interpreted="not yet")
+    assert node.load() == "" and bucket not in sys.modules
 
 
 def test_all_modules_are_what_the_node_says() -> None:
