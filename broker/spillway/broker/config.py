@@ -219,44 +219,31 @@ def validate(config: NodeConfig) -> NodeConfig:
     if config.probe_listen:
         split_address("probe_listen", config.probe_listen)
 
-    if config.processes != "auto" and config.processes not in range(1, PROCESSES_MAX + 1):
-        raise ConfigError(f"processes is {config.processes!r}; it must be 1 to {PROCESSES_MAX}, or auto")
-    if not 1 <= config.shards <= SHARDS_MAX:
-        raise ConfigError(f"shards is {config.shards}; it must be 1 to {SHARDS_MAX}")
-    if not 1 <= config.replicas <= 7:
-        raise ConfigError(f"replicas is {config.replicas}; it must be 1 to 7")
-    if config.feature_level_max and not features.LEVEL_MIN <= config.feature_level_max <= features.LEVEL_MAX:
-        raise ConfigError(f"feature_level_max is {config.feature_level_max}; it must be 0, or {features.LEVEL_MIN} to {features.LEVEL_MAX}")
+    _require(config, "processes", config.processes in ("auto", *range(1, PROCESSES_MAX + 1)), f"1 to {PROCESSES_MAX}, or auto")
+    _require(config, "shards", 1 <= config.shards <= SHARDS_MAX, f"1 to {SHARDS_MAX}")
+    _require(config, "replicas", 1 <= config.replicas <= 7, "1 to 7")
+    _require(config, "feature_level_max", config.feature_level_max in (0, *range(features.LEVEL_MIN, features.LEVEL_MAX + 1)),
+             f"0, or {features.LEVEL_MIN} to {features.LEVEL_MAX}")
 
-    if not 1 <= config.payload_bytes_max <= PAYLOAD_BYTES_CEILING:
-        raise ConfigError(f"payload_bytes_max is {config.payload_bytes_max}; it must be 1 to {PAYLOAD_BYTES_CEILING}")
-    if config.ingress_bytes_max < 1 << 20:
-        raise ConfigError(f"ingress_bytes_max is {config.ingress_bytes_max}; it must be at least 1 MiB")
-    if config.disk_free_bytes_min < 0:
-        raise ConfigError(f"disk_free_bytes_min is {config.disk_free_bytes_min}; it must be at least 0")
-    if config.destination_disk_percent < 0:
-        raise ConfigError(f"destination_disk_percent is {config.destination_disk_percent}; it must be at least 0")
-    if config.snapshot_bytes_per_second < 1 << 20:
-        raise ConfigError(f"snapshot_bytes_per_second is {config.snapshot_bytes_per_second}; it must be at least 1 MiB")
-    if config.erase_within_seconds < 1:
-        raise ConfigError(f"erase_within_seconds is {config.erase_within_seconds}; it must be at least 1")
-    if config.streams_max < 1:
-        raise ConfigError(f"streams_max is {config.streams_max}; it must be at least 1")
+    _require(config, "payload_bytes_max", 1 <= config.payload_bytes_max <= PAYLOAD_BYTES_CEILING, f"1 to {PAYLOAD_BYTES_CEILING}")
+    _require(config, "ingress_bytes_max", config.ingress_bytes_max >= 1 << 20, "at least 1 MiB")
+    _require(config, "disk_free_bytes_min", config.disk_free_bytes_min >= 0, "at least 0")
+    _require(config, "destination_disk_percent", config.destination_disk_percent >= 0, "at least 0")
+    _require(config, "snapshot_bytes_per_second", config.snapshot_bytes_per_second >= 1 << 20, "at least 1 MiB")
+    _require(config, "erase_within_seconds", config.erase_within_seconds >= 1, "at least 1")
+    _require(config, "streams_max", config.streams_max >= 1, "at least 1")
 
     for name in ("connection_streams_max", "connection_messages_per_second", "connection_bytes_in_flight_max"):
-        if getattr(config, name) < 0:
-            raise ConfigError(f"{name} is {getattr(config, name)}; it must be at least 0")
+        _require(config, name, getattr(config, name) >= 0, "at least 0")
 
     if config.metrics_listen:
         split_address("metrics_listen", config.metrics_listen)
-    if config.metrics_auth not in ("none", "tokens"):
-        raise ConfigError(f"metrics_auth is {config.metrics_auth!r}; it must be 'none' or 'tokens'")
+    _require(config, "metrics_auth", config.metrics_auth in ("none", "tokens"), "'none' or 'tokens'")
     if config.metrics_auth == "tokens" and config.auth != "tokens":
         raise ConfigError("metrics_auth is 'tokens', but auth is 'none'; set auth = tokens")
     if config.otlp_endpoint and not is_http(config.otlp_endpoint):
         raise ConfigError(f"otlp_endpoint is {config.otlp_endpoint!r}; write http://host:port or https://host:port")
-    if not 0 <= config.trace_sample_ratio <= 1:
-        raise ConfigError(f"trace_sample_ratio is {config.trace_sample_ratio}; it must be 0 to 1")
+    _require(config, "trace_sample_ratio", 0 <= config.trace_sample_ratio <= 1, "0 to 1")
 
     if config.seal_public_key:
         from spillway.contract.http.seal_keys import PublicKey
@@ -266,10 +253,8 @@ def validate(config: NodeConfig) -> NodeConfig:
         except ValueError as error:
             raise ConfigError(f"seal_public_key {error}") from None
 
-    if config.log_format not in FORMATS:
-        raise ConfigError(f"log_format is {config.log_format!r}; it must be 'text' or 'json'")
-    if config.log_level not in ("debug", "info", "warning", "error"):
-        raise ConfigError(f"log_level is {config.log_level!r}; it must be 'debug', 'info', 'warning' or 'error'")
+    _require(config, "log_format", config.log_format in FORMATS, "'text' or 'json'")
+    _require(config, "log_level", config.log_level in ("debug", "info", "warning", "error"), "'debug', 'info', 'warning' or 'error'")
 
     for address in config.join:
         split_address("join", address)
@@ -288,10 +273,8 @@ def validate(config: NodeConfig) -> NodeConfig:
         value = getattr(config, name)
         if len(value) > 63 or not all(c.isalnum() or c in "-_." for c in value):
             raise ConfigError(f"{name} is {value!r}; use up to 63 letters, digits, '-', '_' or '.'")
-    if not 1 <= config.replace_after_seconds <= 30 * 86400:
-        raise ConfigError(f"replace_after_seconds is {config.replace_after_seconds}; it must be 1 to {30 * 86400}")
-    if not 1 <= config.events_after_seconds <= 7 * 86400:
-        raise ConfigError(f"events_after_seconds is {config.events_after_seconds}; it must be 1 to {7 * 86400}")
+    _require(config, "replace_after_seconds", 1 <= config.replace_after_seconds <= 30 * 86400, f"1 to {30 * 86400}")
+    _require(config, "events_after_seconds", 1 <= config.events_after_seconds <= 7 * 86400, f"1 to {7 * 86400}")
     _validate_security(config)
     members = members_of(config)
     if config.peers and config.node_id not in members:
@@ -299,6 +282,11 @@ def validate(config: NodeConfig) -> NodeConfig:
     if len(members) > NODES_MAX:
         raise ConfigError(f"peers names {len(members)} nodes; a cluster has up to {NODES_MAX}")
     return config
+
+
+def _require(config: NodeConfig, name: str, holds: bool, allowed: str) -> None:
+    if not holds:
+        raise ConfigError(f"{name} is {getattr(config, name)!r}; it must be {allowed}")
 
 
 def _validate_security(config: NodeConfig) -> None:
@@ -311,8 +299,7 @@ def _validate_security(config: NodeConfig) -> None:
     if config.tls_client_ca and not config.tls_cert:
         raise ConfigError("tls_client_ca is set without tls_cert; client certificates need TLS")
 
-    if config.auth not in ("none", "tokens"):
-        raise ConfigError(f"auth is {config.auth!r}; it must be 'none' or 'tokens'")
+    _require(config, "auth", config.auth in ("none", "tokens"), "'none' or 'tokens'")
     for name in ("admin_token_file", "tokens_file"):
         if getattr(config, name) and config.auth != "tokens":
             raise ConfigError(f"{name} is set, but auth is 'none'; set auth = tokens")

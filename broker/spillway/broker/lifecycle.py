@@ -178,8 +178,7 @@ async def _run(app: App, probes: Probes, meanwhile: Callable[[], Coroutine[Any, 
     loop = asyncio.get_running_loop()
     for number in STOPS:
         loop.add_signal_handler(number, app.ending.set)
-    watching = loop.create_task(probes.watch(app, app.node.context.idle_timer.pause))
-    watching.add_done_callback(app.node.context.task_done)
+    watching = app.node.context.start(probes.watch(app, app.node.context.idle_timer.pause))
 
     starting, stopping = loop.create_task(app.start(clients)), loop.create_task(app.ending.wait())
     await asyncio.wait((starting, stopping), return_when=asyncio.FIRST_COMPLETED)

@@ -152,12 +152,9 @@ def restore(argv: list[str]) -> int:
         config = settings(found, defaults={"cluster": manifest.cluster, "shards": manifest.shards, "replicas": manifest.replicas})
         check(config, manifest)
         path = restore_into(config, backup, manifest)
-    except (BrokerError, BackupInvalid) as error:
+    except (BrokerError, BackupInvalid, ClusterError) as error:
         print(f"spillway restore: {error}", file=sys.stderr)
-        return EXIT_CONFIG
-    except ClusterError as error:
-        print(f"spillway restore: {error}", file=sys.stderr)
-        return EXIT_DATA
+        return EXIT_DATA if isinstance(error, ClusterError) else EXIT_CONFIG
 
     same = arguments(cluster=config.cluster, shards=str(config.shards), replicas=str(config.replicas))
     print(f"""restored: node {config.node_id} of cluster {config.cluster!r} in {path}

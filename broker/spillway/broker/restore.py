@@ -10,6 +10,7 @@ import asyncio
 import secrets
 import shutil
 from collections.abc import AsyncIterator
+from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -54,29 +55,22 @@ def restore_into(config: NodeConfig, backup: Path | Bucket, manifest: Manifest) 
                                f"disk_free_bytes_min keeps {config.disk_free_bytes_min >> 20} MiB free: free some, or name another one")
 
         elapsed = datetime.now(UTC) - manifest.begun
-        journal = JournalStore(path / "log", config.cluster, config.node_id)
-        try:
-            store = StateStore(path / "state")
+        with closing(JournalStore(path / "log", config.cluster, config.node_id)) as journal, closing(StateStore(path / "state")) as store:
+            groups = [(group.group, asyncio.run(_install(store, backup, group))) for group in manifest.groups]
+            cluster_id = secrets.token_hex(8)
+            directory = _adopt_directory(store.group(META_GROUP), cluster_id, where(backup, file_name(META_GROUP)))
+            filled.level = directory.level
             try:
-                groups = [(group.group, asyncio.run(_install(store, backup, group))) for group in manifest.groups]
-                cluster_id = secrets.token_hex(8)
-                directory = _adopt_directory(store.group(META_GROUP), cluster_id, where(backup, file_name(META_GROUP)))
-                filled.level = directory.level
-                try:
-                    fit({number: rows for number, rows in groups if number != META_GROUP}, directory.colocation)
-                    for number, rows in groups:
-                        if number != META_GROUP:
-                            _tag_anew(rows, cluster_id)
-                except CorruptEntry as error:
-                    raise BackupInvalid(f"a shard of {backup} cannot be restored: {error}") from None
-                above = restored.jump(int(elapsed.total_seconds() * 1000))
-                restored.found(journal, groups, max(group.term for group in manifest.groups) + above, above, cluster_id)
-                store.sync_now()
-                store.rest()
-            finally:
-                store.close()
-        finally:
-            journal.close()
+                fit({number: rows for number, rows in groups if number != META_GROUP}, directory.colocation)
+                for number, rows in groups:
+                    if number != META_GROUP:
+                        _tag_anew(rows, cluster_id)
+            except CorruptEntry as error:
+                raise BackupInvalid(f"a shard of {backup} cannot be restored: {error}") from None
+            above = restored.jump(int(elapsed.total_seconds() * 1000))
+            restored.found(journal, groups, max(group.term for group in manifest.groups) + above, above, cluster_id)
+            store.sync_now()
+            store.rest()
     return path
 
 

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Coroutine
-from typing import Any
+from collections.abc import Callable
 
 from spillway.broker.config import NodeConfig, meta_founders
 from spillway.broker.core import features
@@ -211,7 +210,7 @@ class Node:
     async def inform(self) -> None:
         """Waits until this process has the directory. Call it before the host runs: without policies nothing may be granted."""
         if not self._host.process.first:
-            self._go(self.siblings.follow())
+            self._tasks.append(self.context.start(self.siblings.follow()))
             await self.siblings.informed.wait()
 
     def start(self) -> None:
@@ -221,12 +220,7 @@ class Node:
         for one in (self.upkeep.tick(), self.upkeep.run(), self.backlog_sizes.watch_ages(self.context.idle_timer), self.reports.run(),
                     self.balance.run(), self.settings.run(), self.freshness.run(), self.erasures.run(),
                     self.scrubber.run(), self.history_upkeep.run(), self.id_indexes.run(), self.mover.run()):
-            self._go(one)
-
-    def _go(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.get_running_loop().create_task(work)
-        task.add_done_callback(self.context.task_done)
-        self._tasks.append(task)
+            self._tasks.append(self.context.start(one))
 
     async def stop(self) -> None:
         """Saves everything. Call it when the host has stopped."""

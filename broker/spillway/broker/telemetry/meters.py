@@ -90,19 +90,17 @@ class Meters:
 
     def resigned(self, shard: int, state: Shard) -> None:
         """Adds up what happened in a shard, as this node no longer leads it."""
-        noted = self._led.pop(shard, None)
-        if noted is not None:
+        if shard in self._led:
             for name, counters in state.counters.items():
-                self._add(name, counters, noted)
+                self.add_up(shard, name, counters)
                 counters.meter = None
+            del self._led[shard]
 
     def add_up(self, shard: int, name: bytes, counters: Counters) -> None:
         """Adds what a destination's counters in a shard grew by since the last call."""
         noted = self._led.get(shard)
-        if noted is not None:
-            self._add(name, counters, noted)
-
-    def _add(self, name: bytes, counters: Counters, noted: dict[bytes, tuple[int, ...]]) -> None:
+        if noted is None:
+            return
         now = _values(counters)
         before = noted.get(name, _ZEROS)
         if now != before and not name.startswith(INTERNAL):

@@ -9,6 +9,7 @@ from spillway.broker.core.access import Grants
 from spillway.broker.core.entry import Fan, Option
 from spillway.broker.core.outbox import Choice
 from spillway.contract.text import brief
+from spillway.v1.message_pb2 import ERROR_CODE_UNAVAILABLE
 from spillway.v1.queue_service_pb2 import Settlement
 
 RECORD_BYTES: Final = 48  # roughly what a message takes in memory and log besides its body and name
@@ -95,6 +96,12 @@ class RecordBatch:
         self.bodies.append(body)
         self.positions.append(position)
         self.size += len(body) + len(name) + RECORD_BYTES
+
+    def fail(self, why: str, field: str = "") -> None:
+        """Refuses all messages as UNAVAILABLE, and releases the call."""
+        for position in self.positions:
+            self.call.fail(position, ERROR_CODE_UNAVAILABLE, field, why)
+        self.call.release()
 
     def extend(self, other: RecordBatch) -> None:
         """Adds the messages of a batch that continues this one."""

@@ -2,7 +2,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
 
 from spillway.broker.config import NodeConfig
@@ -61,6 +61,12 @@ class Context:
     def shard_of(self, queue: bytes) -> int:
         """Returns the shard of a queue."""
         return self.colocation.shard_of(queue, self.config.shards)
+
+    def start(self, work: Coroutine[object, None, None]) -> asyncio.Task[None]:
+        """Runs work in a task. If that fails, the node ends."""
+        task = asyncio.get_running_loop().create_task(work)
+        task.add_done_callback(self.task_done)
+        return task
 
     def task_done(self, task: asyncio.Task[None]) -> None:
         """Ends the node if a task ended with an error. Add it as the task's callback."""

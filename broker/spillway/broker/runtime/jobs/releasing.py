@@ -6,7 +6,7 @@ messages that they apply to are released without waiting for a target.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from itertools import islice
 from operator import attrgetter
@@ -125,12 +125,7 @@ class Releasing:
             return
         if others := [one for one in self._resting.pop(line.tenant, ()) if one is not line]:
             self._resting[line.tenant] = others
-        self._tasks[line] = self._go(self._run(line, chore))
-
-    def _go(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
-        task = asyncio.get_running_loop().create_task(work)
-        task.add_done_callback(self._context.task_done)
-        return task
+        self._tasks[line] = self._context.start(self._run(line, chore))
 
     async def _run(self, line: _Line, chore: bool) -> None:
         if chore and line.names:
@@ -145,7 +140,7 @@ class Releasing:
         line.rests_since = self._context.clock.monotonic()
         self._resting.setdefault(line.tenant, []).append(line)
         if self._chore is None:
-            self._chore = self._go(self._do_chore())
+            self._chore = self._context.start(self._do_chore())
 
     async def _do_chore(self) -> None:
         """Notices what no lease tells of, such as a new policy. Releases a slice now and then, as a new leader knows the targets of

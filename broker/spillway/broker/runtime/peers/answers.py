@@ -4,12 +4,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, TypeVar
 
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 from spillway.cluster.errors import WireInvalid
 from spillway.v1.message_pb2 import ItemError
-from spillway.v1.queue_service_pb2 import AckResponse, LeaseResponse, ProduceResponse
 
-Answer = TypeVar("Answer", ProduceResponse, AckResponse, LeaseResponse)
+Answer = TypeVar("Answer", bound=Message)
 
 NOT_LEADER: Final = "leader"  # field of an ItemError between nodes that means: refused before anything was done
 

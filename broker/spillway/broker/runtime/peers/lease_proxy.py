@@ -285,10 +285,7 @@ class LeaseProxy:
                     self._changed.set()
                 if self._stopped:
                     stream.close()
-                while True:
-                    frame = await call.read()
-                    if frame is grpc.aio.EOF:
-                        break
+                while (frame := await call.read()) is not grpc.aio.EOF:
                     self._pass_on(peer, frame)
                     backoff.reset()
             except (grpc.aio.AioRpcError, asyncio.InvalidStateError, grpc.aio.UsageError):

@@ -9,8 +9,8 @@ from itertools import chain, repeat
 from typing import Any, NamedTuple, Protocol
 
 import grpc
-from google.protobuf.message import DecodeError
 from spillway.broker.errors import Unavailable
+from spillway.broker.runtime.peers.answers import parsed
 from spillway.broker.runtime.peers.members import Members
 from spillway.cluster.errors import WireInvalid
 from spillway.cluster.transport.grpc import CONNECT_MS_MAX
@@ -61,19 +61,6 @@ class Work(Protocol):
         """It was not sent."""
 
 
-class Standing(Protocol):
-    """Knows whether it is worth waiting for another node, and what it understands."""
-
-    def in_touch(self, node_id: str) -> bool:
-        """Returns whether Raft hears from a node."""
-
-    def leader_of(self, shard: int) -> str | None:
-        """Returns the node id of a shard's leader, as far as known."""
-
-    def takes_parcels(self) -> bool:
-        """Returns whether all nodes have ForwardService."""
-
-
 class _Way(NamedTuple):
     """Says how requests travel. When that changes, a call finishes what it has sent, and the next one begins."""
 
@@ -85,10 +72,10 @@ class OrderedStream:
     """Sends requests over one call after the other. A node that hangs leaves its connections open. So a call also ends when the node stays
     silent, and sooner if another node leads the shard now or Raft does not hear from the node either."""
 
-    def __init__(self, link: PeerLink, method: str, standing: Standing) -> None:
+    def __init__(self, link: PeerLink, method: str, links: Links) -> None:
         self._link = link
         self._method = method
-        self._standing = standing
+        self._links = links
         self._out: deque[tuple[bytes, Work]] = deque()
         self._in_flight: InFlight[Work] = InFlight()
         self._some = asyncio.Event()
@@ -111,13 +98,13 @@ class OrderedStream:
         loop = asyncio.get_running_loop()
         self._watch = loop.call_later(WATCH_SECONDS, self._look) if self._in_flight or self._out else None
         if self._hangs is not None and not self._hangs.done():
-            alive = self._standing.in_touch(self._link.node_id)
+            alive = self._links.in_touch(self._link.node_id)
             if why := self._in_flight.given_up(loop.time(), self._moved, alive=alive):
                 self._hangs.set_result(f"it {why}")
 
     def _moved(self, work: Work) -> str:
         """Returns which other node leads the shard that some work is for, or ""."""
-        leader = self._standing.leader_of(work.shard)
+        leader = self._links.leader_of(work.shard)
         return "" if leader in (None, self._link.node_id) else f"node {leader} leads shard {work.shard} now"
 
     async def _run(self) -> None:
@@ -125,7 +112,7 @@ class OrderedStream:
             pass
 
     def _way(self) -> _Way:
-        return _Way(self._link.channel, self._standing.takes_parcels())
+        return _Way(self._link.channel, self._links.takes_parcels())
 
     async def _serve(self) -> bool:
         """Makes one call and waits for its end. Returns True if everything was answered and there is a new way by now."""
@@ -195,10 +182,7 @@ class OrderedStream:
         return requests
 
     async def _read(self, call: Any, way: _Way) -> None:
-        while True:
-            data = await call.read()
-            if data is grpc.aio.EOF:
-                return
+        while (data := await call.read()) is not grpc.aio.EOF:
             self._in_flight.heard(asyncio.get_running_loop().time())
             for answer, skipped in _answers_in(data) if way.parcels else ((data, 0),):
                 if skipped >= len(self._in_flight):
@@ -224,25 +208,22 @@ class OrderedStream:
 
 def _answers_in(data: bytes) -> Iterable[tuple[bytes, int]]:
     """Returns the responses of a parcel, each with the number of requests that it skips. Raises WireInvalid."""
-    try:
-        parcel = Parcel.FromString(data)
-    except DecodeError:
-        raise WireInvalid(f"it sent bytes that do not parse as {Parcel.DESCRIPTOR.full_name}") from None
+    parcel = parsed(Parcel, data)
     return zip(parcel.items, chain(parcel.skipped, repeat(0)), strict=False)
 
 
 class PeerLink:
     """Carries all calls to one other node."""
 
-    def __init__(self, node_id: str, address: str, standing: Standing, tls: TlsFiles | None = None) -> None:
+    def __init__(self, node_id: str, address: str, links: Links, tls: TlsFiles | None = None) -> None:
         self.node_id = node_id
         self.address = address
         self._tls = tls
         self._connect()
-        self.produce = OrderedStream(self, "Produce", standing)
+        self.produce = OrderedStream(self, "Produce", links)
         # Copies of routes have a stream of their own: what is forwarded on the other may wait for copies that come back here.
-        self.copies = OrderedStream(self, "Produce", standing)
-        self.ack = OrderedStream(self, "Ack", standing)
+        self.copies = OrderedStream(self, "Produce", links)
+        self.ack = OrderedStream(self, "Ack", links)
 
     def _connect(self) -> None:
         self.channel = _channel(node_of(self.node_id), self.address, self._tls)
@@ -304,7 +285,8 @@ class Links:
 
     def __init__(self, members: Members, in_touch: Callable[[str], bool], leader_of: Callable[[int], str | None],
                  takes_parcels: Callable[[], bool], tls: TlsFiles | None = None) -> None:
-        """`in_touch`, `leader_of`, `takes_parcels`: see Standing."""
+        """`in_touch` returns whether Raft hears from a node, and `leader_of` the id of a shard's leader, as far as known: they tell whether
+        it is worth waiting for a node. `takes_parcels` returns whether all nodes have ForwardService."""
         self._members = members
         self.in_touch = in_touch
         self.leader_of = leader_of

@@ -73,10 +73,7 @@ class Reroute:
         # NOT_LEADER tells the sender that nothing of its request is stored, and it sends all of it again. That must not happen if only a
         # part of the request comes back here, unless a producer id makes repetitions harmless.
         certain = batch.producer or len(batch.positions) == len(batch.call.results)
-        for position in batch.positions:
-            batch.call.fail(position, ERROR_CODE_UNAVAILABLE, NOT_LEADER if certain else "",
-                            f"shard {shard}: the leader changed; the outcome is unknown")
-        batch.call.release()
+        batch.fail(f"shard {shard}: the leader changed; the outcome is unknown", NOT_LEADER if certain else "")
 
     def pass_on_settlement(self, shard: int, call: Call, index: int, settlement: Settlement) -> None:
         """See calls.Reroutes."""
@@ -130,12 +127,12 @@ class Reroute:
         if not batch.give_up:
             batch.give_up = now + WAIT_SECONDS
         elif now > batch.give_up:
-            records.failed(f"shard {shard}: its leader keeps changing, or does not respond")
+            batch.fail(f"shard {shard}: its leader keeps changing, or does not respond")
             return
 
         def act(leader: str | None) -> None:
             if leader is None:
-                records.failed(f"shard {shard} has no leader")
+                batch.fail(f"shard {shard} has no leader")
             elif leader == self._leaders.own:
                 if batch.copies is None:
                     self._take_in(records)
@@ -241,18 +238,12 @@ class _Records:
         if self.batch.producer:  # may be repeated
             self.unsent()
         else:
-            self.failed(why)
+            self.batch.fail(why)
 
     def unsent(self) -> None:
         """Sends the batch again soon, to the leader that the shard has then."""
         self.batch.call.repeated = True
         asyncio.get_running_loop().call_later(POLL_SECONDS, self.reroute.produce, self.shard, self.batch)
-
-    def failed(self, why: str) -> None:
-        """Tells the producer that the batch failed."""
-        for position in self.batch.positions:
-            self.batch.call.fail(position, ERROR_CODE_UNAVAILABLE, "", why)
-        self.batch.call.release()
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, TypeVar
 
 from spillway.broker.core import entry as e
 from spillway.broker.core.entry import Entry, Head, HeadsEntry, Trim
@@ -23,6 +23,9 @@ REDRIVES_PER_ENTRY_MAX = 512  # dead letters
 REDRIVE_BYTES_MAX = 1 << 20  # of their bodies, in one entry: all of them are read when it is applied
 DEAD_PURGES_PER_ENTRY_MAX = 512
 SWEEP_QUEUES_MAX = 512  # looked at per second in a shard
+
+Chore = TypeVar("Chore")
+Result = TypeVar("Result")
 
 
 class Flight:
@@ -58,25 +61,22 @@ class Chores:
         self._ttl_destinations = ttl_destinations
         self._sweep_at: dict[bytes, bytes] = {}  # destination -> queue at which the sweep goes on
         self.expiring: dict[bytes, None] = {}  # destinations that got messages with a time to live of their own
-        self.clear()
-
-    def clear(self) -> None:
-        """Drops everything that waits to be proposed, and tells those who asked for it to ask again."""
-        for head in getattr(self, "_heads", []):
-            _fail(head[1])
-        for purge in getattr(self, "_purges", []):
-            _fail(purge[1])
-        for redrive in getattr(self, "_redrives", []):
-            _fail(redrive[1])
-        for dead in getattr(self, "_dead_purges", []):
-            _fail(dead[1])
         self._trims: list[Trim] = []
         self._copied: Trim | None = None
         self._overflows: list[tuple[bytes, int]] = []
         self._heads: list[tuple[Head, asyncio.Future[bool]]] = []
         self._purges: list[tuple[bytes, asyncio.Future[int]]] = []
-        self._redrives: list[tuple[bytes, asyncio.Future[bool], int, bool]] = []
+        self._redrives: list[tuple[tuple[bytes, int, bool], asyncio.Future[bool]]] = []
         self._dead_purges: list[tuple[bytes, asyncio.Future[None]]] = []
+
+    def clear(self) -> None:
+        """Drops everything that waits to be proposed, and tells those who asked for it to ask again."""
+        asked: list[list[Any]] = [self._heads, self._purges, self._redrives, self._dead_purges]
+        for waiting in asked:
+            for _, future in waiting:
+                _fail(future)
+            waiting.clear()
+        self._trims, self._copied, self._overflows = [], None, []
 
     @property
     def waiting(self) -> bool:
@@ -128,37 +128,25 @@ class Chores:
 
     def treat_head(self, head: Head) -> asyncio.Future[bool]:
         """Does what an operator wants with the head of a queue. The result is False if that is leased, or another message by now."""
-        future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        if self._leads():
-            self._heads.append((head, future))
-        else:
-            _fail(future)
-        return future
+        return self._ask(self._heads, head)
 
     def purge(self, name: bytes) -> asyncio.Future[int]:
         """Removes a queue's messages. The result is how many there were."""
-        future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        if self._leads():
-            self._purges.append((name, future))
-        else:
-            _fail(future)
-        return future
+        return self._ask(self._purges, name)
 
     def redrive(self, key: bytes, size: int, marked: bool = False) -> asyncio.Future[bool]:
         """Puts a dead letter of `size` bytes back into its queue. The result is False if the queue is leased just now, or the dead letter
         is gone. `marked` needs the feature REDRIVE_MARKS."""
-        future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        if self._leads():
-            self._redrives.append((key, future, size, marked))
-        else:
-            _fail(future)
-        return future
+        return self._ask(self._redrives, (key, size, marked))
 
     def purge_dead(self, key: bytes) -> asyncio.Future[None]:
         """Removes a dead letter."""
-        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        return self._ask(self._dead_purges, key)
+
+    def _ask(self, waiting: list[tuple[Chore, asyncio.Future[Result]]], chore: Chore) -> asyncio.Future[Result]:
+        future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
         if self._leads():
-            self._dead_purges.append((key, future))
+            waiting.append((chore, future))
         else:
             _fail(future)
         return future
@@ -222,7 +210,7 @@ class Chores:
         del self._purges[:PURGES_PER_ENTRY_MAX]
 
         size = taken = 0
-        for key, redrive, length, marked in self._redrives[:REDRIVES_PER_ENTRY_MAX]:
+        for (key, length, marked), redrive in self._redrives[:REDRIVES_PER_ENTRY_MAX]:
             size += length
             if taken and size > REDRIVE_BYTES_MAX:
                 break

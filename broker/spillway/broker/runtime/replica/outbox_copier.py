@@ -22,7 +22,6 @@ from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.replica.chores import Chores
 from spillway.contract.hashing import PART
 from spillway.primitives.backoff import Backoff
-from spillway.v1.message_pb2 import ERROR_CODE_UNAVAILABLE
 
 log = logging.getLogger(__name__)
 
@@ -76,10 +75,7 @@ class Copier:
             if batch.producer:
                 self._reroute.pass_on(self._number, batch)
             else:
-                for position in batch.positions:
-                    batch.call.fail(position, ERROR_CODE_UNAVAILABLE, "",
-                                    f"shard {self._number}: the leader changed; the outcome is unknown")
-                batch.call.release()
+                batch.fail(f"shard {self._number}: the leader changed; the outcome is unknown")
 
     def wait(self, sequence: int, batch: RecordBatch) -> None:
         """Answers the batch's call once everything up to a sequence is copied."""
@@ -90,8 +86,7 @@ class Copier:
         """Starts to copy if nothing does, as the outbox has something."""
         self._woken.set()
         if self._task is None or self._task.done():
-            self._task = asyncio.get_running_loop().create_task(self._run())
-            self._task.add_done_callback(self._context.task_done)
+            self._task = self._context.start(self._run())
 
     async def drain(self, end: int, check: Callable[[], None]) -> None:
         """Waits until the outbox has no message below a sequence. `check` may raise to give up."""

@@ -16,7 +16,7 @@ from spillway.broker.core.outcomes import OUTCOMES
 from spillway.broker.core.policy import backoff_ms, dead_reason
 from spillway.broker.core.queue import Queue
 from spillway.broker.core.scheduler import Pick
-from spillway.broker.core.shard import Shard
+from spillway.broker.core.shard import Effects, SettleStatus, Shard
 from spillway.broker.core.subjects import destination_of
 from spillway.broker.core.tenant_settings import URLS
 from spillway.broker.runtime.base.calls import Call, Release, Reroutes
@@ -28,12 +28,11 @@ from spillway.contract.limits import REASON_BYTES_MAX
 from spillway.contract.reasons import is_for_key
 from spillway.contract.text import cut, printable
 from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT, ERROR_CODE_PERMISSION_DENIED, ERROR_CODE_STALE_TOKEN
-from spillway.v1.queue_service_pb2 import SETTLEMENT_RESULT_ALREADY_SETTLED, SETTLEMENT_RESULT_REFUSED, Settlement
+from spillway.v1.queue_service_pb2 import SETTLEMENT_RESULT_ALREADY_SETTLED, SETTLEMENT_RESULT_OK, SETTLEMENT_RESULT_REFUSED, Settlement
 
 PER_ENTRY_BYTES = 256 << 10  # of settlements, with their reasons
 SETTLE_BYTES = 64  # of one without its reason
 BEYOND = 1 << 20  # position for a settlement whose run is not known here: greater than any real one
-STALE = "the lease has ended: its fencing token is not current"
 
 Asked = tuple[Call, int]
 """Who settles: a call, and which of its settlements this is."""
@@ -153,10 +152,7 @@ class Settling:
         if state.settled_before(token, sequence, outcome):
             call.results[index] = SETTLEMENT_RESULT_ALREADY_SETTLED
         elif token in state.settled:
-            _refuse(call, index, ERROR_CODE_STALE_TOKEN, "fencing_token", STALE)
-            meters = self._context.instruments.meters
-            if meters is not None and call.asked:
-                meters.stale += 1
+            self._refuse_stale(call, index)
         else:
             # Another node may lead the shard by now, and have granted this lease. Only the log tells.
             self.urgent = self.due = True
@@ -213,6 +209,27 @@ class Settling:
         if outcome == e.REJECT and context.policy(destination_of(queue.key)).discard:
             outcome = e.DISCARD
         return outcome, position, 0, reason
+
+    def answer(self, effects: Effects, asked: list[Asked]) -> None:
+        """Tells those who settled what an entry has made of it."""
+        for i, status in enumerate(effects.settled):
+            call, index = asked[i]
+            if status == SettleStatus.OK:
+                call.results[index] = SETTLEMENT_RESULT_OK
+            elif status == SettleStatus.ALREADY:
+                call.results[index] = SETTLEMENT_RESULT_ALREADY_SETTLED
+            elif status == SettleStatus.STALE:
+                self._refuse_stale(call, index)
+            else:
+                _refuse(call, index, ERROR_CODE_INVALID_ARGUMENT, "sequence",
+                        "not the lease's first unsettled message: acknowledge the ones before it")
+            call.release()
+
+    def _refuse_stale(self, call: Call, index: int) -> None:
+        _refuse(call, index, ERROR_CODE_STALE_TOKEN, "fencing_token", "the lease has ended: its fencing token is not current")
+        meters = self._context.instruments.meters
+        if meters is not None and call.asked:
+            meters.stale += 1
 
     def release(self, token: int) -> None:
         """Gives back a lease that never reached its consumer, without counting an attempt."""

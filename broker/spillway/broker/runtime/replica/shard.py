@@ -23,7 +23,7 @@ from spillway.broker.core.outcomes import OUTCOMES
 from spillway.broker.core.producers import id_of
 from spillway.broker.core.queue import Queue
 from spillway.broker.core.scheduler import Pick, Scheduler
-from spillway.broker.core.shard import Effects, SettleStatus, Shard
+from spillway.broker.core.shard import Effects, Shard
 from spillway.broker.core.shard.fans import names_of_copies, rest_of
 from spillway.broker.core.subjects import tenant_subject_of
 from spillway.broker.core.uid_tags import tag_from
@@ -50,7 +50,7 @@ from spillway.broker.runtime.replica.inbox import Inbox
 from spillway.broker.runtime.replica.leases import Leases
 from spillway.broker.runtime.replica.message_ages import Ages
 from spillway.broker.runtime.replica.outbox_copier import Copier
-from spillway.broker.runtime.replica.settling import STALE, Asked, Settling
+from spillway.broker.runtime.replica.settling import Asked, Settling
 from spillway.broker.runtime.replica.side_rows import SideRows
 from spillway.broker.runtime.replica.stuck_queues import Stuck
 from spillway.cluster.errors import StorageFailed
@@ -58,17 +58,7 @@ from spillway.cluster.machine import Role
 from spillway.cluster.state_store import GroupRows
 from spillway.contract.reasons import UNTRIED, reach_of
 from spillway.primitives.bounded_map import BoundedMap
-from spillway.v1.message_pb2 import (
-    ERROR_CODE_INVALID_ARGUMENT,
-    ERROR_CODE_OUT_OF_SEQUENCE,
-    ERROR_CODE_STALE_TOKEN,
-    ERROR_CODE_UNAVAILABLE,
-)
-from spillway.v1.queue_service_pb2 import (
-    SETTLEMENT_RESULT_ALREADY_SETTLED,
-    SETTLEMENT_RESULT_OK,
-    SETTLEMENT_RESULT_REFUSED,
-)
+from spillway.v1.message_pb2 import ERROR_CODE_OUT_OF_SEQUENCE
 
 GRANTS_BYTES_MAX = 224 << 10  # of the grants of one entry
 GRANT_BYTES: Final = 128  # of one without the name of its queue, at most
@@ -249,7 +239,7 @@ class ShardRuntime:
         self.staged = []
         for batch in batches:
             if self.fanning.is_astray(batch):
-                self._fail(batch, "a destination is being moved; retry")
+                batch.fail(f"shard {self.number}: a destination is being moved; retry")
             else:
                 self.staged.append(batch)
         self._rounds.operations += self.fanning.decide(self.staged)
@@ -453,7 +443,7 @@ class ShardRuntime:
             meters.commits.add(int(took * 1e6))
 
         self._answer_producers(effects, batches)
-        self._answer_settlers(effects, proposed.settlers)
+        self.settling.answer(effects, proposed.settlers)
         if tracing is not None:
             for batch, skipped in zip(batches, effects.enqueued, strict=True):
                 if skipped >= 0:
@@ -539,7 +529,7 @@ class ShardRuntime:
                     shared.reroute.pass_on(self.number, batch)
                 else:
                     unknown.add(batch.call)
-                    self._fail(batch, "the leader changed; the outcome is unknown")
+                    batch.fail(f"shard {self.number}: the leader changed; the outcome is unknown")
             settling.pass_on(self.number, proposed.entry.settles, proposed.settlers, shared.reroute, context.now_ms())
             for pick in proposed.picks:
                 self._return_credit(pick)
@@ -557,7 +547,7 @@ class ShardRuntime:
             batch.call.waiting += 1
         for batch in whole:
             if batch.call in unknown or batch.originals is not None:  # a replay reads again, as its messages may be erased by then
-                self._fail(batch, "the leader changed; resend this record after the earlier ones, to keep their order")
+                batch.fail(f"shard {self.number}: the leader changed; resend this record after the earlier ones, to keep their order")
             else:
                 shared.reroute.pass_on(self.number, batch)
         settling.pass_on(self.number, *self.settling.waiting(), shared.reroute, context.now_ms())
@@ -580,12 +570,6 @@ class ShardRuntime:
         if not self.leading:
             shared.gates.hand_over(self.state.gates)
         shared.timers.remove_shard(self.number)
-
-    def _fail(self, batch: RecordBatch, why: str) -> None:
-        call = batch.call
-        for position in batch.positions:
-            call.fail(position, ERROR_CODE_UNAVAILABLE, "", f"shard {self.number}: {why}")
-        call.release()
 
     def _return_credit(self, pick: Pick) -> None:
         """Undoes the charge of a pick that came to nothing."""
@@ -654,27 +638,6 @@ class ShardRuntime:
                     call.duplicates.append(batch.positions[i])
                 elif option.expire_ms:
                     self.chores.note(batch.names[i])
-
-    def _answer_settlers(self, effects: Effects, settlers: list[Asked]) -> None:
-        for i, status in enumerate(effects.settled):
-            call, index = settlers[i]
-            if status == SettleStatus.OK:
-                call.results[index] = SETTLEMENT_RESULT_OK
-            elif status == SettleStatus.ALREADY:
-                call.results[index] = SETTLEMENT_RESULT_ALREADY_SETTLED
-            else:
-                self._refuse(call, index, status)
-            call.release()
-
-    def _refuse(self, call: Call, index: int, status: int) -> None:
-        call.results[index] = SETTLEMENT_RESULT_REFUSED
-        if status == SettleStatus.STALE:
-            if self._instruments.meters is not None and call.asked:
-                self._instruments.meters.stale += 1
-            call.fail(index, ERROR_CODE_STALE_TOKEN, f"settlements[{index}].fencing_token", STALE)
-        else:
-            call.fail(index, ERROR_CODE_INVALID_ARGUMENT, f"settlements[{index}].sequence",
-                      "not the lease's first unsettled message: acknowledge the ones before it")
 
     def _schedule(self, effects: Effects, picks: list[Pick]) -> None:
         """Delivers what was granted, and tells the scheduler what became of leases and queues."""

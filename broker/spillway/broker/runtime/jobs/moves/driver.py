@@ -57,8 +57,7 @@ class Mover:
     async def place_new(self) -> None:
         """Moves the destinations that have never had a message to their route. Waits for that, but only a moment."""
         if (self._placing is None or self._placing.done()) and self._has_news():
-            self._placing = asyncio.get_running_loop().create_task(self._place_new())
-            self._placing.add_done_callback(self._context.task_done)
+            self._placing = self._context.start(self._place_new())
         if self._placing is not None and not self._placing.done():
             await asyncio.wait([self._placing], timeout=NEW_SECONDS)
 
