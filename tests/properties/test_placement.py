@@ -1,13 +1,11 @@
 """Tests that where shards go does not depend on how fast that is found."""
 from __future__ import annotations
 
-import sys
-from types import FrameType
-
 from hypothesis import given
 from hypothesis import strategies as st
 from spillway.cluster.placement import Site, place
 
+from tests.counting import counting
 from tests.properties import naive_placement
 
 NODES = st.lists(st.builds(Site, st.sampled_from("abcdefghijkl"), st.sampled_from(["", "x", "y", "z"]), st.sampled_from(["", "1", "2"])),
@@ -29,19 +27,9 @@ def calls(shards: int, before: int, after: int) -> int:
     """Returns how many functions are called to place shards after a change of nodes."""
     nodes = [Site(f"n{n}") for n in range(max(before, after))]
     placement = place(nodes[:before], shards, 3)
-    count = 0
-
-    def profile(frame: FrameType, event: str, argument: object) -> None:
-        nonlocal count
-        count += event in ("call", "c_call")
-
-    outer = sys.getprofile()
-    sys.setprofile(profile)
-    try:
+    with counting() as work:
         place(nodes[:after], shards, 3, placement)
-    finally:
-        sys.setprofile(outer)
-    return count
+    return work.calls
 
 
 def test_twice_as_many_shards_are_twice_the_work() -> None:

@@ -5,7 +5,9 @@ import subprocess
 import sys
 import textwrap
 import time
+from collections import UserDict
 from typing import Any
+from unittest.mock import patch
 
 import cel  # the whole package, to compare with
 import pytest
@@ -153,15 +155,19 @@ def test_it_fails_on_a_message(text: str, headers: dict[str, str], says: str) ->
     assert says in golden(caught.value)
 
 
+class OnlyByName(UserDict):
+    def __iter__(self):
+        raise AssertionError("all headers are read")
+
+
 def test_headers_that_are_not_named_do_not_count() -> None:
     """A filter reads only the headers that it names. All others of a message cost it nothing."""
     many = {str(i): "x" * 100 for i in range(10_000)} | {"kind": "order"}
     filter = compile_filter("headers['kind'].matches('^or') && 'kind' in headers && has(headers.kind) && headers.kind != ''")
-    assert filter.matches(many, "", "", "")
-    started = time.process_time()
-    for _ in range(200):
-        filter.matches(many, "", "", "")
-    assert time.process_time() - started < 1.0
+    for headers in (many, OnlyByName(many)):
+        with patch.object(filters, "_run", wraps=filters._run) as run:
+            assert filter.matches(headers, "", "", "")
+        assert run.call_args.args[1]["headers"] == {"kind": "order"}
 
 
 def test_one_text_is_compiled_once() -> None:
@@ -291,7 +297,8 @@ def test_it_decides_as_if_it_had_all_headers(text: str, headers: dict[str, str],
     "&&".join(["size(headers) > 0"] * 200),
 ])
 def test_the_dearest_filters_end_soon(text: str) -> None:
-    """The most expensive filters that are accepted take tens of milliseconds on the largest messages, and not seconds."""
+    """The most expensive filters that are accepted take tens of milliseconds on the largest messages, and not seconds. The engine
+    is native code that counts no steps, so this takes CPU time, to which waiting for a busy machine adds nothing."""
     assert len(text) <= FILTER_BYTES_MAX
     filter = compile_filter(text)
     for headers in ({f"{i:03}": "ab" * 30 for i in range(255)} | {"big": "ab" * 300}, {"big": "a" * 16_384},

@@ -2,11 +2,12 @@
 from __future__ import annotations
 
 import re
-import time
 
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from spillway.broker.core.scheduler import Subscription
+
+from tests.counting import counting
 
 TEXT = st.text("ab*", min_size=1, max_size=8)
 
@@ -23,8 +24,11 @@ def test_a_star_is_any_run_of_characters(patterns: list[str], name: str) -> None
 
 
 def test_many_stars_cost_no_time() -> None:
-    """A pattern with many stars takes no time. It comes from a consumer, and may not hold up the node."""
-    began = time.process_time()
-    for stars in (20, 60, 127):
-        assert not Subscription(frozenset({"*a" * stars + "*b"})).matches(b"a" * 255)
-    assert time.process_time() - began < 1
+    """A pattern with many stars takes a few calls for each. It comes from a consumer, and may not hold up the node. A regular
+    expression would be one call, but would never end."""
+    for stars in (20, 60, 126):
+        for end in ("*a*b", "*b*"):
+            subscription = Subscription(frozenset({"*a" * stars + end}))
+            with counting() as work:
+                assert not subscription.matches(b"a" * 255)
+            assert work.calls < 3 * stars

@@ -2,7 +2,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -18,6 +17,7 @@ from spillway.broker.services.rpc.principal import Principal, enter
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.queue_service_pb2 import OUTCOME_REJECT, OUTCOME_RETRY
 
+from tests.counting import counting
 from tests.unit.broker.node_world import Context, Refused, World
 from tests.unit.broker.several_nodes import Peer, finish, service
 
@@ -193,6 +193,6 @@ async def test_top_tenants_are_read_in_pages(world: World, monkeypatch: pytest.M
 async def test_ten_thousand_destinations_cost_one_look(world: World) -> None:
     """An overview of 10,000 destinations costs one look at the counters, not a call for each."""
     world.know(*(f"d{i}" for i in range(10_000)))
-    begin = time.process_time()
-    assert (await ask(world, order=pb.DESTINATION_ORDER_TROUBLE, page_size=20)).totals.destinations == 10_005
-    assert time.process_time() - begin < 5.0  # takes 20 ms on an idle machine
+    with counting() as work:
+        assert (await ask(world, order=pb.DESTINATION_ORDER_TROUBLE, page_size=20)).totals.destinations == 10_005
+    assert work.calls < 20 * 10_000  # it takes 11 for each
