@@ -39,6 +39,14 @@ def block_until(condition, what="", seconds=SECONDS_MAX):
         time.sleep(_pause(time.monotonic() - began))
 
 
+def skip(seconds):
+    """Puts the clock of the running event loop forward, to outlast a time limit beside real sockets. Timers that are then due run in the
+    loop's next round, so a round trip that begins now ends after them."""
+    loop = asyncio.get_running_loop()
+    before = loop.time
+    loop.time = lambda: before() + seconds
+
+
 def _pause(look_seconds):
     """A costly look takes CPU time from what is waited for. So the pause is 1 ms after reading a variable, 0.1 s after a call of 10 ms,
     and 1 s after a program that ran for as long."""

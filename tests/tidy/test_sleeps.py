@@ -15,15 +15,10 @@ MAY_SLEEP = {
         "integration/broker/test_cluster.py:test_all_nodes_killed_under_load", "unit/broker/node_world.py:World",
         "unit/client/consumer/test_consumer.py:test_produce_and_consume_through"],
     "is slow on purpose": [
-        "integration/broker/test_far_apart.py:far", "integration/cli/test_streams_of_lines.py:test_a_slow_reader",
+        "integration/broker/test_far_apart.py:far",
         "integration/stores/test_company_rules.py:test_slow_errors", "unit/client/fake_admin.py",
         "integration/recipes/speed.py:StandIn", "unit/cluster/raft/test_host.py:test_streams_get_several_rounds",
         "unit/dispatcher/http1/test_pool.py:test_own_delay", "unit/dispatcher/test_delivery.py:test_a_long_run_gives"],
-    "outlasts a time limit, beside real sockets": [
-        "unit/broker/runtime/peers/test_forward_streams.py:test_nobody_waits_for_a_node",
-        "unit/client/consumer/test_consumer.py:test_a_lease_that_arrives_after", "unit/client/consumer/test_consumer.py:test_an_extension",
-        "unit/client/consumer/test_consumer.py:test_a_node_that_is_back", "unit/client/net/test_topology.py:test_a_node_that_tells_no",
-        "unit/client/producer/test_producer.py:test_a_node_that_has_much", "unit/cluster/test_grpc_transport.py:test_a_node_that_is_not"],
 }
 
 

@@ -252,8 +252,8 @@ def test_progress_is_drawn_on_a_terminal_only(node: str, tmp_path: Path) -> None
         terminal.wait_for("sending")
         assert terminal.end() == 0
     assert len(lines((tmp_path / "out").read_text())) == 20_000
-    quiet = subprocess.run(["env", "-u", "GRPC_VERBOSITY", *PROGRAM, "bench", "consume", "-d", "large", "--idle", "2s", "--yes", "-a",
-                            node], capture_output=True, text=True, check=True, timeout=SECONDS_MAX)
+    quiet = subprocess.run(["env", "-u", "GRPC_VERBOSITY", *PROGRAM, "bench", "consume", "-d", "large", "--count", "20000", "--idle",
+                            "50s", "--yes", "-a", node], capture_output=True, text=True, check=True, timeout=SECONDS_MAX)
     assert quiet.stderr == "" and quiet.stdout.startswith("consume: 20,000 messages")
 
 
@@ -314,10 +314,11 @@ def test_benchmarks_say_what_they_measured(run: Run) -> None:
     assert made["result"]["messages_per_second"] > 0 and made["result"]["stored_ms"]["count"] == 1000
     assert made["settings"]["tenants"] == 3 and made["cluster"]["shards"] == 2 and made["client"]["cores"] >= 1
     assert done(run("tenant", "list", "bench", "-o", "json"))["tenants"][0]["messages"] == 334
-    part = done(run("bench", "consume", "--count", "200", "-o", "json"))
+    part = done(run("bench", "consume", "--count", "200", "--idle", "50s", "-o", "json"))
     assert 200 <= part["result"]["messages"] < 1000
-    rest = done(run("bench", "consume", "--idle", "2s", "-o", "json"))
+    rest = done(run("bench", "consume", "--count", str(1000 - part["result"]["messages"]), "--idle", "50s", "-o", "json"))
     assert part["result"]["messages"] + rest["result"]["messages"] == 1000
+    assert done(run("destination", "stats", "bench", "-o", "json"))["messages"] == 0
     code, out, err = run("bench", "produce", "-n", "300")
     assert code == 0 and out.startswith("produce: 300 messages, 300 KiB in ") and "they stay in 'bench'" in err
     found = done(run("bench", "latency", "--rate", "100", "--count", "50", "-o", "json"))["result"]

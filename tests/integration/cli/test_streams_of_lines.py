@@ -1,20 +1,23 @@
 """Tests `spillway produce` and `consume` with input that comes slowly, is interrupted or contains a mistake, and with slow readers."""
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import re
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from spillway.client import DeliveryPolicy, Destination, NackPolicy, Record, sync
+from spillway.client import Record, sync
+from spillway.v1.queue_service_pb2 import OUTCOME_ACK, OUTCOME_EXTEND
 
 from tests.golden import golden
+from tests.unit.client.serving import serving
+from tests.waiting import until
 
 PROGRAM = [sys.executable, "-m", "spillway.cli.main", "produce"]
 
@@ -65,23 +68,30 @@ def test_an_import_that_fails_says_how_to_go_on(cluster: Callable[..., Any], tmp
         assert got == list(range(2500))
 
 
-def test_a_slow_reader_gets_each_message_once(cluster: Callable[..., Any]) -> None:
-    """A reader that pauses for longer than a lease, for example behind a pager, still gets each message once, large ones included."""
-    address = cluster(1).addresses[0]
-    with sync.Client(address) as client:
-        client.admin.create_destination(Destination("d", DeliveryPolicy(lease_seconds=1.0, nack_policy=NackPolicy.SKIP)))
-        with client.producer() as producer:
-            producer.send_many(Record("d", b"%d " % n + b"x" * (2000 if n else 300_000), key=str(n)) for n in range(100))
-        with subprocess.Popen([sys.executable, "-m", "spillway.cli.main", "consume", "d", "-n", "100", "-a", address],
+async def test_a_slow_reader_gets_each_message_once() -> None:
+    """While a reader pauses, for example behind a pager, leases are extended: within a large message, and between small ones. The fake
+    cluster lets no lease expire by itself, as a real one would whenever a busy machine holds up the command."""
+    async def pause():
+        """Lasts until every lease was extended three times, which is longer than it would have lasted."""
+        cluster.settlements.clear()
+        await until(lambda: cluster.leases and all(cluster.settlements.count((OUTCOME_EXTEND, *one)) >= 3 for one in cluster.leases))
+
+    async with serving() as (cluster, client), client.producer() as producer:
+        cluster.lease_ms = 1000
+        await producer.send("d", b"0 " + b"x" * 300_000)
+        await producer.send_many(Record("d", b"%d " % n + b"x" * 2000, key=str(n)) for n in range(1, 100))
+        with subprocess.Popen([sys.executable, "-m", "spillway.cli.main", "consume", "d", "-n", "100", "-a", cluster.addresses[0]],
                               stdout=subprocess.PIPE) as consume:
-            assert consume.stdout is not None
-            lines = [consume.stdout.readline()]
-            time.sleep(3.0)
-            lines += consume.stdout.readlines()
-            assert consume.wait(30) == 0
-        assert sorted(int(line.split()[0]) for line in lines) == list(range(100))
-        stats = client.admin.destination_stats("d")
-        assert (stats.acked_total, stats.dead_letters, stats.messages) == (100, 0, 0)
+            try:
+                await pause()
+                lines = [await asyncio.to_thread(consume.stdout.readline)]
+                await pause()
+                lines += await asyncio.to_thread(consume.stdout.readlines)
+                assert await asyncio.to_thread(consume.wait) == 0
+            finally:
+                consume.kill()
+    assert len(lines[0]) > 300_000 and sorted(int(line.split()[0]) for line in lines) == list(range(100))
+    assert not any(cluster.queues.values()) and {one[0] for one in cluster.settlements} == {OUTCOME_EXTEND, OUTCOME_ACK}
 
 
 def test_nodes_and_commands_pass_by_the_proxy_of_the_environment(cluster: Callable[..., Any]) -> None:

@@ -19,8 +19,9 @@ from spillway.cluster.transport.grpc import PROTOCOL, GrpcTransport
 from spillway.peer.v1.peer_service_pb2 import ExchangeResponse, Hello
 from spillway.peer.v1.peer_service_pb2_grpc import PeerServiceServicer, add_PeerServiceServicer_to_server
 
+from demo.ports import free_ports
 from tests.golden import golden
-from tests.waiting import until
+from tests.waiting import skip, until
 
 LONG = 30.0  # seconds: a test that waits this long has failed
 FRAME = bytes(1 << 20)
@@ -205,7 +206,8 @@ async def test_a_node_that_is_not_called_calls_itself(monkeypatch: pytest.Monkey
     """The node with the lower id looks for the other one at an outdated address. So the other one calls, and says whom. Once they are
     connected, neither calls again."""
     monkeypatch.setattr(transport, "LONELY_SECONDS", 0.2)
-    up = asyncio.Event()
+    monkeypatch.setattr(transport, "SILENCE_SECONDS", LONG)  # nobody sends heartbeats here
+    up, heard = asyncio.Event(), asyncio.Queue()
     epochs: list[int] = []
 
     def connected(peer: str, epoch: int, said: Hello) -> None:
@@ -215,15 +217,18 @@ async def test_a_node_that_is_not_called_calls_itself(monkeypatch: pytest.Monkey
 
     server = grpc.aio.server()
     port = server.add_insecure_port("127.0.0.1:0")
-    a = GrpcTransport(lambda: hello("a"), "c", "a", {"b": "127.0.0.1:1"}, None)
+    a = GrpcTransport(lambda: hello("a"), "c", "a", {"b": f"127.0.0.1:{free_ports(1)[0]}"}, None)
     b = GrpcTransport(lambda: hello("b"), "c", "b", {"a": f"127.0.0.1:{port}"}, None)
     a.add_to_server(server)
     await server.start()
     a.start(Handlers(connected, lambda *_: None, lambda *_: None))
-    b.start(Handlers(lambda *_: None, lambda *_: None, lambda *_: None))
+    b.start(Handlers(lambda *_: None, lambda *frame: heard.put_nowait(frame), lambda *_: None))
     try:
         await asyncio.wait_for(up.wait(), LONG)
-        await asyncio.sleep(0.6)  # a call more would have come meanwhile
+        for _ in range(20):  # a call more would come during these frames, which only the first connection carries
+            skip(transport.LONELY_SECONDS)
+            a.send("b", epochs[0], b"x")
+            await asyncio.wait_for(heard.get(), LONG)
         assert len(epochs) == 1
     finally:
         await b.close()

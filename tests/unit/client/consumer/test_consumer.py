@@ -519,14 +519,13 @@ async def test_a_lease_that_arrives_after_its_end_is_not_handed_out() -> None:
     """A node that stood still delivers what it had granted before: somebody else has it by then."""
     async with serving() as (cluster, client), client.consumer("d") as consumer:
         await until(lambda: consumer.state is ConsumerState.CONSUMING)
-        cluster.lease_ms = 50
+        cluster.lease_ms, cluster.clock_ahead = 50, -0.06  # as if it was granted that long ago
         cluster.nodes["n1"].flowing.clear()
         await send(client, 1)
         await until(lambda: cluster.leases)
         late = next(iter(cluster.leases))
-        await asyncio.sleep(0.06)  # its time passes
         cluster.expire()
-        cluster.lease_ms = 30_000
+        cluster.lease_ms, cluster.clock_ahead = 30_000, 0.0
         await cluster.pump()
         cluster.nodes["n1"].flowing.set()
         run = await consumer.next_run(5)
@@ -556,7 +555,7 @@ async def test_an_extension_counts_from_when_it_was_asked_for() -> None:
             cluster.refuse_settlement = lambda s: m.ItemError(code=m.ERROR_CODE_UNAVAILABLE)
             extension = run.extend(100.0)
             asked = consumer.time()
-            await asyncio.sleep(0.2)
+            await until(lambda: cluster.nodes["n1"].ack_requests >= 2)  # refused, and sent again after a pause
             cluster.refuse_settlement = lambda s: None
             await extension
             assert run.expire_at <= asked + 100.0
@@ -675,7 +674,7 @@ async def test_a_node_that_is_back_is_leased_from_at_once(monkeypatch: pytest.Mo
             return 60.0
 
     for module in (consumer_module, lease_streams):
-        monkeypatch.setattr(module, "FORWARD_SECONDS", 0.3)
+        monkeypatch.setattr(module, "FORWARD_SECONDS", 600.0)
     monkeypatch.setattr(lease_streams, "Backoff", Patient)
     async with serving(2) as (cluster, client), client.consumer("d") as consumer:
         await until(lambda: consumer.state is ConsumerState.CONSUMING)
@@ -683,8 +682,8 @@ async def test_a_node_that_is_back_is_leased_from_at_once(monkeypatch: pytest.Mo
         for shard in range(1, 5):
             await cluster.move(shard, "n1")
         await cluster.nodes["n2"].stop()
-        await until(lambda: stream.failing_since is not None)
-        await asyncio.sleep(0.4)  # longer than a leader may be unreachable
+        await until(lambda: stream.failing_since is not None and "n2" not in client.topology.leaders)
+        stream.failing_since -= 601.0  # longer than a leader may be unreachable
         await cluster.nodes["n2"].start()
         for shard in range(1, 5):
             await cluster.move(shard, "n2")

@@ -15,7 +15,7 @@ from spillway.v1 import message_pb2 as m
 
 from tests.unit.client.fake_broker import FakeCluster
 from tests.unit.client.serving import serving
-from tests.waiting import until
+from tests.waiting import skip, until
 
 
 def heard(*shards: tuple[str, int], nodes: str = "abc", cluster: str = "x") -> pb.Topology:
@@ -133,7 +133,9 @@ async def test_a_node_that_tells_no_topology_is_left(mute: str, joined: bool, mo
             await cluster.move(2, "n1")
             await until(lambda: client.topology.leaders[:2] == ("n2", "n1"))  # only a watch hears of that
             watch, call = client._watch, client._watch._call
-            await asyncio.sleep(0.5)  # the one that told it is stayed with
+            skip(0.5)  # the one that told it is stayed with
+            await cluster.move(1, "n1")
+            await until(lambda: client.topology.leaders[0] == "n1")
             assert watch._call is call and watch._watched != node.address
         node.answers.set()
         await cluster.stop()

@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 from spillway.client import (
@@ -438,14 +439,17 @@ async def test_a_cancelled_sender_gives_its_place_away() -> None:
 async def test_a_node_that_has_much_to_do_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     """A node that still answers simple questions is just busy. Nothing is sent to it again, as that would add to its load."""
     monkeypatch.setattr(streams, "SILENCE_SECONDS_MAX", 0.1)
+    monkeypatch.setattr(streams, "answers", questions := AsyncMock(wraps=streams.answers))
     async with serving() as (cluster, client), client.producer() as producer:
         node = cluster.nodes["n1"]
         await producer.send("d", b"first")
         node.hang.clear()
+        questions.reset_mock()
         send = asyncio.create_task(producer.send("d", b"second"))
-        await asyncio.sleep(1.5)
+        await until(lambda: questions.call_count >= 5)  # which takes longer than MOVED_SECONDS_MAX, too
         node.hang.set()
         receipt = await send
+        assert node.received == 2
         assert not receipt.duplicate and [r.records[0].message.payload for r in node.requests] == [b"first", b"second"]
 
 

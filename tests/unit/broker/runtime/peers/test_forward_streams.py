@@ -240,6 +240,7 @@ class Node:
         self.members.know(**addresses)
         self.leader: dict[int, str] = {}
         self.touch = True
+        self.looks = 0  # at `touch`
         self.parcels = False
         self.links = Links(self.members, self.in_touch, self.leader_of, self.takes_parcels)
         shards = Shards(lambda number: None)
@@ -252,6 +253,7 @@ class Node:
 
     def in_touch(self, node_id: str) -> bool:
         """See RaftHost."""
+        self.looks += 1
         return self.touch
 
     def leader_of(self, shard: int) -> str | None:
@@ -440,7 +442,8 @@ async def test_nobody_waits_for_a_node_that_raft_does_not_hear_of(leaders: tuple
     sent = batch(2)
     node.reroute.produce(1, sent)
     await asyncio.wait_for(hangs.asked.wait(), 30)
-    await asyncio.sleep(3 * answers.WATCH_SECONDS)
+    node.looks = 0
+    await until(lambda: node.looks >= 3 or sent.call.errors)  # WATCH_SECONDS apart, which is more than both limits
     assert not sent.call.errors
     node.touch = False
     await asyncio.wait_for(sent.call.done, 30)
