@@ -83,13 +83,18 @@ class NodeProcess:
 class ClusterProcesses:
     """Runs one or more nodes of a cluster."""
 
-    def __init__(self, directory: Path, nodes: int, flags: list[str] | None = None) -> None:
+    def __init__(self, directory: Path, nodes: int, flags: list[str] | None = None, admin_token: str = "") -> None:
+        """With `admin_token`, the nodes ask clients for tokens."""
         self._processes = int(flags[flags.index("--processes") + 1]) if flags and "--processes" in flags else 1
         ports = free_ports(2 * nodes, self._processes)
         ids = [f"n{i + 1}" for i in range(nodes)]
         listen = {n: f"127.0.0.1:{ports[2 * i]}" for i, n in enumerate(ids)}
         peer = {n: f"127.0.0.1:{ports[2 * i + 1]}" for i, n in enumerate(ids)}
         self.flags = list(flags or [])
+        self._token = admin_token
+        if admin_token:
+            (directory / "admin.token").write_text(admin_token)
+            self.flags += ["--auth", "tokens", "--admin-token-file", str(directory / "admin.token")]
         if nodes > 1 and "--shards" not in self.flags:
             self.flags += ["--shards", str(SHARDS)]
         common = list(self.flags)
@@ -133,8 +138,9 @@ class ClusterProcesses:
     def topology(self, node: NodeProcess | None = None) -> pb.Topology:
         """Returns the topology as a node sees it. Raises grpc.RpcError."""
         node = node or next(n for n in self.nodes.values() if n.running)
+        metadata = [("authorization", f"Bearer {self._token}")] if self._token else []
         with grpc.insecure_channel(node.address, options=[("grpc.use_local_subchannel_pool", 1)]) as channel:
-            return ClusterServiceStub(channel).GetTopology(pb.GetTopologyRequest(), timeout=5).topology
+            return ClusterServiceStub(channel).GetTopology(pb.GetTopologyRequest(), timeout=5, metadata=metadata).topology
 
     def leader(self, shard: int) -> NodeProcess:
         """Returns the node that leads a shard."""

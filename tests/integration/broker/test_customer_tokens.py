@@ -15,6 +15,7 @@ from spillway.dispatcher.dispatcher import Dispatcher
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.admin_service_pb2_grpc import AdminServiceStub
 
+from tests.golden import golden
 from tests.integration.certificates import ADMIN_TOKEN, bearer
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.http_receiver import SECONDS_MAX, Receiver
@@ -57,13 +58,10 @@ class Cluster:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    path = tmp_path_factory.mktemp("customers")
-    (path / "admin.token").write_text(ADMIN_TOKEN)
-    processes = ClusterProcesses(path, 2, ["--shards", "2", "--auth", "tokens", "--admin-token-file", str(path / "admin.token")])
+    processes = ClusterProcesses(tmp_path_factory.mktemp("customers"), 2, ["--shards", "2"], ADMIN_TOKEN)
     made = Cluster(processes)
     try:
-        for node in processes.nodes.values():
-            node.start()
+        processes.start()
         block_until(lambda: answered(made.token, "read *"))  # needs the newest feature level
         for name, http in (("tool-a", {"url_per_tenant": True}), ("tool-b", {**SECRETS, "batch": {"wrapper": '["hush", ${events}]'}}),
                            ("private", {"url": "https://tool.example/", **LOGIN})):
@@ -78,10 +76,10 @@ def cluster(tmp_path_factory):
 
 
 @contextmanager
-def refused(words, code=grpc.StatusCode.PERMISSION_DENIED):
+def refused(words, code=grpc.StatusCode.PERMISSION_DENIED, check=str):
     with pytest.raises(grpc.RpcError) as error:
         yield
-    assert error.value.code() is code and words in error.value.details(), error.value.details()
+    assert error.value.code() is code and words in check(error.value.details()), error.value.details()
     assert "hush" not in error.value.details()
 
 
@@ -91,7 +89,7 @@ def test_the_rules_hold_at_the_leader_and_through_another_node(cluster, node):
     token = cluster.token(f"manage tool-* {name}", f"manage events {name}")
     cluster.patch(ADMIN_TOKEN, "tool-a", name, http={"headers": {"X-Key": "hush"}})
     for at in 0, 1:  # only one of them leads the tenant's shard
-        with refused("only an operator can change this"):
+        with refused("only an operator", check=golden):
             cluster.patch(token, "tool-a", name, node=at, policy={"weight": 9})
         with refused("was set by an operator"):
             cluster.patch(token, "events", name, node=at, subscriptions={"tool-a": {"http": {"url": OWN}}})
@@ -311,9 +309,9 @@ async def test_a_test_event_shows_the_answer_of_the_receiver(cluster, capsys):
     customer = cluster.token("resend tried acme")
     code, said = await spillway("destination", "test", "tried", "idle", "--wait", "1ms")
     assert code == 1 and "still waits" in said and "spillway dispatch" in said
-    with refused("may not produce for this tenant"):
+    with refused("may not produce", check=lambda said: golden(said, hide=customer.split("_")[1])):
         cluster.call(customer, "SendTestEvent", destination="tried", tenant="acme", text="forged")
-    with refused("further endpoint that does not exist", grpc.StatusCode.INVALID_ARGUMENT):
+    with refused("further endpoint", grpc.StatusCode.INVALID_ARGUMENT, golden):
         cluster.call(customer, "SendTestEvent", destination="tried", tenant="acme#2")
     with refused("name one of its targets", grpc.StatusCode.NOT_FOUND):
         cluster.call(ADMIN_TOKEN, "SendTestEvent", destination="events", tenant="acme")

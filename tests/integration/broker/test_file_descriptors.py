@@ -9,6 +9,7 @@ from contextlib import ExitStack
 
 from spillway.client import Client, Record
 
+from tests.golden import golden
 from tests.waiting import until
 
 LIMITED = "import os, resource, sys; resource.setrlimit(resource.RLIMIT_NOFILE, (300, 300)); os.execv(sys.executable, sys.argv[1:])"
@@ -23,9 +24,6 @@ async def test_leaked_connections_do_not_take_the_descriptors_of_the_stores(clus
     await asyncio.to_thread(nodes.start)
     host, port = node.address.split(":")
 
-    async def warned():
-        return "further ones are closed at once" in node.text()
-
     async with Client(node.address) as client, client.producer() as producer:
         await producer.send("files", b"first")
         with ExitStack() as leaked:
@@ -33,7 +31,8 @@ async def test_leaked_connections_do_not_take_the_descriptors_of_the_stores(clus
                 leaked.enter_context(socket.create_connection((host, int(port))))
             for _ in range(8):  # enough for the stores to open new files
                 await producer.send_many([Record("files", bytes(50_000), key=str(key)) for key in range(100)], timeout=60)
-            await until(warned, "the node says what is the matter")
+            await until(lambda: "leaks" in node.text(), "the node says what is the matter")
+            golden(node.text(), r"port \d+ has .* leaks them", hide=r"\d+")
 
     async with Client(node.address) as client:  # closed connections have given their places back
         assert (await client.admin.destination_stats("files", timeout=60)).messages == 801

@@ -45,12 +45,9 @@ async def fill(addresses):
 @pytest.fixture(scope="module")
 def asked(tmp_path_factory):
     """Returns a function that makes a call with the customer's token."""
-    path = tmp_path_factory.mktemp("lists")
-    (path / "admin.token").write_text(ADMIN_TOKEN)
-    processes = ClusterProcesses(path, 3, ["--auth", "tokens", "--admin-token-file", str(path / "admin.token"), "--shards", "3"])
+    processes = ClusterProcesses(tmp_path_factory.mktemp("lists"), 3, ["--shards", "3"], ADMIN_TOKEN)
     try:
-        for node in processes.nodes.values():
-            node.start()
+        processes.start()
         token = asyncio.run(fill(processes.addresses))
         with grpc.insecure_channel(processes.addresses[0]) as channel:
             yield lambda name, **fields: getattr(AdminServiceStub(channel), name)(

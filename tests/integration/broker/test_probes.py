@@ -13,6 +13,7 @@ import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from demo.ports import free_ports
+from tests.golden import golden
 from tests.integration.cluster_process import ClusterProcesses
 from tests.waiting import block_until
 
@@ -109,14 +110,19 @@ def test_a_dispatcher(cluster: Make) -> None:
                                    "--probe-listen", f"127.0.0.1:{port}"])
 
     def until_ready_says(wanted: int, why: str) -> None:
-        block_until(lambda: asked(port, "/readyz") == (wanted, why) or dispatcher.poll() is not None, why)
+        def said():
+            assert dispatcher.poll() is None
+            status, text = asked(port, "/readyz")
+            return status == wanted and why in text and text
+
+        golden(block_until(said, why))
         assert asked(port, "/livez") == (200, "alive")
     try:
-        until_ready_says(503, "not ready: no node gives it leases")
+        until_ready_says(503, "leases")
         node.start()
         until_ready_says(200, "ready")
         node.kill()
-        until_ready_says(503, "not ready: no node gives it leases")
+        until_ready_says(503, "leases")
         node.start()
         until_ready_says(200, "ready")
         dispatcher.terminate()

@@ -198,12 +198,10 @@ async def fail(address: str, token: str) -> None:
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
     """Runs a node that also has destinations and tenants of others."""
-    path = tmp_path_factory.mktemp("scopes")
-    (path / "admin.token").write_text(ADMIN_TOKEN)
     (metrics,) = free_ports(1)
-    processes = ClusterProcesses(path, 1, ["--auth", "tokens", "--admin-token-file", str(path / "admin.token"), "--shards", "2",
-                                           "--metrics-listen", f"127.0.0.1:{metrics}", "--metrics-auth", "tokens"])
-    processes.nodes["n1"].start()
+    processes = ClusterProcesses(tmp_path_factory.mktemp("scopes"), 1, [
+        "--shards", "2", "--metrics-listen", f"127.0.0.1:{metrics}", "--metrics-auth", "tokens"], ADMIN_TOKEN)
+    processes.start()
     node = Node(processes.nodes["n1"])
     node.metrics = f"http://127.0.0.1:{metrics}/metrics"
     everything = {"metadata": node.all, "timeout": 20}

@@ -178,7 +178,8 @@ async def test_nodes_with_and_without_tls_say_what_is_wrong(tmp_path: Path) -> N
         for node in (n1, n2):
             node.start()
         await until(lambda: "n2" in n1.text() and "does not speak TLS" in n1.text(), "n1 tells")
-        await until(lambda: "speaks TLS, but this node does not: set peer_tls_cert" in n2.text(), "n2 tells")
+        await until(lambda: "set peer_tls_cert" in n2.text(), "n2 tells")
+        golden(n2.text(), "node 'n1' at .* speaks TLS.*set peer_tls_cert")
         # Another node runs at the address of n2.
         n2.kill()
         cluster.peers.issue("n2-peers", "n3", "n2")
@@ -192,7 +193,8 @@ async def test_nodes_with_and_without_tls_say_what_is_wrong(tmp_path: Path) -> N
         peers = n2.argv.index("--peers")
         del n2.argv[peers:peers + 2]
         n2.start()
-        await until(lambda: "should be node 'n2', but its certificate names 'n4'" in n1.text(), "n1 tells")
+        await until(lambda: re.search("node 'n2'.* names 'n4'", n1.text()), "n1 tells")
+        golden(n1.text(), "should be node 'n2'.*'n4'")
     finally:
         cluster.end()
 
@@ -551,9 +553,10 @@ async def test_the_smallest_limits(started: Any, caplog: pytest.LogCaptureFixtur
             assert message is not None
             await message.ack()
         second = client.producer(close_timeout=0.1)
-        while "has 1 open Produce stream, its limit per node; close some, or share them" not in caplog.text:
+        while "1 open Produce stream" not in caplog.text:
             with pytest.raises(SendTimeout):  # gRPC hides the reason from an attempt that writes just as the refusal arrives
                 await second.send("d", b"x", timeout=1)
+        golden(caplog.text, "has 1 open Produce stream.*?share them")
         await second.close()
 
     async with grpc.aio.secure_channel(node.address, cluster.clients.credentials(), OPTIONS) as channel:
