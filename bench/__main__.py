@@ -80,7 +80,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--quick", action="store_true", help="run shorter and smaller workloads, for a quick look and not for figures")
     parser.add_argument("--rounds", type=int, metavar="N",
                         help=f"report medians of N rounds of {', '.join(name for name, one in WORKLOADS.items() if one.repeated)} "
-                             "(default: 1), of neighbours, floors, path, go (3) and of release (5)")
+                             "(default: 1), of neighbours, floors, path, go (3), of release (5) and of tracing (16)")
     parser.add_argument("--minutes", type=float, default=60.0, metavar="N", help="how long the workload soak runs; default: 60")
     parser.add_argument("--peers", metavar="NAMES", help=f"the systems for the workload peers; default: {','.join(PEERS)}")
     parser.add_argument("--out", type=Path, default=Path("build/bench/results.json"), help="file for the results as JSON")

@@ -33,7 +33,7 @@ from bench.workloads import (
 
 
 class Workload(NamedTuple):
-    """Says how to run one. What it returns under "errors" fails the run."""
+    """Says how to run a workload. What it returns under "errors" fails the run."""
 
     run: Callable[[Plan], Any]
     limits: bool = True  # whether the machine's raw limits are measured with it
@@ -64,7 +64,7 @@ WORKLOADS = {
     "transfer": Workload(lambda p: transfer.measure(p.directory, p.size(2 << 30, 128 << 20))),
     "memory": Workload(lambda p: [memory.measure(p.directory / str(n), n) for n in p.size((100_000, 1_000_000), (20_000, 100_000))]),
     "pick": Workload(pick.each_size),
-    "tracing": Workload(lambda p: tracing.measure(p.directory, *p.size((16, 4.0), (3, 1.0)))),
+    "tracing": Workload(tracing.measure),
     "processes": Workload(lambda p: processes.measure(p.directory, p.size(8.0, 4.0)), repeated=True),
     "large-clusters": Workload(lambda p: [large.measure(p.directory / str(nodes), nodes, each, p.size(20.0, 8.0), restarts=nodes == 5)
                                           for nodes, each in p.size(((5, 8), (40, 1), (3, 34)), ((5, 8),))]),

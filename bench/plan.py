@@ -13,7 +13,7 @@ SECONDS, QUICK_SECONDS = 6.0, 3.0
 
 
 class Plan(NamedTuple):
-    """Has the options. What is None or empty is left to the workload."""
+    """Holds the options. The workload chooses those that are None or empty."""
 
     directory: Path  # for the data of this workload alone
     quick: bool = False
@@ -28,7 +28,7 @@ class Plan(NamedTuple):
     limits: Any = None  # the machine's raw limits, if the workload needs them
 
     def size(self, full: T, quick: T) -> T:
-        """Returns the one that applies."""
+        """Returns `quick` in a quick run, and `full` otherwise."""
         return quick if self.quick else full
 
 

@@ -1,4 +1,4 @@
-"""Fills a node as a large company's is after hours in which most tools were paused."""
+"""Fills a node like that of a large company whose tools have mostly been paused for hours."""
 from __future__ import annotations
 
 import asyncio
@@ -53,7 +53,7 @@ def name_of(customer: int) -> str:
 
 
 def id_and_key(customer: int, number: int) -> tuple[str, str]:
-    """Returns those of a customer's event. Event 0 was sent before the pause."""
+    """Returns the id and the key of a customer's event. Event 0 was sent before the pause."""
     return f"evt-{customer}-{number}", f"user-{number % USERS}"
 
 

@@ -73,7 +73,7 @@ async def watch_company(counters: Counters, port: int, scale: list[int], rounds:
 
 class _Job(Job):
     def at_rate(self, servers: list[Server], copies_per_second: float) -> Load:
-        """Works as `paced`, which reckons with the tools of the plain job."""
+        """Sends at a rate. `paced` assumes the plain job's number of tools, so the rate is scaled."""
         return self.paced(servers, copies_per_second * TOOLS / EACH)
 
     def begin(self, load: Load) -> asyncio.Task[None]:
@@ -82,7 +82,7 @@ class _Job(Job):
         return self._tasks.create_task(load)
 
     async def end(self, load: asyncio.Task[None]) -> None:
-        """Ends it."""
+        """Stops the load that `begin` started, and waits for it."""
         self._going = False
         await load
 

@@ -27,7 +27,7 @@ class Checkout(NamedTuple):
 
     def why_interpreted(self) -> str:
         """Returns why programs that start now would not be compiled, or ""."""
-        why = _run([self.python, "-c", "from spillway.broker import WHY_INTERPRETED; print(WHY_INTERPRETED)"], self.root).strip()
+        why = run_command([self.python, "-c", "from spillway.broker import WHY_INTERPRETED; print(WHY_INTERPRETED)"], self.root).strip()
         if not why and subprocess.run([self.python, "scripts/native.py", "--check"], cwd=self.root).returncode:
             return "the library of the dispatcher or the web server is missing or outdated (make native)"
         return why
@@ -64,16 +64,17 @@ def build(commit: str, say: Callable[[str], None]) -> Checkout:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (home / _UNPACKED).exists():
             say(f"building {commit} in {home}, which takes a few minutes, once")
-            _run(["git", "archive", "--output", str(home / "source.tar"), commit], ROOT)
-            _run(["tar", "-xf", "source.tar"], home)
+            run_command(["git", "archive", "--output", str(home / "source.tar"), commit], ROOT)
+            run_command(["tar", "-xf", "source.tar"], home)
             (home / "source.tar").unlink()
             (home / _UNPACKED).touch()
-        _run(["scripts/bootstrap.sh", "run"], home, PYTHON=str(Path(sys.executable).resolve()))
-        _run([found.python, "scripts/native.py", "--if-possible"], home)
+        run_command(["scripts/bootstrap.sh", "run"], home, PYTHON=str(Path(sys.executable).resolve()))
+        run_command([found.python, "scripts/native.py", "--if-possible"], home)
     return found
 
 
-def _run(command: list[str], directory: Path, **variables: str) -> str:
+def run_command(command: list[str], directory: Path, **variables: str) -> str:
+    """Returns what a command prints. Raises RuntimeError if it fails."""
     done = subprocess.run(command, cwd=directory, env=os.environ | variables, capture_output=True, text=True)
     if done.returncode:
         raise RuntimeError(f"{' '.join(command)} failed in {directory}:\n{done.stdout[-1000:]}{done.stderr[-2000:]}")

@@ -16,7 +16,6 @@ import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from bench.harness.checkout import ROOT, TODAY, Checkout
@@ -69,6 +68,11 @@ class Child:
         except subprocess.TimeoutExpired:
             raise TimeoutError(f"{self.name} did not end within {seconds} s:\n{self.tail()}") from None
 
+    def succeed(self, seconds: float) -> None:
+        """Waits until the process ends. Raises TimeoutError, or RuntimeError if it failed."""
+        if code := self.wait(seconds):
+            raise RuntimeError(f"{self.name} ended with {code}:\n{self.tail()}")
+
     def kill(self) -> None:
         """Kills the process (SIGKILL), and waits until it has ended."""
         if self._process is not None and self.running:
@@ -84,6 +88,11 @@ class Child:
             except subprocess.TimeoutExpired:
                 self.kill()
 
+    def restart(self) -> None:
+        """Ends the process, and starts it again."""
+        self.end()
+        self.start()
+
     def tail(self, lines: int = 15) -> str:
         """Returns the last lines of the log."""
         return "\n".join(self.log.read_text(errors="replace").splitlines()[-lines:])
@@ -93,18 +102,26 @@ class Worker(Child):
     """Runs one role of `bench.worker` in a process, which leaves a result."""
 
     def __init__(self, role: str, directory: Path, counters: Counters, checkout: Checkout = TODAY, **options: Any) -> None:
-        self.result_file = directory / f"{role}.result.json"
+        self.counters, self.result_file = counters, directory / f"{role}.result.json"
         self.result_file.unlink(missing_ok=True)
         command = [checkout.python, "-m", "bench.worker", role, str(counters.fd), str(self.result_file), json.dumps(options)]
         super().__init__(role, command, directory, (counters.fd,))
 
     def result(self, seconds: float) -> dict[str, Any]:
         """Waits until the process ends, and returns its result. Raises TimeoutError, or RuntimeError if it failed."""
-        code = self.wait(seconds)
-        if code or not self.result_file.exists():
-            raise RuntimeError(f"{self.name} ended with {code}:\n{self.tail()}")
-        found: dict[str, Any] = json.loads(self.result_file.read_text())
-        return found
+        self.succeed(seconds)
+        return dict(json.loads(self.result_file.read_text()))
+
+    def reach(self, cell: int, count: int = 1, seconds: float = 60.0) -> None:
+        """Waits until a cell has reached a count. Raises TimeoutError, or RuntimeError if the process ends before."""
+        poll(lambda: not self.running or self.counters[cell] >= count, seconds, f"a count of {count:,} from {self.name}")
+        if self.counters[cell] < count:
+            self.check()
+
+    def finish(self, flag: int, seconds: float = 60.0) -> dict[str, Any]:
+        """Sets the flag that ends the role, and returns its result."""
+        self.counters[flag] = 1
+        return self.result(seconds)
 
 
 def command(directory: Path, addresses: Sequence[str], *arguments: str, checkout: Checkout = TODAY,
@@ -116,9 +133,7 @@ def command(directory: Path, addresses: Sequence[str], *arguments: str, checkout
 
 def web_server(directory: Path, addresses: Sequence[str], port: int, children: Children, checkout: Checkout = TODAY) -> Child:
     """Starts `spillway web`, and returns it once it takes calls."""
-    web = children.start(command(directory, addresses, "web", "--listen", f"127.0.0.1:{port}", checkout=checkout))
-    wait_listening(web, port)
-    return web
+    return children.serve(command(directory, addresses, "web", "--listen", f"127.0.0.1:{port}", checkout=checkout), port)
 
 
 def wait_listening(server: Child, port: int) -> None:
@@ -139,12 +154,12 @@ class Children:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(self, *_: object) -> None:
         for child in reversed(self._all):
             child.kill()
 
     def add(self, child: Child) -> None:
-        """Kills this child, too, at the end. It may be started later, or again."""
+        """Registers a child to be killed at the end. It may be started later, or more than once."""
         self._all.append(child)
 
     def start(self, child: C) -> C:
@@ -153,11 +168,16 @@ class Children:
         child.start()
         return child
 
+    def serve(self, server: Child, port: int) -> Child:
+        """Starts a server, and returns it once it accepts connections."""
+        wait_listening(self.start(server), port)
+        return server
+
     def check(self) -> None:
         """Raises RuntimeError if a worker failed."""
         for child in self._all:
-            if isinstance(child, Worker) and not child.running and child.wait(0):
-                raise RuntimeError(f"{child.name} failed:\n{child.tail()}")
+            if isinstance(child, Worker) and not child.running:
+                child.succeed(0)
 
 
 def poll(condition: Any, seconds: float, what: str, children: Children | None = None, step: float = 0.02) -> None:

@@ -6,9 +6,9 @@ import os
 import struct
 
 CELLS = 16
-# The cells: first counts of messages, then flags that are 0 or 1. GO may also be a number.
-SENT, PRODUCED, DELIVERED, SETTLED, REFUSED = range(5)
-READY_PRODUCER, READY_CONSUMER, GO, STOP, FINISH = range(5, 10)
+# The cells: first counts of messages, then flags that are 0 or 1.
+PRODUCED, DELIVERED, SETTLED, REFUSED = range(4)
+READY_PRODUCER, READY_CONSUMER, STOP, FINISH = range(4, 8)
 
 
 class Counters:

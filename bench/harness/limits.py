@@ -2,9 +2,10 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
-import shutil
 import time
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -13,8 +14,8 @@ from rocksdict import Options, Rdict, WriteBatch
 from spillway.v1 import queue_service_pb2 as pb
 from spillway.v1.message_pb2 import Message
 
-from bench.harness.children import Children, Worker, poll
-from bench.harness.counters import FINISH, PRODUCED, READY_CONSUMER, STOP, Counters
+from bench.harness.children import Children, Worker
+from bench.harness.counters import PRODUCED, READY_CONSUMER, STOP, Counters
 from bench.harness.stats import summary
 from bench.harness.usage import meter
 from demo.ports import free_ports
@@ -33,13 +34,10 @@ def frame(count: int, payload_bytes: int) -> bytes:
         for i in range(count)]).SerializeToString()
 
 
-async def echo(counters: Counters, address: str) -> dict[str, Any]:
-    """Runs a server that returns every frame as it came, until `FINISH`."""
+async def echo(counters: Counters, address: str) -> None:
+    """Runs a server that returns every frame as it came, until it is killed."""
     async def answer(frames: Any, context: Any) -> Any:
-        while True:
-            one = await context.read()
-            if one is grpc.aio.EOF:
-                return
+        while (one := await context.read()) is not grpc.aio.EOF:
             await context.write(one)
 
     server = grpc.aio.server(options=FRAME_OPTIONS)
@@ -48,26 +46,20 @@ async def echo(counters: Counters, address: str) -> dict[str, Any]:
     server.add_insecure_port(address)
     await server.start()
     counters[READY_CONSUMER] = 1
-    while not counters[FINISH]:
-        await asyncio.sleep(0.02)
-    await server.stop(None)
-    return {}
+    await server.wait_for_termination()
 
 
 async def stream(counters: Counters, address: str, rounds: int, payload_bytes: int) -> dict[str, Any]:
     """Runs the client: sends full frames until `STOP`, a few at a time, and then single messages one after the other."""
     big, small = frame(BATCH, payload_bytes), frame(1, payload_bytes)
     window = asyncio.Semaphore(IN_FLIGHT)
-    returned = 0
     async with grpc.aio.insecure_channel(address, options=FRAME_OPTIONS) as channel:
         call = channel.stream_stream(METHOD)()
 
         async def read() -> None:
-            nonlocal returned
             while await call.read() is not grpc.aio.EOF:
                 window.release()
-                returned += BATCH
-                counters[PRODUCED] = returned
+                counters[PRODUCED] += BATCH
 
         reader = asyncio.ensure_future(read())
         while not counters[STOP]:
@@ -88,50 +80,38 @@ async def stream(counters: Counters, address: str, rounds: int, payload_bytes: i
 
 def grpc_limit(directory: Path, seconds: float, payload_bytes: int) -> dict[str, Any]:
     """Returns how many messages per second go to another process and back over one stream, and the round trip of a single one."""
-    directory.mkdir(parents=True, exist_ok=True)
     counters = Counters()
     address = f"127.0.0.1:{free_ports(1)[0]}"
     with Children() as children:
-        server = Worker("echo", directory, counters, address=address)
-        client = Worker("stream", directory, counters, address=address, rounds=500, payload_bytes=payload_bytes)
-        children.start(server)
-        poll(lambda: counters[READY_CONSUMER], 30, "the echo server", children)
-        children.start(client)
-        poll(lambda: counters[PRODUCED], 30, "the first frame", children)
+        server = children.start(Worker("echo", directory, counters, address=address))
+        server.reach(READY_CONSUMER)
+        client = children.start(Worker("stream", directory, counters, address=address, rounds=500, payload_bytes=payload_bytes))
+        client.reach(PRODUCED)
         time.sleep(0.5)
         read = meter({"client": client.pid, "server": server.pid}, lambda: counters[PRODUCED])
         time.sleep(seconds)
-        used = read()
-        counters[STOP] = 1
-        found = client.result(30)
-        counters[FINISH] = 1
+        used, found = read(), client.finish(STOP)
     return {"messages_per_second": used.rate, "batch": BATCH, "cores": [round(cpu / used.seconds, 2) for cpu in used.cpu.values()], **found}
 
 
 def rocksdb_limit(directory: Path, seconds: float, payload_bytes: int) -> dict[str, Any]:
     """Returns how many messages per second are written and synced in batches, and how long a single one takes."""
-    path = directory / "rocksdb"
     options = Options(raw_mode=True)
     options.create_if_missing(True)
     body = os.urandom(payload_bytes + 60)  # as large as a record with the names of its queue
     out: dict[str, Any] = {"batch": BATCH}
-    db = Rdict(str(path), options=options)
-    try:
-        number = 0
+    numbers = itertools.count(1)
+    with closing(Rdict(str(directory / "rocksdb"), options=options)) as db:
         for size, key in ((BATCH, "messages_per_second"), (1, "messages_per_second_alone")):
             times = []
             end = time.perf_counter() + seconds / 2
             while (start := time.perf_counter()) < end:
                 batch = WriteBatch(raw_mode=True)
-                for _ in range(size):
-                    number += 1
+                for number in itertools.islice(numbers, size):
                     batch.put(number.to_bytes(8, "big"), body)
                 db.write(batch)
                 db.flush_wal(True)
                 times.append(time.perf_counter() - start)
             out[key] = round(size * len(times) / sum(times))
             out["batch_sync" if size > 1 else "single_sync"] = summary(times)
-    finally:
-        db.close()
-        shutil.rmtree(path)
     return out

@@ -3,8 +3,10 @@ from __future__ import annotations
 
 import time
 import urllib.request
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import grpc
 from spillway.v1 import admin_service_pb2 as admin_pb
@@ -13,11 +15,19 @@ from spillway.v1.admin_service_pb2_grpc import AdminServiceStub
 from spillway.v1.cluster_service_pb2_grpc import ClusterServiceStub
 
 from bench.harness.checkout import TODAY, Checkout
-from bench.harness.children import Child, Children, poll
+from bench.harness.children import Child, Children, Worker, poll
+from bench.harness.counters import Counters
 from demo.ports import free_ports
 
 READY_SECONDS = 240.0
 CALL_SECONDS = 2.0
+
+
+@contextmanager
+def open_nodes(directory: Path, count: int = 1, **options: Any) -> Iterator[Nodes]:
+    """Runs a cluster during a `with` block. Its roles end with it."""
+    with Children() as children:
+        yield Nodes(directory, count, children, **options)
 
 
 class Nodes:
@@ -26,8 +36,8 @@ class Nodes:
     def __init__(self, directory: Path, count: int, children: Children, flags: Sequence[str] = (), processes: int = 1,
                  metrics: bool = False, checkout: Checkout = TODAY, token: str = "") -> None:
         self._metadata = (("authorization", f"Bearer {token}"),) if token else ()
-        self._processes, self._python = processes, checkout.python
-        self._directory, self._started, self._flags = directory, children, list(flags)
+        self._processes, self._checkout = processes, checkout
+        self.directory, self.started, self._flags = directory, children, list(flags)
         directory.mkdir(parents=True, exist_ok=True)
         ports = free_ports(2 * count, processes)
         ids = [f"n{i + 1}" for i in range(count)]
@@ -41,12 +51,16 @@ class Nodes:
         poll(self._ready, READY_SECONDS, "a leader for every shard", step=0.02 * count)
 
     def _start(self, node: str, flags: Sequence[str]) -> None:
-        command = [self._python, "-m", "spillway.broker", "--node-id", node, "--listen", self.listen[node],
-                   "--peer-listen", self._peers[node], "--data-dir", str(self._directory / node)]
+        command = [self._checkout.python, "-m", "spillway.broker", "--node-id", node, "--listen", self.listen[node],
+                   "--peer-listen", self._peers[node], "--data-dir", str(self.directory / node)]
         command += ["--processes", str(self._processes)] if self._processes > 1 else []
         command += ["--metrics-listen", self._metrics[node]] if node in self._metrics else []
-        self.children[node] = Child(node, [*command, *self._flags, *flags], self._directory)
-        self._started.start(self.children[node])
+        self.children[node] = self.started.start(Child(node, [*command, *self._flags, *flags], self.directory))
+
+    def role(self, role: str, counters: Counters | None = None, **options: Any) -> Worker:
+        """Starts a role with the client of the nodes' version, and tells it their addresses."""
+        options = {"addresses": self.addresses} | options
+        return self.started.start(Worker(role, self.directory, counters or Counters(), self._checkout, **options))
 
     def join(self, node: str) -> None:
         """Starts another node, which joins the cluster. Does not wait for that."""
@@ -59,21 +73,15 @@ class Nodes:
         """Kills a node and starts it again. Returns the seconds until every shard has a leader."""
         self.children[node].kill()
         start = time.monotonic()
-        self._started.start(self.children[node])
+        self.started.start(self.children[node])
         poll(self._ready, READY_SECONDS, "a leader for every shard", step=0.02)
         return time.monotonic() - start
 
     def cluster(self) -> pb.GetClusterStatusResponse | None:
         """Returns the cluster's status from the first node that answers, or None if none does."""
-        for node, child in self.children.items():
-            if child.running:
-                try:
-                    with self._channel(node) as channel:
-                        return ClusterServiceStub(channel).GetClusterStatus(pb.GetClusterStatusRequest(), timeout=5,
-                                                                            metadata=self._metadata)
-                except grpc.RpcError:
-                    continue
-        return None
+        responses = (self._ask(node, "GetClusterStatus", pb.GetClusterStatusRequest(), 5)
+                     for node, child in self.children.items() if child.running)
+        return next((one for one in responses if one is not None), None)
 
     def settle(self) -> pb.GetClusterStatusResponse:
         """Waits until nothing is wrong, and every shard is where it belongs and has its preferred leader. Returns the status."""
@@ -112,28 +120,26 @@ class Nodes:
     def _ready(self) -> bool:
         for n, child in self.children.items():
             child.check()
-            topology = self.topology(n)
-            if topology is None or not topology.shards or not all(s.leader for s in topology.shards):
+            if not (leaders := self.leaders(n)) or not all(leaders.values()):
                 return False
         return True
 
-    def topology(self, node: str) -> pb.Topology | None:
-        """Returns the topology as one node sees it, or None if it does not answer."""
-        try:
-            with self._channel(node) as channel:
-                return ClusterServiceStub(channel).GetTopology(pb.GetTopologyRequest(), timeout=CALL_SECONDS,
-                                                               metadata=self._metadata).topology
-        except grpc.RpcError:
-            return None
+    def leaders(self, node: str) -> dict[int, str]:
+        """Returns the leader of each shard as one node sees it, or nothing if it does not respond."""
+        response = self._ask(node, "GetTopology", pb.GetTopologyRequest())
+        return {} if response is None else {shard.shard: shard.leader for shard in response.topology.shards}
 
     def status(self, node: str) -> dict[int, pb.GroupStatus] | None:
-        """Returns the replicas of a node by group, or None if it does not answer."""
+        """Returns the replicas of a node by group, or None if it does not respond."""
+        response = self._ask(node, "GetNodeStatus", pb.GetNodeStatusRequest())
+        return None if response is None else {group.group: group for group in response.groups}
+
+    def _ask(self, node: str, method: str, request: Any, seconds: float = CALL_SECONDS) -> Any:
         try:
             with self._channel(node) as channel:
-                answer = ClusterServiceStub(channel).GetNodeStatus(pb.GetNodeStatusRequest(), timeout=CALL_SECONDS)
+                return getattr(ClusterServiceStub(channel), method)(request, timeout=seconds, metadata=self._metadata)
         except grpc.RpcError:
             return None
-        return {group.group: group for group in answer.groups}
 
     def run_messages_max(self, destination: str, count: int) -> None:
         """Creates a destination whose leases may have up to `count` messages."""

@@ -40,8 +40,8 @@ def outage(traces: Sequence[Trace], since: float, until: float) -> dict[str, Any
     return {
         "messages": len(chosen),
         "slowest": [slow(t, since) for t in sorted(chosen, key=_wait, reverse=True)[:3]],
-        "send_to_stored_max": _worst([None if t.stored_at is None else t.stored_at - t.sent_at for t in chosen]),
-        "send_to_delivered_max": _worst([None if t.delivered_at is None else t.delivered_at - t.sent_at for t in chosen]),
+        "send_to_stored_max": _finite(max(math.inf if t.stored_at is None else t.stored_at - t.sent_at for t in chosen)),
+        "send_to_delivered_max": _finite(max(worst.values())),
         "send_to_delivered_max_of_median_queue": _finite(percentile(list(worst.values()), 50)),
         "delivery_gap_overall": round(longest_gap(delivered, since, until), 3),
         "delivery_gap_of_worst_queue": round(max(gaps), 3),
@@ -83,12 +83,8 @@ def slow(trace: Trace, since: float) -> dict[str, Any]:
 
 
 def _wait(trace: Trace) -> float:
-    return float("inf") if trace.delivered_at is None else trace.delivered_at - trace.sent_at
-
-
-def _worst(waits: Sequence[float | None]) -> float | None:
-    return None if None in waits else round(max(w for w in waits if w is not None), 3)
+    return math.inf if trace.delivered_at is None else trace.delivered_at - trace.sent_at
 
 
 def _finite(value: float) -> float | None:
-    return None if value == float("inf") else round(value, 3)
+    return None if value == math.inf else round(value, 3)

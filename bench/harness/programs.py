@@ -26,7 +26,7 @@ class Running:
 
     def __init__(self, directory: Path, children: Children, node_count: int = 3, checkout: Checkout = TODAY, tokens: bool = False,
                  sealed: bool = False) -> None:
-        self._directory, self._children, self._checkout = directory, children, checkout
+        self._directory, self._children = directory, children
         self.counters = Counters()
         admin = secrets.token_hex(32) if tokens else ""
         private, public = new_key()
@@ -34,7 +34,7 @@ class Running:
         flags += ["--seal-public-key", public.text] if sealed else []
         self.nodes = nodes = Nodes(directory, node_count, children, flags, checkout=checkout, token=admin)
         web_port, port = free_ports(2)
-        self._told: dict[str, Any] = {"addresses": nodes.addresses, "web_port": web_port, "port": port}
+        self._told: dict[str, Any] = {"web_port": web_port, "port": port}
         dispatcher = command(directory, nodes.addresses, "dispatch", checkout=checkout)
         dispatcher.command += ["--seal-keys", self._file("seal.keys", private)] if sealed else []
         if tokens:
@@ -48,10 +48,10 @@ class Running:
 
     def start(self, role: str, **options: Any) -> Worker:
         """Starts the role, and tells it where the programs are."""
-        return self._children.start(Worker(role, self._directory, self.counters, self._checkout, **self._told | options))
+        return self.nodes.role(role, self.counters, **self._told | options)
 
     def run(self, role: str, **options: Any) -> dict[str, Any]:
-        """Does the same, and returns its result."""
+        """Runs the role to its end, and returns its result."""
         load = self.start(role, **options)
         self.wait(lambda: not load.running)
         return load.result(1)

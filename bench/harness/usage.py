@@ -12,14 +12,8 @@ from typing import NamedTuple
 TICKS = os.sysconf("SC_CLK_TCK")
 
 
-def cpu_seconds(pid: int) -> float:
-    """Returns the CPU time that a process has used so far, in user and system mode."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / TICKS
-
-
 def exact_cpu_seconds(pid: int) -> float:
-    """Returns the same to the nanosecond, from the process's own clock (as clock_getcpuclockid names it)."""
+    """Returns the CPU time of a process so far, to the nanosecond, from its own clock (as clock_getcpuclockid names it)."""
     return time.clock_gettime(~pid << 3 | 2)
 
 
@@ -45,7 +39,7 @@ def tree_cpu_seconds(pids: Iterable[int], proc: Path = Path("/proc")) -> float:
 
 
 class Used(NamedTuple):
-    """Has what was counted in some time, and the CPU time of each process."""
+    """Holds a count over some seconds, and the CPU time of each process in them."""
 
     seconds: float
     count: int
@@ -53,11 +47,11 @@ class Used(NamedTuple):
 
     @property
     def rate(self) -> int:
-        """Returns the count in a second."""
+        """Returns the count per second."""
         return round(self.count / self.seconds)
 
     def us(self, *names: str) -> float:
-        """Returns the CPU time of these processes for each one counted. Raises RuntimeError if there was none."""
+        """Returns the CPU time of these processes per counted item, in µs. Raises RuntimeError if the count is 0."""
         if not self.count:
             raise RuntimeError("nothing was done in the counted time")
         return round(sum(self.cpu[name] for name in names) / self.count * 1e6, 1)
@@ -69,10 +63,10 @@ def meter(pids: Mapping[str, int], count: Callable[[], int] = int, cpu: Callable
     return lambda: Used(time.monotonic() - start, count() - first, {name: cpu(pid) - before[name] for name, pid in pids.items()})
 
 
-def own_and_children_cpu_seconds(pid: int) -> tuple[float, float]:
-    """Returns the CPU time so far of a process, and of its descendants."""
-    whole, own = tree_cpu_seconds([pid]), cpu_seconds(pid)
-    return own, max(0.0, whole - own)
+def descendants_cpu_seconds(pid: int) -> float:
+    """Returns the CPU time so far of a process's descendants, also of those that have ended."""
+    whole, own = tree_cpu_seconds([pid]), Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
+    return max(0.0, whole - sum(map(int, own)) / TICKS)
 
 
 def children_of(pid: int) -> list[int]:
@@ -90,19 +84,16 @@ def machine_seconds() -> dict[str, float]:
 
 def rss_bytes(pid: int) -> int:
     """Returns the resident memory of a process. Raises ValueError if it has just ended."""
-    for line in Path(f"/proc/{pid}/status").read_text().splitlines():
-        if line.startswith("VmRSS:"):
-            return int(line.split()[1]) * 1024
-    raise ValueError(f"process {pid} has no VmRSS")
+    return _bytes(f"/proc/{pid}/status", "VmRSS")
 
 
 def peak_rss_bytes(pid: int) -> int:
     """Returns the most resident memory that a process has had."""
-    return int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]) * 1024
+    return _bytes(f"/proc/{pid}/status", "VmHWM")
 
 
 def forget_peak_rss(pid: int) -> None:
-    """Lets that peak count from now on."""
+    """Resets the peak that `peak_rss_bytes` returns."""
     Path(f"/proc/{pid}/clear_refs").write_text("5")
 
 
@@ -117,8 +108,12 @@ def tree_bytes(directory: Path) -> int:
 
 def pss_bytes(pid: int) -> int:
     """Returns the resident memory of a process, with shared pages divided among those that share them."""
-    lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
-    return next(int(line.split()[1]) * 1024 for line in lines if line.startswith("Pss:"))
+    return _bytes(f"/proc/{pid}/smaps_rollup", "Pss")
+
+
+def _bytes(file: str, name: str) -> int:
+    _, rest = Path(file).read_text().split(f"\n{name}:")
+    return int(rest.split()[0]) * 1024
 
 
 def settled_rss(pid: int, rest: float = 12.0, seconds: float = 45.0) -> int:

@@ -36,7 +36,7 @@ class Archiver(Trouble):
         return (await self.stats()).acked_total if self.scene.counting.is_set() else 0
 
     async def stats(self) -> DestinationStats:
-        """Returns those of the archive's destination."""
+        """Returns the statistics of the archive's destination."""
         return await self.scene.client.admin.destination_stats(ARCHIVE)
 
 

@@ -43,7 +43,7 @@ async def at_each_load(counters: Counters, loads: list[str], seconds: float, ful
 
 
 async def _singles(scene: Scene, rate: float, seconds: float) -> dict[str, Any]:
-    """Also returns each program's CPU time for a copy, or for a second if there are none."""
+    """Measures the quiet customers alone. Adds each program's CPU time per copy, or per second if `rate` is 0."""
     found = await measure(scene, {}, rate, seconds, finish=True)
     return found | {f"{name}_us": 1e6 * cores / (rate * TOOLS or 1) for name, cores in found["cores"].items()}
 
@@ -74,11 +74,11 @@ async def _import(scene: Scene, job: Job, full_speed: float) -> dict[str, Any]:
 async def _calls(scene: Scene, seconds: float) -> dict[str, Any]:
     calls = Calls(scene)
     await calls.connect(scene.company.port)
-    cpu, since = scene.cpu_seconds(), time.monotonic() + LEAD_IN_SECONDS
+    cpu, since = scene.company.cpu_seconds(), time.monotonic() + LEAD_IN_SECONDS
     await calls.run(CALLS_PER_SECOND, LEAD_IN_SECONDS + seconds)
     taken = [end - due for due, end in calls.confirmed if since <= end < since + seconds]
     return {"per_second": len(taken) / seconds, "confirmed": summary(taken),
-            "cores": {name: (used - cpu[name]) / (LEAD_IN_SECONDS + seconds) for name, used in scene.cpu_seconds().items()}}
+            "cores": {name: (used - cpu[name]) / (LEAD_IN_SECONDS + seconds) for name, used in scene.company.cpu_seconds().items()}}
 
 
 async def _flood(scene: Scene, rate: float, seconds: float) -> dict[str, Any]:
@@ -96,7 +96,7 @@ async def _outage(scene: Scene, job: Job, seconds: float) -> dict[str, Any]:
             await scene.company.send(customer, random.choices(range(USERS), k=batch))
 
     scene.tools.down.update(customer.number for customer, _ in job.neighbours)
-    cpu, size = scene.cpu_seconds()["nodes"], tree_bytes(scene.folder)
+    cpu, size = scene.company.cpu_seconds()["nodes"], tree_bytes(scene.folder)
     await asyncio.gather(*map(send, range(SENDERS)))
     await asyncio.sleep(SAVED_SECONDS)
     size, copies = tree_bytes(scene.folder) - size, SENDERS * requests * batch * TOOLS
@@ -104,7 +104,7 @@ async def _outage(scene: Scene, job: Job, seconds: float) -> dict[str, Any]:
     began = time.monotonic()
     while scene.ledger.outstanding and time.monotonic() < began + SET_UP_SECONDS_MAX:
         await asyncio.sleep(0.05)
-    return {"nodes_us": 1e6 * (scene.cpu_seconds()["nodes"] - cpu) / copies, "bytes": size / copies,
+    return {"nodes_us": 1e6 * (scene.company.cpu_seconds()["nodes"] - cpu) / copies, "bytes": size / copies,
             "per_second": copies / (time.monotonic() - began)}
 
 
@@ -112,10 +112,10 @@ async def at_each_depth(counters: Counters, depths: list[int], seconds: float, *
     """Twenty customers flood five tools that are down. At each depth, stores as many more copies as the first depth has, and delivers as
     many. At the last, quiet customers then send for `seconds`, while the flood goes on and its backlog is delivered."""
     async def cost(count: Callable[[], int], until: int) -> float:
-        cpu, before = scene.cpu_seconds()["nodes"], count()
+        cpu, before = scene.company.cpu_seconds()["nodes"], count()
         while count() < until:
             await asyncio.sleep(0.02)
-        return 1e6 * (scene.cpu_seconds()["nodes"] - cpu) / max(1, count() - before)
+        return 1e6 * (scene.company.cpu_seconds()["nodes"] - cpu) / max(1, count() - before)
 
     def stored() -> int:
         return flood.accepted * TOOLS

@@ -1,4 +1,4 @@
-"""Plays tenants whose mappings are dear."""
+"""Plays tenants whose mappings are expensive."""
 from __future__ import annotations
 
 import asyncio
@@ -9,7 +9,7 @@ from typing import Any
 
 from spillway.client import Endpoint, HttpMapping, Tenant
 
-from bench.harness.usage import children_of, own_and_children_cpu_seconds, rss_bytes
+from bench.harness.usage import children_of, descendants_cpu_seconds, rss_bytes
 from bench.neighbours.scene import UNMARKED, UNMARKED_BYTES_PER_SECOND, Scene
 from bench.neighbours.troubles import Trouble
 from bench.roles.company import ANALYTICS
@@ -73,7 +73,7 @@ class OverLimit(Mapped):
     unit = "ms of workers' CPU time"
 
     async def done(self) -> float:
-        return 1e3 * own_and_children_cpu_seconds(self._dispatcher)[1]
+        return 1e3 * descendants_cpu_seconds(self._dispatcher)
 
 
 def dearest_events(scene: Scene) -> Mapped:

@@ -33,7 +33,9 @@ async def beside_troubles(counters: Counters, row: str, seconds: float, **told: 
 
 
 async def measure(scene: Scene, troubles: dict[str, Trouble], rate: float, seconds: float, finish: bool = False) -> dict[str, Any]:
-    """With `finish`, no quiet event is cut off at the end, so that the ledger stays true for later loads."""
+    """Measures quiet customers that send `rate` events a second beside the troublemakers.
+
+    With `finish`, no quiet event is cut off at the end, so that the ledger stays true for later loads."""
     for one in sorted(troubles.values(), key=lambda one: -one.head_start):
         one.begin()
         await asyncio.sleep(one.head_start)
@@ -43,14 +45,14 @@ async def measure(scene: Scene, troubles: dict[str, Trouble], rate: float, secon
         await asyncio.gather(*(one.ready() for one in troubles.values()))
 
     before = {name: (await one.done(), one.accepted) for name, one in troubles.items()}
-    since, cpu, busy = time.monotonic(), scene.cpu_seconds(), machine_seconds()["busy"]
+    since, cpu, busy = time.monotonic(), scene.company.cpu_seconds(), machine_seconds()["busy"]
     scene.counting.set()
     for one in troubles.values():
         scene.start(one.strike())
     await asyncio.sleep(seconds)
     until = time.monotonic()
     seconds = until - since
-    cores = {name: (used - cpu[name]) / seconds for name, used in scene.cpu_seconds().items()}
+    cores = {name: (used - cpu[name]) / seconds for name, used in scene.company.cpu_seconds().items()}
     cores["others"] = max(0.0, (machine_seconds()["busy"] - busy) / seconds - sum(cores.values()))
 
     async def progress(name: str, one: Trouble) -> tuple[str, dict[str, Any]]:

@@ -14,7 +14,7 @@ P99_TIMES, P99_MORE_MS = 2.0, 250.0  # whichever allows more
 
 
 class Bars(NamedTuple):
-    """Has what a row must meet besides the rule."""
+    """Holds what a row must meet besides the rule."""
 
     p50_ms: float = inf
     p99_ms: float = inf

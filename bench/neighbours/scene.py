@@ -15,7 +15,6 @@ from typing import Any
 
 from spillway.client import DeliveryPolicy, Destination, HttpTarget, Route, RouteTarget
 
-from bench.harness.usage import exact_cpu_seconds
 from bench.roles.company import ANALYTICS, SOURCE, Company, open_company
 from bench.roles.plain_job import CONCURRENCY, RECEIVER_SECONDS, TOOLS, USERS
 from bench.roles.receivers import Tool, Tools
@@ -53,15 +52,15 @@ class CountingTools(Tools):
 
 
 class Scene:
-    """Has what the loads of one run share."""
+    """Holds what the loads of one run share."""
 
     def __init__(self, company: Company, tools: CountingTools, seconds: float, addresses: list[str], folder: Path) -> None:
         self.company, self.client, self.pids, self.tools, self.ledger = company, company.client, company.pids, tools, tools.ledger
         self.addresses, self.folder = addresses, folder
-        self.seconds = seconds  # that count, of each load
+        self.seconds = seconds  # the counted time of each load
         self.backlog = 0  # messages of a troublemaker that has one
         self.counting = asyncio.Event()  # is set when the counted time begins
-        self.due: list[float] = []  # when each quiet event was
+        self.due: list[float] = []  # when each quiet event was due
         self.confirmed: list[tuple[float, float]] = []  # when they were due, and confirmed
         self.calls: Counter[str] = Counter(dict.fromkeys(("throttled", "without_retry_after", "timeouts", "other_errors"), 0))
         self._running = set[asyncio.Task[None]]()
@@ -140,12 +139,8 @@ class Scene:
             self._longest = max(self._longest, time.monotonic() - began)
 
     def longest_call(self) -> float:
-        """Returns its seconds, even if it has not ended."""
+        """Returns the seconds of the troublemakers' longest call, even if that has not ended."""
         return max([self._longest, *(time.monotonic() - began for began in self._calling)])
-
-    def cpu_seconds(self) -> dict[str, float]:
-        """Returns each program's CPU time so far."""
-        return {name: sum(map(exact_cpu_seconds, pids)) for name, pids in self.pids.items()}
 
 
 @asynccontextmanager

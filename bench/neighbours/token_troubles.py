@@ -3,6 +3,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from collections.abc import Callable
 from typing import Any
 
 import grpc
@@ -27,8 +28,6 @@ URL = "https://noisy.example"  # only stored, as those tools get no message; a c
 USERS, USERS_AT_ONCE = 20_000, 10  # each has a message in a backlog; one call erases some
 PAST, PAST_MESSAGES, STUCK = "past", 4000, 100  # there the tenant has as many kept messages as dead letters, and stuck queues
 RESENDS = ("retries", "redrives", "replays", "dry-runs", "test-events")
-KINDS = ("switches", "filters", "urls", "secrets", "rotations", "too-many", "forbidden", "reads", "counts", "erasure-states", "erasures",
-         *RESENDS, "links")
 REFUSALS = {"too-many": "RESOURCE_EXHAUSTED", "forbidden": "PERMISSION_DENIED"}
 LINKS_PER_SECOND = 100  # page views at a company's backend, whose token has no rate
 CALLERS = 32  # as many changes as may wait; for too many, twice that
@@ -79,7 +78,7 @@ class Calls(Trouble):
         if kind in RESENDS:  # the first call does most of the work
             await self.scene.counting.wait()
         while True:
-            method, request = call_of(kind, next(self._numbers))
+            method, request = KINDS[kind](next(self._numbers))
             try:
                 with self.scene.call():
                     call = getattr(stub, method)(request, metadata=metadata)
@@ -104,43 +103,36 @@ def users(first: int, count: int) -> list[str]:
     return [f"user-{i}" for i in range(first, first + count)]
 
 
-def call_of(kind: str, number: int) -> tuple[str, Any]:
-    """Returns the method and request of a call. A change differs from all before it, so that no cache helps."""
-    match kind:
-        case "filters":  # the longest that is allowed, with as many tokens as its cost permits
-            return _patch({TOOLS[number % 4]: {"filter": f'key in ["{number}"' + ',"ab"' * 790 + "]"}})
-        case "urls":
-            urls = {name: {"http": {"url": f"{URL}/{number}/{'x' * 2000}"}} for name in TOOLS[:15]}
-            return _patch(urls | {name: {} for name in TOOLS[15:]})
-        case "secrets":
-            return _patch({SEALED: {"http": {"headers": {f"X-Key-{i}": f"{number}-{i}" for i in range(32)}}}})
-        case "rotations":
-            return "RotateSigningSecret", RotateSigningSecretRequest(destination=SIGNED, tenant=TENANT, overlap={})
-        case "forbidden":
-            return (("GetTenant", pb.GetTenantRequest(destination=SOURCE, tenant=f"other-{number}")),
-                    ("Erase", erasure_pb2.EraseRequest(tenant=TENANT, whole_tenant=True)))[number % 2]
-        case "reads":
-            return (("GetTenant", pb.GetTenantRequest(destination=SOURCE, tenant=TENANT)),
-                    ("GetTenant", pb.GetTenantRequest(destination=SEALED, tenant=TENANT)),
-                    ("ListDestinations", pb.ListDestinationsRequest(page_size=1000)), ("ListRoutes", pb.ListRoutesRequest()))[number % 4]
-        case "counts":
-            return "ListDeliveryCounts", ListDeliveryCountsRequest(destination=TOOLS[number % len(TOOLS)], tenant=TENANT)
-        case "erasure-states":
-            return "GetErasures", erasure_pb2.GetErasuresRequest(tenant=TENANT, keys=users(number, 100))
-        case "erasures":
-            return "Erase", erasure_pb2.EraseRequest(tenant=TENANT, keys=users(number * USERS_AT_ONCE, USERS_AT_ONCE), suppress=True)
-        case "retries":
-            return "RetryStuckQueues", pb.RetryStuckQueuesRequest(destination=PAST, tenant=TENANT)
-        case "redrives":
-            return "RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination=PAST, tenant=TENANT, messages_per_second=100_000)
-        case "replays" | "dry-runs":
-            return "ReplayMessages", ReplayMessagesRequest(destination=PAST, tenant=TENANT, validate_only=kind == "dry-runs")
-        case "test-events":
-            return "SendTestEvent", SendTestEventRequest(destination=PAST, tenant=TENANT)
-        case "links":
-            return "CreatePortalLink", CreatePortalLinkRequest(tenant=TENANT)
+def _patch(subscriptions: dict[str, Any]) -> tuple[str, Any]:
+    return "PatchTenants", pb.PatchTenantsRequest(destination=SOURCE, tenants=[{"name": TENANT, "subscriptions": subscriptions}])
+
+
+def _switch(number: int) -> tuple[str, Any]:
     return _patch({TOOLS[-1]: {"disabled": bool(number % 2)}})
 
 
-def _patch(subscriptions: dict[str, Any]) -> tuple[str, Any]:
-    return "PatchTenants", pb.PatchTenantsRequest(destination=SOURCE, tenants=[{"name": TENANT, "subscriptions": subscriptions}])
+_READS = (("GetTenant", pb.GetTenantRequest(destination=SOURCE, tenant=TENANT)),
+          ("GetTenant", pb.GetTenantRequest(destination=SEALED, tenant=TENANT)),
+          ("ListDestinations", pb.ListDestinationsRequest(page_size=1000)), ("ListRoutes", pb.ListRoutesRequest()))
+# The method and request of each kind's n-th call. A change differs from all before it, so that no cache helps.
+KINDS: dict[str, Callable[[int], tuple[str, Any]]] = {
+    "switches": _switch,
+    # The longest filter that is allowed, with as many tokens as its cost permits.
+    "filters": lambda n: _patch({TOOLS[n % 4]: {"filter": f'key in ["{n}"' + ',"ab"' * 790 + "]"}}),
+    "urls": lambda n: _patch({name: {"http": {"url": f"{URL}/{n}/{'x' * 2000}"}} if i < 15 else {} for i, name in enumerate(TOOLS)}),
+    "secrets": lambda n: _patch({SEALED: {"http": {"headers": {f"X-Key-{i}": f"{n}-{i}" for i in range(32)}}}}),
+    "rotations": lambda _: ("RotateSigningSecret", RotateSigningSecretRequest(destination=SIGNED, tenant=TENANT, overlap={})),
+    "too-many": _switch,
+    "forbidden": lambda n: (("Erase", erasure_pb2.EraseRequest(tenant=TENANT, whole_tenant=True)) if n % 2 else
+                            ("GetTenant", pb.GetTenantRequest(destination=SOURCE, tenant=f"other-{n}"))),
+    "reads": lambda n: _READS[n % len(_READS)],
+    "counts": lambda n: ("ListDeliveryCounts", ListDeliveryCountsRequest(destination=TOOLS[n % len(TOOLS)], tenant=TENANT)),
+    "erasure-states": lambda n: ("GetErasures", erasure_pb2.GetErasuresRequest(tenant=TENANT, keys=users(n, 100))),
+    "erasures": lambda n: ("Erase", erasure_pb2.EraseRequest(tenant=TENANT, keys=users(n * USERS_AT_ONCE, USERS_AT_ONCE), suppress=True)),
+    "retries": lambda _: ("RetryStuckQueues", pb.RetryStuckQueuesRequest(destination=PAST, tenant=TENANT)),
+    "redrives": lambda _: ("RedriveDeadLetters",
+                           pb.RedriveDeadLettersRequest(destination=PAST, tenant=TENANT, messages_per_second=100_000)),
+    "replays": lambda _: ("ReplayMessages", ReplayMessagesRequest(destination=PAST, tenant=TENANT)),
+    "dry-runs": lambda _: ("ReplayMessages", ReplayMessagesRequest(destination=PAST, tenant=TENANT, validate_only=True)),
+    "test-events": lambda _: ("SendTestEvent", SendTestEventRequest(destination=PAST, tenant=TENANT)),
+    "links": lambda _: ("CreatePortalLink", CreatePortalLinkRequest(tenant=TENANT))}

@@ -56,7 +56,7 @@ class Trouble:
         """Returns when the counted time may begin."""
 
     async def strike(self) -> None:
-        """Does what it does when the counted time begins."""
+        """Starts the trouble that waits for the counted time."""
 
     async def notes(self) -> dict[str, Any]:
         """Returns further figures, at the end."""

@@ -32,8 +32,7 @@ def round_trip(directory: Path, system: System, nodes: int, count: int) -> dict[
     with system.serve(directory, nodes, QUEUES) as servers, Children() as children:
         worker = _worker(system, "rounds", directory, Counters(), addresses=servers.addresses, count=count, warm_up=WARM_UP,
                          payload_bytes=PAYLOAD_BYTES)
-        children.start(worker)
-        found = worker.result(SECONDS_MAX)
+        found = children.start(worker).result(SECONDS_MAX)
     return {f"{step}_{figure}": found[step][figure] for step in ("produced", "delivered", "settled") for figure in ("p50_ms", "p99_ms")}
 
 

@@ -6,11 +6,11 @@ import importlib
 import os
 from typing import Any
 
-from bench.harness.counters import FINISH, PRODUCED, READY_CONSUMER, SETTLED, Counters
+from bench.harness.counters import PRODUCED, SETTLED, Counters
 from bench.harness.stats import summary
 from bench.peers.client import PeerClient
 from bench.roles.round_trip import time_rounds
-from bench.roles.throughput import keep_sending
+from bench.roles.throughput import keep_sending, until_finish
 
 
 async def peer_produce(counters: Counters, peer: str, addresses: list[str], queues: int, payload_bytes: int,
@@ -39,13 +39,7 @@ async def peer_consume(counters: Counters, peer: str, addresses: list[str], cred
             await consumer.ack(receipts)
             counters[SETTLED] += len(receipts)
 
-    async with asyncio.TaskGroup() as tasks:
-        loops = [tasks.create_task(take()), tasks.create_task(ack())]
-        counters[READY_CONSUMER] = 1
-        while not counters[FINISH]:
-            await asyncio.sleep(0.02)
-        for loop in loops:
-            loop.cancel()
+    await until_finish(counters, take(), ack())
     return {"settled": counters[SETTLED]}
 
 

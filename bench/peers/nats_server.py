@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from bench.harness.children import Child, Children, wait_listening
+from bench.harness.children import Child, Children
 from bench.peers.system import NotInstalled, Servers, System, find_program, version_of
 from demo.ports import free_ports
 
@@ -39,11 +39,7 @@ def serve(directory: Path, node_count: int, _queues: int) -> Iterator[Servers]:
                                        "routes": [f"nats://127.0.0.1:{other}" for other in routes if other != route]}
             file = directory / f"{name}.conf"
             file.write_text(json.dumps(settings, indent=1, ensure_ascii=False))
-
-            server = Child(name, [_program(), "--config", str(file)], directory)
-            children.start(server)
-            wait_listening(server, port)
-            pids.append(server.pid)
+            pids.append(children.serve(Child(name, [_program(), "--config", str(file)], directory), port).pid)
         yield Servers([f"nats://127.0.0.1:{port}" for port in ports], pids)
 
 

@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from urllib.parse import quote
 
-from bench.harness.children import END_SECONDS, Child, Children, poll, wait_listening
+from bench.harness.children import END_SECONDS, Child, Children, poll
 from bench.peers.system import START_SECONDS, Servers, System, find_program, version_of
 from demo.ports import free_ports
 
@@ -41,16 +41,13 @@ def serve(directory: Path, _node_count: int, _queues: int) -> Iterator[Servers]:
 
         initdb = Child("initdb", [*launcher, str(program.with_name("initdb")), "-D", f"{inside}/data", "--username=bench",
                                   "--auth=scram-sha-256", f"--pwfile={inside}/password", "--no-locale", "--no-sync"], directory, (fd,))
-        children.start(initdb)
-        if initdb.wait(START_SECONDS):
-            raise RuntimeError(f"initdb failed:\n{initdb.tail()}")
+        children.start(initdb).succeed(START_SECONDS)
 
         settings = {**SETTINGS, "listen_addresses": "127.0.0.1", "port": str(port), "unix_socket_directories": ""}
         flags = [f"--{name}={value}" for name, value in settings.items()]
         server = Child("postgres", [*launcher, str(program), "-D", f"{inside}/data", *flags], directory, (fd,))
-        children.start(server)
         stack.callback(_quit, server)
-        wait_listening(server, port)
+        children.serve(server, port)
         poll(lambda: "ready to accept connections" in server.tail(), START_SECONDS, "the start of postgres")
         yield Servers([f"postgresql://bench@127.0.0.1:{port}/postgres?sslmode=disable&passfile={quote(str(passfile))}"], [server.pid])
 

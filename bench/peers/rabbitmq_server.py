@@ -36,8 +36,7 @@ def serve(directory: Path, node_count: int, _queues: int) -> Iterator[Servers]:
 
     with Children() as children:
         mapper = Child("epmd", [find_program("epmd", REMEDY), "-address", "127.0.0.1", "-port", str(mapper_port)], directory)
-        children.start(mapper)
-        wait_listening(mapper, mapper_port)
+        children.serve(mapper, mapper_port)
 
         nodes = {port: _node(directory, name, names[0], port, mapper_port) for name, port in zip(names, ports, strict=True)}
         for together in (ports[:1], ports[1:]):

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from bench.harness.children import Child, Children, wait_listening
+from bench.harness.children import Child, Children
 from bench.peers.system import Servers, System, find_program, version_of
 from demo.ports import free_ports
 
@@ -19,8 +19,7 @@ def serve(directory: Path, _node_count: int, _queues: int) -> Iterator[Servers]:
     settings = {**SETTINGS, "bind": "127.0.0.1", "port": str(port), "dir": str(directory)}
     server = Child("redis", [_program(), *(word for name, value in settings.items() for word in (f"--{name}", value))], directory)
     with Children() as children:
-        children.start(server)
-        wait_listening(server, port)
+        children.serve(server, port)
         try:
             yield Servers([f"redis://127.0.0.1:{port}"], [server.pid])
         finally:

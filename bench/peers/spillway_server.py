@@ -6,8 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from bench.harness.children import Children
-from bench.harness.nodes import Nodes
+from bench.harness.nodes import open_nodes
 from bench.peers.client import TAKE_MAX
 from bench.peers.system import Servers, System
 
@@ -15,8 +14,7 @@ from bench.peers.system import Servers, System
 @contextmanager
 def serve(directory: Path, node_count: int, queues: int) -> Iterator[Servers]:
     """Runs a cluster with the default settings."""
-    with Children() as children:
-        nodes = Nodes(directory, node_count, children)
+    with open_nodes(directory, node_count) as nodes:
         if queues == 1:
             nodes.run_messages_max("d0", TAKE_MAX)
         yield Servers(nodes.addresses, list(nodes.pids.values()))

@@ -13,6 +13,7 @@ from weakref import WeakValueDictionary
 from spillway.client import Batch, Client, DeliveryPolicy, Destination, HttpTarget, ResourceExhausted, Route, RouteTarget
 
 from bench.harness.ledger import Customer
+from bench.harness.usage import exact_cpu_seconds
 from bench.roles.receivers import Tool, Tools, event
 
 SOURCE = "events"
@@ -90,17 +91,19 @@ class Company:
             await asyncio.sleep(due - time.monotonic())
             self.tasks.create_task(job(due))
 
+    def cpu_seconds(self) -> dict[str, float]:
+        """Returns each program's CPU time so far."""
+        return {name: sum(map(exact_cpu_seconds, pids)) for name, pids in self.pids.items()}
+
     async def _post(self, customer: Customer, path: str, body: bytes, server: int = 0) -> None:
         request = self.request(path, body)
         async with self._turns.setdefault((customer.number, server), asyncio.Lock()):
-            while not await self._ask(request):
+            while True:
+                status, _, answer = await self.exchange(request)
+                if status == 200 and b'"errors":[{' not in answer:
+                    return
                 customer.tally.refusals += 1
                 await asyncio.sleep(RETRY_SECONDS)
-
-    async def _ask(self, request: bytes) -> bool:
-        """Returns whether the request was taken. Raises RuntimeError if repeating it cannot help."""
-        status, _, answer = await self.exchange(request)
-        return status == 200 and b'"errors":[{' not in answer
 
     def request(self, path: str, body: bytes) -> bytes:
         """Returns a request as it is sent."""

@@ -1,22 +1,26 @@
-"""Configures destinations, stores JSON events for them, and receives those at very little cost, singly or in batches; and traces."""
+"""Configures destinations, stores JSON events for them, and receives those events, or traces, with very little CPU time."""
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from collections import Counter
 from typing import Any, NamedTuple
 
 import msgspec
-from spillway.client import Batch, Client, Destination, Endpoint, HttpTarget, Record, Tenant
+from spillway.client import Batch, Client, Destination, Endpoint, HttpMapping, HttpTarget, Record, Tenant
 
-from bench.harness.counters import DELIVERED, FINISH, READY_CONSUMER, SETTLED, STOP, Counters
+from bench.harness.counters import DELIVERED, SETTLED, STOP, Counters
 from bench.harness.ledger import Customer, Tally
+from bench.roles.mapping_cases import VALUES, order
 from bench.roles.storing import create, store
-from demo.http_server import Handler, Request, Server, response
+from bench.roles.throughput import until_finish
+from demo.http_server import Request, Server, response
 
 PAYLOAD_BYTES = 1024
 FLOOD_CONNECTIONS = 64
 _ANSWER = response(204)
+_MARK = re.compile(rb'"details":"(\d+) (\d+)"')  # an event's queue and position, in the field that a mapping passes on
 
 
 class Backlog(NamedTuple):
@@ -30,17 +34,15 @@ class Backlog(NamedTuple):
     own_urls: bool = False
     batch: int = 0
     partial: bool = False
-
-
-class _Event(msgspec.Struct):
-    queue: int
-    position: int
+    orders: bool = False  # whether the events are like Segment's, and not only a text
+    mapping: str = ""  # of the body
 
 
 async def configure(counters: Counters, addresses: list[str], port: int, backlog: list[Any]) -> dict[str, Any]:
     """Creates the destinations, and the tenants' own URLs."""
     size, url = Backlog(*backlog), f"http://127.0.0.1:{port}/"
-    http = HttpTarget(url, allow_private_addresses=True, batch=Batch(size.batch, partial=size.partial) if size.batch else None)
+    http = HttpTarget(url, allow_private_addresses=True, batch=Batch(size.batch, partial=size.partial) if size.batch else None,
+                      mapping=HttpMapping(body=size.mapping) if size.mapping else None, values=VALUES if size.mapping else {})
     async with Client(addresses) as client:
         start = time.monotonic()
         await create(client, [Destination(f"d{n}", http=http) for n in range(size.destinations + size.idle)])
@@ -48,12 +50,13 @@ async def configure(counters: Counters, addresses: list[str], port: int, backlog
         return {"configure_seconds": round(time.monotonic() - start, 1)}
 
 
-async def store_events(counters: Counters, addresses: list[str], port: int, backlog: list[Any]) -> dict[str, Any]:
+async def store_events(counters: Counters, addresses: list[str], backlog: list[Any]) -> dict[str, Any]:
     """Stores the events."""
     def record(number: int) -> Record:
         position, queue = divmod(number, size.queues)
         key, tenant = divmod(queue // size.destinations, size.tenants)
-        payload = (b'{"queue":%d,"position":%d,"text":"' % (queue, position + 1)).ljust(PAYLOAD_BYTES - 2, b"x") + b'"}'
+        mark = b'"%d %d"' % (queue, position + 1)
+        payload = order(mark) if size.orders else (b'{"details":%b,"text":"' % mark).ljust(PAYLOAD_BYTES - 2, b"x") + b'"}'
         return Record(f"d{queue % size.destinations}", payload, f"t{tenant}", f"k{key}")
 
     size = Backlog(*backlog)
@@ -65,21 +68,21 @@ async def store_events(counters: Counters, addresses: list[str], port: int, back
 async def count_events(counters: Counters, port: int, backlog: list[Any]) -> dict[str, Any]:
     """Takes every event until `FINISH`. Counts requests to another tenant's URL as wrong, and those of `flood` as SETTLED."""
     size, tally, found = Backlog(*backlog), Tally(), Counter(requests=0, wrong=0)
-    sender, decode = Customer(0, tally), msgspec.json.Decoder(_Event | list[_Event]).decode
+    sender = Customer(0, tally)
 
     def handle(request: Request) -> bytes:
         if request.path == b"/flood":
             counters[SETTLED] += 1
             return _ANSWER
-        events = body if isinstance(body := decode(request.body), list) else [body]
-        for event in events:
-            sender.arrive(0, event.queue, event.position)
+        for queue, position in (events := _MARK.findall(request.body)):
+            sender.arrive(0, int(queue), int(position))
         found["wrong"] += request.path != b"/" + request.headers[b"spillway-tenant"] * size.own_urls
         found["requests"] += 1
         counters[DELIVERED] = tally.arrived
         return response(207, body=msgspec.json.encode([200] * len(events))) if size.partial else _ANSWER
 
-    await _serve(counters, port, handle)
+    await Server(port, handle).open()
+    await until_finish(counters)
     return {"events_per_request": round(tally.arrived / max(1, found["requests"]), 1), "wrong": found["wrong"], "doubled": tally.doubled,
             "reordered": tally.reordered, "missing": size.events - tally.arrived}
 
@@ -111,12 +114,6 @@ async def collector(counters: Counters, port: int) -> dict[str, Any]:
         return response(200, b"Content-Type: application/x-protobuf\r\n")
 
     found = Counter(requests=0, bytes=0)
-    await _serve(counters, port, take)
+    await Server(port, take).open()
+    await until_finish(counters)
     return found
-
-
-async def _serve(counters: Counters, port: int, handle: Handler) -> None:
-    await Server(port, handle).open()
-    counters[READY_CONSUMER] = 1
-    while not counters[FINISH]:
-        await asyncio.sleep(0.02)

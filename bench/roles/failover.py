@@ -8,7 +8,8 @@ from typing import Any
 
 from spillway.client import Client, SpillwayError
 
-from bench.harness.counters import DELIVERED, FINISH, READY_CONSUMER, READY_PRODUCER, SENT, STOP, Counters
+from bench.harness.counters import DELIVERED, READY_PRODUCER, STOP, Counters
+from bench.roles.throughput import until_finish
 
 TENANT = "t0"
 TURN_SECONDS = 0.005
@@ -24,7 +25,6 @@ async def paced(counters: Counters, addresses: list[str], queues: int, destinati
     padding = bytes(payload_bytes - _NUMBER.size)
     sent_at: list[float] = []
     stored_at: list[float | None] = []
-    pending: set[asyncio.Task[None]] = set()
     errors: list[str] = []
 
     async def send(number: int) -> None:
@@ -36,7 +36,7 @@ async def paced(counters: Counters, addresses: list[str], queues: int, destinati
             return
         stored_at[number] = time.monotonic()
 
-    async with Client(addresses) as client, client.producer() as producer:
+    async with Client(addresses) as client, client.producer() as producer, asyncio.TaskGroup() as tasks:
         await client.wait_ready(30)
         counters[READY_PRODUCER] = 1
         start = time.monotonic()
@@ -46,12 +46,8 @@ async def paced(counters: Counters, addresses: list[str], queues: int, destinati
                 number = len(sent_at)
                 sent_at.append(time.monotonic())
                 stored_at.append(None)
-                task = asyncio.ensure_future(send(number))
-                pending.add(task)
-                task.add_done_callback(pending.discard)
-            counters[SENT] = len(sent_at)
+                tasks.create_task(send(number))
             await asyncio.sleep(TURN_SECONDS)
-        await asyncio.gather(*pending)
     return {"sent_at": sent_at, "stored_at": stored_at, "errors": errors[:10], "failed": len(errors)}
 
 
@@ -62,11 +58,7 @@ async def record(counters: Counters, addresses: list[str], destination: str, cre
     """
     deliveries: list[tuple[int, int, int, int, float, int, int]] = []
     numbers: set[int] = set()
-    stale = 0
-
-    def lost(run: object, error: object) -> None:
-        nonlocal stale
-        stale += 1
+    stale: list[object] = []
 
     async def take() -> None:
         async for run in consumer.runs():
@@ -80,12 +72,8 @@ async def record(counters: Counters, addresses: list[str], destination: str, cre
             counters[DELIVERED] = len(numbers)
             run.ack()
 
-    async with Client(addresses) as client, client.consumer(destination, credit_messages=credit, on_stale=lost) as consumer:
+    async with Client(addresses) as client, client.consumer(
+            destination, credit_messages=credit, on_stale=lambda _, error: stale.append(error)) as consumer:
         await client.wait_ready(30)
-        task = asyncio.ensure_future(take())
-        counters[READY_CONSUMER] = 1
-        while not counters[FINISH]:
-            await asyncio.sleep(0.02)
-            if task.done():
-                task.result()
-        return {"deliveries": deliveries, "stale_settlements": stale}
+        await until_finish(counters, take())
+        return {"deliveries": deliveries, "stale_settlements": len(stale)}

@@ -1,7 +1,6 @@
-"""Times mappings: alone, in a process that has loaded the dispatcher's compiled modules, and in a dispatcher."""
+"""Times mappings alone, in a process that has loaded the dispatcher's compiled modules."""
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -9,20 +8,13 @@ from statistics import median
 from typing import Any
 
 import msgspec
-from spillway.client import Batch, Client, Destination, HttpMapping, HttpTarget, Record
 from spillway.dispatcher.native import LIBRARY
 
 from bench.harness.counters import Counters
-from bench.harness.usage import own_and_children_cpu_seconds
 from bench.roles.mapping_cases import DOZEN, FILTER, LOOP, SHAPES, VALUES, WHOLE, largest, order
-from bench.roles.storing import store
-from demo.http_server import Request, Server, response
 
 EVENTS = 1_000  # in a round
-KEYS, TENANTS = 1_000, 10  # of a backlog
-WAIT_SECONDS = 60.0
 _VARIABLES = {"destination": "d", "tenant": "t", "values": VALUES}
-_TAKEN = response(204)
 _EXPRESSIONS = {"a dozen fields": DOZEN, "the whole event": WHOLE}
 
 
@@ -83,42 +75,3 @@ def dearest() -> dict[str, Any]:
                 times.append(time.thread_time() - began)
             found.append({"us": round(median(times) * 1e6), "mapping": name, "shape": shape, "body": text, "event": event.decode()})
     return max(found, key=lambda one: one["us"])
-
-
-async def mapped_backlogs(_counters: Counters, addresses: list[str], web_port: int, port: int, pids: dict[str, list[int]], rounds: int,
-                          singles: int) -> dict[str, Any]:
-    """Has backlogs delivered in turns, singly and in batches, with and without a mapping. Returns the CPU time for an event in each turn:
-    the dispatcher's, and its workers'."""
-    arrived, event = 0, order()
-    cases = {f"{kind}-{how}": (batch, mapping) for kind, batch in (("single", None), ("batch", Batch(100)))
-             for how, mapping in (("plain", None), ("mapped", HttpMapping(body=DOZEN)))}
-    found: dict[str, list[dict[str, float]]] = {name: [] for name in cases}
-
-    def handle(request: Request) -> bytes:
-        nonlocal arrived
-        arrived += request.body.count(b'"insert_id"' if request.path.endswith(b"mapped") else b'"messageId"')
-        return _TAKEN
-
-    async def turn(name: str, events: int) -> dict[str, float]:
-        await client.admin.pause(name)
-        await store(client, (Record(name, event, f"t{i % TENANTS}", f"k{i % KEYS}") for i in range(events)))
-        wanted, began = arrived + events, own_and_children_cpu_seconds(*pids["dispatcher"])
-        await client.admin.resume(name)
-        async with asyncio.timeout(WAIT_SECONDS):
-            while arrived < wanted:
-                await asyncio.sleep(0.01)
-        used = zip(("dispatcher_us", "workers_us"), began, own_and_children_cpu_seconds(*pids["dispatcher"]), strict=True)
-        return {who: (new - old) / events * 1e6 for who, old, new in used}
-
-    await Server(port, handle).open()
-    async with Client(addresses) as client:
-        for name, (batch, mapping) in cases.items():
-            await client.admin.create_destination(Destination(name, http=HttpTarget(
-                f"http://127.0.0.1:{port}/{name}", allow_private_addresses=True, batch=batch, mapping=mapping,
-                values=VALUES if mapping else {})))
-        for name in cases:
-            await turn(name, KEYS)  # a warm-up
-        for _ in range(rounds):
-            for name, (batch, _) in cases.items():
-                found[name].append(await turn(name, 4 * singles if batch else singles))
-    return found

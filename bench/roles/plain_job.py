@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 
 from bench.harness.counters import Counters
 from bench.harness.ledger import HOT, Customer
-from bench.harness.usage import exact_cpu_seconds
 from bench.roles.company import Company, open_company
 from bench.roles.receivers import Tool, Tools
 
@@ -138,7 +137,7 @@ class Job:
     def _read(self) -> Counter[Any]:
         """Returns the time, the copies that have arrived, each program's CPU time by its name, and the hot tenant's copies by shard."""
         return Counter({"seconds": time.monotonic(), "neighbours": self._ledger.healthy.arrived, "hot": self._ledger.troubled.arrived,
-                        **{name: sum(map(exact_cpu_seconds, pids)) for name, pids in self.pids.items()}, **self._tools.hot_shards})
+                        **self._company.cpu_seconds(), **self._tools.hot_shards})
 
     async def _send(self, server: Server, due: float = 0.0) -> None:
         customer, number = server

@@ -24,7 +24,7 @@ CALL_SECONDS = 60.0
 _BODY = os.urandom(1024)
 
 
-async def send_singly(counters: Counters, address: str) -> dict[str, Any]:
+async def send_singly(counters: Counters, addresses: list[str]) -> dict[str, Any]:
     """Sends one record in each call until STOP. Counts the stored ones as SETTLED."""
     numbers = itertools.count()
 
@@ -35,18 +35,18 @@ async def send_singly(counters: Counters, address: str) -> dict[str, Any]:
             await stub.Send(pb.SendRequest(records=[record]), timeout=CALL_SECONDS)
             counters[SETTLED] += 1
 
-    await _call(address, send)
-    async with Client(address) as client:
+    await _call(addresses[0], send)
+    async with Client(addresses) as client:
         return {"missing": counters[SETTLED] - (await client.admin.destination_stats(DESTINATION)).messages}
 
 
-async def receive_and_settle(counters: Counters, address: str, loop: str, backlog: int) -> dict[str, Any]:
+async def receive_and_settle(counters: Counters, addresses: list[str], loop: str, backlog: int) -> dict[str, Any]:
     """Stores a backlog, and runs one of LOOPS until STOP. Counts messages as SETTLED once that is confirmed."""
-    async with Client(address) as client:
+    async with Client(addresses) as client:
         await store(client, (Record(DESTINATION, _BODY, *_queue(n)) for n in range(backlog)))
 
-    await _call(address, lambda stub, worker: LOOPS[loop](stub, worker, counters))
-    async with Client(address) as client:
+    await _call(addresses[0], lambda stub, worker: LOOPS[loop](stub, worker, counters))
+    async with Client(addresses) as client:
         return {"missing": backlog - counters[SETTLED] - (await client.admin.destination_stats(DESTINATION)).messages}
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from spillway.client import Client, LeasedRun, PartialFailure, Record, Settlement, SpillwayError
 
-from bench.harness.counters import FINISH, GO, PRODUCED, READY_CONSUMER, READY_PRODUCER, REFUSED, SETTLED, STOP, Counters
+from bench.harness.counters import FINISH, PRODUCED, READY_CONSUMER, READY_PRODUCER, REFUSED, SETTLED, STOP, Counters
 
 BATCH = 256
 BATCHES_MAX = 16
@@ -22,8 +22,8 @@ async def produce(counters: Counters, addresses: list[str], queues: int, payload
                   total: int = 0, traced: bool = False, sampled_every: int = 0) -> dict[str, Any]:
     """Sends to the queues in turn, until `STOP` or until `total` messages are sent.
 
-    Waits while more than `outstanding` messages are sent and not settled; 0 means no limit. If `traced`, it sends only while
-    `GO` is set, and each message has a `traceparent`, which is sampled for one in `sampled_every` (0: for none).
+    Waits while more than `outstanding` messages are sent and not settled; 0 means no limit. If `traced`, each message has a
+    `traceparent`, which is sampled for one in `sampled_every` (0: for none).
     """
     body, cycle = os.urandom(payload_bytes), names(queues)
     failed = 0
@@ -42,12 +42,11 @@ async def produce(counters: Counters, addresses: list[str], queues: int, payload
 
     async with Client(addresses) as client, client.producer() as producer:
         await client.wait_ready(30)
-        await keep_sending(counters, send, outstanding, total, only_on_go=traced)
+        await keep_sending(counters, send, outstanding, total)
     return {"produced": counters[PRODUCED] - failed, "failed": failed}
 
 
-async def keep_sending(counters: Counters, send: Callable[[range], Coroutine[Any, Any, None]], outstanding: int, total: int = 0,
-                       only_on_go: bool = False) -> None:
+async def keep_sending(counters: Counters, send: Callable[[range], Coroutine[Any, Any, None]], outstanding: int, total: int = 0) -> None:
     """Calls `send` with the numbers of each batch, several at a time, and counts them as PRODUCED."""
     async def batch(numbers: range) -> None:
         await send(numbers)
@@ -56,7 +55,7 @@ async def keep_sending(counters: Counters, send: Callable[[range], Coroutine[Any
     pending: deque[asyncio.Task[None]] = deque()
     counters[READY_PRODUCER], sent = 1, 0
     while not counters[STOP] and (not total or sent < total):
-        if (outstanding and sent - counters[SETTLED] > outstanding) or (only_on_go and not counters[GO]):
+        if outstanding and sent - counters[SETTLED] > outstanding:
             await asyncio.sleep(TICK_SECONDS)
             continue
         numbers = range(sent, sent := min(sent + BATCH, total or sent + BATCH))
@@ -69,19 +68,17 @@ async def keep_sending(counters: Counters, send: Callable[[range], Coroutine[Any
 async def consume(counters: Counters, addresses: list[str], credit: int) -> dict[str, Any]:
     """Acknowledges every message until `FINISH`. A message counts as settled when its acknowledgement is confirmed."""
     unconfirmed: deque[tuple[Settlement, int]] = deque()
-    settled = refused = 0
+    settled = 0
 
     def stale(run: LeasedRun, error: SpillwayError) -> None:
-        nonlocal refused
-        refused += len(run)
-        counters[REFUSED] = refused
+        counters[REFUSED] += len(run)
 
     async def confirm() -> None:
         nonlocal settled
         while True:
             while unconfirmed and unconfirmed[0][0].done:
                 settled += unconfirmed.popleft()[1]
-            counters[SETTLED] = settled - refused
+            counters[SETTLED] = settled - counters[REFUSED]
             await asyncio.sleep(TICK_SECONDS)
 
     async def take() -> None:
@@ -91,14 +88,19 @@ async def consume(counters: Counters, addresses: list[str], credit: int) -> dict
     async with Client(addresses) as client, client.consumer(
             ["*"], credit_messages=credit, credit_bytes=64 << 20, on_stale=stale) as consumer:
         await client.wait_ready(30)
-        tasks = [asyncio.ensure_future(confirm()), asyncio.ensure_future(take())]
-        counters[READY_CONSUMER] = 1
-        while not counters[FINISH]:
-            await asyncio.sleep(0.02)
-            for task in tasks:
-                if task.done():
-                    task.result()
-    return {"settled": settled - refused, "refused": refused}
+        await until_finish(counters, confirm(), take())
+    return {"settled": settled - counters[REFUSED]}
+
+
+async def until_finish(counters: Counters, *loops: Coroutine[Any, Any, None]) -> None:
+    """Sets `READY_CONSUMER`, and runs the loops until `FINISH`. Raises what one of them raises."""
+    tasks = [asyncio.create_task(loop) for loop in loops]
+    counters[READY_CONSUMER] = 1
+    while not counters[FINISH]:
+        await asyncio.sleep(0.02)
+        for task in tasks:
+            if task.done():
+                task.result()
 
 
 def names(count: int) -> list[tuple[str, str, str]]:
@@ -106,8 +108,6 @@ def names(count: int) -> list[tuple[str, str, str]]:
 
     Neighbours in the list have different destinations.
     """
-    if count == 1:
-        return [("d0", "t0", "k0")]
     tenants = 100 if count >= 100_000 else 10
     return [(f"d{i % DESTINATIONS}", f"t{i // DESTINATIONS % tenants}", f"k{i // (DESTINATIONS * tenants)}")
             for i in range(count)]

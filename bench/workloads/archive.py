@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 
 from spillway.client import Client, DeliveryPolicy, Destination
 
-from bench.harness.children import Child, Children, command
-from bench.harness.nodes import Nodes
+from bench.harness.children import Child, command
+from bench.harness.nodes import Nodes, open_nodes
 from bench.harness.usage import meter, peak_rss_bytes
 from bench.plan import Plan
 from bench.roles.archive import ARCHIVE, LEASES, hanging_store, records, start_archiver
@@ -40,17 +40,16 @@ def measure(plan: Plan) -> dict[str, Any]:
     """Has each backlog archived on a new cluster."""
     found = []
     for number, backlog in enumerate(BACKLOGS):
-        with Children() as children:
-            nodes = Nodes(directory := plan.directory / str(number), backlog.nodes, children)
-            run = _drain(directory, nodes, children, backlog._replace(events=backlog.events // plan.size(1, 5)))
+        with open_nodes(plan.directory / str(number), backlog.nodes) as nodes:
+            run = _drain(nodes.directory, nodes, backlog._replace(events=backlog.events // plan.size(1, 5)))
             found.append(asyncio.run(asyncio.wait_for(run, SECONDS_MAX)))
     return {"bars": BARS, "backlogs": found}
 
 
-async def _drain(directory: Path, nodes: Nodes, children: Children, backlog: Backlog) -> dict[str, Any]:
+async def _drain(directory: Path, nodes: Nodes, backlog: Backlog) -> dict[str, Any]:
     """Archives a backlog. With many tenants, it then counts what the replay of one reads."""
     async def archiver(*arguments: Any) -> Child:
-        children.add(child := await start_archiver(client, directory, nodes.addresses, *arguments))
+        nodes.started.add(child := await start_archiver(client, directory, nodes.addresses, *arguments))
         await client.admin.resume(ARCHIVE)
         return child
 
@@ -79,10 +78,8 @@ async def _drain(directory: Path, nodes: Nodes, children: Children, backlog: Bac
               "peak_mb": peak_rss_bytes(child.pid) // 10**6, "events_per_object": archived // len(objects),
               "bytes_each": round(size / backlog.events), "missing": backlog.events - archived}
     if backlog.tenants > 1:
-        replay = children.start(command(directory, nodes.addresses, "replay", "tool", "t500", "--from", str(directory / ARCHIVE), "--yes",
-                                        "-o", "json"))
-        if replay.wait(SECONDS_MAX):
-            raise RuntimeError(f"the replay failed:\n{replay.tail()}")
+        replay = command(directory, nodes.addresses, "replay", "tool", "t500", "--from", str(directory / ARCHIVE), "--yes", "-o", "json")
+        nodes.started.start(replay).succeed(SECONDS_MAX)
         printed = replay.log.read_text()  # may begin with progress
         result, _ = json.JSONDecoder().raw_decode(printed, printed.index("{"))
         found["tenant_read_percent"] = round(100 * result["bytes_read"] / size, 2)

@@ -6,9 +6,8 @@ from pathlib import Path
 from typing import Any
 
 from bench.harness.checkout import TODAY, Checkout
-from bench.harness.children import Children, Worker, poll
-from bench.harness.counters import FINISH, PRODUCED, READY_CONSUMER, READY_PRODUCER, SETTLED, Counters
-from bench.harness.nodes import Nodes
+from bench.harness.counters import FINISH, PRODUCED, READY_CONSUMER, READY_PRODUCER, SETTLED
+from bench.harness.nodes import Nodes, open_nodes
 from bench.harness.usage import Used, meter
 from bench.plan import Plan
 from bench.workloads import throughput
@@ -29,38 +28,33 @@ def beside_flowing(plan: Plan) -> dict[str, Any]:
 
 def measure(directory: Path, node_count: int, queues: int, checkout: Checkout = TODAY) -> dict[str, Any]:
     """Starts a new cluster, stores one message in each of this many queues, and only then starts a consumer that drains them."""
-    with Children() as children:
-        nodes = Nodes(directory, node_count, children, checkout=checkout)
-        stored = fill(directory, nodes, children, queues, queues, PAYLOAD_BYTES, checkout)
-        drained = drain(directory, nodes, children, queues, checkout)
+    with open_nodes(directory, node_count, checkout=checkout) as nodes:
+        stored, drained = fill(nodes, queues, queues, PAYLOAD_BYTES), drain(nodes, queues)
     return {"nodes": node_count, "queues": queues, **figures(stored, drained), "missing": stored.count - drained.count}
 
 
-def fill(directory: Path, nodes: Nodes, children: Children, messages: int, queues: int, size: int, checkout: Checkout = TODAY) -> Used:
+def fill(nodes: Nodes, messages: int, queues: int, size: int) -> Used:
     """Spreads messages over queues. Raises TimeoutError or RuntimeError unless all are stored."""
-    return _phase("produce", READY_PRODUCER, PRODUCED, directory, nodes, children, messages, checkout, queues=queues, payload_bytes=size,
-                  outstanding=0, total=messages)
+    return _phase("produce", READY_PRODUCER, PRODUCED, nodes, messages, queues=queues, payload_bytes=size, outstanding=0, total=messages)
 
 
-def drain(directory: Path, nodes: Nodes, children: Children, messages: int, checkout: Checkout = TODAY) -> Used:
-    """Consumes them. Raises TimeoutError unless all come."""
-    return _phase("consume", READY_CONSUMER, SETTLED, directory, nodes, children, messages, checkout, credit=CREDIT)
+def drain(nodes: Nodes, messages: int) -> Used:
+    """Consumes this many messages. Raises TimeoutError unless all come."""
+    return _phase("consume", READY_CONSUMER, SETTLED, nodes, messages, credit=CREDIT)
 
 
-def _phase(role: str, ready: int, done: int, directory: Path, nodes: Nodes, children: Children, messages: int, checkout: Checkout,
-           **options: Any) -> Used:
-    counters = Counters()
-    read = meter(nodes.pids, lambda: counters[done])
-    worker = children.start(Worker(role, directory, counters, checkout, addresses=nodes.addresses, **options))
-    poll(lambda: counters[ready], 60, f"the start of {role}", children)
+def _phase(role: str, ready: int, done: int, nodes: Nodes, messages: int, **options: Any) -> Used:
+    worker = nodes.role(role, **options)
+    read = meter(nodes.pids, lambda: worker.counters[done])
+    worker.reach(ready)
     start = time.monotonic()
-    poll(lambda: counters[done] >= messages, 60 + messages / MESSAGES_PER_SECOND_MIN, f"{role} {messages:,} messages", children)
+    worker.reach(done, messages, 60 + messages / MESSAGES_PER_SECOND_MIN)
     seconds = time.monotonic() - start
     time.sleep(AFTER_SECONDS)
-    used, counters[FINISH] = read(), 1
-    if failed := worker.result(60).get("failed"):
+    used = read()._replace(seconds=seconds)
+    if failed := worker.finish(FINISH).get("failed"):
         raise RuntimeError(f"{failed} of {messages} messages were not stored")
-    return used._replace(seconds=seconds)
+    return used
 
 
 def figures(stored: Used, drained: Used) -> dict[str, Any]:

@@ -8,8 +8,8 @@ from typing import Any
 
 from spillway.v1 import cluster_service_pb2 as pb
 
-from bench.harness.children import Children, poll
-from bench.harness.nodes import Nodes
+from bench.harness.children import poll
+from bench.harness.nodes import open_nodes
 from bench.harness.outage import outage
 from bench.workloads.failover import QUEUES, SteadyLoad
 
@@ -27,18 +27,14 @@ def measure(directory: Path, per_second: float) -> dict[str, Any]:
     Returns how long the slowest message waited during each change, and whether all messages came in order.
     """
     spans: list[tuple[str, float, float]] = []
-    with Children() as children:
-        nodes = Nodes(directory, 3, children, ["--replace-after-seconds", str(REPLACE_SECONDS)])
-        load = SteadyLoad(directory, nodes, children, per_second, CREDIT)
+    with open_nodes(directory, 3, flags=["--replace-after-seconds", str(REPLACE_SECONDS)]) as nodes:
+        load = SteadyLoad(nodes, per_second, CREDIT)
 
         def change(name: str, do: Callable[[], None], done: Callable[[pb.GetClusterStatusResponse], bool]) -> None:
-            def is_done() -> bool:
-                status = nodes.cluster()
-                return status is not None and done(status)
             time.sleep(CALM_SECONDS)
             begin = time.monotonic()
             do()
-            poll(is_done, CHANGE_SECONDS, name, step=STATUS_SECONDS)
+            poll(lambda: (status := nodes.cluster()) is not None and done(status), CHANGE_SECONDS, name, step=STATUS_SECONDS)
             spans.append((name, begin, time.monotonic()))
 
         begin = time.monotonic()
@@ -50,11 +46,8 @@ def measure(directory: Path, per_second: float) -> dict[str, Any]:
         change("n3 is killed, and replaced", nodes.children["n3"].kill,
                lambda status: settled(status, 5, "n3") and not replicas(status, "n3"))
         change("n3 comes back", nodes.children["n3"].start, lambda status: settled(status, 5) and replicas(status, "n3") > 0)
-        for node in list(nodes.children):
-            def restart(node: str = node) -> None:
-                nodes.children[node].end()
-                nodes.children[node].start()
-            change(f"{node} is restarted", restart, lambda status: settled(status, 5))
+        for node, child in nodes.children.items():
+            change(f"{node} is restarted", child.restart, lambda status: settled(status, 5))
         time.sleep(CALM_SECONDS)
         verdict, traces = load.end()
 

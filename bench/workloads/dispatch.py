@@ -7,9 +7,9 @@ from typing import Any
 
 from bench.harness.children import Children, Worker, command, poll
 from bench.harness.counters import DELIVERED, FINISH, READY_CONSUMER, SETTLED, STOP, Counters
-from bench.harness.nodes import Nodes
+from bench.harness.nodes import Nodes, open_nodes
 from bench.harness.stats import ratio
-from bench.harness.usage import cpu_seconds, meter, rss_bytes
+from bench.harness.usage import descendants_cpu_seconds, exact_cpu_seconds, meter, rss_bytes
 from bench.plan import Plan
 from bench.roles.dispatch import Backlog
 from demo.ports import free_ports
@@ -56,48 +56,43 @@ def batches(plan: Plan) -> list[dict[str, Any]]:
 def measure(directory: Path, backlog: Backlog, processes: int = 1, restart: bool = False) -> dict[str, Any]:
     """Configures one node, and restarts it if asked to. Then stores a backlog, and has one dispatcher deliver it."""
     counters, (port,) = Counters(), free_ports(1)
-    with Children() as children:
-        def start(role: str, **options: Any) -> Worker:
-            return children.start(Worker(role, directory, counters, port=port, **options))
-
-        nodes = Nodes(directory, 1, children, processes=processes)
-        receiver = start("count_events", backlog=backlog)
-        poll(lambda: counters[READY_CONSUMER], 60, "the receiver", children)
-        limit = _receiver_limit(children, receiver, start("flood"), counters)
-        found = start("configure", addresses=nodes.addresses, backlog=backlog).result(SECONDS_MAX)
+    with open_nodes(directory, processes=processes) as nodes:
+        receiver = nodes.started.start(Worker("count_events", directory, counters, port=port, backlog=backlog))
+        receiver.reach(READY_CONSUMER)
+        limit = _receiver_limit(nodes.started, receiver, nodes.started.start(Worker("flood", directory, counters, port=port)))
+        found = nodes.role("configure", port=port, backlog=backlog).result(SECONDS_MAX)
         if restart:
             found["node_start_seconds"] = round(nodes.restart("n1"), 2)
             time.sleep(1.0)
         found["node_mb_at_rest"] = sum(map(rss_bytes, nodes.pids.values())) / 1e6
-        start("store_events", addresses=nodes.addresses, backlog=backlog).result(SECONDS_MAX)
-        found |= deliver(directory, children, nodes, receiver, counters, backlog.events, SECONDS_MAX)
+        nodes.role("store_events", backlog=backlog).result(SECONDS_MAX)
+        found |= deliver(nodes, receiver, backlog.events, SECONDS_MAX)
     if found["missing"]:
         raise RuntimeError(f"{found['missing']} of {backlog.events} events did not arrive")
     return found | {"of_receivers_limit": ratio(found["events_per_second"] / found["events_per_request"], limit)}
 
 
-def deliver(directory: Path, children: Children, nodes: Nodes, receiver: Worker, counters: Counters, events: int,
-            seconds_max: float) -> dict[str, Any]:
+def deliver(nodes: Nodes, receiver: Worker, events: int, seconds_max: float) -> dict[str, Any]:
     """Runs a dispatcher until all events have arrived, and then ends the receiver. Returns the rate, the costs and its result."""
     def sample() -> Sample:
-        return time.monotonic(), counters[DELIVERED], {name: sum(map(cpu_seconds, pids)) for name, pids in watched.items()}
+        return time.monotonic(), receiver.counters[DELIVERED], {name: sum(map(exact_cpu_seconds, pids)) for name, pids in watched.items()}
 
-    program = children.start(command(directory, nodes.addresses, "dispatch"))
+    program = nodes.started.start(command(nodes.directory, nodes.addresses, "dispatch"))
     watched = {"dispatcher": [program.pid], "node": list(nodes.pids.values()), "receiver": [receiver.pid]}
     samples = [sample()]
-    while counters[DELIVERED] < events and time.monotonic() < samples[0][0] + seconds_max and program.check():
+    while receiver.counters[DELIVERED] < events and time.monotonic() < samples[0][0] + seconds_max and program.check():
         time.sleep(LOOK_SECONDS)
         samples.append(sample())
     time.sleep(LAST_SECONDS)
     memory = {f"{name}_mb": sum(map(rss_bytes, watched[name])) / 1e6 for name in ("dispatcher", "node")}
-    counters[FINISH] = 1
 
     first, last = window(samples, events)
     if not (count := last[1] - first[1]):
         raise RuntimeError("too few events arrived to measure their rate")
     return {"events_per_second": round(count / (last[0] - first[0])),
             **{f"{name}_us": round((last[2][name] - first[2][name]) / count * 1e6, 1) for name in watched},
-            "first_after_seconds": next(round(at - samples[0][0], 2) for at, count, _ in samples if count), **memory, **receiver.result(60)}
+            "workers_us": round(descendants_cpu_seconds(program.pid) / samples[-1][1] * 1e6, 1), **memory,
+            "first_after_seconds": next(round(at - samples[0][0], 2) for at, count, _ in samples if count), **receiver.finish(FINISH)}
 
 
 def window(samples: list[Sample], messages: int) -> tuple[Sample, Sample]:
@@ -109,11 +104,11 @@ def window(samples: list[Sample], messages: int) -> tuple[Sample, Sample]:
     return next(one for one in samples if one[1] >= low), next(one for one in samples if one[1] >= high)
 
 
-def _receiver_limit(children: Children, receiver: Worker, flood: Worker, counters: Counters) -> int:
+def _receiver_limit(children: Children, receiver: Worker, flood: Worker) -> int:
     """Returns how many requests the receiver answers in a second of its CPU time, when they come as fast as it answers."""
-    poll(lambda: counters[SETTLED], 30, "the first requests", children)
-    read = meter({"receiver": receiver.pid}, lambda: counters[SETTLED])
+    flood.reach(SETTLED)
+    read = meter({"receiver": receiver.pid}, lambda: flood.counters[SETTLED])
     poll(lambda: read().cpu["receiver"] >= LIMIT_CPU_SECONDS, 60, "the receiver's limit", children)
-    used, counters[STOP] = read(), 1
-    flood.result(30)
+    used = read()
+    flood.finish(STOP)
     return round(1e6 / used.us("receiver"))

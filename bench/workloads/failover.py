@@ -10,10 +10,10 @@ from typing import Any
 
 from spillway.contract.hashing import queue_key, shard_of
 
-from bench.harness.children import Children, Worker, poll
-from bench.harness.counters import DELIVERED, FINISH, READY_CONSUMER, READY_PRODUCER, SENT, STOP, Counters
+from bench.harness.children import poll
+from bench.harness.counters import DELIVERED, FINISH, READY_CONSUMER, READY_PRODUCER, STOP
 from bench.harness.history import Delivery, judge
-from bench.harness.nodes import Nodes
+from bench.harness.nodes import Nodes, open_nodes
 from bench.harness.outage import Trace, outage, timeline
 from bench.roles.failover import TENANT
 
@@ -27,25 +27,22 @@ ROLES_AT_WORK = ("leader", "follower")
 class SteadyLoad:
     """Sends messages at a rate and consumes them, from now until `end`."""
 
-    def __init__(self, directory: Path, nodes: Nodes, children: Children, per_second: float, credit: int, destinations: int = 1) -> None:
-        self._children, self._counters = children, (counters := Counters())
-        self._consumer = children.start(Worker("record", directory, counters, addresses=nodes.addresses[:3], credit=credit,
-                                               destination="d*" if destinations > 1 else "d0"))
-        self._producer = children.start(Worker("paced", directory, counters, addresses=nodes.addresses[:3], queues=QUEUES,
-                                               destinations=destinations, per_second=per_second, payload_bytes=PAYLOAD_BYTES))
+    def __init__(self, nodes: Nodes, per_second: float, credit: int, destinations: int = 1) -> None:
+        self._consumer = nodes.role("record", addresses=nodes.addresses[:3], credit=credit, destination="d*" if destinations > 1 else "d0")
+        self._producer = nodes.role("paced", addresses=nodes.addresses[:3], queues=QUEUES, destinations=destinations,
+                                    per_second=per_second, payload_bytes=PAYLOAD_BYTES)
         self.pids = {"producer": self._producer.pid, "consumer": self._consumer.pid}
         self.deliveries: list[Any] = []
-        poll(lambda: counters[READY_CONSUMER] and counters[READY_PRODUCER], 60, "the load", children)
+        self._consumer.reach(READY_CONSUMER)
+        self._producer.reach(READY_PRODUCER)
 
     def end(self) -> tuple[dict[str, Any], list[Trace]]:
         """Waits for the last messages. Returns whether any was lost, repeated or reordered, and the times of each."""
-        self._counters[STOP] = 1
-        sent = self._producer.result(90)
+        sent = self._producer.finish(STOP, 90)
         with suppress(TimeoutError):  # they count as lost
-            poll(lambda: self._counters[DELIVERED] >= self._counters[SENT], 60, "every message delivered", self._children)
+            self._consumer.reach(DELIVERED, len(sent["sent_at"]))
         time.sleep(0.5)  # so that repeated deliveries can arrive, too
-        self._counters[FINISH] = 1
-        got = self._consumer.result(60)
+        got = self._consumer.finish(FINISH)
         self.deliveries = got["deliveries"]
 
         verdict = judge(((n, n % QUEUES) for n in range(len(sent["sent_at"]))), (Delivery(*d[:4]) for d in self.deliveries))
@@ -62,11 +59,10 @@ def measure(directory: Path, seconds: float) -> dict[str, Any]:
     The kill comes after `seconds`, and the restart after `seconds` more. The load goes on until the node has caught up. Then every message
     is checked for loss, order and duplicates.
     """
-    with Children() as children:
-        nodes = Nodes(directory, 3, children)
-        load = SteadyLoad(directory, nodes, children, PER_SECOND, CREDIT)
+    with open_nodes(directory, 3) as nodes:
+        load = SteadyLoad(nodes, PER_SECOND, CREDIT)
         time.sleep(seconds)
-        leaders = leaders_of(nodes, "n1")
+        leaders = nodes.leaders("n1")
         victim, led = Counter(leaders.values()).most_common(1)[0]
         survivor = next(n for n in nodes.children if n != victim)
         killed_at = time.monotonic()
@@ -74,18 +70,18 @@ def measure(directory: Path, seconds: float) -> dict[str, Any]:
         time.sleep(seconds)
         restarted_at = time.monotonic()
         nodes.children[victim].start()
-        poll(lambda: nodes.status(victim) is not None, CATCH_UP_SECONDS, "the restarted node to answer", children)
+        poll(lambda: nodes.status(victim) is not None, CATCH_UP_SECONDS, "the restarted node to answer", nodes.started)
         answered_at = time.monotonic()
-        poll(lambda: caught_up(nodes, victim), CATCH_UP_SECONDS, "the restarted node to catch up", children)
+        poll(lambda: caught_up(nodes, victim), CATCH_UP_SECONDS, "the restarted node to catch up", nodes.started)
         caught_up_at = time.monotonic()
         back_at: float | None = None
         with suppress(TimeoutError):  # that is no error: leaders may stay where they are
-            poll(lambda: leaders_of(nodes, survivor) == leaders, LEADERS_BACK_SECONDS, "leaders as before", children)
+            poll(lambda: nodes.leaders(survivor) == leaders, LEADERS_BACK_SECONDS, "leaders as before", nodes.started)
             back_at = time.monotonic()
         time.sleep(2.0)
         end = time.monotonic()
         verdict, traces = load.end()
-        final = leaders_of(nodes, survivor)
+        final = nodes.leaders(survivor)
 
     affected = {q for q in range(QUEUES)
                 if leaders[shard_of(queue_key("d0", TENANT, f"k{q}"), len(leaders))] == victim}
@@ -110,12 +106,6 @@ def measure(directory: Path, seconds: float) -> dict[str, Any]:
                     "leaders_back_after_seconds": None if back_at is None else round(back_at - restarted_at, 2)},
         "leaders_after": dict(Counter(final.values())),
     }
-
-
-def leaders_of(nodes: Nodes, node: str) -> dict[int, str]:
-    """Returns the leader of each shard, as one node sees it."""
-    topology = nodes.topology(node)
-    return {} if topology is None else {shard.shard: shard.leader for shard in topology.shards}
 
 
 def caught_up(nodes: Nodes, node: str) -> bool:

@@ -3,13 +3,12 @@ from __future__ import annotations
 
 import json
 import shutil
-import subprocess
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from bench.harness import counters as cells
-from bench.harness.checkout import ROOT, Checkout
+from bench.harness.checkout import ROOT, Checkout, run_command
 from bench.harness.children import Worker
 from bench.harness.pairs import Figure, in_turns
 from bench.plan import Plan, say
@@ -38,15 +37,8 @@ def measure(plan: Plan) -> dict[str, Any]:
     """Measures both clients in each round, on new nodes. Raises RuntimeError if the Go program cannot be built."""
     if shutil.which("go") is None:
         return {"skipped": "go is not installed: see go.dev/doc/install"}
-    clients = {"Python": Worker, "Go": partial(GoWorker, _build(plan.directory))}
+    run_command(["go", "build", "-o", str(program := plan.directory / "go-bench"), "./internal/testcmd/bench"], ROOT / "go")
+    clients = {"Python": Worker, "Go": partial(GoWorker, program)}
     seconds, ramp = plan.size((5.0, 2.0), (1.5, 0.5))
     return in_turns(plan.directory, dict.fromkeys(QUEUES, FIGURES), list(clients), plan.rounds or plan.size(ROUNDS, 1),
                     lambda row, side, own: throughput.measure(own, 1, QUEUES[row], seconds, ramp=ramp, worker=clients[side]), say)
-
-
-def _build(directory: Path) -> Path:
-    program = directory / "go-bench"
-    done = subprocess.run(["go", "build", "-o", program, "./internal/testcmd/bench"], cwd=ROOT / "go", capture_output=True, text=True)
-    if done.returncode:
-        raise RuntimeError(f"go build failed:\n{done.stderr[-2000:]}")
-    return program

@@ -12,9 +12,7 @@ from typing import Any
 
 from spillway.client import Client, DeliveryPolicy, Destination, Limit, Retention
 
-from bench.harness.children import Children, Worker
-from bench.harness.counters import Counters
-from bench.harness.nodes import Nodes
+from bench.harness.nodes import Nodes, open_nodes
 from bench.harness.usage import rss_bytes
 from bench.roles.storing import create
 from bench.workloads.failover import CREDIT, SteadyLoad
@@ -30,18 +28,17 @@ _SENT = re.compile(r'^spillway_peer_sent_(messages|bytes)_total\{kind="(\w+)".*\
 
 def measure(directory: Path, nodes: int, processes: int, seconds: float, restarts: bool) -> dict[str, Any]:
     """Starts a cluster, and measures it at rest and under load. With `restarts`, also kills and restarts its nodes under load."""
-    with Children() as children:
-        start = time.monotonic()
-        cluster = Nodes(directory, nodes, children, ["--shards", str(SHARDS)], processes, metrics=True)
+    start = time.monotonic()
+    with open_nodes(directory, nodes, flags=["--shards", str(SHARDS)], processes=processes, metrics=True) as cluster:
         cluster.settle()
         found = {"nodes": nodes, "processes": processes, "formed_seconds": round(time.monotonic() - start), **at_rest(cluster, seconds)}
         found["idle"] = _talk(cluster, nodes * processes, seconds)
         asyncio.run(_set_up(cluster.addresses[:3]))
-        singles = Worker("rounds", directory, Counters(), addresses=cluster.addresses[:3], count=SINGLES, warm_up=0, payload_bytes=1,
-                         queues=SINGLES, credit_messages=1)
-        found["one_credit_ms"] = children.start(singles).result(120)["delivered"]["p50_ms"]
+        singles = cluster.role("rounds", addresses=cluster.addresses[:3], count=SINGLES, warm_up=0, payload_bytes=1, queues=SINGLES,
+                               credit_messages=1)
+        found["one_credit_ms"] = singles.result(120)["delivered"]["p50_ms"]
 
-        load = SteadyLoad(directory, cluster, children, RATE, CREDIT, DESTINATIONS)
+        load = SteadyLoad(cluster, RATE, CREDIT, DESTINATIONS)
         found["loaded"] = _talk(cluster, nodes * processes, seconds)
         found |= {name: {"sockets": _sockets(pid), "mb": round(rss_bytes(pid) / 1e6, 1)} for name, pid in load.pids.items()}
         calm_until = time.monotonic()
@@ -85,8 +82,7 @@ def _restart(cluster: Nodes) -> None:
 
     for child in cluster.children.values():
         cluster.settle()
-        child.end()
-        child.start()
+        child.restart()
     cluster.settle()
 
 

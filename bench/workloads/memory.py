@@ -4,8 +4,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from bench.harness.children import Children
-from bench.harness.nodes import Nodes
+from bench.harness.nodes import open_nodes
 from bench.harness.usage import settled_rss
 from bench.workloads.backlog import drain, fill
 
@@ -19,14 +18,13 @@ def measure(directory: Path, queues: int) -> dict[str, Any]:
     Before that, as many messages go through a few queues. So what a node keeps after any work (caches, the end of the log) does not count
     as a cost of the queues.
     """
-    with Children() as children:
-        nodes = Nodes(directory, 1, children)
+    with open_nodes(directory) as nodes:
         pid = nodes.pids["n1"]
         out: dict[str, Any] = {"queues": queues, "rss_fresh": settled_rss(pid)}
         for turn, names in (("warm", WARM_QUEUES), ("first", queues), ("second", queues)):
-            fill(directory, nodes, children, queues, names, PAYLOAD_BYTES)
+            fill(nodes, queues, names, PAYLOAD_BYTES)
             out[f"{turn}_rss_full"] = settled_rss(pid)
-            drain(directory, nodes, children, queues)
+            drain(nodes, queues)
             out[f"{turn}_rss_drained"] = settled_rss(pid)
     before = out["warm_rss_drained"]
     for turn in ("first", "second"):

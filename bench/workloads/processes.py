@@ -5,8 +5,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from bench.harness.children import Children
-from bench.harness.nodes import Nodes
+from bench.harness.nodes import Nodes, open_nodes
 from bench.harness.usage import meter, pss_bytes, rss_bytes
 from bench.workloads import throughput
 
@@ -31,8 +30,7 @@ def loaded(directory: Path, nodes: int, processes: int, shards: int, seconds: fl
 
 def idle(directory: Path, nodes: int, processes: int, shards: int, seconds: float) -> dict[str, Any]:
     """Starts a cluster, and leaves it alone."""
-    with Children() as children:
-        cluster = Nodes(directory, nodes, children, ["--shards", str(shards)], processes)
+    with open_nodes(directory, nodes, flags=["--shards", str(shards)], processes=processes) as cluster:
         cluster.settle()
         return {"nodes": nodes, "processes": processes, "shards": shards, **at_rest(cluster, seconds)}
 

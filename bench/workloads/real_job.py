@@ -5,13 +5,13 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from bench.harness.children import Children, Worker, poll
-from bench.harness.counters import DELIVERED, PRODUCED, READY_PRODUCER, STOP, Counters
-from bench.harness.nodes import Nodes
+from bench.harness.children import Children
+from bench.harness.counters import DELIVERED, PRODUCED, READY_PRODUCER, STOP
+from bench.harness.nodes import open_nodes
 from bench.harness.pairs import faults
 from bench.harness.programs import SECONDS_MAX, Running
 from bench.harness.stats import levelling
-from bench.harness.usage import cpu_seconds, rss_bytes
+from bench.harness.usage import meter, rss_bytes
 from bench.plan import Plan, say
 from bench.workloads.dispatch import deliver
 from demo.ports import free_ports
@@ -32,13 +32,11 @@ def measure(plan: Plan) -> dict[str, Any]:
 
 def slow_urls(plan: Plan) -> dict[str, Any]:
     """Stores a backlog on one node, and has one dispatcher deliver it to customers' own URLs."""
-    counters, (customers, events, seconds_max) = Counters(), plan.size((5_000, 160_000, 90.0), (1_000, 24_000, 15.0))
-    with Children() as children:
-        nodes = Nodes(plan.directory, 1, children)
-        load = children.start(Worker("slow_urls", plan.directory, counters, addresses=nodes.addresses, port=free_ports(1)[0],
-                                     customers=customers, users=8, events=events))
-        poll(lambda: counters[READY_PRODUCER], SECONDS_MAX, "the backlog", children, step=0.2)
-        found = deliver(plan.directory, children, nodes, load, counters, events, seconds_max)
+    customers, events, seconds_max = plan.size((5_000, 160_000, 90.0), (1_000, 24_000, 15.0))
+    with open_nodes(plan.directory) as nodes:
+        load = nodes.role("slow_urls", port=free_ports(1)[0], customers=customers, users=8, events=events)
+        load.reach(READY_PRODUCER, seconds=SECONDS_MAX)
+        found = deliver(nodes, load, events, seconds_max)
     return {"customers": customers, "bar": EVENTS_PER_SECOND_MIN, **found,
             "dispatcher_cores": found["events_per_second"] * found["dispatcher_us"] / 1e6}
 
@@ -52,10 +50,7 @@ def soak(plan: Plan) -> dict[str, Any]:
         load = running.start("come_and_go", stay_seconds=min(STAY_SECONDS_MAX, seconds / 4))
         memory: dict[str, list[float]] = {name: [] for name in programs}
 
-        def used() -> float:
-            return sum(cpu_seconds(child.pid) for child in (*programs.values(), load))
-
-        start, before = time.monotonic(), used()
+        start, read = time.monotonic(), meter({child.name: child.pid for child in (*programs.values(), load)})
         for look in range(1, SOAK_LOOKS + 1):
             due = start + seconds * look / SOAK_LOOKS
             running.wait(lambda due=due: time.monotonic() >= due)
@@ -63,7 +58,7 @@ def soak(plan: Plan) -> dict[str, Any]:
                 memory[name].append(round(rss_bytes(child.pid) / 1e6, 1))
             say(f"{(due - start) / 60:5.1f} min, {counters[PRODUCED]:,} customers gone, {counters[DELIVERED]:,} copies; MB: "
                 + ", ".join(f"{name} {sizes[-1]}" for name, sizes in memory.items()))
-        cores = (used() - before) / (time.monotonic() - start)
+        cores = sum(read().cpu.values()) / (time.monotonic() - start)
         counters[STOP] = 1
         running.wait(lambda: not load.running)
         found = load.result(1)

@@ -38,7 +38,7 @@ class Row(NamedTuple):
 
 
 class Comparison(NamedTuple):
-    """Has rows whose bars refer to a commit."""
+    """Holds the rows to measure, and the commit to which their bars refer."""
 
     commit: str
     rounds: int
@@ -52,14 +52,15 @@ def _job(run: Run) -> dict[str, Any]:
 
 def _receive(run: Run) -> dict[str, Any]:
     def loops(loop: str) -> dict[str, Any]:
-        return simple_calls.loops(run.directory / loop, run.plan.size(2.5, 1.0), run.checkout, loop)
+        return simple_calls.measure(run.directory / loop, run.plan.size(2.5, 1.0), run.checkout, "receive_and_settle", loop=loop,
+                                    backlog=simple_calls.BACKLOG)
 
     released = loops("released")
     return {"released": released, "documented": loops("documented") if run.checkout is TODAY else released}
 
 
 def _send(run: Run) -> dict[str, Any]:
-    return simple_calls.sends(run.directory, run.plan.size(2.5, 1.0), run.checkout)
+    return simple_calls.measure(run.directory, run.plan.size(2.5, 1.0), run.checkout, "send_singly")
 
 
 def _throughput(queues: int, run: Run) -> dict[str, Any]:

@@ -5,14 +5,12 @@ from pathlib import Path
 from typing import Any
 
 from bench.harness.checkout import TODAY, Checkout
-from bench.harness.children import Children, Worker
-from bench.harness.counters import Counters
-from bench.harness.nodes import Nodes
+from bench.harness.nodes import open_nodes
 from bench.plan import Plan
+from bench.workloads.throughput import PAYLOAD_BYTES
 
 WARM_UP = 100
 SECONDS_MAX = 120.0
-PAYLOAD_BYTES = 1024
 
 
 def each_size(plan: Plan) -> list[dict[str, Any]]:
@@ -24,10 +22,6 @@ def each_size(plan: Plan) -> list[dict[str, Any]]:
 
 def measure(directory: Path, node_count: int, rounds: int, checkout: Checkout = TODAY) -> dict[str, Any]:
     """Starts a new cluster, and one process that sends, receives and acknowledges one message at a time."""
-    counters = Counters()
-    with Children() as children:
-        nodes = Nodes(directory, node_count, children, checkout=checkout)
-        worker = Worker("rounds", directory, counters, checkout, addresses=nodes.addresses, pids=list(nodes.pids.values()), count=rounds,
-                        warm_up=WARM_UP, payload_bytes=PAYLOAD_BYTES)
-        children.start(worker)
+    with open_nodes(directory, node_count, checkout=checkout) as nodes:
+        worker = nodes.role("rounds", pids=list(nodes.pids.values()), count=rounds, warm_up=WARM_UP, payload_bytes=PAYLOAD_BYTES)
         return {"nodes": node_count, **worker.result(SECONDS_MAX)}

@@ -9,9 +9,8 @@ import xxhash
 from rocksdict import AccessType, Options, Rdict
 from spillway.cluster.state_store import StateStore
 
-from bench.harness.children import Children, Worker, poll
-from bench.harness.counters import Counters
-from bench.harness.nodes import Nodes
+from bench.harness.children import poll
+from bench.harness.nodes import Nodes, open_nodes
 from bench.harness.usage import forget_peak_rss, peak_rss_bytes, settled_rss, tree_bytes
 
 LARGE_BYTES, SMALL_BYTES = 64 << 10, 1 << 10  # payloads: the store keeps large ones in separate files
@@ -24,13 +23,11 @@ def measure(directory: Path, shard_bytes: int) -> dict[str, Any]:
     """Fills the only shard of one node with `shard_bytes`. Then another node joins, is killed when half of them have arrived, and starts
     again."""
     small, large = shard_bytes // SMALL_PART // SMALL_BYTES, (shard_bytes - shard_bytes // SMALL_PART) // LARGE_BYTES
-    with Children() as children:
-        nodes = Nodes(directory, 1, children, ["--shards", "1"])
+    with open_nodes(directory, flags=["--shards", "1"]) as nodes:
         sender = nodes.children["n1"]
         rss_fresh = settled_rss(sender.pid)
         begin = time.monotonic()
-        worker = Worker("fill", directory, Counters(), addresses=nodes.addresses, parts=[[LARGE_BYTES, large], [SMALL_BYTES, small]])
-        children.start(worker).result(60 + shard_bytes / FILL_BYTES_PER_SECOND_MIN)
+        nodes.role("fill", parts=[[LARGE_BYTES, large], [SMALL_BYTES, small]]).result(60 + shard_bytes / FILL_BYTES_PER_SECOND_MIN)
         fill_seconds = time.monotonic() - begin
         rss_full = settled_rss(sender.pid)
         patience = 60 + shard_bytes / MOVE_BYTES_PER_SECOND_MIN

@@ -5,9 +5,9 @@ import time
 from pathlib import Path
 from typing import Any
 
-from bench.harness.children import Children, Worker, poll, web_server
+from bench.harness.children import Worker, web_server
 from bench.harness.counters import PRODUCED, SETTLED, STOP, Counters
-from bench.harness.nodes import Nodes
+from bench.harness.nodes import open_nodes
 from bench.harness.usage import meter
 from demo.ports import free_ports
 
@@ -18,18 +18,17 @@ CASES = (("nothing", 0, 128), ("send", 1, 128), ("send", 100, 32), ("receive", 1
 def calls(directory: Path, seconds: float) -> list[dict[str, Any]]:
     """Runs each case in turn."""
     found = []
-    with Children() as children:
-        nodes, (port,) = Nodes(directory, 1, children), free_ports(1)
+    with open_nodes(directory) as nodes:
+        children, (port,) = nodes.started, free_ports(1)
         pids = {"web": web_server(directory, nodes.addresses, port, children).pid, "node": nodes.pids["n1"]}
         for kind, size, connections in CASES:
             counters, length = Counters(), seconds / 2 if kind == "receive" else seconds
             load = children.start(Worker("make_calls", directory, counters, port=port, kind=kind, size=size, connections=connections))
-            poll(lambda counters=counters: counters[SETTLED] > 200, 60, "the first requests", children)
+            load.reach(SETTLED, 200)
             requests, read = counters[SETTLED], meter(pids, lambda counters=counters, size=size: counters[PRODUCED if size else SETTLED])
             time.sleep(length)
             requests, used = counters[SETTLED] - requests, read()
-            counters[STOP] = 1
-            load.result(60)
+            load.finish(STOP)
             found.append({"kind": kind, "size": size, "requests_per_second": round(requests / length),
                           "events_per_second": used.rate if size else 0, **{f"{name}_us": used.us(name) for name in pids}})
     return found
