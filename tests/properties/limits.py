@@ -78,7 +78,6 @@ def a_burst_is_what_has_been_saved(make: Make) -> None:
     scheduler.wake_due(100)
     pick = scheduler.pick(consumer.subscription, 100)
     assert pick is not None and pick.queue == b"e\0t\0" + b"2" and pick.messages_max == 1
-    scheduler.discard(pick)
     scheduler.add(pick.queue)
     pick = scheduler.pick(consumer.subscription, 1_000_000)
     assert pick is not None and pick.messages_max == 3

@@ -247,8 +247,7 @@ class Modelled:
         assert pick.probe == bool(half_open)
         assert pick.messages_max >= 1
         self.ready[queue] -= 1
-        if b % 8 == 7:
-            scheduler.discard(pick)
+        if b % 8 == 7:  # the queue cannot be leased now
             return True
         messages = 1 if pick.probe else min(1 + b % pick.consumer.messages, pick.messages_max)
         scheduler.charge(pick, messages, 10 * b, self.now)

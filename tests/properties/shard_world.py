@@ -512,7 +512,7 @@ class World:
         for name, queue in naive.queues.items():
             state = shard.queues.get(name)
             if state is None:
-                stored = shard.view.get(rows.queue_key(name)) is not None and name not in shard._queues.vanished
+                stored = shard.view.get(rows.QUEUE + name) is not None and name not in shard._queues.vanished
                 assert stored == bool(queue.left), f"{name!r} is lost"
                 assert queue.lease is None, f"{name!r} is leased and not in memory"
                 continue
@@ -572,7 +572,7 @@ class World:
         found = {kind: dict(replica.store.scan(kind, bytes((kind[0] + 1,)))) for kind in (
             rows.QUEUE, rows.MESSAGE, rows.LEASE, rows.DEAD, rows.PRODUCER, rows.STATS, rows.GATE, rows.CLOCK, rows.TENANT,
             rows.DEDUP, rows.DEDUP_DUE, rows.COPIER)}
-        assert set(found[rows.QUEUE]) == {rows.queue_key(n) for n in naive.nonempty()}, "queue rows"
+        assert set(found[rows.QUEUE]) == {rows.QUEUE + n for n in naive.nonempty()}, "queue rows"
         assert {k: rows.decode_message(k, v) for k, v in found[rows.MESSAGE].items()} == {
             rows.message_key(n, m.sequence): m for n, q in naive.queues.items() for m in q.left}, "message rows"
         assert found[rows.LEASE] == {rows.lease_key(lease.token): lease.queue for lease in naive.live()}, "lease rows"

@@ -578,8 +578,7 @@ class Checked:
         destination, tenant = split(pick.queue)
         half_open = [s for s in (destination, destination + b"\0" + tenant) if self.state(s) == HALF_OPEN]
         assert pick.probe == bool(half_open)
-        if b % 4 == 3:
-            scheduler.discard(pick)
+        if b % 4 == 3:  # the queue cannot be leased now
             return True
         messages = 1 if pick.probe else 1 + b % pick.consumer.messages
         scheduler.charge(pick, messages, 10, self.now)

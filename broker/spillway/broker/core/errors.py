@@ -1,8 +1,4 @@
-"""Errors of the pure core.
-
-CoreError
-└── CorruptEntry   bytes that this software did not write, or that a newer version wrote (ours: stop, never guess)
-"""
+"""Defines the only error of the pure core."""
 from __future__ import annotations
 
 RUN_NEWER = ": a newer version wrote it; run that one"
@@ -13,9 +9,5 @@ def newer(version: int, newest: int) -> str:
     return RUN_NEWER if version > newest else ""
 
 
-class CoreError(Exception):
-    """Base of the core's errors."""
-
-
-class CorruptEntry(CoreError):
-    """A log entry or a row does not decode."""
+class CorruptEntry(Exception):
+    """A log entry or a row does not decode: this software did not write it, or a newer version did. It is ours: stop, never guess."""

@@ -221,11 +221,6 @@ def check_dead(key: bytes) -> None:
         raise CorruptEntry(f"{key!r} is no row of a dead letter")
 
 
-def queue_key(queue: bytes) -> bytes:
-    """Returns the key of a queue's row."""
-    return QUEUE + queue
-
-
 def message_key(queue: bytes, sequence: int) -> bytes:
     """Returns the key of a message's row."""
     return b"%b%b\0%b" % (MESSAGE, queue, _pack_sequence(sequence))

@@ -326,7 +326,7 @@ class Subscription:
 
 
 class Pick:
-    """A queue that the scheduler chose for a consumer. Answer with `charge` or `discard`."""
+    """A queue that the scheduler chose for a consumer. If it is leased, call `charge`."""
 
     __slots__ = ("account", "bundle", "bytes", "consumer", "counted", "credit", "due_ms", "endpoint", "failed", "failing", "hold_ms",
                  "messages_max", "parts", "probe", "queue", "round", "since_ms", "subscription", "tenant", "unsent", "whole")

@@ -9,8 +9,8 @@ from idleness starts at the current virtual time, with neither credit nor debt. 
 held, and bytes. It is estimated at the pick, and corrected when the lease ends. The queues of one tenant take turns, with runs of bounded
 length (as in deficit round robin, Shreedhar and Varghese 1996). That takes O(1), and two bytes beside the name of a waiting queue.
 
-The index (`index`) may hold a queue that has changed since it was added. The caller of `pick` looks at the queue, and then calls
-`charge` or `discard`. So nothing is ever searched for and removed.
+The index (`index`) may hold a queue that has changed since it was added. The caller of `pick` looks at the queue, and calls `charge`
+only if it can be leased now. Either way it has left the index. So nothing is ever searched for and removed.
 
 Consumers cannot be preempted: a lease stays out until it ends. So a fair order of turns is not enough, and four rules say what a flow
 leaves to others while it has its turn alone:
@@ -98,8 +98,8 @@ class Scheduler(Demands):
     # Picking
 
     def pick(self, subscription: Subscription, now_ms: int) -> Pick | None:
-        """Returns the next queue for the next consumer of a subscription, None if there is no queue or no consumer with credit. Answer with
-        `charge` or `discard` before the next pick. While the subscription's heap is empty, there is nothing to ask for."""
+        """Returns the next queue for the next consumer of a subscription, None if there is no queue or no consumer with credit. If it is
+        leased, call `charge` before the next pick. While the subscription's heap is empty, there is nothing to ask for."""
         round_ = subscription.round
         while round_:
             consumer = round_[0]
@@ -271,9 +271,6 @@ class Scheduler(Demands):
         return use > USE_MIN and free <= use + 2 * sqrt(subscription.variance) + (free + subscription.taken) // HEADROOM
 
     # What becomes of a pick
-
-    def discard(self, pick: Pick) -> None:
-        """Forgets a pick, as the queue has changed since it was added and cannot be leased now. It has left the index."""
 
     def defers(self, pick: Pick) -> bool:
         """Treats a pick as elastic, since its queue is a backlog. Returns whether it has to wait; then the queue is taken back."""

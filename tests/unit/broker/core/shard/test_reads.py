@@ -25,7 +25,7 @@ def test_a_follower_drains_a_queue_without_reading_its_message(monkeypatch: pyte
     """Only the leader needs the body. Nothing of the queue is left all the same."""
     log, sequence, read = backlog(monkeypatch)
     log.settle(log.grant(1), 1, ACK, sequence)
-    assert read == [rows.queue_key(QUEUE), rows.TENANT + b"d\0t"]
+    assert read == [rows.QUEUE + QUEUE, rows.TENANT + b"d\0t"]
     log.checkpoint()
     assert {key[:1] for key in log.view.rows} == {rows.STATS, rows.CLOCK}
     assert (log.shard.counters[b"d"].messages, log.shard.counters[b"d"].size) == (0, 0)
@@ -38,4 +38,4 @@ def test_a_backlog_costs_other_destinations_no_reads(monkeypatch: pytest.MonkeyP
     assert read == []
     assert log.shard.open(OTHER) is None
     log.enqueue(b"x", name=OTHER)
-    assert read.count(rows.queue_key(OTHER)) == 1
+    assert read.count(rows.QUEUE + OTHER) == 1
