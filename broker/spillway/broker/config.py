@@ -19,6 +19,7 @@ from spillway.cluster.raft.configuration import VOTERS_MAX
 from spillway.contract.files.text import parse_toml, text_of
 from spillway.contract.limits import PAYLOAD_BYTES_CEILING, PAYLOAD_BYTES_MAX, SHARDS_MAX
 from spillway.contract.processes import PORT_STEP, PROCESSES_MAX
+from spillway.system.listening import is_loopback
 from spillway.system.telemetry.endpoint import is_http
 from spillway.system.telemetry.logs import FORMATS
 
@@ -402,11 +403,3 @@ def is_nowhere(address: str) -> bool:
         return port == 0 or ipaddress.ip_address(host).is_unspecified
     except ValueError:
         return False
-
-
-def is_loopback(host: str) -> bool:
-    """Returns whether only this machine can reach the host."""
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"

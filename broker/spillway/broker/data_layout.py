@@ -24,6 +24,7 @@ from spillway.cluster.raft.journal import JournalStore
 from spillway.cluster.regroup import regroup
 from spillway.cluster.state_store import StateStore
 from spillway.contract.processes import PROCESSES_MAX
+from spillway.system.durable import sync_folder
 
 log = logging.getLogger(__name__)
 
@@ -113,8 +114,8 @@ def _create(config: NodeConfig, path: Path, numbers: range) -> None:
     for folder in (folder_of(path, number) for number in numbers):
         JournalStore(folder / "log", config.cluster, config.node_id).close()
         StateStore(folder / "state").close()
-        datadir.sync_folder(folder)
-    datadir.sync_folder(path)
+        sync_folder(folder)
+    sync_folder(path)
 
 
 def _change(config: NodeConfig, path: Path, before: int, after: int) -> None:
@@ -136,7 +137,7 @@ def _remove_unused(path: Path, count: int) -> None:
         shutil.rmtree(folder)
 
     if folders is not None:
-        datadir.sync_folder(path)
+        sync_folder(path)
         datadir.note(path, folders=None)
 
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 import fcntl
 import json
 import logging
-import os
 import shutil
 import stat
 from collections.abc import Iterator
@@ -24,6 +23,7 @@ from spillway.broker.config import NodeConfig
 from spillway.broker.core import features
 from spillway.broker.errors import DataDirError
 from spillway.contract.limits import SHARDS_MAX
+from spillway.system.durable import sync_folder, temporary_of, write_whole
 
 log = logging.getLogger(__name__)
 
@@ -43,9 +43,9 @@ def claim(config: NodeConfig) -> Path:
             if (path / RESTORING).exists():
                 raise DataDirError(f"data_dir {path} holds an unfinished restore; run `spillway restore` again, or empty the "
                                    "directory to begin without the backup")
-            if any(p != _temporary(file) for p in path.iterdir()):  # a first start that was cut short leaves the temporary file
+            if any(p != temporary_of(file) for p in path.iterdir()):  # a first start that was cut short leaves the temporary file
                 raise DataDirError(f"data_dir {path} is not empty and not a Spillway directory; name an empty one")
-            _write(file, json.dumps(mine, indent=1))
+            write_whole(file, json.dumps(mine, indent=1))
             return path
         found = json.loads(file.read_text())
     except OSError as e:
@@ -109,7 +109,7 @@ def restoring(config: NodeConfig) -> Iterator[Restoring]:
         filled = Restoring(path)
         yield filled
         try:
-            _write(path / FILE, json.dumps({**_settings(config), "format": filled.level}, indent=1))
+            write_whole(path / FILE, json.dumps({**_settings(config), "format": filled.level}, indent=1))
             (path / RESTORING).unlink()
             sync_folder(path.absolute().parent)
         except OSError as e:
@@ -160,7 +160,7 @@ def read(path: Path) -> dict[str, Any]:
 
 def note(path: Path, **changes: int | None) -> None:
     """Changes `node.json` in a claimed directory, durably. None removes a field. Raises OSError."""
-    _write(path / FILE, json.dumps({name: value for name, value in (read(path) | changes).items() if value is not None}, indent=1))
+    write_whole(path / FILE, json.dumps({name: value for name, value in (read(path) | changes).items() if value is not None}, indent=1))
 
 
 def format_of(path: Path) -> int:
@@ -172,27 +172,3 @@ def raise_format(path: Path, level: int) -> None:
     """Notes the feature level of what is about to be written into a claimed directory. Raises OSError."""
     if format_of(path) < level:
         note(path, format=level)
-
-
-def _temporary(file: Path) -> Path:
-    return file.with_suffix(".tmp")
-
-
-def _write(file: Path, text: str) -> None:
-    """Writes a file whole or not at all, even if the machine crashes."""
-    temporary = _temporary(file)
-    with temporary.open("w") as f:
-        f.write(text)
-        f.flush()
-        os.fsync(f.fileno())
-    temporary.replace(file)
-    sync_folder(file.parent)
-
-
-def sync_folder(folder: Path) -> None:
-    """Makes the names in a folder durable. Raises OSError."""
-    fd = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import logging
 import resource
-from contextlib import suppress
 from pathlib import Path
 
 from spillway.cluster.rocks import open_files_max
+from spillway.system.open_files import allow_most_files
 
 log = logging.getLogger(__name__)
 
@@ -23,9 +23,7 @@ REMEDY = "ulimit -n, or LimitNOFILE of systemd"
 
 def allow_files() -> None:
     """Raises the limit of open files as far as the system allows."""
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with suppress(ValueError, OSError):  # some systems have a second limit, which is lower
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    allow_most_files()
     if _limit() < FILES_MIN:
         log.warning("only %d files may be open, so clients can have %d connections: raise the limit to %d or more (%s)",
                     _limit(), client_connections_max(), FILES_MIN, REMEDY)

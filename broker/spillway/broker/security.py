@@ -3,9 +3,10 @@ from __future__ import annotations
 
 import logging
 
-from spillway.broker.config import NodeConfig, is_loopback, split_address
+from spillway.broker.config import NodeConfig, split_address
 from spillway.broker.errors import ConfigError
 from spillway.cluster.transport.tls import TlsFiles, TlsInvalid
+from spillway.system.listening import is_loopback
 
 
 def clients_tls(config: NodeConfig) -> TlsFiles | None:

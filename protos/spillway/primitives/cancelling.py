@@ -17,3 +17,10 @@ async def cancel_all(tasks: Iterable[asyncio.Task[Any]]) -> None:
         for task in left:
             task.cancel()
         await asyncio.wait((ended,), timeout=AGAIN_SECONDS)
+
+
+def raise_own_cancellation() -> None:
+    """Raises CancelledError if this task was cancelled. A gRPC call does not tell: it also raises that if only the call was cancelled, as
+    by a link that closes, and a task that is cancelled just as its call ends gets the call's result instead."""
+    if (task := asyncio.current_task()) is not None and task.cancelling():
+        raise asyncio.CancelledError

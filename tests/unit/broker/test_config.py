@@ -7,9 +7,10 @@ from pathlib import Path
 import msgspec
 import pytest
 from spillway.broker import config as config_module
-from spillway.broker.config import NodeConfig, is_loopback, load, members_of, meta_founders, parser, split_address
+from spillway.broker.config import NodeConfig, load, members_of, meta_founders, parser, split_address
 from spillway.broker.errors import ConfigError
 from spillway.broker.main import EXIT_CONFIG, serve, show_config
+from spillway.system.listening import is_loopback
 
 from tests.golden import golden
 

@@ -176,7 +176,7 @@ def test_half_a_restore_is_no_data_directory(backup: Path, tmp_path: Path, monke
     elif moment == "founded":
         monkeypatch.setattr(StateStore, "sync_now", crash)
     else:
-        monkeypatch.setattr("spillway.broker.datadir._write", crash)
+        monkeypatch.setattr("spillway.broker.datadir.write_whole", crash)
     with pytest.raises(KeyboardInterrupt):
         main.restore([str(backup), "--data-dir", str(path)])
     monkeypatch.undo()

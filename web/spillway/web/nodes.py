@@ -12,6 +12,7 @@ from typing import Any
 import grpc
 from spillway.client.net.connection import Channels
 from spillway.contract.limits import FRAME_BYTES_MAX
+from spillway.primitives.cancelling import raise_own_cancellation
 from spillway.web.errors import Refusal, of_call, unanswered
 
 log = logging.getLogger("spillway.web")
@@ -61,7 +62,7 @@ class Node:
         finally:
             self.calls.discard(call)
             call.cancel()
-            _pass_on_cancellation()
+            raise_own_cancellation()
 
     async def see_out(self) -> None:
         """Lets the calls under way finish, unless the node is silent. One that is stopping refuses probes, but does finish its calls."""
@@ -175,13 +176,7 @@ async def _probe(channel: Any, method: str, seconds: float) -> bytes | grpc.Stat
     except grpc.aio.AioRpcError as error:
         return error.code()
     finally:
-        _pass_on_cancellation()
-
-
-def _pass_on_cancellation() -> None:
-    """If a task is cancelled just as its call ends, gRPC gives it the call's result instead."""
-    if (task := asyncio.current_task()) is not None and task.cancelling():
-        raise asyncio.CancelledError
+        raise_own_cancellation()
 
 
 def _metadata(token: str) -> tuple[tuple[str, str], ...]:

@@ -5,11 +5,10 @@ import argparse
 import asyncio
 import logging
 import os
-import resource
 import ssl
 import sys
 from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 from aiohttp import web
@@ -23,6 +22,7 @@ from spillway.client.programs.monitoring import add_log_arguments
 from spillway.client.programs.running import Failed, run_program, stop_on_signals
 from spillway.client.programs.servers import host_and_port
 from spillway.system.listening import bound_host
+from spillway.system.open_files import allow_most_files
 from spillway.web import portal
 from spillway.web.application import STOP, application
 from spillway.web.guards.connections import accepting, close_late, drain
@@ -143,9 +143,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 async def _start(options: argparse.Namespace) -> None:
     logging.getLogger("aiohttp.server").addFilter(_is_our_fault)
-    with suppress(ValueError, OSError):  # each connection is a file
-        most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    allow_most_files()
     async with AsyncExitStack() as stack:
         stop_on_signals(stack, (stopped := asyncio.Event()).set)
         try:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from spillway.client.errors import BackupError
-from spillway.system.stores.directory import sync_folder
+from spillway.system.durable import sync_folder, write_whole
 
 
 def make_directory(directory: Path) -> bool:
@@ -50,14 +50,8 @@ class LocalFile:
 def write_last(file: Path, text: str) -> None:
     """Writes a file whole or not at all, and makes the names of all files beside it durable."""
     with _translated(file):
-        temporary = file.with_suffix(".tmp")
-        with temporary.open("w") as f:
-            f.write(text)
-            f.flush()
-            os.fsync(f.fileno())
-        temporary.replace(file)
-        for folder in (file.parent, file.parent.absolute().parent):
-            sync_folder(folder)
+        write_whole(file, text)
+        sync_folder(file.parent.absolute().parent)
 
 
 @contextlib.contextmanager

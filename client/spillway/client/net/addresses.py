@@ -3,6 +3,8 @@ from __future__ import annotations
 
 from ipaddress import ip_address
 
+from spillway.system import listening
+
 PORT = 7070
 
 
@@ -31,8 +33,4 @@ def is_near(address: str) -> bool:
 
 def is_loopback(address: str) -> bool:
     """Returns whether an address is on this machine."""
-    host = address.rpartition(":")[0].strip("[]")
-    try:
-        return ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
+    return listening.is_loopback(address.rpartition(":")[0].strip("[]"))

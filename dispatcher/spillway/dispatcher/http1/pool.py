@@ -24,6 +24,7 @@ from spillway.dispatcher.http1.resolver import Resolver
 from spillway.dispatcher.http1.timeouts import Ticks
 from spillway.dispatcher.http1.url import Origin
 from spillway.primitives.fair_share import room
+from spillway.system.open_files import allow_most_files
 
 CONNECTIONS_MAX = 16_384  # even if more files are allowed: with TLS each may take 50 KiB
 FILES_RESERVED = 512  # for brokers, look-ups, logs, and sockets that are being closed
@@ -36,13 +37,8 @@ SWEEP_SECONDS = 1.0
 
 def raise_file_limit() -> int:
     """Raises the process's limit of open files as far as it may, and returns how many connections that allows."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft != hard:
-        try:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-            soft = hard
-        except (ValueError, OSError):
-            pass  # some systems refuse "unlimited"; then the limit stays
+    allow_most_files()
+    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     files = CONNECTIONS_MAX * 2 if soft == resource.RLIM_INFINITY else soft
     return min(max(files - FILES_RESERVED, files // 2), CONNECTIONS_MAX)
 

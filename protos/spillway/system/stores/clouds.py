@@ -1,7 +1,6 @@
 """Finds each cloud's endpoint and credentials, and tells what its errors mean. Libraries are imported on first use."""
 from __future__ import annotations
 
-import ipaddress
 import os
 import re
 from collections.abc import Callable
@@ -10,6 +9,8 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
+
+from spillway.system.listening import is_loopback
 
 if TYPE_CHECKING:
     from obstore.store import AzureStore, ClientConfig, GCSStore, RetryConfig, S3Credential, S3Store
@@ -94,16 +95,9 @@ def _allows_http(scheme: str) -> bool:
     endpoint = urlsplit(os.environ[name])
     if endpoint.scheme not in ("http", "https") or not endpoint.hostname or re.search(r"[^!-~]", os.environ[name]):
         raise Misconfigured(f"{name} must be a URL such as https://HOST:PORT")
-    if endpoint.scheme == "http" and not _is_loopback(endpoint.hostname) and os.environ.get(_ALLOW_HTTP[scheme]) != "true":
+    if endpoint.scheme == "http" and not is_loopback(endpoint.hostname) and os.environ.get(_ALLOW_HTTP[scheme]) != "true":
         raise Misconfigured(f"{name} is not encrypted; use https, or set {_ALLOW_HTTP[scheme]}=true")
     return endpoint.scheme == "http"
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
 
 
 def _aws_session() -> Any:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TypeVar
 
+from spillway.system.durable import sync_folder
 from spillway.system.stores.store import Missing, Store, StoreError, checked_folder, checked_path
 
 UNFINISHED = ".unfinished"  # the folder of files that are being written, where no listing and no warehouse looks
@@ -82,15 +83,6 @@ class Directory(Store):
             raise
         for folder in file.relative_to(self._root).parents:  # all of them: another writer may have made one, and not synced it yet
             sync_folder(self._root / folder)
-
-
-def sync_folder(folder: Path) -> None:
-    """Makes the names in a folder durable."""
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def _make_folder(folder: Path) -> None:

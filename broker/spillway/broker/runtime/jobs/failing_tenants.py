@@ -11,10 +11,10 @@ from typing import NamedTuple
 from spillway.broker.core.diagnosis.incidents import TENANTS_APART_MAX, Standing
 from spillway.broker.core.tenant_settings import UNSET, SettingsSource
 from spillway.broker.runtime.base.context import Context
-from spillway.broker.runtime.peers.links import raise_own_cancellation
 from spillway.broker.runtime.replica.gates import Gates
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.contract.hashing import shard_of_tenant
+from spillway.primitives.cancelling import raise_own_cancellation
 
 log = logging.getLogger(__name__)
 

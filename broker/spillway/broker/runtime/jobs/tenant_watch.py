@@ -32,13 +32,14 @@ from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.jobs.failing_tenants import ASK_SECONDS, FailingTenants
 from spillway.broker.runtime.jobs.incident_events import standing_of
 from spillway.broker.runtime.jobs.notices import Notices
-from spillway.broker.runtime.peers.links import Links, raise_own_cancellation
+from spillway.broker.runtime.peers.links import Links
 from spillway.broker.runtime.replica.gates import holds_now
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.contract.hashing import shard_of_tenant
 from spillway.contract.reasons import kind_of
 from spillway.peer.v1 import incident_service_pb2 as pb
+from spillway.primitives.cancelling import raise_own_cancellation
 
 log = logging.getLogger(__name__)
 

@@ -20,11 +20,12 @@ from spillway.broker.runtime.base.topology import Topology
 from spillway.broker.runtime.limits.disk_share import DiskShare
 from spillway.broker.runtime.membership.freshness import Freshness
 from spillway.broker.runtime.peers.leaders import Leaders, Seen
-from spillway.broker.runtime.peers.links import Links, raise_own_cancellation
+from spillway.broker.runtime.peers.links import Links
 from spillway.broker.runtime.peers.members import Members
 from spillway.cluster.raft.host import RaftHost
 from spillway.contract.processes import Process
 from spillway.peer.v1 import process_service_pb2 as pb
+from spillway.primitives.cancelling import raise_own_cancellation
 
 log = logging.getLogger(__name__)
 

@@ -12,7 +12,7 @@ from typing import TypeVar
 import grpc
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.peers.leaders import Leaders
-from spillway.broker.runtime.peers.links import raise_own_cancellation
+from spillway.primitives.cancelling import raise_own_cancellation
 
 RETRY_SECONDS, RETRY_SECONDS_MAX = 0.2, 20.0  # while leaders change
 

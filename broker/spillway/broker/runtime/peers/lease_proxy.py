@@ -13,13 +13,14 @@ from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.base.lease_buffers import LeaseBuffer
 from spillway.broker.runtime.peers.answers import parsed
 from spillway.broker.runtime.peers.leaders import POLL_SECONDS
-from spillway.broker.runtime.peers.links import Links, raise_own_cancellation
+from spillway.broker.runtime.peers.links import Links
 from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.peers.reroute import Reroute
 from spillway.cluster.errors import WireInvalid
 from spillway.contract.credits import HINTS_FROM, CreditSplitter
 from spillway.contract.limits import CREDIT_BYTES_MAX, CREDIT_MESSAGES_MAX
 from spillway.primitives.backoff import Backoff
+from spillway.primitives.cancelling import raise_own_cancellation
 from spillway.v1.queue_service_pb2 import Credit, LeasedRun, LeaseRequest, LeaseResponse, Subscribe
 
 log = logging.getLogger(__name__)

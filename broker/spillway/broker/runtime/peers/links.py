@@ -254,13 +254,6 @@ class PeerLink:
         await self.channel.close(grace)
 
 
-def raise_own_cancellation() -> None:
-    """Raises CancelledError if this task was cancelled. Call it when a gRPC call raised that: a link that closes cancels only the call."""
-    task = asyncio.current_task()
-    if task is None or task.cancelling():
-        raise asyncio.CancelledError
-
-
 def _channel(node_id: str, address: str, tls: TlsFiles | None) -> grpc.aio.Channel:
     if tls is None:
         return grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS)
