@@ -9,8 +9,7 @@ from typing import Annotated, Any
 import typer
 from spillway.cli.frame.running import command, confirmed
 from spillway.cli.options.shared import Format, Output, Yes, context_names, contexts
-from spillway.cli.output.printing import print_done, print_json, print_one, remark, say
-from spillway.cli.output.tables import print_table
+from spillway.cli.output.printing import print_done, print_list, print_one, remark
 from spillway.client.net.addresses import addresses
 from spillway.client.programs.connecting import OPTIONS
 from spillway.client.programs.contexts import ContextError
@@ -77,15 +76,12 @@ def ls(output: Format = Output.TABLE) -> None:
     """Lists contexts by name. * marks the selected one."""
     with _wrong_usage():
         found = contexts()
-        rows = sorted(found.all.items())
-    if output is Output.JSON:
-        print_json([{"context": name, "selected": name == found.selected} | _shown(one) for name, one in rows])
-    elif not rows:
-        say(f"there are no contexts; add one: {program()} context add NAME --address HOST:PORT")
-    else:
-        print_table(("", "context", "address", "description"), [
-            ("*" if name == found.selected else "", name, ", ".join(addresses(one.get("address"))), one.get("description", ""))
-            for name, one in rows])
+        named = sorted(found.all.items())
+    rows = (("*" if name == found.selected else "", name, ", ".join(addresses(one.get("address"))), one.get("description", ""))
+            for name, one in named)
+    print_list([{"context": name, "selected": name == found.selected} | _shown(one) for name, one in named], output,
+               ("", "context", "address", "description"), rows,
+               f"there are no contexts; add one: {program()} context add NAME --address HOST:PORT")
 
 
 @command(app, "show", examples=("spillway context show", "spillway context show staging -o json"))

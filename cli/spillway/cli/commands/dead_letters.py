@@ -11,9 +11,8 @@ from spillway.cli.options.shared import HERE, Connection, DestinationName, DryRu
 from spillway.cli.output.formatting import plural, preview, silent_shards, subject, when
 from spillway.cli.output.json_values import plain, with_payload
 from spillway.cli.output.long_lists import LeftOut, listed
-from spillway.cli.output.printing import print_done, print_json, remark, say
+from spillway.cli.output.printing import print_done, print_list, remark
 from spillway.cli.output.progress import Bar
-from spillway.cli.output.tables import print_table
 
 if TYPE_CHECKING:
     from spillway.client import Admin, GivenUp
@@ -37,14 +36,11 @@ async def list_some(
 
     Exit code 4 if some shards did not respond."""
     found, left_out = await listed(admin.list_dead_letters(destination, tenant=tenant), limit)
-    if output is Output.JSON:
-        print_json([with_payload(plain(one), one.payload) for one in found])
-    elif not found:
-        say(f"{subject(destination, tenant)} has no dead letters")
-    else:
-        print_table(("shard", "sequence", "tenant", "key", "attempts", "dead since", "reason", "payload"), [
-            (str(one.shard), str(one.sequence), one.tenant, one.key, str(one.attempts), when(one.dead_time), one.reason,
-             preview(one.payload)) for one in found])
+    rows = ((str(one.shard), str(one.sequence), one.tenant, one.key, str(one.attempts), when(one.dead_time), one.reason,
+             preview(one.payload)) for one in found)
+    print_list([with_payload(plain(one), one.payload) for one in found], output,
+               ("shard", "sequence", "tenant", "key", "attempts", "dead since", "reason", "payload"), rows,
+               f"{subject(destination, tenant)} has no dead letters")
     return left_out.told()
 
 
@@ -60,13 +56,10 @@ async def reasons(
 
     Exit code 4 if some shards did not respond."""
     found = await admin.summarize_dead_letters(destination, tenant, newest=1, thorough=thorough)
-    if output is Output.JSON:
-        print_json({name: value for name, value in plain(found).items() if name != "newest"})
-    elif not found.dead_letters:
-        say(f"{subject(destination, tenant)} has no dead letters")
-    else:
-        print_table(("dead letters", "first", "last", "reason"), [
-            (str(one.dead_letters), when(one.first_time), when(one.last_time), one.reason) for one in found.groups])
+    rows = ((str(one.dead_letters), when(one.first_time), when(one.last_time), one.reason) for one in found.groups)
+    print_list({name: value for name, value in plain(found).items() if name != "newest"}, output,
+               ("dead letters", "first", "last", "reason"), rows,
+               "" if found.dead_letters else f"{subject(destination, tenant)} has no dead letters")
     if found.examined < found.dead_letters:
         remark(f"these are {found.examined} of {'at least ' * found.dead_letters_incomplete}{found.dead_letters}"
                f"{'' if thorough else '; --thorough examines more'}")

@@ -10,8 +10,7 @@ from spillway.cli.frame.running import admin_of, command, confirmed
 from spillway.cli.options.shared import HERE, Connection, DryRun, Format, Output, Yes
 from spillway.cli.output.formatting import plural, when
 from spillway.cli.output.json_values import plain
-from spillway.cli.output.printing import print_json, remark, say
-from spillway.cli.output.tables import print_table
+from spillway.cli.output.printing import print_json, print_list, remark, say
 
 if TYPE_CHECKING:
     from spillway.client import Admin, Erasure
@@ -96,12 +95,9 @@ async def erasure(tenant: Tenant, words: Words = None, key: Keys = None, file: F
 
     async with admin_of(connection) as admin:
         found = await admin.erasures(tenant, None if users is None else _keys(users))
-        if output is Output.JSON:
-            print_json(plain(found))
-        else:
-            print_table(("key", "state", "suppressed", "requested", "erased", "removed"), [
-                (one.key or "(all)", one.state.name.lower(), "yes" if one.suppressed else "no", when(one.request_time),
-                 when(one.erase_time), _counts([one]) if one.erase_time else "") for one in found])
+        rows = ((one.key or "(all)", one.state.name.lower(), "yes" if one.suppressed else "no", when(one.request_time),
+                 when(one.erase_time), _counts([one]) if one.erase_time else "") for one in found)
+        print_list(found, output, ("key", "state", "suppressed", "requested", "erased", "removed"), rows)
 
 
 @command(app, examples=("spillway unsuppress acme --key=user-1",))

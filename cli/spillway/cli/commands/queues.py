@@ -9,7 +9,7 @@ from spillway.cli.options.shared import HERE, Connection, DestinationName, Forma
 from spillway.cli.output.formatting import plural, preview, size, subject, told_failure, when
 from spillway.cli.output.json_values import plain, with_payload
 from spillway.cli.output.long_lists import listed
-from spillway.cli.output.printing import print_json, print_list, remark, say
+from spillway.cli.output.printing import print_json, print_list, remark
 from spillway.cli.output.tables import print_table
 
 if TYPE_CHECKING:
@@ -77,13 +77,10 @@ async def _show_heads(admin: Admin, destination: str, tenant: str | None, limit:
     peeks: list[Peek] = await asyncio.gather(*(admin.peek(destination, one.tenant, one.key, 1) for one in found))
     heads = [(queue, peek.messages[0], peek.total) for queue, peek in zip(found, peeks, strict=True) if peek.messages]
 
-    if output is Output.JSON:
-        print_json({"queues": [{"tenant": queue.tenant, "key": queue.key, "messages": total,
-                                "first": with_payload(plain(first), first.payload)} for queue, first, total in heads]})
-    elif not heads:
-        say(f"nothing waits in {subject(destination, tenant)}")
-    else:
-        print_table(("tenant", "key", "messages", "enqueued", "failed", "leased", "id", "first payload"), [
-            (queue.tenant or "''", queue.key or "''", str(total), when(first.enqueue_time), str(first.attempts or ""),
-             "yes" if first.leased else "", first.id, preview(first.payload)) for queue, first, total in heads])
+    queues = [{"tenant": queue.tenant, "key": queue.key, "messages": total, "first": with_payload(plain(first), first.payload)}
+              for queue, first, total in heads]
+    rows = ((queue.tenant or "''", queue.key or "''", str(total), when(first.enqueue_time), str(first.attempts or ""),
+             "yes" if first.leased else "", first.id, preview(first.payload)) for queue, first, total in heads)
+    print_list({"queues": queues}, output, ("tenant", "key", "messages", "enqueued", "failed", "leased", "id", "first payload"), rows,
+               f"nothing waits in {subject(destination, tenant)}")
     return left_out.told()

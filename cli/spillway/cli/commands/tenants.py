@@ -17,7 +17,7 @@ from spillway.cli.options.shared import HERE, Connection, DestinationName, DryRu
 from spillway.cli.output.formatting import silent_shards, size, subject, when
 from spillway.cli.output.json_values import flat, masked, plain
 from spillway.cli.output.long_lists import LeftOut, listed
-from spillway.cli.output.printing import print_json, print_one, remark, say
+from spillway.cli.output.printing import print_json, print_list, print_one, remark, say
 from spillway.cli.output.tables import print_table
 
 if TYPE_CHECKING:
@@ -53,16 +53,12 @@ async def list_some(
     names = [*counts, *sorted({*policies, *gates} - counts.keys())]
     own, cut = await _settings_of_many(admin, destination, names, limit) if not found.shards_missing else ({}, 0)
     names += sorted(own.keys() - set(names))
-    rows = [_row(name, counts.get(name), gates.get(name), policies.get(name), own.get(name)) for name in names]
-    if output is Output.JSON:
-        print_json({"tenants": rows, "shards_missing": list(found.shards_missing)})
-    elif not rows:
-        say(f"no tenant of {subject(destination)} has messages, a gate, a policy or settings")
-    else:
-        print_table(("tenant", "messages", "bytes", "gate", "weight", "messages/s", "leases", "budget"), [
-            (row["tenant"] or "''", str(row["messages"]), size(row["message_bytes"]),
-             _state(known, gates.get(name), own, name),
-             *_policy(_in_effect(policies.get(name), own.get(name)))) for name, row in zip(names, rows, strict=True)])
+    tenants = [_row(name, counts.get(name), gates.get(name), policies.get(name), own.get(name)) for name in names]
+    rows = ((name or "''", str(one["messages"]), size(one["message_bytes"]), _state(known, gates.get(name), own, name),
+             *_policy(_in_effect(policies.get(name), own.get(name)))) for name, one in zip(names, tenants, strict=True))
+    print_list({"tenants": tenants, "shards_missing": found.shards_missing}, output,
+               ("tenant", "messages", "bytes", "gate", "weight", "messages/s", "leases", "budget"), rows,
+               f"no tenant of {subject(destination)} has messages, a gate, a policy or settings")
     return LeftOut(cut, silent_shards(found.shards_missing)).told()
 
 
@@ -94,13 +90,10 @@ async def _list_subscribers(admin: Admin, source: str, limit: int, output: Outpu
 
 async def _show_subscriptions(admin: Admin, source: str, tenant: str, output: Output) -> int:
     settings = await admin.get_tenant(source, tenant)
-    if output is Output.JSON:
-        print_json({"source": source, "tenant": tenant, "settings": plain(settings)})
-    elif settings is None or not settings.subscriptions:
-        say(f"{tenant!r} has no subscriptions on the route of {source!r}")
-    else:
-        print_table(("target", "state", "filter"), [(target, "off" if one.disabled else "on", one.filter)
-                                                    for target, one in settings.subscriptions.items()])
+    subscriptions = {} if settings is None else settings.subscriptions
+    rows = ((target, "off" if one.disabled else "on", one.filter) for target, one in subscriptions.items())
+    print_list({"source": source, "tenant": tenant, "settings": settings}, output, ("target", "state", "filter"), rows,
+               f"{tenant!r} has no subscriptions on the route of {source!r}")
     return 0
 
 
@@ -188,16 +181,12 @@ async def overview(
 
     Exit code 4 if some shards did not respond."""
     found = await admin.describe_tenant(tenant, destinations or ())
-    if output is Output.JSON:
-        print_json(plain(found))
-    elif not found.destinations:
-        hint = f"; did you mean {', '.join(map(repr, found.similar))}?" if found.similar else ""
-        say("none of these destinations exists" if destinations else f"no destination knows tenant {tenant!r}{hint}")
-    else:
-        print_table(("destination", "tenant", "messages", "dead letters", "last attempt", "status", "state"), [
-            (one.destination, one.tenant or "''", str(one.messages), f"{one.dead_letters}{'+' * one.dead_letters_incomplete}",
+    rows = ((one.destination, one.tenant or "''", str(one.messages), f"{one.dead_letters}{'+' * one.dead_letters_incomplete}",
              *((when(last.start_time), str(last.status or last.answer)) if (last := one.last_attempt) else ("", "")), _standing(one))
-            for one in found.destinations])
+            for one in found.destinations)
+    hint = f"; did you mean {', '.join(map(repr, found.similar))}?" if found.similar else ""
+    print_list(found, output, ("destination", "tenant", "messages", "dead letters", "last attempt", "status", "state"), rows,
+               "none of these destinations exists" if destinations else f"no destination knows tenant {tenant!r}{hint}")
     if found.truncated:
         remark("some destinations are left out; name those that you want to see")
     return LeftOut(0, silent_shards(found.shards_missing)).told()

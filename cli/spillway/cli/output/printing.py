@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import select
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from spillway.cli.options.shared import Output
@@ -39,12 +39,12 @@ def print_one(value: dict[str, Any], output: Output, empty: bool = True) -> None
         print_table(("field", "value"), [(name, text) for name, text in flat(value).items() if text or empty])
 
 
-def print_list(found: Sequence[Any], output: Output, head: tuple[str, ...], rows: Iterable[tuple[str, ...]], none: str) -> None:
-    """Prints values of the client: as JSON, or their `rows` as a table, or the sentence `none` if there are none."""
+def print_list(found: Any, output: Output, head: tuple[str, ...], rows: Iterable[tuple[str, ...]], none: str = "") -> None:
+    """Prints what was found: as JSON, or its `rows` as a table. The sentence `none`, if given, stands for a table without rows."""
     if output is Output.JSON:
         print_json(plain(found))
-    elif found:
-        print_table(head, list(rows))
+    elif (shown := list(rows)) or not none:
+        print_table(head, shown)
     else:
         say(none)
 

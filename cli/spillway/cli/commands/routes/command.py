@@ -14,7 +14,7 @@ from spillway.cli.commands.routes.order import targets_first
 from spillway.cli.frame.running import command
 from spillway.cli.options.shared import DryRun, Format, Output, SourceName, seconds
 from spillway.cli.output.json_values import plain
-from spillway.cli.output.printing import print_done, print_json, remark, say
+from spillway.cli.output.printing import print_done, print_json, print_list, remark, say
 from spillway.cli.output.tables import print_table
 from spillway.contract.policy import duration_text
 from spillway.contract.text import quoted
@@ -186,11 +186,8 @@ async def colocate(
     That makes it faster. New destinations lie there already. Senders wait for up to 3 s, and order is kept. Tenants with a backlog or
     dead letters stay where they are; the exit status is then 1."""
     found = await admin.colocate_route(source, target or (), undo=undo, dry_run=dry_run)
-    if output is Output.JSON:
-        print_json(plain(found))
-    else:
-        print_table(("destination", "lies with", "tenants elsewhere"),
-                    [(one.destination, one.source or "(no route)", str(one.tenants_left)) for one in found])
+    rows = ((one.destination, one.source or "(no route)", str(one.tenants_left)) for one in found)
+    print_list(found, output, ("destination", "lies with", "tenants elsewhere"), rows)
     if dry_run or not any(one.tenants_left or one.source != ("" if undo else source) for one in found):
         return 0
     remark("spillway: some tenants have messages or dead letters, and were not moved; deliver, redrive or purge those, and repeat. "
