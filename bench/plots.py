@@ -76,14 +76,11 @@ def _panel(panel: Panel, top: int, last: float, events: Sequence[Event]) -> Iter
     for mark in marks:
         yield f'<path class="grid" d="M{LEFT} {place(mark):.1f}H{WIDTH - RIGHT}"/>'
         yield f'<text class="quiet" x="{LEFT - 8}" y="{place(mark) + 4:.1f}" text-anchor="end">{mark:,g}</text>'
-    row, free = 0, 0.0  # labels that would overlap go below one another
     for event in events:
         x = _x(event.at, last)
-        row = row + 1 if x < free else 0
-        free = x + 7 * len(event.label) + 12
         yield f'<path class="event" d="M{x:.1f} {top}V{top + PANEL_HEIGHT}"/>'
         if event.label:
-            yield f'<text class="quiet" x="{x + 5:.1f}" y="{top + 13 + 15 * row}">{escape(event.label)}</text>'
+            yield f'<text class="quiet" x="{x + 5:.1f}" y="{top + 13}">{escape(event.label)}</text>'
     key = float(WIDTH - RIGHT)
     for line, colour in reversed(list(zip(panel.lines, COLOURS, strict=False))):
         yield f'<path class="{colour}" fill="none" stroke-width="1.8" d="{_path(line.points, last, place)}"/>'

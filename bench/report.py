@@ -10,7 +10,7 @@ from typing import Any
 
 WIDTH = 140
 CELL_WIDTH_MAX = 72  # a longer text goes below its table
-RAW = frozenset({"runs", "samples", "timeline", "slowest", "errors"})  # only in the JSON; errors are printed last
+RAW = frozenset({"runs", "samples", "timeline", "errors"})  # only in the JSON; errors are printed last
 
 
 def render(results: dict[str, Any]) -> str:

@@ -1,6 +1,6 @@
 """Runs one role of a workload in a process of its own: `python -m bench.worker ROLE COUNTERS-FD RESULT-FILE OPTIONS`.
 
-A role is an async function in one of the modules below. Its result is written to the result file as JSON.
+A role is an async function in one of the modules below. Its result, if it has one, is written to the result file as JSON.
 """
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def main(argv: list[str]) -> None:
     module, = (module for module, roles in ROLES.items() if role in roles.split())
     run = getattr(importlib.import_module(f"bench.{module}"), role)
     result = uvloop.run(run(Counters(int(fd)), **json.loads(options)))
-    Path(result_file).write_text(json.dumps(result))
+    Path(result_file).write_text(json.dumps(result or {}))
     os._exit(0)  # ends at once, without waiting for what is still open
 
 

@@ -1,15 +1,8 @@
-"""Starts processes that cannot outlive their parent.
-
-As a program, this module asks the kernel to kill it (SIGKILL) when the parent dies, and then becomes the given command:
-
-    python -m bench.harness.children PARENT-PID COMMAND...
-"""
+"""Starts processes that cannot outlive their parent: `demo.children` has the kernel kill them when it dies."""
 from __future__ import annotations
 
-import ctypes
 import json
 import os
-import signal
 import socket
 import subprocess
 import sys
@@ -22,7 +15,6 @@ from bench.harness.checkout import ROOT, TODAY, Checkout
 from bench.harness.counters import Counters
 
 END_SECONDS = 10.0
-PR_SET_PDEATHSIG = 1
 C = TypeVar("C", bound="Child")
 
 
@@ -40,7 +32,7 @@ class Child:
         """Starts the process. Its output is appended to the log."""
         with self.log.open("ab") as log:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "bench.harness.children", str(os.getpid()), *self.command],
+                [sys.executable, "-m", "demo.children", str(os.getpid()), *self.command],
                 cwd=ROOT, stdin=subprocess.DEVNULL, stdout=log, stderr=log, pass_fds=self._fds)
 
     @property
@@ -189,15 +181,3 @@ def poll(condition: Any, seconds: float, what: str, children: Children | None = 
         if time.monotonic() > deadline:
             raise TimeoutError(f"{what}: not within {seconds} s")
         time.sleep(step)
-
-
-def _become(argv: list[str]) -> None:
-    if sys.platform == "linux":
-        ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != int(argv[0]):
-        sys.exit("the parent is gone")
-    os.execv(argv[1], argv[1:])
-
-
-if __name__ == "__main__":
-    _become(sys.argv[1:])

@@ -3,7 +3,6 @@ from __future__ import annotations
 
 import mmap
 import os
-import struct
 
 CELLS = 16
 # The cells: first counts of messages, then flags that are 0 or 1.
@@ -19,11 +18,10 @@ class Counters:
             fd = os.memfd_create("bench-counters", 0)
             os.ftruncate(fd, 8 * CELLS)
         self.fd = fd
-        self._map = mmap.mmap(fd, 8 * CELLS)
+        self._cells = memoryview(mmap.mmap(fd, 8 * CELLS)).cast("Q")
 
     def __getitem__(self, cell: int) -> int:
-        value: int = struct.unpack_from("=Q", self._map, 8 * cell)[0]
-        return value
+        return self._cells[cell]
 
     def __setitem__(self, cell: int, value: int) -> None:
-        struct.pack_into("=Q", self._map, 8 * cell, value)
+        self._cells[cell] = value

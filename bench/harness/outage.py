@@ -5,13 +5,12 @@ import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from bench.harness.stats import longest_gap, percentile
+from bench.harness.stats import longest_gap
 
 
 class Trace(NamedTuple):
     """Says when one message was sent, stored and first delivered. None means never."""
 
-    number: int
     queue: int
     sent_at: float
     stored_at: float | None
@@ -22,8 +21,7 @@ def outage(traces: Sequence[Trace], since: float, until: float) -> dict[str, Any
     """Returns what messages and queues suffered between `since` and `until`, in seconds.
 
     That is: the longest waits of messages sent in this time or in the second before it, the longest time without any delivery, and the
-    longest time without a delivery of one queue. If a message never arrived, the longest wait is None. The times of the slowest messages
-    count from `since`.
+    longest time without a delivery of one queue. If a message never arrived, the longest wait is None.
     """
     chosen = [t for t in traces if since - 1.0 <= t.sent_at < until]
     if not chosen:
@@ -34,18 +32,12 @@ def outage(traces: Sequence[Trace], since: float, until: float) -> dict[str, Any
         if t.delivered_at is not None:
             queues[t.queue].append(t.delivered_at)
     gaps = [longest_gap(times, since, until) for times in queues.values()]
-    worst: dict[int, float] = {}
-    for t in chosen:
-        worst[t.queue] = max(worst.get(t.queue, 0.0), _wait(t))
     return {
         "messages": len(chosen),
-        "slowest": [slow(t, since) for t in sorted(chosen, key=_wait, reverse=True)[:3]],
         "send_to_stored_max": _finite(max(math.inf if t.stored_at is None else t.stored_at - t.sent_at for t in chosen)),
-        "send_to_delivered_max": _finite(max(worst.values())),
-        "send_to_delivered_max_of_median_queue": _finite(percentile(list(worst.values()), 50)),
+        "send_to_delivered_max": _finite(max(map(_wait, chosen))),
         "delivery_gap_overall": round(longest_gap(delivered, since, until), 3),
         "delivery_gap_of_worst_queue": round(max(gaps), 3),
-        "delivery_gap_of_median_queue": round(percentile(gaps, 50), 3),
     }
 
 
@@ -73,13 +65,6 @@ def timeline(traces: Sequence[Trace], since: float, until: float, width: float) 
              "delivered_per_second": round(delivered / width),
              "send_to_delivered_max": None if wait is None else _finite(wait)}
             for i, ((sent, stored, delivered), wait) in enumerate(zip(counts, longest, strict=True))]
-
-
-def slow(trace: Trace, since: float) -> dict[str, Any]:
-    """Returns the times of one slow message, to help find the reason."""
-    stored, delivered = (None if at is None else round(at - since, 3) for at in (trace.stored_at, trace.delivered_at))
-    return {"number": trace.number, "queue": trace.queue, "sent": round(trace.sent_at - since, 3), "stored": stored,
-            "delivered": delivered}
 
 
 def _wait(trace: Trace) -> float:

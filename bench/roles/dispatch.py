@@ -50,7 +50,7 @@ async def configure(counters: Counters, addresses: list[str], port: int, backlog
         return {"configure_seconds": round(time.monotonic() - start, 1)}
 
 
-async def store_events(counters: Counters, addresses: list[str], backlog: list[Any]) -> dict[str, Any]:
+async def store_events(counters: Counters, addresses: list[str], backlog: list[Any]) -> None:
     """Stores the events."""
     def record(number: int) -> Record:
         position, queue = divmod(number, size.queues)
@@ -62,7 +62,6 @@ async def store_events(counters: Counters, addresses: list[str], backlog: list[A
     size = Backlog(*backlog)
     async with Client(addresses) as client:
         await store(client, map(record, range(size.events)))
-    return {}
 
 
 async def count_events(counters: Counters, port: int, backlog: list[Any]) -> dict[str, Any]:
@@ -87,7 +86,7 @@ async def count_events(counters: Counters, port: int, backlog: list[Any]) -> dic
             "reordered": tally.reordered, "missing": size.events - tally.arrived}
 
 
-async def flood(counters: Counters, port: int) -> dict[str, Any]:
+async def flood(counters: Counters, port: int) -> None:
     """Sends requests like those of a dispatcher until `STOP`, over a few connections, as fast as they are answered."""
     headers = {"Host": f"127.0.0.1:{port}", "Accept": "*/*", "User-Agent": "spillway", "Content-Type": "application/octet-stream",
                "Spillway-Shard": 7, "Spillway-Fencing-Token": 1 << 40, "Spillway-Destination": "d0", "Spillway-Tenant": "t0",
@@ -104,7 +103,6 @@ async def flood(counters: Counters, port: int) -> dict[str, Any]:
         writer.close()
 
     await asyncio.gather(*(send() for _ in range(FLOOD_CONNECTIONS)))
-    return {}
 
 
 async def collector(counters: Counters, port: int) -> dict[str, Any]:

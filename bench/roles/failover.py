@@ -52,11 +52,8 @@ async def paced(counters: Counters, addresses: list[str], queues: int, destinati
 
 
 async def record(counters: Counters, addresses: list[str], destination: str, credit: int) -> dict[str, Any]:
-    """Acknowledges every message until `FINISH`.
-
-    Returns (number, queue, shard, sequence, time, fencing token, attempt) of each delivery.
-    """
-    deliveries: list[tuple[int, int, int, int, float, int, int]] = []
+    """Acknowledges every message until `FINISH`. Returns (number, queue, shard, sequence, time) of each delivery."""
+    deliveries: list[tuple[int, int, int, int, float]] = []
     numbers: set[int] = set()
     stale: list[object] = []
 
@@ -66,8 +63,7 @@ async def record(counters: Counters, addresses: list[str], destination: str, cre
             queue = int(run.key[1:])
             for message in run.messages:
                 number, = _NUMBER.unpack_from(message.payload)
-                deliveries.append((number, queue, message.shard, message.sequence, now, run.fencing_token,
-                                   message.attempt))
+                deliveries.append((number, queue, message.shard, message.sequence, now))
                 numbers.add(number)
             counters[DELIVERED] = len(numbers)
             run.ack()

@@ -5,7 +5,6 @@ import asyncio
 import os
 from collections.abc import Iterable, Sequence
 from itertools import islice
-from typing import Any
 
 from spillway.client import Client, Destination, Record
 
@@ -34,8 +33,7 @@ async def store(client: Client, records: Iterable[Record]) -> None:
         await asyncio.gather(*(send() for _ in range(BATCHES_MAX)))
 
 
-async def fill(counters: Counters, addresses: list[str], parts: list[list[int]]) -> dict[str, Any]:
+async def fill(counters: Counters, addresses: list[str], parts: list[list[int]]) -> None:
     """Stores random messages in 200 queues. Each of `parts` is (payload bytes, number of messages)."""
     async with Client(addresses) as client:
         await store(client, (Record("d0", os.urandom(size), "t0", f"k{n % 200}") for size, count in parts for n in range(count)))
-    return {}

@@ -32,9 +32,7 @@ async def subscribed(counters: Counters, port: int, tools: int, customers: int, 
     receivers = Tools([Tool(name, *RECEIVER_SECONDS) for source in SOURCES for name in names[source]], port)
     async with open_company(receivers, **told) as company:
         job, client = _Job(Shape(customers), company), company.client
-        start = time.monotonic()
         await job.set_up(client, names)
-        set_up_seconds = round(time.monotonic() - start, 1)
 
         servers = {source: [(customer, number) for customer, _ in job.neighbours] for number, source in enumerate(SOURCES)}
         used: dict[str, Counter[Any]] = {source: Counter() for source in SOURCES}
@@ -45,7 +43,7 @@ async def subscribed(counters: Counters, port: int, tools: int, customers: int, 
         await job.run([*job.flat_out(servers[SUBSCRIBED]), *switches], 0.0, seconds)
 
         stored = {one.name: one.stats.enqueued_total async for one in client.admin.list_destination_stats()}
-        return {"tools": tools, "customers": customers, "each": EACH, "set_up_seconds": set_up_seconds,
+        return {"tools": tools, "customers": customers, "each": EACH,
                 **{source: job.costs(one) for source, one in used.items()},
                 "switches": summary(job.switch_seconds), "stored": sum(stored.values()), "delivered": receivers.ledger.arrived,
                 "wrong": sum(abs(count - job.due[name]) for name, count in stored.items()), **job.account()}

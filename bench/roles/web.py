@@ -2,7 +2,6 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
 import msgspec
 
@@ -27,7 +26,7 @@ class _Connection:
         return answer
 
 
-async def make_calls(counters: Counters, port: int, kind: str, size: int, connections: int) -> dict[str, Any]:
+async def make_calls(counters: Counters, port: int, kind: str, size: int, connections: int) -> None:
     """Makes requests for `size` events each until STOP. Counts requests as SETTLED, and events as PRODUCED."""
     records = [b'{"destination":"d","key":"k%d","message":{"json":%b}}' % (key, EVENT) for key in range(KEYS)]
 
@@ -52,4 +51,3 @@ async def make_calls(counters: Counters, port: int, kind: str, size: int, connec
             counters[PRODUCED] += events
 
     await asyncio.gather(*(repeat() for _ in range(connections)))
-    return {}

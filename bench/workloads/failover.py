@@ -32,7 +32,6 @@ class SteadyLoad:
         self._producer = nodes.role("paced", addresses=nodes.addresses[:3], queues=QUEUES, destinations=destinations,
                                     per_second=per_second, payload_bytes=PAYLOAD_BYTES)
         self.pids = {"producer": self._producer.pid, "consumer": self._consumer.pid}
-        self.deliveries: list[Any] = []
         self._consumer.reach(READY_CONSUMER)
         self._producer.reach(READY_PRODUCER)
 
@@ -43,11 +42,10 @@ class SteadyLoad:
             self._consumer.reach(DELIVERED, len(sent["sent_at"]))
         time.sleep(0.5)  # so that repeated deliveries can arrive, too
         got = self._consumer.finish(FINISH)
-        self.deliveries = got["deliveries"]
 
-        verdict = judge(((n, n % QUEUES) for n in range(len(sent["sent_at"]))), (Delivery(*d[:4]) for d in self.deliveries))
-        first = {number: at for number, _, _, _, at, *_ in reversed(self.deliveries)}
-        traces = [Trace(n, n % QUEUES, at, stored, first.get(n))
+        verdict = judge(((n, n % QUEUES) for n in range(len(sent["sent_at"]))), (Delivery(*d[:4]) for d in got["deliveries"]))
+        first = {number: at for number, *_, at in reversed(got["deliveries"])}
+        traces = [Trace(n % QUEUES, at, stored, first.get(n))
                   for n, (at, stored) in enumerate(zip(sent["sent_at"], sent["stored_at"], strict=True))]
         return {"sends_failed": sent["failed"], "send_errors": sent["errors"], "stale_settlements": got["stale_settlements"],
                 **asdict(verdict), "clean": verdict.clean and not sent["failed"]}, traces
@@ -85,23 +83,17 @@ def measure(directory: Path, seconds: float) -> dict[str, Any]:
 
     affected = {q for q in range(QUEUES)
                 if leaders[shard_of(queue_key("d0", TENANT, f"k{q}"), len(leaders))] == victim}
-    around_restart = outage(traces, restarted_at, end)
-    slow = {one["number"] for one in around_restart.get("slowest", ())}
     return {
         "leaders_before": dict(Counter(leaders.values())), "victim": victim, "shards_led_by_victim": led,
         "queues_affected": len(affected), **verdict,
         "affected": outage([t for t in traces if t.queue in affected], killed_at, restarted_at),
         "others": outage([t for t in traces if t.queue not in affected], killed_at, restarted_at),
         "all": outage(traces, killed_at, restarted_at),
-        "around_restart": around_restart,
+        "around_restart": outage(traces, restarted_at, end),
         "killed_at_seconds": TIMELINE_BEFORE_SECONDS,
         "restarted_at_seconds": round(restarted_at - killed_at + TIMELINE_BEFORE_SECONDS, 3),
         "timeline": timeline(traces, killed_at - TIMELINE_BEFORE_SECONDS, end - 1.0, TIMELINE_SECONDS),
-        "slowest_deliveries_around_restart": [
-            {"number": number, "shard": shard, "at": round(at - restarted_at, 3), "fencing_token": token, "attempt": attempt}
-            for number, _, shard, _, at, token, attempt in load.deliveries if number in slow],
-        "restart": {"down_seconds": round(restarted_at - killed_at, 2),
-                    "answers_after_seconds": round(answered_at - restarted_at, 2),
+        "restart": {"answers_after_seconds": round(answered_at - restarted_at, 2),
                     "caught_up_after_seconds": round(caught_up_at - restarted_at, 2),
                     "leaders_back_after_seconds": None if back_at is None else round(back_at - restarted_at, 2)},
         "leaders_after": dict(Counter(final.values())),

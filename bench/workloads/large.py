@@ -5,7 +5,6 @@ import asyncio
 import re
 import time
 from collections import Counter
-from contextlib import suppress
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -87,8 +86,4 @@ def _restart(cluster: Nodes) -> None:
 
 
 def _sockets(pid: int) -> int:
-    count = 0
-    for file in Path(f"/proc/{pid}/fd").iterdir():
-        with suppress(OSError):
-            count += file.is_socket()
-    return count
+    return sum(file.is_socket() for file in Path(f"/proc/{pid}/fd").iterdir())

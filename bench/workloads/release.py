@@ -15,7 +15,6 @@ from bench.harness.medians import medians
 from bench.harness.pairs import Figure, in_turns
 from bench.harness.programs import Running
 from bench.plan import Plan, say
-from bench.roles.plain_job import Shape as Shape
 from bench.workloads import backlog, plain_job, round_trip, simple_calls, throughput
 
 

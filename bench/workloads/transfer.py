@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -26,20 +27,17 @@ def measure(directory: Path, shard_bytes: int) -> dict[str, Any]:
     with open_nodes(directory, flags=["--shards", "1"]) as nodes:
         sender = nodes.children["n1"]
         rss_fresh = settled_rss(sender.pid)
-        begin = time.monotonic()
         nodes.role("fill", parts=[[LARGE_BYTES, large], [SMALL_BYTES, small]]).result(60 + shard_bytes / FILL_BYTES_PER_SECOND_MIN)
-        fill_seconds = time.monotonic() - begin
         rss_full = settled_rss(sender.pid)
         patience = 60 + shard_bytes / MOVE_BYTES_PER_SECOND_MIN
 
         forget_peak_rss(sender.pid)
-        begin = time.monotonic()
         nodes.join("n2")
         receiver = nodes.children["n2"]
         poll(lambda: tree_bytes(directory / "n2" / "state") > shard_bytes // 2, patience, "half of the shard", step=0.1)
         first_peak = peak_rss_bytes(receiver.pid)
         receiver.kill()
-        killed_after, left = time.monotonic() - begin, tree_bytes(directory / "n2" / "state")
+        left = tree_bytes(directory / "n2" / "state")
 
         begin = time.monotonic()
         receiver.start()
@@ -55,8 +53,7 @@ def measure(directory: Path, shard_bytes: int) -> dict[str, Any]:
         left_over = generations(directory / "n2" / "state") - 1
         found = {name: digest(directory / name / "state") for name in ("n1", "n2")}
     return {
-        "shard_bytes": large * LARGE_BYTES + small * SMALL_BYTES, "messages": large + small, "fill_seconds": round(fill_seconds, 1),
-        "killed_after_seconds": round(killed_after, 1), "receiver_bytes_at_kill": left,
+        "shard_bytes": large * LARGE_BYTES + small * SMALL_BYTES, "messages": large + small, "receiver_bytes_at_kill": left,
         "seconds": round(seconds, 1), "until_voter_seconds": round(member_seconds, 1),
         "megabytes_per_second": round(shard_bytes / seconds / 1e6, 1),
         "rss_fresh": rss_fresh, "sender_rss_before": rss_full, "sender_rss_peak": sender_peak,
@@ -96,8 +93,7 @@ def generations(path: Path) -> int:
 
 def digest(path: Path) -> tuple[int, str]:
     """Returns the number of rows that a stopped node has for the shard's messages and queues, and a digest of them."""
-    store = StateStore(path)
-    try:
+    with closing(StateStore(path)) as store:
         rows, hashed = 0, xxhash.xxh3_128()
         for begin, end in ((b"m", b"n"), (b"q", b"r")):
             for key, value in store.group(GROUP).scan(begin, end):
@@ -106,5 +102,3 @@ def digest(path: Path) -> tuple[int, str]:
                     hashed.update(len(part).to_bytes(4, "little"))
                     hashed.update(part)
         return rows, hashed.hexdigest()
-    finally:
-        store.close()

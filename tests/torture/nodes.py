@@ -26,7 +26,7 @@ AT_WORK = ("leader", "follower")
 
 def end_with_me() -> list[str]:
     """Returns a command prefix with which a process is killed when this one ends."""
-    return [sys.executable, "-m", "bench.harness.children", str(os.getpid())]
+    return [sys.executable, "-m", "demo.children", str(os.getpid())]
 
 
 class Node(NodeProcess):

@@ -11,7 +11,7 @@ def traces(stalled: range, queues: int = 2) -> list[Trace]:
     for n in range(100):
         at, wake = n / 10, stalled.stop / 10
         held = n % queues == 0 and n in stalled
-        out.append(Trace(n, n % queues, at, (wake if held else at) + 0.01, (wake if held else at) + 0.02))
+        out.append(Trace(n % queues, at, (wake if held else at) + 0.01, (wake if held else at) + 0.02))
     return out
 
 
@@ -34,13 +34,13 @@ def test_one_queue_stalls() -> None:
 
 def test_handed_in_just_before() -> None:
     """A message that was on its way when the fault came counts."""
-    late = [t._replace(delivered_at=7.0) if t.number == 38 else t for t in traces(range(0))]
+    late = [t._replace(delivered_at=7.0) if t.sent_at == 3.8 else t for t in traces(range(0))]
     assert outage(late, 4.0, 9.0)["send_to_delivered_max"] == 3.2
 
 
 def test_never_arrived() -> None:
     """If a message never arrived, the longest wait is None and not a number."""
-    lost = [t._replace(delivered_at=None) if t.number == 50 else t for t in traces(range(0))]
+    lost = [t._replace(delivered_at=None) if t.sent_at == 5.0 else t for t in traces(range(0))]
     found = outage(lost, 4.0, 9.0)
     assert found["send_to_delivered_max"] is None and found["send_to_stored_max"] == 0.01
     assert outage([], 4.0, 9.0) == {"messages": 0}
@@ -48,8 +48,8 @@ def test_never_arrived() -> None:
 
 def test_timeline() -> None:
     """Each tenth of a second has what was handed in, stored and delivered in it, and its longest wait; nothing means no wait."""
-    found = timeline([Trace(0, 0, 1.01, 1.02, 1.15), Trace(1, 0, 1.02, 1.12, 1.16), Trace(2, 0, 0.99, 1.0, 1.0),
-                      Trace(3, 0, 1.25, None, None)], 1.0, 1.35, 0.1)
+    found = timeline([Trace(0, 1.01, 1.02, 1.15), Trace(0, 1.02, 1.12, 1.16), Trace(0, 0.99, 1.0, 1.0),
+                      Trace(0, 1.25, None, None)], 1.0, 1.35, 0.1)
     assert [(one["at"], one["sent_per_second"], one["stored_per_second"], one["delivered_per_second"]) for one in found] == [
         (0.0, 20, 20, 10), (0.1, 0, 10, 20), (0.2, 10, 0, 0)]
     assert [one["send_to_delivered_max"] for one in found] == [0.14, None, None]

@@ -95,7 +95,7 @@ def test_the_bars_of_subscriptions(node_seconds: float, switch_ms: int, stored: 
     def route(node_seconds: float) -> dict[str, Any]:
         return {"nodes_us": 1000 * node_seconds + 500, "dispatcher_us": 400, "web_us": 100, "load_us": 9000}
 
-    found = compared({"plain": route(1.0), "subscribed": route(node_seconds), "tools": 300, "customers": 2, "each": 3, "set_up_seconds": 1,
+    found = compared({"plain": route(1.0), "subscribed": route(node_seconds), "tools": 300, "customers": 2, "each": 3,
                       "switches": {"count": 2, "p50_ms": 1, "max_ms": switch_ms}, "stored": stored, "delivered": 9,
                       **dict.fromkeys(("wrong", "lost", "doubled", "reordered", "refusals"), 0)})
     assert found["bars"]["cpu_met"] == found["bars"]["switch_met"] == met and len(found["errors"]) == stored - 9
