@@ -9,7 +9,7 @@ _PACKAGES = {
     "broker.core.diagnosis": "history last_deliveries",
     "broker.core.directory": "colocation",
     "broker.core.scheduler": "demands flows index limits names scheduler",
-    "broker.core.shard": "chores dedup effects fans intake leases queues shard usage",
+    "broker.core.shard": "chores dedup effects fans intake kept kept_shares leases overlay queues shard usage",
     "broker.core.shard.routed": "bodies copiers",
     "broker.runtime.base": "calls lease_buffers lease_frames rounds",
     "broker.runtime.jobs": "releasing",

@@ -44,8 +44,8 @@ class Overlay:
     def scan(self, prefix: bytes, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
         """Yields the rows with a prefix whose keys come after `after`, in order. Finish before anything changes."""
         start, end, changes = max(prefix, after + b"\0"), prefix_end(prefix), self._changes
-        return merge(sorted(row for row in changes.items() if start <= row[0] < end and row[1]),
-                     (row for row in self._stored(start, end) if row[0] not in changes))
+        return merge(sorted([row for row in changes.items() if start <= row[0] < end and row[1]]),
+                     filter(lambda row: row[0] not in changes, self._stored(start, end)))  # compiled, a generator expression is not lazy
 
     def _stored(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         for prefix in sorted(self._dropped):
