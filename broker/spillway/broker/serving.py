@@ -35,6 +35,7 @@ from spillway.broker.services.admin.tokens import Tokens
 from spillway.broker.services.admin.top_tenants import TopTenants
 from spillway.broker.services.auth.audit import Audit
 from spillway.broker.services.diagnosis.dead_letter_summary import DeadLetterSummary
+from spillway.broker.services.diagnosis.deliveries import Deliveries
 from spillway.broker.services.diagnosis.explain import Explain
 from spillway.broker.services.diagnosis.explain_text import Causes
 from spillway.broker.services.diagnosis.find import Find
@@ -116,6 +117,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         Histories(node.context, leader, node.shards, node.history_upkeep, node.members, node.links),
         Replay(node.context, leader, shards, node.disk, node.budgets, node.settings), Search(node.context, leader, shards, explain),
         TenantOverview(node.meta, shards, explain, gates, now_ms), DeadLetterSummary(leader, shards),
+        Deliveries(node.context, leader, shards),
         Trial(leader, Sending(intake_of(node), node.context.config.shards), tenants.GetTenant, now_ms),
         DryRun(leader, sealer, node.context.config.payload_bytes_max, node.mapping_checks))
 

@@ -126,6 +126,13 @@ class DeliveryPolicy:
     segment_all: str = ""
     # Keep out a Segment event that has categoryPreferences, unless all of these are true there (up to 16)
     consent_categories: tuple[str, ...] = ()
+    # Record what becomes of each message, for spillway deliveries. By default it is on with an HTTP target (on, off)
+    delivery_log: str = ""
+    # Keep these records this long; by default 7 days (1 h to 90 days)
+    delivery_log_age: float | None = None
+    # Keep about this much of them for each tenant, by default 64 MiB, split equally between shards, and between failures and the rest. The
+    # oldest make room
+    delivery_log_bytes_max: int | None = None
 
 
 CLASSES: dict[str, type] = {one.__name__: one for one in (Limit, Retention, TenantPolicy, AdaptiveLimit, DeliveryPolicy)}

@@ -475,6 +475,23 @@ class GroupRows:
             step()
         self._store.check(rows)
 
+    def scan_back(self, start: bytes, end: bytes, limit: int) -> list[tuple[bytes, bytes]]:
+        """Returns the last rows of [start, end), the last first; at most `limit`. Raises StorageFailed."""
+        read: Any = ReadOptions()
+        read.set_iterate_lower_bound(self.prefix + start)
+        read.set_iterate_upper_bound(self.prefix + end)
+        rows: Any = self._store.db.iter(read)
+        rows.seek_to_last()
+
+        found, cut = [], len(self.prefix)
+        while rows.valid():
+            found.append((rows.key()[cut:], rows.value()))
+            if len(found) == limit:
+                return found
+            rows.prev()
+        self._store.check(rows)
+        return found
+
     def first_rows(self, start: bytes, end: bytes, limit: int, bytes_max: int) -> list[tuple[bytes, bytes]] | None:
         """Returns what an uncached `scan` yields, until the values add up to `bytes_max`; `limit` is at least 1. Returns None
         if it meets a long run of deleted rows, because skipping those cannot be interrupted. Raises StorageFailed."""

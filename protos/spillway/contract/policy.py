@@ -40,6 +40,7 @@ TENANTS = "tenants"  # name of a tenant -> table "TenantPolicy"
 
 WAIT, DEAD_LETTER, DISCARD = "wait", "dead_letter", "discard"  # the choices of `disabled_messages`
 OBEY, IGNORE = "obey", "ignore"  # those of `segment_all`
+ON, OFF = "on", "off"  # those of `delivery_log`
 
 # Tables of docs/reference/policies.md.
 LEASES, FAILURES, KEPT, PACE, OPT_OUTS = "leases and order", "failures", "backlog", "limits", "consent"
@@ -192,6 +193,12 @@ FIELDS = named({
               help="Whether `All: false` in `integrations` keeps an event out. By default it does with an HTTP target or `segment_names`"),
         Field("consent_categories", TEXTS, most=16, topic=OPT_OUTS, option="--consent-category", level=6,
               help="Keep out a Segment event that has `categoryPreferences`, unless all of these are true there"),
+        Field("delivery_log", CHOICE, topic=KEPT, option="--delivery-log", level=6, choices=(ON, OFF),
+              help="Record what becomes of each message, for `spillway deliveries`. By default it is on with an HTTP target"),
+        Field("delivery_log_age", SECONDS, HOUR, 90 * DAY, topic=KEPT, level=6, help="Keep these records this long; by default 7 days"),
+        Field("delivery_log_bytes_max", BYTES, 1 << 20, BYTES_MAX, topic=KEPT, level=6,
+              help="Keep about this much of them for each tenant, by default 64 MiB, split equally between shards, and between failures "
+                   "and the rest. The oldest make room"),
     ),
 })
 

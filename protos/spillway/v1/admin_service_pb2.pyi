@@ -502,6 +502,9 @@ class DeliveryPolicy(_message.Message):
     SEGMENT_NAMES_FIELD_NUMBER: _builtins.int
     SEGMENT_ALL_FIELD_NUMBER: _builtins.int
     CONSENT_CATEGORIES_FIELD_NUMBER: _builtins.int
+    DELIVERY_LOG_FIELD_NUMBER: _builtins.int
+    DELIVERY_LOG_AGE_FIELD_NUMBER: _builtins.int
+    DELIVERY_LOG_BYTES_MAX_FIELD_NUMBER: _builtins.int
     run_messages_max: _builtins.int
     """Maximum number of messages of a queue in one lease; 1 to 1024, default 64."""
     nack_policy: Global___NackPolicy.ValueType
@@ -537,6 +540,14 @@ class DeliveryPolicy(_message.Message):
     segment_all: _builtins.str
     """Whether `"All": false` in `integrations` keeps an event out: "obey" or "ignore". If unset, it
     does with an HTTP target or `segment_names`. Since 0.6.0.
+    """
+    delivery_log: _builtins.str
+    """Whether ListDeliveries has records of this destination: "on" or "off". If unset, it has for a
+    destination that got its HTTP target at feature level 6 or later. Since 0.6.0.
+    """
+    delivery_log_bytes_max: _builtins.int
+    """About how many bytes of them each tenant keeps; at least 1 MiB. Each shard has an equal part,
+    half of it for failures. 0 means 64 MiB.
     """
     @_builtins.property
     def lease_duration(self) -> _duration_pb2.Duration:
@@ -615,6 +626,10 @@ class DeliveryPolicy(_message.Message):
         are true there; up to 16. Since 0.6.0.
         """
 
+    @_builtins.property
+    def delivery_log_age(self) -> _duration_pb2.Duration:
+        """How long these records are kept; 1 h to 90 days. If unset, 7 days."""
+
     def __init__(
         self,
         *,
@@ -645,10 +660,13 @@ class DeliveryPolicy(_message.Message):
         segment_names: _abc.Iterable[_builtins.str] | None = ...,
         segment_all: _builtins.str = ...,
         consent_categories: _abc.Iterable[_builtins.str] | None = ...,
+        delivery_log: _builtins.str = ...,
+        delivery_log_age: _duration_pb2.Duration | None = ...,
+        delivery_log_bytes_max: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["adaptive_limit", b"adaptive_limit", "age_max", b"age_max", "backoff", b"backoff", "dedup_window", b"dedup_window", "disable_after", b"disable_after", "keep_delivered", b"keep_delivered", "lease_duration", b"lease_duration", "lease_duration_max", b"lease_duration_max", "limit", b"limit", "retention", b"retention", "tenant_limit", b"tenant_limit", "tenant_retention", b"tenant_retention", "ttl", b"ttl"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["adaptive_limit", b"adaptive_limit", "age_max", b"age_max", "backoff", b"backoff", "dedup_window", b"dedup_window", "delivery_log_age", b"delivery_log_age", "disable_after", b"disable_after", "keep_delivered", b"keep_delivered", "lease_duration", b"lease_duration", "lease_duration_max", b"lease_duration_max", "limit", b"limit", "retention", b"retention", "tenant_limit", b"tenant_limit", "tenant_retention", b"tenant_retention", "ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adaptive_limit", b"adaptive_limit", "age_max", b"age_max", "attempts_max", b"attempts_max", "backoff", b"backoff", "consent_categories", b"consent_categories", "dead_letter_policy", b"dead_letter_policy", "dedup_window", b"dedup_window", "disable_after", b"disable_after", "disabled_messages", b"disabled_messages", "keep_delivered", b"keep_delivered", "keep_delivered_bytes_max", b"keep_delivered_bytes_max", "lease_duration", b"lease_duration", "lease_duration_max", b"lease_duration_max", "limit", b"limit", "message_bytes_max", b"message_bytes_max", "nack_policy", b"nack_policy", "ordering", b"ordering", "retention", b"retention", "run_messages_max", b"run_messages_max", "segment_all", b"segment_all", "segment_names", b"segment_names", "tenant_endpoints_max", b"tenant_endpoints_max", "tenant_limit", b"tenant_limit", "tenant_retention", b"tenant_retention", "tenants", b"tenants", "ttl", b"ttl", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adaptive_limit", b"adaptive_limit", "age_max", b"age_max", "attempts_max", b"attempts_max", "backoff", b"backoff", "consent_categories", b"consent_categories", "dead_letter_policy", b"dead_letter_policy", "dedup_window", b"dedup_window", "delivery_log", b"delivery_log", "delivery_log_age", b"delivery_log_age", "delivery_log_bytes_max", b"delivery_log_bytes_max", "disable_after", b"disable_after", "disabled_messages", b"disabled_messages", "keep_delivered", b"keep_delivered", "keep_delivered_bytes_max", b"keep_delivered_bytes_max", "lease_duration", b"lease_duration", "lease_duration_max", b"lease_duration_max", "limit", b"limit", "message_bytes_max", b"message_bytes_max", "nack_policy", b"nack_policy", "ordering", b"ordering", "retention", b"retention", "run_messages_max", b"run_messages_max", "segment_all", b"segment_all", "segment_names", b"segment_names", "tenant_endpoints_max", b"tenant_endpoints_max", "tenant_limit", b"tenant_limit", "tenant_retention", b"tenant_retention", "tenants", b"tenants", "ttl", b"ttl", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

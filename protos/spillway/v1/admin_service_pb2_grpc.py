@@ -5,6 +5,7 @@ import warnings
 
 from spillway.v1 import admin_service_pb2 as spillway_dot_v1_dot_admin__service__pb2
 from spillway.v1 import counts_pb2 as spillway_dot_v1_dot_counts__pb2
+from spillway.v1 import deliveries_pb2 as spillway_dot_v1_dot_deliveries__pb2
 from spillway.v1 import erasure_pb2 as spillway_dot_v1_dot_erasure__pb2
 from spillway.v1 import history_pb2 as spillway_dot_v1_dot_history__pb2
 from spillway.v1 import logins_pb2 as spillway_dot_v1_dot_logins__pb2
@@ -223,6 +224,11 @@ class AdminServiceStub:
                 '/spillway.v1.AdminService/ListAttempts',
                 request_serializer=spillway_dot_v1_dot_history__pb2.ListAttemptsRequest.SerializeToString,
                 response_deserializer=spillway_dot_v1_dot_history__pb2.ListAttemptsResponse.FromString,
+                _registered_method=True)
+        self.ListDeliveries = channel.unary_unary(
+                '/spillway.v1.AdminService/ListDeliveries',
+                request_serializer=spillway_dot_v1_dot_deliveries__pb2.ListDeliveriesRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_deliveries__pb2.ListDeliveriesResponse.FromString,
                 _registered_method=True)
         self.ListDeliveryCounts = channel.unary_unary(
                 '/spillway.v1.AdminService/ListDeliveryCounts',
@@ -626,6 +632,14 @@ class AdminServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListDeliveries(self, request, context):
+        """Lists what became of a tenant's messages, or of the message with an id, the newest first.
+        Since 0.6.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListDeliveryCounts(self, request, context):
         """Lists by the hour how many messages of a tenant, or of each tenant of a destination, were
         delivered, failed or given up in the last 40 days. The counts are exact, so it is UNAVAILABLE
@@ -980,6 +994,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.ListAttempts,
                     request_deserializer=spillway_dot_v1_dot_history__pb2.ListAttemptsRequest.FromString,
                     response_serializer=spillway_dot_v1_dot_history__pb2.ListAttemptsResponse.SerializeToString,
+            ),
+            'ListDeliveries': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListDeliveries,
+                    request_deserializer=spillway_dot_v1_dot_deliveries__pb2.ListDeliveriesRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_deliveries__pb2.ListDeliveriesResponse.SerializeToString,
             ),
             'ListDeliveryCounts': grpc.unary_unary_rpc_method_handler(
                     servicer.ListDeliveryCounts,
@@ -2062,6 +2081,33 @@ class AdminService:
             '/spillway.v1.AdminService/ListAttempts',
             spillway_dot_v1_dot_history__pb2.ListAttemptsRequest.SerializeToString,
             spillway_dot_v1_dot_history__pb2.ListAttemptsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListDeliveries(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/ListDeliveries',
+            spillway_dot_v1_dot_deliveries__pb2.ListDeliveriesRequest.SerializeToString,
+            spillway_dot_v1_dot_deliveries__pb2.ListDeliveriesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -7,6 +7,7 @@ from collections import abc as _abc
 from grpc import aio as _aio
 from spillway.v1 import admin_service_pb2 as _admin_service_pb2
 from spillway.v1 import counts_pb2 as _counts_pb2
+from spillway.v1 import deliveries_pb2 as _deliveries_pb2
 from spillway.v1 import erasure_pb2 as _erasure_pb2
 from spillway.v1 import history_pb2 as _history_pb2
 from spillway.v1 import logins_pb2 as _logins_pb2
@@ -174,6 +175,10 @@ class AdminServiceStub:
     ListAttempts: _grpc.UnaryUnaryMultiCallable[_history_pb2.ListAttemptsRequest, _history_pb2.ListAttemptsResponse]
     """Lists the last attempts of a tenant, as long as it had one in the last seven days, or those of
     all tenants of a destination.
+    """
+    ListDeliveries: _grpc.UnaryUnaryMultiCallable[_deliveries_pb2.ListDeliveriesRequest, _deliveries_pb2.ListDeliveriesResponse]
+    """Lists what became of a tenant's messages, or of the message with an id, the newest first.
+    Since 0.6.0.
     """
     ListDeliveryCounts: _grpc.UnaryUnaryMultiCallable[_counts_pb2.ListDeliveryCountsRequest, _counts_pb2.ListDeliveryCountsResponse]
     """Lists by the hour how many messages of a tenant, or of each tenant of a destination, were
@@ -397,6 +402,10 @@ class AdminServiceAsyncStub(AdminServiceStub):
     ListAttempts: _aio.UnaryUnaryMultiCallable[_history_pb2.ListAttemptsRequest, _history_pb2.ListAttemptsResponse]  # type: ignore[assignment]
     """Lists the last attempts of a tenant, as long as it had one in the last seven days, or those of
     all tenants of a destination.
+    """
+    ListDeliveries: _aio.UnaryUnaryMultiCallable[_deliveries_pb2.ListDeliveriesRequest, _deliveries_pb2.ListDeliveriesResponse]  # type: ignore[assignment]
+    """Lists what became of a tenant's messages, or of the message with an id, the newest first.
+    Since 0.6.0.
     """
     ListDeliveryCounts: _aio.UnaryUnaryMultiCallable[_counts_pb2.ListDeliveryCountsRequest, _counts_pb2.ListDeliveryCountsResponse]  # type: ignore[assignment]
     """Lists by the hour how many messages of a tenant, or of each tenant of a destination, were
@@ -833,6 +842,16 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_history_pb2.ListAttemptsResponse, _abc.Awaitable[_history_pb2.ListAttemptsResponse]]:
         """Lists the last attempts of a tenant, as long as it had one in the last seven days, or those of
         all tenants of a destination.
+        """
+
+    @_abc_1.abstractmethod
+    def ListDeliveries(
+        self,
+        request: _deliveries_pb2.ListDeliveriesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_deliveries_pb2.ListDeliveriesResponse, _abc.Awaitable[_deliveries_pb2.ListDeliveriesResponse]]:
+        """Lists what became of a tenant's messages, or of the message with an id, the newest first.
+        Since 0.6.0.
         """
 
     @_abc_1.abstractmethod

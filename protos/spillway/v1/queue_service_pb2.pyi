@@ -911,6 +911,7 @@ class Settlement(_message.Message):
     OUTCOME_FIELD_NUMBER: _builtins.int
     DELAY_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
     """The lease's shard."""
     fencing_token: _builtins.int
@@ -922,8 +923,12 @@ class Settlement(_message.Message):
     outcome: Global___Outcome.ValueType
     """What became of the message."""
     reason: _builtins.str
-    """RETRY, THROTTLED, DOWN, REJECT: a human-readable reason. Up to 1024 bytes; the rest is cut off.
-    Control characters become spaces.
+    """RETRY, THROTTLED, DOWN, REJECT, SKIP: a human-readable reason. Up to 1024 bytes; the rest is cut
+    off. Control characters become spaces.
+    """
+    status: _builtins.int
+    """For the log of deliveries: the HTTP status of the response, up to 999; 0 if there was none.
+    Since 0.6.0.
     """
     @_builtins.property
     def delay(self) -> _duration_pb2.Duration:
@@ -941,10 +946,11 @@ class Settlement(_message.Message):
         outcome: Global___Outcome.ValueType = ...,
         delay: _duration_pb2.Duration | None = ...,
         reason: _builtins.str = ...,
+        status: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["delay", b"delay"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delay", b"delay", "fencing_token", b"fencing_token", "outcome", b"outcome", "reason", b"reason", "sequence", b"sequence", "shard", b"shard"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delay", b"delay", "fencing_token", b"fencing_token", "outcome", b"outcome", "reason", b"reason", "sequence", b"sequence", "shard", b"shard", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

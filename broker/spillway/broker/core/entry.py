@@ -54,7 +54,7 @@ class Settle(Operation):
     sequence: int  # of the message that the consumer named; 0: it named none
     outcome: int
     until_ms: int  # RETRY: not before; THROTTLED, DOWN: parked until; EXTEND: new deadline; else 0
-    reason: str  # for people; empty for ACK, SKIP, RELEASE and EXTEND
+    reason: str  # for people; empty for ACK, RELEASE and EXTEND
 
 
 class Expire(Operation):
@@ -142,6 +142,27 @@ class Keep(Operation):
     bytes_max: Unsigned  # in this shard
 
 
+class Log(Operation):
+    """Writes records for the messages of a destination that have labels in this entry; see `shard.deliveries`."""
+
+    destination: bytes
+    age_ms: Time
+    bytes_max: Unsigned  # of each tenant, in this shard
+
+
+class Label(Operation):
+    """Has what a record says of a message, and replicas do not know."""
+
+    message_id: bytes
+    name: bytes
+    status: Count
+
+
+def label_of_record(enqueue: int, position: int) -> int:
+    """Returns the number of the label for a record that some targets get no copy of. Other labels have their message's sequence."""
+    return -1 - (enqueue << 20 | position)
+
+
 class Fan(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True, omit_defaults=True):
     """Says where a record goes in place of the queue that it names. Targets are as in `outbox.Promise`."""
 
@@ -177,6 +198,8 @@ class Notes(Operation):
     placed: Placed | None = None
     uid_tag: str = ""  # of this entry's messages and later ones; see `uid_tags`
     marked: list[int] = []  # positions of the redrives whose messages get the header spillway-redriven
+    logs: list[Log] = []
+    labels: dict[int, Label] = {}
 
 
 class Enqueue(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):

@@ -171,4 +171,12 @@ class Redact(_Array, tag=9):
     attempts: list[tuple[bytes, bytes, bytes]]  # (subject, attempt, what takes its place)
 
 
-Step = File | Lift | Block | Remove | Unblock | Finish | Forget | Lapse | Redact
+class Unlog(_Array, tag=10):
+    """Is a part of step 2, and removes records from the log of deliveries. They count as attempts. Of feature level 6."""
+
+    tenant: bytes
+    order: Order
+    keys: list[bytes]  # of rows
+
+
+Step = File | Lift | Block | Remove | Unblock | Finish | Forget | Lapse | Redact | Unlog

@@ -32,7 +32,8 @@ LEVELS = {
                       "counts and health; refresh tokens and signed JWTs; skipped messages"),
     6: Level("0.6.0", "one storage account for each tenant; refused batches whose other messages are stored; colocated destinations, "
                       "holding queues and shared bodies; destinations in Segment's terms, and counts of opt-outs; the whole language of "
-                      "mappings in filters and batches, and its new variables; erasures that redact the answers to batches"),
+                      "mappings in filters and batches, and its new variables; erasures that redact the answers to batches; the log of "
+                      "deliveries"),
 }
 LEVEL_MIN, LEVEL_MAX = 1, 6  # at which this version can work
 # The level from which on something may be written:
@@ -68,6 +69,7 @@ SKIPS = 5  # settlements with the outcome SKIP
 LOGIN_STATES = 5  # SwapLoginState, its operation and its rows
 PARCELS = 5  # ForwardService
 REDRIVE_MARKS = 6  # in entries of shards
+DELIVERY_LOG = 6  # labels in entries of shards, the rows of `shard.deliveries`, and ListDeliveries
 REDACTIONS = 6  # the operation `erasure.Redact`
 SEARCHES = 5  # older leaders do not know SearchMessages
 

@@ -11,7 +11,7 @@ import msgspec
 from spillway.broker.core.bounds import Count, Number, Rate, Time, Weight
 from spillway.broker.core.features import LEVEL_MIN
 from spillway.contract.limits import ENDPOINT_SUFFIXES as ENDPOINT_SUFFIXES
-from spillway.contract.policy import FIELDS, SECONDS, Field
+from spillway.contract.policy import FIELDS, ON, SECONDS, Field
 from spillway.primitives.backoff import exponential
 
 
@@ -57,6 +57,7 @@ class Adaptive(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fiel
 UNLIMITED = Limit()
 UNBOUNDED = Retention()
 KEPT_BYTES = 1 << 30
+LOG_MS, LOG_BYTES = 7 * 86_400_000, 64 << 20
 
 
 class Policy(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -95,6 +96,15 @@ class Policy(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
     segment_names: tuple[str, ...] = ()
     segment_all: str = ""  # one of the field's choices; "": see `contract.opt_outs.tool_of`
     consent_categories: tuple[str, ...] = ()
+    delivery_log: str = ""  # one of the field's choices; "": see the last one
+    delivery_log_age_ms: Time = 0  # 0: LOG_MS
+    delivery_log_bytes_max: Number = 0  # 0: LOG_BYTES
+    logs_by_default: bool = False  # it got its HTTP target when the cluster could keep logs. Nodes set this, and no file has it
+
+    @property
+    def logs(self) -> bool:
+        """Whether the destination keeps a log of deliveries."""
+        return self.delivery_log == ON if self.delivery_log else self.logs_by_default
 
     @property
     def dead_letters_kept(self) -> bool:

@@ -69,6 +69,8 @@ class AccountRow(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fi
     keys: Number  # of long keys in the backlog
     dead: Number
     ids: Number
+    successes: Number  # of the two lists of its log of deliveries
+    failures: Number
 
 
 class ProducerRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -173,6 +175,19 @@ class HealthRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     step: Count = 0  # notices that were due since `since_ms`
     told_ms: Time = 0  # `since_ms` of the last notice, until it is told to be well again
     owed: tuple[Owed, ...] = ()
+
+
+class RecordRow(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):
+    """A record of the log of deliveries; see shard.deliveries.records."""
+
+    version: _Version
+    key: bytes  # the last part of the queue's name, with its lane
+    message_id: bytes
+    name: bytes
+    outcome: Annotated[int, msgspec.Meta(ge=1, le=5)]
+    attempt: Count  # as the receiver was told; 0: there was none
+    status: Count  # of the response; 0: none is known
+    reason: str
 
 
 class KeptRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):

@@ -16,7 +16,7 @@
     t <subject>               what a tenant has waiting
     At <account>            what else it stores; see `shard.accounts`. An account is <dest> NUL <digest of the tenant>
     Ad <dest>               the same of all tenants
-    Ai <time> <account>     bytes of a tenant's dedup ids that stop counting then
+    Ai <time> <kind> <account>    bytes of a tenant's dedup ids, or of a list of its log, that stop counting then
     An <tenant> NUL <dest>  the hour of a skipped copy whose notice is not sent yet
     As                      index of the first entry that these rows count
     u <digest>              a dedup id: the sequence of its message, and until when it is remembered
@@ -34,6 +34,7 @@
     f <dest> NUL <class> <tenant>     the tenants that have some, the largest first
     w <dest> NUL <time> <tenant>      the same, by their oldest message
     r <dest>                what all these tenants have
+    D, I                    the log of deliveries; see `shard.deliveries.records`
     b <subject> NUL <day>     a tenant's hourly counts
     b NUL <part> <turn>     counts of many tenants that are not in those rows yet
     b \\1 <subject> NUL      what is known of a tenant that fails
@@ -107,6 +108,8 @@ SETTINGS: Final = b"n"
 SETTINGS_REVISION: Final = b"o"
 LOGIN: Final = b"L"
 ATTEMPTS: Final[bytes] = b"a"
+LOG: Final[bytes] = b"D"
+LOG_IDS: Final[bytes] = b"I"
 COUNTS: Final = b"b"
 COUNTS_JOURNAL: Final = b"b\0"
 HEALTH: Final = b"b\1"
@@ -157,7 +160,8 @@ _decode_queue: Final = msgspec.msgpack.Decoder(QueueRow).decode
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    """Returns the first key after all that start with `prefix`, whose last byte must be below 0xFF."""
+    """Returns the first key after all that start with `prefix`, which must have a byte below 0xFF."""
+    prefix = prefix.rstrip(b"\xff")
     return prefix[:-1] + bytes((prefix[-1] + 1,))
 
 

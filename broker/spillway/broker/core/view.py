@@ -19,6 +19,9 @@ class View(Protocol):
         """Returns the rows of [start, end) in key order, at most `limit`. Unless they are to be `cached`, they push no others out of the
         store's cache."""
 
+    def scan_back(self, start: bytes, end: bytes, limit: int) -> list[tuple[bytes, bytes]]:
+        """Returns the last rows of [start, end), the last first; at most `limit`."""
+
     def first_rows(self, start: bytes, end: bytes, limit: int, bytes_max: int) -> list[tuple[bytes, bytes]] | None:
         """Works like an uncached `scan`, but stops once the values add up to `bytes_max`. Returns None instead of skipping thousands of
         deleted rows, so it is always quick. The store drops such rows before long."""
@@ -58,6 +61,10 @@ class MemoryView:
         """Returns the rows of [start, end) in key order, at most `limit`. Later commits do not change them."""
         keys = self._keys[bisect_left(self._keys, start):bisect_left(self._keys, end)]
         return iter([(k, self.rows[k]) for k in keys[:limit]])
+
+    def scan_back(self, start: bytes, end: bytes, limit: int) -> list[tuple[bytes, bytes]]:
+        """See View."""
+        return list(self.scan(start, end))[:-limit - 1:-1]
 
     def first_rows(self, start: bytes, end: bytes, limit: int, bytes_max: int) -> list[tuple[bytes, bytes]] | None:
         """See View."""

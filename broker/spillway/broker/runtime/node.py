@@ -120,7 +120,8 @@ class Node:
         self.releasing = Releasing(context, shards, scheduler)
         self._shared = Surroundings(context, scheduler, self.timers, shards.deliveries, shards.history, gates, self.checkpoints,
                                     self.topology, self.reroute, rounds, self.releasing, meta.ttl_destinations,
-                                    lambda: self.on_demand.has_old_dispatchers(), unscheduled)
+                                    lambda: self.on_demand.has_old_dispatchers(), lambda: self.disk_share.spare_of_replica,
+                                    unscheduled)
 
         # Leases, budgets, and what nodes tell each other of them
         self.settings = scheduler.settings = TenantCache(context, shards, scheduler, gates, members, leaders, links)

@@ -109,6 +109,12 @@ def destination(name: str, policy: Policy, http: HttpTarget | None = None) -> De
     return Destination(name, 0, policy, http)
 
 
+def with_default_log(new: Destination, old: Destination | None, possible: bool) -> Destination:
+    """Returns a destination with `logs_by_default`. An upgrade alone fills no disk: what had an HTTP target before stays without a log."""
+    logs = new.http is not None and (possible if old is None or old.http is None else old.policy.logs_by_default)
+    return msgspec.structs.replace(new, policy=msgspec.structs.replace(new.policy, logs_by_default=logs))
+
+
 class TargetV1(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """One target of a route, as version 1 of routes stores it."""
 

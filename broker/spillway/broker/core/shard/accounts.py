@@ -1,4 +1,5 @@
-"""Counts the bytes that tenants and destinations store beside the bodies of their backlog: long keys, dead letters and dedup ids.
+"""Counts the bytes that tenants and destinations store beside the bodies of their backlog: long keys, dead letters, dedup ids and the
+log of deliveries.
 
 Counting begins with the first entry of VERSION_OF_ACCOUNTS, so it is the same on all replicas. What was stored before stays free: an
 upgrade reads none of it, and refuses nobody because of it. The constants here are part of the format.
@@ -28,7 +29,9 @@ ID_STEP_MS: Final = 60_000  # a tenant's ids that expire within this time share 
 LAPSES_MAX: Final = 256  # such rows that one entry removes
 _UNSAVED_BYTES: Final = 160  # of memory for a changed row, roughly; not of the format
 _NEVER: Final = 1 << 62
-_EMPTY: Final = AccountRow(rows.VERSION, 0, 0, 0)
+_EMPTY: Final = AccountRow(rows.VERSION, 0, 0, 0, 0, 0)
+_SUCCESSES, _FAILURES = b"s", b"f"  # follow the time in the key of a row that lapses
+_IDS: Final = b"i"
 
 
 def overhead_of(name_bytes: int) -> int:
@@ -47,6 +50,7 @@ class Accounts:
         self.rows.load(view)
         self.since = rows.sequence_of(self.rows.get(rows.ACCOUNTS_SINCE))  # index of the first entry that counts; 0: none has
         self.totals = {key[2:]: rows.decode_row(AccountRow, value) for key, value in self.rows.scan(rows.ACCOUNT_TOTAL)}
+        self.logged = sum([one.successes + one.failures for one in self.totals.values()])  # bytes of the log of deliveries
         first = next(self.rows.scan(rows.ACCOUNT_IDS), None)
         self.lapse_ms = _NEVER if first is None else _time_of(first[0])  # when the next dedup ids stop counting
 
@@ -92,29 +96,45 @@ class Accounts:
             with suppress(CorruptEntry):  # the copier reports that
                 queue = DESTINATION + b"\0" + decode_promise(body).rest
         account, due = _account_of(queue), (until_ms // ID_STEP_MS + 1) * ID_STEP_MS
-        key = rows.ACCOUNT_IDS + due.to_bytes(8, "big") + account
-        self.rows.put(key, (rows.sequence_of(self.rows.get(key)) + ID_SAMPLE * ID_BYTES).to_bytes(8, "big"))
-        self.lapse_ms = min(self.lapse_ms, due)
-        self._add(account, 0, 0, ID_SAMPLE * ID_BYTES)
+        self._add_until(_IDS, account, due, ID_SAMPLE * ID_BYTES)
+
+    def add_logged(self, subject: bytes, failures: bool, until_ms: int, size: int) -> int:
+        """Counts bytes that came to a list of a tenant's log or, negative, left it. Returns what the list has."""
+        self._add_until(_FAILURES if failures else _SUCCESSES, account := _account_of(subject), until_ms, size)
+        return self._own(account).failures if failures else self._own(account).successes
+
+    def _add_until(self, kind: bytes, account: bytes, due: int, size: int) -> None:
+        key = rows.ACCOUNT_IDS + due.to_bytes(8, "big") + kind + account
+        before = rows.sequence_of(self.rows.get(key))
+        size = max(size, -before)
+        self.rows.put(key, (before + size).to_bytes(8, "big") if before + size else b"")
+        if size > 0:
+            self.lapse_ms = min(self.lapse_ms, due)
+        self._add_lapsing(kind, account, size)
+
+    def _add_lapsing(self, kind: bytes, account: bytes, size: int) -> None:
+        self._add(account, 0, 0, size * (kind == _IDS), size * (kind == _SUCCESSES), size * (kind == _FAILURES))
 
     def lapse(self, now: int) -> None:
-        """Stops counting some of the dedup ids whose time has passed."""
+        """Stops counting some of the dedup ids and records whose time has passed."""
         after, self.lapse_ms = rows.ACCOUNT_IDS + self.lapse_ms.to_bytes(8, "big"), _NEVER
         for i, (key, value) in enumerate(list(islice(self.rows.scan(rows.ACCOUNT_IDS, after), LAPSES_MAX + 1))):
             if i == LAPSES_MAX or _time_of(key) > now:
                 self.lapse_ms = _time_of(key)
                 return
             self.rows.put(key, b"")
-            self._add(key[10:], 0, 0, -rows.sequence_of(value))
+            self._add_lapsing(key[10:11], key[11:], -rows.sequence_of(value))
 
-    def _add(self, account: bytes, keys: int, dead: int, ids: int) -> None:
+    def _add(self, account: bytes, keys: int, dead: int, ids: int, successes: int = 0, failures: int = 0) -> None:
         if not self.since:
             return
         destination = account.partition(b"\0")[0]
         own, total = self._own(account), self.of(destination)
+        self.logged += successes + failures
         keys = max(keys, -own.keys)  # messages from before `since` give back what they never paid
         for key, old in ((rows.ACCOUNT + account, own), (rows.ACCOUNT_TOTAL + destination, total)):
-            new = AccountRow(rows.VERSION, old.keys + keys, old.dead + dead, old.ids + ids)
+            new = AccountRow(rows.VERSION, old.keys + keys, old.dead + dead, old.ids + ids, old.successes + successes,
+                             old.failures + failures)
             self.rows.put(key, b"" if new == _EMPTY else rows.encode_row(new))
         if new == _EMPTY:
             self.totals.pop(destination, None)

@@ -4,6 +4,8 @@ from __future__ import annotations
 from spillway.broker.core.bounds import TIME_MS_MAX
 from spillway.broker.core.entry import DEAD, DONE, FILTERED, GONE, RELEASE, SHED_DEAD, SHED_GONE, Head, Trim
 from spillway.broker.core.shard.dead_letters import DeadLetters
+from spillway.broker.core.shard.deliveries import records
+from spillway.broker.core.shard.deliveries.log import DeliveryLog
 from spillway.broker.core.shard.effects import DISCARDED, Effects
 from spillway.broker.core.shard.leases import Leases
 from spillway.broker.core.shard.queues import Queues
@@ -14,7 +16,8 @@ PURGING_MS = 30_000
 class Chores:
     """Changes queues as the leader proposed it. What the leader saw may have changed until then: a chore that does not fit does nothing."""
 
-    def __init__(self, queues: Queues, leases: Leases, dead_letters: DeadLetters) -> None:
+    def __init__(self, queues: Queues, leases: Leases, dead_letters: DeadLetters, log: DeliveryLog) -> None:
+        self._log = log
         self._queues = queues
         self._leases = leases
         self._dead_letters = dead_letters
@@ -34,6 +37,9 @@ class Chores:
         elif trim.fate == FILTERED:
             queue.counters.discarded += count
             effects.counted.append((queue.tenant.subject, DISCARDED, count))
+            if self._log.labels:
+                for i in range(count):
+                    self._log.add(queue.key, queue.front[i].sequence, records.SKIPPED, 0 if i else queue.attempts, records.FILTERED)
             gap = queue.gap  # is still to be reported with the next delivery
             self._queues.remove_head(queue, count)
             queue.gap = gap

@@ -9,6 +9,8 @@ from spillway.broker.core import rows
 from spillway.broker.core.entry import DEAD
 from spillway.broker.core.message import Gap, Message
 from spillway.broker.core.queue import Queue
+from spillway.broker.core.shard.deliveries import records
+from spillway.broker.core.shard.deliveries.log import DeliveryLog
 from spillway.broker.core.shard.effects import DEAD_LETTERED, DISCARDED, Effects
 from spillway.broker.core.shard.kept import REPLAYED
 from spillway.broker.core.shard.queues import Queues
@@ -22,7 +24,8 @@ REDRIVEN = b"\x12\x19\x0a\x11spillway-redriven\x12\x04true"  # appended to a ser
 class DeadLetters:
     """Dead letters by the key of their row. Those of the last checkpoint are in the store, newer ones in memory."""
 
-    def __init__(self, queues: Queues, usage: Usage) -> None:
+    def __init__(self, queues: Queues, usage: Usage, log: DeliveryLog) -> None:
+        self._log = log
         self._queues = queues
         self._usage = usage
 
@@ -74,6 +77,9 @@ class DeadLetters:
         self._queues.ensure(queue, count)
         messages = queue.front[:count]
         counters = queue.counters
+        for i, message in enumerate(messages if self._log.labels else ()):
+            self._log.add(queue.key, message.sequence, records.DEAD_LETTER if fate == DEAD else records.DISCARDED,
+                          0 if i else attempts, reason)
         if fate == DEAD:
             prefix = rows.DEAD + tenant_subject_of(queue.key) + b"\0"
             for message in messages:

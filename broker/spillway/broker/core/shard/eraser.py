@@ -10,6 +10,7 @@ from spillway.broker.core.shard.attempts import Attempts
 from spillway.broker.core.shard.chores import Chores
 from spillway.broker.core.shard.counts import Counts
 from spillway.broker.core.shard.dead_letters import DeadLetters
+from spillway.broker.core.shard.deliveries.log import DeliveryLog
 from spillway.broker.core.shard.effects import Effects
 from spillway.broker.core.shard.erasures import Erasures
 from spillway.broker.core.shard.health import Skips, StoredHealth
@@ -25,7 +26,9 @@ class Eraser:
     """Has no state of its own."""
 
     def __init__(self, erasures: Erasures, queues: Queues, chores: Chores, dead_letters: DeadLetters, kept: Kept, attempts: Attempts,
-                 failures: Failures, usage: Usage, counts: Counts, health: StoredHealth, logins: StoredLogins, skips: Skips) -> None:
+                 failures: Failures, usage: Usage, counts: Counts, health: StoredHealth, logins: StoredLogins, skips: Skips,
+                 log: DeliveryLog) -> None:
+        self._log = log
         self._erasures = erasures
         self._queues = queues
         self._chores = chores
@@ -56,6 +59,10 @@ class Eraser:
             case x.Redact():
                 for subject, attempt, redacted in step.attempts if erasures.erasing(step.tenant, step.order) else ():
                     self._attempts.remove(subject, attempt, now, redacted)
+            case x.Unlog():
+                if (mark := erasures.erasing(step.tenant, step.order)) is not None:
+                    mark.counts[x.ATTEMPTS] += sum(map(self._log.remove, step.keys))
+                    erasures.put_mark(step.tenant, step.order.digest, mark)
             case x.Unblock():
                 ended = set(erasures.unblock(step, index, now))
                 self._forget_failures(step.tenant, ended)
@@ -117,4 +124,5 @@ class Eraser:
         self._logins.remove(destination)
         self._health.forget(lambda subject: subject.partition(b"\0")[0] == destination)
         self._failures.forget(lambda queue: queue.partition(b"\0")[0] == destination)
-        self._erasures.forget(destination, effects.base, effects.now_ms)
+        # Its records lie with those of each tenant, so they stay until their time. Readers pass over them.
+        self._erasures.forget(destination, effects.base, effects.now_ms, self._log.written_until_ms)

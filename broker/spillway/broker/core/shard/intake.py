@@ -2,7 +2,7 @@
 from __future__ import annotations
 
 from spillway.broker.core.bounds import check_queue, check_subject, check_time
-from spillway.broker.core.entry import Enqueue, Fan, Option
+from spillway.broker.core.entry import Enqueue, Fan, Option, label_of_record
 from spillway.broker.core.erasure import DROPPED
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.message import Message
@@ -10,9 +10,11 @@ from spillway.broker.core.outbox import DESTINATION
 from spillway.broker.core.producers import Producers
 from spillway.broker.core.shard.accounts import ID_SAMPLE
 from spillway.broker.core.shard.dedup import DedupIds
+from spillway.broker.core.shard.deliveries import records
+from spillway.broker.core.shard.deliveries.log import DeliveryLog
 from spillway.broker.core.shard.effects import Effects
 from spillway.broker.core.shard.erasures import Erasures
-from spillway.broker.core.shard.fans import Fans
+from spillway.broker.core.shard.fans import Fans, names_of_copies, rest_of
 from spillway.broker.core.shard.queues import Queues
 from spillway.broker.core.shard.routed.copiers import Copiers
 from spillway.broker.core.shard.usage import Usage
@@ -25,7 +27,8 @@ class Intake:
     """Appends the new messages of batches to their queues."""
 
     def __init__(self, queues: Queues, usage: Usage, producers: Producers, copiers: Copiers, dedup_ids: DedupIds,
-                 erasures: Erasures, fans: Fans) -> None:
+                 erasures: Erasures, fans: Fans, log: DeliveryLog) -> None:
+        self._log = log
         self._fans = fans
         self._queues = queues
         self._usage = usage
@@ -62,9 +65,18 @@ class Intake:
             fan = None if number < 0 else fans[number]
             if 0 <= skip <= i:
                 self._enqueue_one(names[i], bodies[i], base, options.get(i, _NO_OPTION), fan, effects)
+                if fan is not None and (fan.opted_out or fan.skipped) and base not in effects.duplicates:
+                    self._log_uncopied(label_of_record(len(effects.enqueued) - 1, i), fan, names[i], base)
             base += 1 if fan is None else max(1, len(fan.here))
             sequences.append(base)
         return base
+
+    def _log_uncopied(self, number: int, fan: Fan, name: bytes, sequence: int) -> None:
+        if (label := self._log.labels.get(number)) is not None:
+            for queue in names_of_copies(fan.opted_out, rest_of(name)):
+                self._log.add_labelled(label, queue, sequence, records.SKIPPED, 0, records.OPTED_OUT)
+            for queue in names_of_copies(fan.skipped, rest_of(name)):
+                self._log.add_labelled(label, queue, sequence, records.DISCARDED, 0, records.OVER_BUDGET)
 
     def _known(self, batch: Enqueue, base: int) -> int:
         """Returns how many messages of a batch were stored before; -1 if an earlier one is missing."""

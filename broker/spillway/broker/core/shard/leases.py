@@ -12,6 +12,8 @@ from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.outcomes import OUTCOMES
 from spillway.broker.core.queue import Queue
 from spillway.broker.core.shard.dead_letters import DeadLetters
+from spillway.broker.core.shard.deliveries import records
+from spillway.broker.core.shard.deliveries.log import DeliveryLog
 from spillway.broker.core.shard.effects import DISCARDED, FAILED, Effects, SettleStatus
 from spillway.broker.core.shard.gates import Gates
 from spillway.broker.core.shard.kept import Kept
@@ -25,13 +27,14 @@ SETTLED_MAX = 4_096  # recent settled leases remembered, to tell "already settle
 class Leases:
     """The leases of a shard. Each is saved with its queue's row."""
 
-    def __init__(self, queues: Queues, dead_letters: DeadLetters, gates: Gates, failures: Failures, kept: Kept) -> None:
+    def __init__(self, queues: Queues, dead_letters: DeadLetters, gates: Gates, failures: Failures, kept: Kept, log: DeliveryLog) -> None:
         self.live: dict[int, Queue] = {}  # leased queues, by the fencing token of their lease
         self._queues = queues
         self._dead_letters = dead_letters
         self._gates = gates
         self._failures = failures
         self._kept = kept
+        self._log = log
         self._keeping = kept.keeping
         # Token -> (messages of the run that were acknowledged, first sequence that was not). In memory only.
         self.settled: dict[int, tuple[int, int]] = {}
@@ -101,6 +104,8 @@ class Leases:
         if position > queue.lease_acked:
             if outcome not in (ACK, SKIP) or position > queue.lease_size:
                 return SettleStatus.NOT_FIRST
+            if self._log.labels:
+                self._log_first(queue, position - queue.lease_acked, settle)
             self._acknowledge(queue, position - queue.lease_acked, settle.sequence, outcome, effects)
             return SettleStatus.OK
         if outcome in (ACK, SKIP):
@@ -147,6 +152,19 @@ class Leases:
             self._queues.head_changed(queue, effects)
         else:
             self._queues.touch(queue)
+
+    def _log_first(self, queue: Queue, count: int, settle: Settle) -> None:
+        """Logs the first messages as delivered or skipped. Reads none if the settlement names the only one."""
+        if settle.sequence not in self._log.labels:
+            return
+        sent = settle.outcome == ACK
+        outcome, attempt = records.DELIVERED if sent else records.SKIPPED, queue.attempts + sent
+        if count > 1:
+            self._queues.ensure(queue, count)
+            for message in queue.front[:count - 1]:
+                self._log.add(queue.key, message.sequence, outcome, attempt, settle.reason)
+                attempt = int(sent)
+        self._log.add(queue.key, settle.sequence, outcome, attempt, settle.reason)
 
     def _record(self, history: History, queue: Queue, count: int, now: int) -> None:
         """Counts the first messages as delivered, with the time since each was stored or due."""
@@ -195,6 +213,8 @@ class Leases:
         if rules.is_failure:
             self._failures.note(queue.key, failures if rules.is_attempt else queue.attempts, effects.now_ms, outcome, settle.reason)
             effects.counted.append((queue.tenant.subject, FAILED, 1))
+            if rules.fate == KEEP:
+                self._log.add(queue.key, settle.sequence, records.FAILED, failures, settle.reason)
 
         self.end(queue, outcome, effects)
         self._queues.head_changed(queue, effects)
@@ -209,6 +229,9 @@ class Leases:
         if expire.fate == KEEP:
             queue.attempts += 1
             queue.not_before = expire.not_before_ms
+            if self._log.labels:
+                self._queues.ensure(queue, 1)
+                self._log.add(queue.key, queue.front[0].sequence, records.FAILED, queue.attempts, records.EXPIRED)
         else:
             self._drop_head(queue, expire.fate, expire.reason, effects)
         self._failures.note(queue.key, queue.attempts, effects.now_ms, EXPIRED, expire.reason)

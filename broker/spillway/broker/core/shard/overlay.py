@@ -28,6 +28,10 @@ class Overlay:
             return value
         return b"" if self._dropped and key.startswith(self._dropped) else self._view.get(key) or b""
 
+    def deletes(self, key: bytes) -> bool:
+        """Returns whether a row that was read earlier has been deleted since the last checkpoint."""
+        return self._changes.get(key) == b"" or key.startswith(self._dropped)
+
     def put(self, key: bytes, value: bytes) -> None:
         """Writes a row. An empty value deletes it."""
         self._changes[key] = value

@@ -23,6 +23,7 @@ from spillway.broker.core.shard.chores import Chores
 from spillway.broker.core.shard.counts import Counts
 from spillway.broker.core.shard.dead_letters import DeadLetters
 from spillway.broker.core.shard.dedup import DedupIds
+from spillway.broker.core.shard.deliveries.log import DeliveryLog
 from spillway.broker.core.shard.effects import DEAD_LETTERED, DISCARDED, FAILED, Effects
 from spillway.broker.core.shard.eraser import Eraser
 from spillway.broker.core.shard.erasures import Erasures
@@ -70,15 +71,16 @@ class Shard:
         self._dedup_ids = DedupIds()
         self._usage = Usage()
         self.skips = Skips(self._usage.accounts.rows)
+        self.log = DeliveryLog(self._usage.accounts)
         self._queues = Queues(self._usage)
-        self._dead_letters = DeadLetters(self._queues, self._usage)
-        self._leases = Leases(self._queues, self._dead_letters, self.gates, self.failures, self.kept)
+        self._dead_letters = DeadLetters(self._queues, self._usage, self.log)
+        self._leases = Leases(self._queues, self._dead_letters, self.gates, self.failures, self.kept, self.log)
         self._fans = Fans(self._queues, self._usage)
-        self._intake = Intake(self._queues, self._usage, self.producers, self.copiers, self._dedup_ids, self.erasures, self._fans)
-        self._chores = Chores(self._queues, self._leases, self._dead_letters)
+        self._intake = Intake(self._queues, self._usage, self.producers, self.copiers, self._dedup_ids, self.erasures, self._fans, self.log)
+        self._chores = Chores(self._queues, self._leases, self._dead_letters, self.log)
         self._heads = Heads(self._queues)
         self._eraser = Eraser(self.erasures, self._queues, self._chores, self._dead_letters, self.kept, self.attempts, self.failures,
-                              self._usage, self.counts, self.health, self.logins, self.skips)
+                              self._usage, self.counts, self.health, self.logins, self.skips, self.log)
 
         # What others call. These are the methods of the parts, as another call in between would only cost time.
         self.queues, self.leases = self._queues.memory, self._leases.live
@@ -108,6 +110,7 @@ class Shard:
         self.failures.clear()
         self.counts.load(self.view)
         self.uid_tags.load(self.view)
+        self.log.load(self.view)
         for part in (self._usage, self.producers, self.copiers, self.gates, self._dedup_ids, self._dead_letters, self._heads, self.erasures,
                      self._overlay, self._indexes, self.settings, self.kept, self._queues, self._leases):  # leases load their queues
             part.load(self.view)
@@ -159,10 +162,14 @@ class Shard:
             self.accounts.begin(index)
         if self.accounts.lapse_ms <= self.now_ms:
             self.accounts.lapse(self.now_ms)
+        if self.log.lapse_ms <= self.now_ms:
+            self.log.lapse(self.now_ms)
         notes = entry.notes if isinstance(entry, HeadsEntry) else None
         if notes is not None:
             if notes.uid_tag:
                 self.uid_tags.begin(sequence, notes.uid_tag)
+            if notes.labels:
+                self.log.begin(notes.logs, notes.labels, self.now_ms)
             self.kept.begin(notes.keeps, entry.version >= VERSION_OF_SHARES)
             for name, last in notes.releases:
                 self._fans.release(name, last, effects)
@@ -231,6 +238,7 @@ class Shard:
         for keep in notes.keeps:
             self.kept.trim(keep, self.now_ms)
         self.kept.keeping.clear()
+        self.log.end()
         if (placed := notes.placed) is not None:
             if placed.sequence >> 62:
                 raise CorruptEntry(f"the sequence {placed.sequence} is out of bounds")
@@ -248,7 +256,7 @@ class Shard:
     def unsaved_bytes(self) -> int:
         """Bytes of message bodies, notes and accounts without a row."""
         return (self._queues.unsaved_bytes + self._overlay.unsaved_bytes + self._indexes.unsaved_bytes + self.erasures.rows.unsaved_bytes
-                + self.accounts.unsaved_bytes)
+                + self.accounts.unsaved_bytes + self.log.rows.unsaved_bytes)
 
     def checkpoint(self) -> Checkpoint:
         """Returns the rows to commit with the applied index. They are taken as committed when this returns: the caller
@@ -268,6 +276,7 @@ class Shard:
         self.counts.save(made, self.now_ms)
         self._overlay.save(made)
         self._indexes.save(made)
+        self.log.rows.save(made)
         self.erasures.save(made)
         made.puts.append((rows.CLOCK, rows.encode_row(rows.ClockRow(rows.VERSION, self.now_ms))))
         if self.placed or self.ahead:
@@ -302,6 +311,8 @@ class Shard:
                     total = zlib.crc32(key + value, total)
 
         total = zlib.crc32(b"".join([key + value for key, value in self.accounts.rows.scan(rows.ACCOUNTS)]), total)
+        for kind in (rows.LOG, rows.LOG_IDS):
+            total = zlib.crc32(b"".join([key + value for key, value in self.log.rows.scan(kind)]), total)
         if self.placed:
             sharing = sorted([(c.name, c.held) for c in self.counters.values() if c.shares])
             total = zlib.crc32(repr((self.placed, self.ahead, sharing)).encode(), total)

@@ -23,13 +23,14 @@ Targets = tuple[tuple[str, ...], tuple[str, ...], tuple[str, ...]]
 class Call:
     """Tracks one ProduceRequest or AckRequest. Its pieces are done one by one, and then it is answered as a whole."""
 
-    __slots__ = ("asked", "done", "duplicates", "errors", "grants", "on_done", "peer", "repeated", "results", "size", "traced", "traced_ns",
-                 "waiting")
+    __slots__ = ("asked", "done", "duplicates", "errors", "grants", "on_done", "peer", "repeated", "results", "size", "statuses", "traced",
+                 "traced_ns", "waiting")
 
     def __init__(self, count: int, size: int, loop: AbstractEventLoop, on_done: Callable[[Call], None],
                  peer: bool = False, grants: Grants | None = None) -> None:
         self.asked = True  # a client asked for it, and waits for the answer
         self.results: list[int] = [0] * count
+        self.statuses: list[int] | None = None  # of settlements, if any has one
         self.errors: list[Error] = []
         self.duplicates: list[int] = []  # indexes of records whose dedup id was known
         self.repeated = False  # a piece went to a leader again, so even a refused record may be stored

@@ -11,7 +11,7 @@ from spillway.broker.core import directory as d
 from spillway.broker.core import features
 from spillway.broker.core.access import ADMIN, Link, Token, TokenV2
 from spillway.broker.core.directory import Change, Command, Destination, Directory, Home, Member, Route
-from spillway.broker.core.directory.records import Moving
+from spillway.broker.core.directory.records import Moving, with_default_log
 from spillway.broker.core.policy import Policy, level_of
 from spillway.broker.core.redaction import named
 from spillway.broker.core.tenant_settings import UNIFORM, URLS, Tenancy
@@ -110,6 +110,7 @@ class MetaRuntime:
         """Creates or replaces a destination. Raises AlreadyExists, NotFound, EtagMismatch, RequestError, or Unavailable (the
         outcome may be unknown)."""
         self.check_level(destination)
+        destination = with_default_log(destination, self.get(destination.name), self.feature(features.DELIVERY_LOG))
         change = await self._change(lambda number: d.PutDestination(self.node_id, number, destination, create, replace, etag))
         return stored_destination(change, destination, etag, field)
 

@@ -43,6 +43,7 @@ class DiskShare:
         self.processes = processes
         self._crowded = False
         self.room = 0  # that a destination may hold
+        self.spare_of_replica = 1 << 50  # free bytes, divided by the node's replicas
         self.copies_room = 1 << 62  # up to which replays and redrives may fill a destination
         self.sizes: dict[bytes, int] = {}  # bytes of each destination that holds too much
         self.reserves: dict[bytes, Reserve] = {}  # of the same
@@ -59,6 +60,7 @@ class DiskShare:
         """Finds these destinations anew, for a disk of `total` bytes of which `free` are left."""
         config = self._context.config
         spare = max(0, free - config.disk_free_bytes_min)
+        self.spare_of_replica = spare // max(1, len(self._shards) * self.processes)
         room = spare * config.destination_disk_percent // 100
         # The room shrinks as copies come. With this part of what is free, they end at half of what a destination may hold.
         percent = config.destination_disk_percent or 100

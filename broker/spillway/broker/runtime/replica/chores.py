@@ -190,8 +190,13 @@ class Chores:
     def fill(self, entry: Entry) -> Flight:
         """Puts what waits into an entry, up to its limits."""
         flight = Flight()
-        entry.trims = self._trims[:TRIMS_PER_ENTRY_MAX]
-        del self._trims[:TRIMS_PER_ENTRY_MAX]
+        entry.trims, logged = [], 0
+        for trim in self._trims[:TRIMS_PER_ENTRY_MAX]:
+            logged += trim.count * self._policy(destination_of(trim.queue)).logs
+            if logged > TRIM_MESSAGES_MAX:  # each takes a label in the entry
+                break
+            entry.trims.append(trim)
+        del self._trims[:len(entry.trims)]
         if self._copied is not None:
             entry.trims.append(self._copied)
             entry.overflows = self._overflows

@@ -32,6 +32,7 @@ from spillway.v1.queue_service_pb2 import SETTLEMENT_RESULT_ALREADY_SETTLED, SET
 
 PER_ENTRY_BYTES = 256 << 10  # of settlements, with their reasons
 SETTLE_BYTES = 64  # of one without its reason
+LABEL_BYTES = 192  # for each of its messages, if the destination keeps a log. A whole run must fit
 BEYOND = 1 << 20  # position for a settlement whose run is not known here: greater than any real one
 
 Asked = tuple[Call, int]
@@ -75,6 +76,8 @@ class Settling:
         now_ms = max(now_ms, self._state.now_ms)
         for settle in self._settles:
             size += SETTLE_BYTES + len(settle.reason)
+            if (queue := self._state.leases.get(settle.token)) is not None and self._context.policy(queue.counters.name).logs:
+                size += LABEL_BYTES * max(1, min(settle.position, queue.lease_size) - queue.lease_acked)
             if size > PER_ENTRY_BYTES:
                 break
             # Keep the gate closed at the entry's time. Otherwise the shard counts one backoff step for each lease of a failed batch.
@@ -99,7 +102,7 @@ class Settling:
         if reason:  # made printable here, so that it can be shown wherever it ends up
             reason = cut(printable(cut(reason, REASON_BYTES_MAX)), REASON_BYTES_MAX)
         if outcome == e.SKIP and not self._context.feature(features.SKIPS):
-            outcome = e.ACK
+            outcome, reason = e.ACK, ""
         queue = self._state.leases.get(token)
         if queue is None:
             self._add_unknown(call, index, token, sequence, outcome, delay_ms, reason)
@@ -125,7 +128,9 @@ class Settling:
                 else:
                     _refuse(call, index, ERROR_CODE_INVALID_ARGUMENT, "sequence", f"{sequence} is not an unsettled message of this lease")
                 return
-            if outcome != e.ACK and outcome != e.SKIP:
+            if outcome == e.SKIP:
+                reason = reason[:REASON_CHARACTERS_MAX]
+            elif outcome != e.ACK:
                 outcome, position, argument, reason = self._decide(queue, position, outcome, delay_ms, reason)
 
         pick = self._leases.picks.get(token)
@@ -250,7 +255,8 @@ def _is_awaited(pick: Pick, queue: Queue) -> bool:
 def pass_on(shard: int, settles: list[Settle], asked: list[Asked], reroute: Reroutes, now: int) -> None:
     """Hands settlements to the shard's new leader, which knows what became of their leases. They may be repeated."""
     for settle, (call, index) in zip(settles, asked, strict=True):
-        again = Settlement(shard=shard, fencing_token=settle.token, sequence=settle.sequence, reason=settle.reason)
+        again = Settlement(shard=shard, fencing_token=settle.token, sequence=settle.sequence, reason=settle.reason,
+                           status=call.statuses[index] if call.statuses else 0)
         again.outcome = OUTCOMES[settle.outcome].public  # type: ignore[assignment]
         if settle.until_ms:
             again.delay.FromMilliseconds(max(0, settle.until_ms - now))

@@ -47,6 +47,7 @@ from spillway.broker.runtime.replica.gates import Gates
 from spillway.broker.runtime.replica.holding import Holding
 from spillway.broker.runtime.replica.id_index import IdIndex
 from spillway.broker.runtime.replica.inbox import Inbox
+from spillway.broker.runtime.replica.labelling import Labelling
 from spillway.broker.runtime.replica.leases import Leases
 from spillway.broker.runtime.replica.message_ages import Ages
 from spillway.broker.runtime.replica.outbox_copier import Copier
@@ -64,7 +65,7 @@ GRANTS_BYTES_MAX = 224 << 10  # of the grants of one entry
 GRANT_BYTES: Final = 128  # of one without the name of its queue, at most
 ENOUGH_BYTES: Final = 128 << 10  # of messages are worth an entry, so they do not wait for a round
 ENOUGH_COPIES: Final = 96  # likewise, of a release
-EXPIRES_PER_ENTRY_MAX = 4096
+EXPIRES_PER_ENTRY_MAX = 1024
 UNSAVED_BYTES_MAX = 512 << 10  # a checkpoint is due: keeps memory bounded and one checkpoint a few milliseconds
 UNSAVED_QUEUES_MAX = 1024
 LARGE_BYTES: Final = 768 << 10
@@ -92,6 +93,8 @@ class Surroundings:
     ttl_destinations: Callable[[], Iterable[bytes]]
     old_dispatchers: Callable[[], bool]
     """Returns whether a dispatcher is connected that knows no tags of uids."""
+    disk_spare: Callable[[], int]
+    """Returns the free bytes of the disk for each replica."""
     unscheduled: list[ShardRuntime]
     """Shards that this node has come to lead, and whose queues the scheduler does not know yet."""
 
@@ -154,6 +157,7 @@ class ShardRuntime:
         self.side_rows = SideRows(self.state, context)
         self.erasing = Erasing(self.state, context.policy, context.has_only_events)
         self.fanning = Fanning(number, self.state, context, self.erasing.blocks, shared.releases)
+        self._labelling = Labelling(self.state, context, self.erasing.blocks, shared.disk_spare)
         self.holding = Holding(self.state, context, self.chores, self.leads, self._released, self.next_sequence)
         self.copier = Copier(number, self.state, self.chores, context, shared.reroute, self.wake)
         self.leases = Leases(self.state, context)
@@ -367,6 +371,8 @@ class ShardRuntime:
         self._in_flight.append(InFlight(made, batches, settlers, picks, self.chores.fill(made)))
         if self.state.erasures.marked:
             self.erasing.screen(made, batches)
+        if isinstance(made, HeadsEntry) and version >= e.VERSION_OF_ACCOUNTS:
+            self._labelling.add_to(made, settlers)
         self._proposed_at = self._context.clock.monotonic()
         return encode_entry(self.settling.for_log(made))
 

@@ -93,12 +93,12 @@ class SideRows:
             self._attempts_bytes += _size(attempted)
 
     def sweep(self, now: int, led_since_ms: int) -> bool:
-        """Proposes to drop kept messages beyond their limits, and to stop counting old dedup ids. Returns whether there are any."""
+        """Proposes to drop kept messages and records beyond their limits, and to stop counting old dedup ids. Returns whether any are."""
         kept, sure = self._state.kept, now - led_since_ms > UNSURE_MS
         shared = self._context.feature(features.KEPT_SHARES)
         self._trims = deque([keep.destination for keep in map(self._keep, kept.destinations())
                              if (keep.age_ms or sure) and kept.needs_trim(keep, now, shared)])
-        self._lapses = self._state.accounts.lapse_ms <= now
+        self._lapses = min(self._state.accounts.lapse_ms, self._state.log.lapse_ms) <= now
         return bool(self._trims) or self._lapses
 
     def take(self, settles: list[Settle], done: list[asyncio.Future[None]]) -> Notes | None:

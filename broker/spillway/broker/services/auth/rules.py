@@ -140,6 +140,7 @@ _SERVICES = {
         "GetTenant": Rule(_tenant, READ, reads=True, secrets=True),
         "DescribeTenant": Rule(None, READ, reads=True, scans=True, wide=True),
         "ListAttempts": Rule(_tenant_or_all, READ, reads=True, scans=True),
+        "ListDeliveries": Rule(None, READ, reads=True, scans=True, wide=True),  # checks each destination
         "ListDeliveryCounts": Rule(_tenant, READ, reads=True, scans=True, wide=True),
         "GetHistory": Rule(_histories, READ, reads=True, scans=True, wide=True),
         "RecordAttempts": Rule(_whole(lambda request: [one.destination for one in request.tenants]), reads=True),

@@ -95,6 +95,7 @@ class Pager(NamedTuple):
     token_of: Callable[[Any], str]  # a key
     seen: Seen = EVERY_TENANT
     combine: Callable[[Any, Any], None] | None = None  # adds an entry to another one with the same key
+    key_in: Callable[[str], Any] | None = None  # a token, if a leader may have looked beyond its last entry
 
     def fill(self, response: Any, entries: Iterable[Any], pages: Sequence[Any] = ()) -> str:
         """Puts the first of some entries, and of the leaders' pages, into a response. Its token names its last entry, and so nothing that
@@ -103,7 +104,8 @@ class Pager(NamedTuple):
         A node of an older version may fill a page with such entries. If that leaves none, returns the token with which to ask again."""
         lists = [getattr(page, self.field) for page in pages]
         # A leader that has more may have the very next entry, so the page must not go beyond its last one.
-        end = min((self.key(some[-1]) for page, some in zip(pages, lists, strict=True) if page.next_page_token and some), default=None)
+        end = min((self.key(some[-1]) if self.key_in is None else self.key_in(page.next_page_token)
+                   for page, some in zip(pages, lists, strict=True) if page.next_page_token and (some or self.key_in)), default=None)
         found: list[tuple[Any, Any]] = []
         for key, entry in sorted(((self.key(one), one) for one in chain(entries, *lists) if self.seen.shows(one)), key=itemgetter(0)):
             if self.combine is not None and found and found[-1][0] == key:
@@ -116,7 +118,7 @@ class Pager(NamedTuple):
         taken, more = take_page(found, self.size, itemgetter(1))
         getattr(response, self.field).extend(taken)
         if more or end is not None:
-            response.next_page_token = self.token_of(found[len(taken) - 1][0])
+            response.next_page_token = self.token_of(found[len(taken) - 1][0] if more or self.key_in is None else end)
         return ""
 
 

@@ -26,6 +26,10 @@ SCOPED = b"\x7a"  # first byte of another node's request if it has a peer.v1.Ack
 # Most requests only acknowledge. Then every settlement has the same size, and they are read as one table: shard, fencing token, sequence.
 _ONLY_ACKS = re.compile(rb"(?:\x0a\x19\x0d.{4}\x11.{8}\x19.{8}\x20\x01)+", re.DOTALL)
 _ACK = struct.Struct("<xxxIxQxQxx")
+_ONLY_DELIVERED = re.compile(rb"(?:\x0a\x1e\x0d.{4}\x11.{8}\x19.{8}\x20\x01\x3d.[\x00-\x02]\0\0)+", re.DOTALL)  # with a status each
+_DELIVERED = struct.Struct("<xxxIxQxQ7x")
+_STATUS = struct.Struct("<28xI")
+STATUS_MAX = 999
 
 
 class Acks:
@@ -50,13 +54,16 @@ class Acks:
         count = len(settlements)
         if not 0 < count <= SETTLEMENTS_PER_REQUEST_MAX:
             raise RequestError("settlements", f"has {count} settlements; it must have 1 to {SETTLEMENTS_PER_REQUEST_MAX}")
-        if not _ONLY_ACKS.fullmatch(data):
+        with_statuses = _ONLY_DELIVERED.fullmatch(data) is not None
+        if not with_statuses and not _ONLY_ACKS.fullmatch(data):
             return self.settle_parsed(settlements, grants, len(data))
 
         call = Call(count, len(data), self._loop, _done, self._peer, grants)
+        if with_statuses:
+            call.statuses = [status for status, in _STATUS.iter_unpack(data)]
         here: dict[int, ShardRuntime] = {}
         remote: dict[int, dict[int, Settlement]] = {}
-        for i, (shard, token, sequence) in enumerate(_ACK.iter_unpack(data)):
+        for i, (shard, token, sequence) in enumerate((_DELIVERED if with_statuses else _ACK).iter_unpack(data)):
             if (runtime := self._led(shard, here)) is not None:
                 runtime.settling.add(call, i, token, sequence, e.ACK, -1, "")
             else:
@@ -86,8 +93,15 @@ class Acks:
         outcome: int = settlement.outcome
         delay = -1
         reason = ""
+        if status := settlement.status:
+            if status > STATUS_MAX:
+                _refuse(call, i, ERROR_CODE_INVALID_ARGUMENT, f"settlements[{i}].status", f"is {status}; it must be 0 to {STATUS_MAX}")
+                return
+            if call.statuses is None:
+                call.statuses = [0] * len(call.results)
+            call.statuses[i] = status
         if outcome == OUTCOME_SKIP:
-            outcome = e.SKIP
+            outcome, reason = e.SKIP, settlement.reason
         elif outcome != e.ACK:
             try:
                 if not e.ACK <= outcome <= e.EXTEND:

@@ -18,6 +18,8 @@ from spillway.broker.core import outbox, rows
 from spillway.broker.core.message import Message, count_before
 from spillway.broker.core.policy import endpoints_of
 from spillway.broker.core.shard import Shard
+from spillway.broker.core.shard.deliveries import records
+from spillway.broker.core.shard.deliveries.reading import ALWAYS, Reader
 from spillway.broker.core.subjects import key_of
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.spare_time import SCAN_PAGE
@@ -69,6 +71,30 @@ class Finder:
         for subjects in self.subjects_with(rows.ATTEMPTS):
             yield [Found(key, x.ATTEMPTS, subject, attempt) for subject in subjects for attempt in self._state.attempts.stored(subject)
                    if (key := self._meant(subject, Attempt.FromString(attempt).key.encode())) is not None]
+
+    def records(self) -> Iterator[list[Found]]:
+        """Finds the records in the log of deliveries. All shards look: a record stays where it was written."""
+        def of_tenant(subject: bytes, kind: bytes) -> bool:
+            destination, _, tenant = subject.partition(b"\0")
+            # Without a policy, as of a deleted destination, an endpoint must not be missed.
+            return subject in self.subjects(destination) or (
+                destination in self._state.erasures.forgotten and outbox.without_endpoint(tenant).decode() == self._tenant)
+
+        def of_overflow(subject: bytes, kind: bytes) -> bool:
+            return subject.startswith(OVERFLOW_PREFIX.encode()) and self._is_foreign(subject)
+
+        for tenant, wanted in [(self._tenant, of_tenant)] + [("", of_overflow)] * (not self._whole):
+            for source in Reader(self._state.log, self._state.view, wanted).of_tenant(tenant.encode(), ALWAYS):
+                page: list[Found] = []
+                for row in source:
+                    if row is None:
+                        yield page
+                        page = []
+                        continue
+                    subject, record = records.subject_of(row[0][:-records.PLACE_BYTES]), records.decode_record(row[1])
+                    if (key := self._meant(subject, key_of(subject + b"\0" + record.key))) is not None and (
+                            not self._is_foreign(subject) or record.message_id.startswith(UNNAMED.encode())):
+                        page.append(Found(key, x.ATTEMPTS, row[0]))
 
     def batch_answers(self) -> Iterator[list[tuple[bytes, bytes, bytes]]]:
         """Finds (subject, attempt, the same redacted). The attempt of a batch has one of its keys, but the answer may name any."""

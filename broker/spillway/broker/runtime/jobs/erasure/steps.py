@@ -174,7 +174,23 @@ class Steps:
                 found[:REMOVED_AT_ONCE] = [one for one in found[:REMOVED_AT_ONCE] if _is_left(led, tenant, orders[one.key], one)]
         if found:
             await led.propose(*_removals(tenant.encode(), orders, found))
+        await self._remove_records(led, tenant, orders)
         await self._remove_old_attempts(led, tenant, orders)
+
+    async def _remove_records(self, led: Led, tenant: str, orders: dict[bytes, x.Order]) -> None:
+        """Nothing is logged for those who are blocked, so one pass finds all."""
+        async def remove(found: list[Found]) -> None:
+            await led.propose(*[x.Unlog(tenant.encode(), orders[key], [one.name for one in found if one.key == key])
+                                for key in dict.fromkeys([one.key for one in found])])
+
+        found: list[Found] = []
+        async for page in led.pages(self._finder(led, tenant, list(orders)).records()):
+            found += page
+            if len(found) >= REMOVED_AT_ONCE:
+                await remove(found)
+                found = []
+        if found:
+            await remove(found)
 
     async def _remove_old_attempts(self, led: Led, tenant: str, orders: dict[bytes, x.Order]) -> None:
         """Replicas sweep old attempts at different times, so others may have some that the leader cannot find."""
@@ -274,6 +290,9 @@ class Steps:
         for pages in (finder.messages(), finder.settings()):
             async for _ in led.pages(map(counted, pages)):
                 pass
+        async for page in led.pages(finder.records()):
+            for one in page:
+                results[one.key].counts[one.kind] += 1
         for key, found in linked.items():
             add_linked(results[key].linked_keys, found, len(keys))
 

@@ -1,0 +1,166 @@
+"""Writes a record when an entry ends an attempt or removes a copy, and drops records by age and by their tenant's account.
+
+The entry says which destinations keep a log, and has a label for each of their messages that it may touch. So only the leader looks into
+payloads. To count each record would cost a third row, so one in SAMPLE is charged for all, and given back when it is dropped.
+"""
+from __future__ import annotations
+
+from itertools import islice
+from typing import Final
+
+from spillway.broker.core import rows
+from spillway.broker.core.bounds import COUNT_MAX
+from spillway.broker.core.entry import Label, Log
+from spillway.broker.core.errors import CorruptEntry
+from spillway.broker.core.row_values import RecordRow
+from spillway.broker.core.shard.accounts import Accounts
+from spillway.broker.core.shard.deliveries.records import (
+    FAILED,
+    FAILURES,
+    LIST_AT,
+    PERIOD_BYTES,
+    PLACE_BYTES,
+    SUCCESSES,
+    decode_record,
+    encode_record,
+    end_ms,
+    id_hash,
+    index_key,
+    owner_hash,
+    period_of,
+    place_of,
+    subject_of,
+    time_of,
+)
+from spillway.broker.core.shard.overlay import Overlay
+from spillway.broker.core.view import View
+from spillway.primitives.bounded_map import BoundedMap
+
+# These are part of the format.
+SAMPLE: Final = 61  # a prime, as `accounts.ID_SAMPLE`
+ROWS_BYTES: Final = 64  # of both rows, beside the record's value
+DROPPED_MAX: Final = 4 * SAMPLE  # when a record is charged: more than came since the last time, so a list shrinks to a lowered limit
+REASON_CHARACTERS_MAX: Final = 160
+
+STARTS_MAX: Final = 1024
+NEVER: Final = 1 << 62
+_THERE: Final = b"\1"
+
+
+class DeliveryLog:
+    """Holds the log of a shard. Only the list of its periods takes memory."""
+
+    def __init__(self, accounts: Accounts) -> None:
+        self.rows = Overlay()
+        self._accounts = accounts
+        self.labels: dict[int, Label] = {}
+        """Those of the present entry."""
+        self._logs: dict[bytes, tuple[bytes, int]] = {}  # of the present entry: destination -> (period, bytes of a list at most)
+        self._now = 0
+        self.periods: list[bytes] = []
+        """Those that may have rows, sorted."""
+        self.lapse_ms = NEVER
+        # Where lists were last cut, or each cut would walk over all that was deleted before. Replicas need not agree on it.
+        self._starts: BoundedMap[bytes, bytes] = BoundedMap(STARTS_MAX)
+
+    def load(self, view: View) -> None:
+        """Starts with what is in the store."""
+        self.rows.load(view)
+        self._starts.clear()
+        self.periods = []
+        start: bytes = rows.LOG
+        while found := list(view.scan(start, rows.prefix_end(rows.LOG), 1)):
+            if len(found[0][0]) <= LIST_AT + PLACE_BYTES:
+                raise CorruptEntry(f"{found[0][0]!r} is no row of the log of deliveries")
+            self.periods.append(found[0][0][1:1 + PERIOD_BYTES])
+            start = rows.prefix_end(rows.LOG + self.periods[-1])
+        self.lapse_ms = end_ms(self.periods[0]) if self.periods else NEVER
+
+    @property
+    def written_until_ms(self) -> int:
+        """When the last of the present records is deleted; 0 if there are none. Replicas agree on it, unlike on empty periods."""
+        for period in self.periods[::-1]:
+            if next(self.rows.scan(rows.LOG + period), None) is not None:
+                return end_ms(period)
+        return 0
+
+    def lapse(self, now: int) -> None:
+        """Deletes the periods that have ended. Their charges lapse by themselves."""
+        while self.periods and end_ms(self.periods[0]) <= now:
+            period = self.periods.pop(0)
+            self.rows.drop(rows.LOG + period)
+            self.rows.drop(rows.LOG_IDS + period)
+        self.lapse_ms = end_ms(self.periods[0]) if self.periods else NEVER
+
+    def begin(self, logs: list[Log], labels: dict[int, Label], now: int) -> None:
+        """Begins an entry with labels. Call `end` after it."""
+        self.labels, self._now = labels, now
+        for log in logs:
+            self._logs[log.destination] = period_of(now, log.age_ms), log.bytes_max // 2
+
+    def end(self) -> None:
+        """Ends the entry."""
+        self.labels = {}
+        self._logs.clear()
+
+    def add(self, queue: bytes, sequence: int, outcome: int, attempt: int, reason: str) -> None:
+        """Writes a record, if the entry has a label for the message."""
+        if (label := self.labels.get(sequence)) is not None:
+            self.add_labelled(label, queue, sequence, outcome, attempt, reason)
+
+    def add_labelled(self, label: Label, queue: bytes, sequence: int, outcome: int, attempt: int, reason: str) -> None:
+        """Writes a record, if the queue's destination keeps a log."""
+        destination, tenant, key = queue.split(b"\0")
+        log = self._logs.get(destination)
+        if log is None:
+            return
+        period, now = log[0], self._now
+        if period not in self.periods:
+            self.periods = sorted([*self.periods, period])
+            self.lapse_ms = end_ms(self.periods[0])
+
+        # A response may quote other users, and then no erasure would find it.
+        reason = "" if label.status else reason[:REASON_CHARACTERS_MAX]
+        value = encode_record(RecordRow(1, key, label.message_id, label.name, outcome, min(attempt, COUNT_MAX), label.status, reason))
+        owner, place = owner_hash(tenant), place_of(now, sequence)
+        names = b"%b%b\0%b\0%b" % (owner, tenant, destination, FAILURES if outcome >= FAILED else SUCCESSES)
+        row_key = b"%b%b%b%b" % (rows.LOG, period, names, place)
+        sampled = not (now + sequence) % SAMPLE
+        if sampled and self.rows.get(row_key):  # a copy has failed twice while the shard's clock stood still
+            self.remove(row_key)
+        self.rows.put(row_key, value)
+        self.rows.put(b"%b%b%b%b%b" % (rows.LOG_IDS, period, id_hash(label.message_id, sequence), owner, place), _THERE)
+        if sampled and self._charge(row_key, len(value), 1) > log[1]:
+            self._cut(names, log[1])
+
+    def _charge(self, key: bytes, size: int, sign: int) -> int:
+        """Charges a record for SAMPLE, or gives that back. Returns the bytes of its list."""
+        list_key = key[:-PLACE_BYTES]
+        return self._accounts.add_logged(subject_of(list_key), list_key.endswith(FAILURES), end_ms(key[1:1 + PERIOD_BYTES]),
+                                         sign * SAMPLE * (ROWS_BYTES + size))
+
+    def _cut(self, names: bytes, bytes_max: int) -> None:
+        """Drops some of the oldest records of a list, until it has no more than `bytes_max`."""
+        left = DROPPED_MAX
+        for period in self.periods:
+            prefix = rows.LOG + period + names
+            for key, value in list(islice(self.rows.scan(prefix, self._starts.get(prefix) or b""), left)):
+                left -= 1
+                size = self._remove(key, value)
+                if 0 <= size <= bytes_max or not left:
+                    self._starts.put(prefix, key[:-8])  # a later entry may have the same time, and a lower sequence
+                    return
+
+    def _remove(self, key: bytes, value: bytes) -> int:
+        """Returns the bytes of the record's list if they have changed, or else -1."""
+        self.rows.put(key, b"")
+        self.rows.put(index_key(key, decode_record(value).message_id), b"")
+        return -1 if (time_of(key) + rows.sequence_of(key)) % SAMPLE else self._charge(key, len(value), -1)
+
+    def remove(self, key: bytes) -> bool:
+        """Removes a record, and returns whether it was there."""
+        if not key.startswith(rows.LOG):
+            raise CorruptEntry(f"{key!r} is no row of the log of deliveries")
+        if value := self.rows.get(key):
+            self._remove(key, value)
+        return bool(value)

@@ -1,0 +1,97 @@
+"""Defines the rows of the log of deliveries. A record says what became of a copy at one moment, and never changes.
+
+    D <period> <owner> <tenant> NUL <dest> NUL <list> <place>    a record
+    I <period> <id> <owner> <place>                              finds it by its message's id
+
+A period is the hour at which its rows are deleted, all with one range. The owner is a hash of the tenant without its endpoint, so that all
+of a customer's lists are neighbours. Each tenant of a destination has two lists, so that failures are found among a million successes, and
+are not pushed out by them. A place is a time and a sequence. The id is a hash, too, so the second row names nobody.
+"""
+from __future__ import annotations
+
+import struct
+from typing import Final
+from zlib import crc32
+
+import msgspec
+from spillway.broker.core import rows
+from spillway.broker.core.errors import CorruptEntry
+from spillway.broker.core.outbox import without_endpoint
+from spillway.broker.core.row_values import RecordRow
+
+# What became of a copy, with the numbers of the public protocol.
+DELIVERED: Final = 1
+SKIPPED: Final = 2
+FAILED: Final = 3  # an attempt; the copy stays
+DEAD_LETTER: Final = 4
+DISCARDED: Final = 5
+SUCCESSES: Final = b"s"  # the list of the first two
+FAILURES: Final = b"f"
+# The reasons that no entry has. They are stored, so they change only with the version of entries.
+EXPIRED: Final = "its lease ran out"
+FILTERED: Final = "the tenant's filter leaves it out"
+OPTED_OUT: Final = "the event opts out of this destination"
+OVER_BUDGET: Final = "the destination is over its budget"
+
+HOUR_MS: Final = 3_600_000
+PERIODS: Final = 8  # into which an age is divided at most. Readers seek in each, and a record stays on disk until its period ends
+PERIOD_BYTES: Final = 4
+LIST_AT: Final = 1 + PERIOD_BYTES + 4  # where the names begin in a record's key
+PLACE_BYTES: Final = 14
+_pack_hash: Final = struct.Struct(">I").pack
+_pack_pair: Final = struct.Struct(">QQ").pack
+encode_record: Final = msgspec.msgpack.Encoder().encode
+_decode: Final = msgspec.msgpack.Decoder(RecordRow).decode
+
+
+def decode_record(value: bytes) -> RecordRow:
+    """Raises CorruptEntry."""
+    try:
+        return _decode(value)
+    except (msgspec.DecodeError, UnicodeDecodeError) as e:
+        raise CorruptEntry(f"a record of the log of deliveries, of {len(value)} bytes, does not decode: {e}") from e
+
+
+def period_of(now_ms: int, age_ms: int) -> bytes:
+    """Returns the period of a record that is to last this long."""
+    hours = 1
+    while hours * HOUR_MS * PERIODS < age_ms:
+        hours *= 2
+    return _pack_hash(min(((now_ms + age_ms) // (hours * HOUR_MS) + 1) * hours, 0xFFFF_FFFE))
+
+
+def end_ms(period: bytes) -> int:
+    """Returns when the rows of a period are deleted."""
+    return int.from_bytes(period, "big") * HOUR_MS
+
+
+def owner_hash(tenant: bytes) -> bytes:
+    """Returns what the lists of a tenant and of its endpoints begin with, in each period."""
+    return _pack_hash(crc32(without_endpoint(tenant)))
+
+
+def id_hash(message_id: bytes, sequence: int) -> bytes:
+    """Returns under what a message is found. Receivers know one without an id by its sequence."""
+    return _pack_hash(crc32(message_id or b"\0%d" % sequence))
+
+
+def place_of(time_ms: int, sequence: int) -> bytes:
+    """Returns what the keys of a record's rows end with."""
+    return _pack_pair(time_ms, sequence)[2:]
+
+
+def time_of(key: bytes) -> int:
+    """Returns the time in a key, or in a place."""
+    return int.from_bytes(key[-PLACE_BYTES:-8], "big")
+
+
+def subject_of(list_key: bytes) -> bytes:
+    """Returns `destination NUL tenant` for the key of a record without its place."""
+    tenant, destination, _ = list_key[LIST_AT:].split(b"\0")
+    return destination + b"\0" + tenant
+
+
+def index_key(key: bytes, message_id: bytes) -> bytes:
+    """Returns the key of the second row of a record."""
+    return b"%b%b%b%b%b" % (rows.LOG_IDS, key[1:1 + PERIOD_BYTES], id_hash(message_id, rows.sequence_of(key)),
+                            key[1 + PERIOD_BYTES:LIST_AT], key[-PLACE_BYTES:])

@@ -1,0 +1,115 @@
+"""Gives an entry what the log of deliveries needs: the id, name and status of each message that it may settle or remove."""
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from google.protobuf.message import DecodeError
+from spillway.broker.core import entry as e
+from spillway.broker.core.entry import Enqueue, Fan, HeadsEntry, Label, Log, Notes
+from spillway.broker.core.policy import LOG_BYTES, LOG_MS, Policy
+from spillway.broker.core.queue import Queue
+from spillway.broker.core.shard import Shard
+from spillway.broker.core.shard.fans import names_of_copies, rest_of
+from spillway.broker.core.subjects import destination_of
+from spillway.broker.runtime.base.calls import Call
+from spillway.broker.runtime.base.context import Context
+from spillway.contract.event_names import name_of
+from spillway.v1.message_pb2 import Message
+
+# Settlements, trims and expiries are limited so that they need less, unless all three are full of the longest ids.
+LABELS_BYTES_MAX: Final = 768 << 10
+LABEL_BYTES: Final = 20  # beside id and name
+DISK_PART: Final = 8  # the logs of a node take at most this part of what is free
+TENANT_PART: Final = 4  # of what is left of that. So the largest tenants make room first, and small ones find some
+_parse: Final = Message.FromString
+
+
+class Labelling:
+    """Works for one shard while this node leads it."""
+
+    def __init__(self, state: Shard, context: Context, blocks: Callable[[bytes], bool], disk_spare: Callable[[], int]) -> None:
+        """`blocks` returns whether an erasure is removing a queue's user. `disk_spare` returns the free bytes of the disk for a replica."""
+        self._state = state
+        self._context = context
+        self._blocks = blocks
+        self._disk_spare = disk_spare
+        # Of the present entry:
+        self._policies: dict[bytes, Policy] = {}
+        self._labels: dict[int, Label] = {}
+        self._room = 0
+
+    def add_to(self, entry: HeadsEntry, settlers: list[tuple[Call, int]]) -> None:
+        """Adds the labels to an entry that is complete otherwise."""
+        state = self._state
+        self._room = LABELS_BYTES_MAX
+        for i, settle in enumerate(entry.settles):
+            queue = state.leases.get(settle.token)
+            if queue is not None and settle.outcome != e.RELEASE and settle.outcome != e.EXTEND and settle.position <= queue.lease_size:
+                call, index = settlers[i]
+                fails = settle.outcome != e.ACK and settle.outcome != e.SKIP
+                self._label_first(queue, settle.position - queue.lease_acked + fails, call.statuses[index] if call.statuses else 0)
+        for expire in entry.expires:
+            if (queue := state.leases.get(expire.token)) is not None:  # its settlements in this entry come first
+                done = max([one.position for one in entry.settles if one.token == expire.token and one.position <= queue.lease_size],
+                           default=0) if queue.lease_size > 1 else 0
+                self._label_first(queue, max(0, done - queue.lease_acked) + 1, 0)
+        for trim in entry.trims:
+            if trim.fate != e.DONE:
+                self._label_first(state.open(trim.queue), trim.count, 0)
+        for head in entry.heads:
+            if head.fate == e.DEAD:
+                self._label_first(state.open(head.queue), 1, 0)
+        notes = entry.notes
+        if notes is not None and any(fan.opted_out or fan.skipped for fan in notes.fans):
+            for number, chosen in notes.fanned.items():
+                self._label_uncopied(number, entry.enqueues[number], notes.fans, chosen)
+
+        if self._labels:
+            entry.notes = notes = notes or Notes([], [], [])
+            notes.labels, self._labels = self._labels, {}
+            notes.logs = self._logs()
+        self._policies.clear()
+
+    def _is_logged(self, destination: bytes, queue: bytes) -> bool:
+        policy = self._policies.get(destination)
+        if policy is None:
+            policy = self._policies[destination] = self._context.policy(destination)
+        return policy.logs and not (self._state.erasures.marked and self._blocks(queue))
+
+    def _label_first(self, queue: Queue | None, count: int, status: int) -> None:
+        """Labels the first messages of a queue. Those that an earlier settlement has labelled keep its status."""
+        if queue is None or not self._is_logged(queue.counters.name, queue.key):
+            return
+        if len(queue.front) < count:
+            self._state.ensure(queue, count)
+        for i in range(min(count, len(queue.front)) - 1, -1, -1):
+            message = queue.front[i]
+            if message.sequence in self._labels:
+                return
+            self._label(message.sequence, message.body, status)
+
+    def _label_uncopied(self, number: int, enqueue: Enqueue, fans: list[Fan], chosen: list[int]) -> None:
+        for i, which in enumerate(chosen):
+            if which >= 0 and (targets := fans[which].opted_out + fans[which].skipped) and enqueue.bodies[i]:
+                queues = names_of_copies(targets, rest_of(enqueue.queues[i]))
+                if any(self._is_logged(destination_of(one), one) for one in queues) and not (
+                        self._state.erasures.marked and any(self._blocks(one) for one in queues)):
+                    self._label(e.label_of_record(number, i), enqueue.bodies[i], 0)
+
+    def _label(self, number: int, body: bytes, status: int) -> None:
+        try:
+            message = _parse(body)
+        except DecodeError:  # nodes do not parse all of what they store
+            message = Message()
+        label = Label(message.id.encode(), name_of(message.payload).encode(), status)
+        self._room -= LABEL_BYTES + len(label.message_id) + len(label.name)
+        if self._room >= 0:
+            self._labels[number] = label
+
+    def _logs(self) -> list[Log]:
+        """The log yields to the backlog: it never counts in a budget, and shrinks as the disk fills."""
+        room = max(0, self._disk_spare() // DISK_PART - self._state.accounts.logged) // TENANT_PART
+        shards = self._context.config.shards
+        return [Log(name, policy.delivery_log_age_ms or LOG_MS, min(room, (policy.delivery_log_bytes_max or LOG_BYTES) // shards))
+                for name, policy in self._policies.items() if policy.logs]

@@ -1,0 +1,229 @@
+"""Serves AdminService.ListDeliveries. Each leader merges the lists of its shards for a short time, and says how far it has come."""
+from __future__ import annotations
+
+from collections.abc import Iterator
+from copy import deepcopy
+from heapq import heappop, heappush
+from itertools import count
+from typing import Any
+
+from spillway.broker.core import features, rows
+from spillway.broker.core.access import ANY, READ
+from spillway.broker.core.bounds import TIME_MS_MAX
+from spillway.broker.core.policy import LOG_MS, owner_of
+from spillway.broker.core.search import names_of
+from spillway.broker.core.shard.deliveries import records
+from spillway.broker.core.shard.deliveries.reading import Between, Reader, Row
+from spillway.broker.errors import RequestError
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.peers.all_leaders import Need
+from spillway.broker.runtime.replica.shard import ShardRuntime
+from spillway.broker.services.auth.access import denied
+from spillway.broker.services.diagnosis.search_leader import destinations_of
+from spillway.broker.services.rpc.fields import check_destination, check_name, check_size
+from spillway.broker.services.rpc.local_shards import LocalShards
+from spillway.broker.services.rpc.meta_leader import MetaLeader
+from spillway.broker.services.rpc.pages import Pager, page_size, place_token, token_place
+from spillway.broker.services.rpc.principal import current
+from spillway.broker.services.rpc.shard_leaders import ShardLeaders
+from spillway.contract.event_names import shown_name
+from spillway.contract.text import printable
+from spillway.contract.uids import UID, uid
+from spillway.v1 import deliveries_pb2 as pb
+
+DESTINATIONS_MAX = 1000
+PAGE_SECONDS = 0.1  # after which a leader returns what it has, once it has looked at ROWS_MIN
+ROWS_MIN = 2000  # each page has to open all lists again, so a busy process would do little else
+_LAYOUT = ">QQI"
+_LAST_MS = (1 << 48) - 1
+
+Position = tuple[int, int, int, tuple[int, ...]]  # of a record in the order of the list: time, sequence, shard and subject, all negated
+
+
+def _position(time_ms: int, sequence: int, shard: int, subject: bytes) -> Position:
+    return -time_ms, -sequence, -shard, (*[-byte for byte in subject], 1)
+
+
+def _position_of(one: pb.Delivery) -> Position:
+    return _position(one.time.ToMilliseconds(), one.sequence, one.shard, f"{one.destination}\0{one.tenant}".encode())
+
+
+def _token_of(position: Position) -> str:
+    return place_token(_LAYOUT, *[-number for number in position[:3]], name=bytes([-byte for byte in position[3][:-1]]))
+
+
+def _position_in(token: str) -> Position:
+    return _position(*token_place(_LAYOUT, token))
+
+
+class Deliveries:
+    """Handles the call."""
+
+    def __init__(self, context: Context, leader: MetaLeader, shards: ShardLeaders) -> None:
+        self._context = context
+        self._leader = leader
+        self._shards = shards
+
+    async def ListDeliveries(self, request: pb.ListDeliveriesRequest, context: Any) -> pb.ListDeliveriesResponse:
+        """See admin_service.proto."""
+        _check(request)
+        names, meta = await self._readable(request), self._leader.meta
+        meta.require(features.DELIVERY_LOG)
+        response = pb.ListDeliveriesResponse(destinations_without_log=[
+            name for name in request.destinations if (known := meta.get(name)) is not None and not known.policy.logs])
+        if names == []:
+            return response
+
+        asked = deepcopy(request)
+        asked.destinations[:] = names or ()
+        parts, missing = await self._shards.ask_all(self.ListDeliveriesHere, asked, Need.PART)
+        pager = Pager("deliveries", page_size(request.page_size), _position_of, _token_of, key_in=_position_in)
+        response.next_page_token = pager.fill(response, (), parts) or response.next_page_token
+        response.shards_missing.extend(missing)
+        return response
+
+    async def _readable(self, request: pb.ListDeliveriesRequest) -> list[str] | None:
+        """Returns the destinations that a request means and its caller may read; None for all. Raises PermissionDenied or NotFound."""
+        caller, directory = current(), self._leader.meta.directory
+        grants, tenant = caller.grants, request.tenant if request.HasField("tenant") else ANY
+        if not request.destinations and (grants is None or grants.everything[READ]):
+            return None
+        found: dict[str, None] = {}
+        for name in request.destinations or [""]:
+            names = [one for one in destinations_of(directory, name, grants) if grants is None or grants.allows(READ, one, tenant)]
+            if grants is not None and not names and not (grants.allows(READ, name, tenant) if name else grants.somewhere(READ, tenant)):
+                raise denied(caller, "read or admin", name or ANY, tenant)
+            if name:
+                await self._leader.destination_or_route("destinations", name)
+            found.update(dict.fromkeys(names))
+        return list(found)
+
+    async def ListDeliveriesHere(self, request: pb.ListDeliveriesRequest, local: LocalShards) -> pb.ListDeliveriesResponse:
+        """Returns a page of some shards. The request names destinations only, and the caller may read them."""
+        page = _Page(self._context, self._leader, request)
+        steps = page.steps(local.part)
+        while not await self._shards.look(steps, PAGE_SECONDS):
+            page.late = True
+        return page.response
+
+
+def _check(request: pb.ListDeliveriesRequest) -> None:
+    """Raises RequestError."""
+    for field in ("tenant", "message_id", "key"):
+        check_name(field, getattr(request, field), empty=True)
+    if not request.HasField("tenant") and not request.message_id:
+        raise RequestError("tenant", "is needed, unless there is a message_id")
+    check_size("destinations", len(request.destinations), DESTINATIONS_MAX, "names")
+    for i, name in enumerate(request.destinations):
+        check_destination(f"destinations[{i}]", name)
+    for i, outcome in enumerate(request.outcomes):
+        if not records.DELIVERED <= outcome <= records.DISCARDED:
+            raise RequestError(f"outcomes[{i}]", f"{outcome} is not an outcome")
+    start, end = _span(request)
+    if end <= start and request.HasField("end_time"):
+        raise RequestError("end_time", "must be after the start")
+    page_size(request.page_size)
+    _position_in(request.page_token)
+
+
+def _span(request: pb.ListDeliveriesRequest) -> tuple[int, int]:
+    start, end = (max(0, min(TIME_MS_MAX, _LAST_MS, time.seconds * 1000 + time.nanos // 1_000_000))
+                  for time in (request.start_time, request.end_time))
+    return start, end if request.HasField("end_time") else _LAST_MS
+
+
+class _Page:
+    """Makes one leader's page."""
+
+    def __init__(self, context: Context, leader: MetaLeader, request: pb.ListDeliveriesRequest) -> None:
+        self.response = pb.ListDeliveriesResponse()
+        self.late = False
+        """Set it to have `steps` end soon."""
+        self._context = context
+        self._meta = leader.meta
+        self._request = request
+        self._destinations = set(request.destinations)
+        self._lists = {records.FAILURES if one >= records.FAILED else records.SUCCESSES for one in request.outcomes}
+        self._key = request.key if request.HasField("key") else None
+        self._name = shown_name(request.event_name).encode() if request.HasField("event_name") else None
+        self._after = _position_in(request.page_token) if request.page_token else None
+        start, end = _span(request)
+        self._between = Between(records.place_of(start, 0), records.place_of(end, 0))
+        if self._after is not None and -self._after[0] < end:
+            self._between = Between(self._between.start, records.place_of(-self._after[0], -self._after[1]) + b"\0")
+
+    def steps(self, led: list[ShardRuntime]) -> Iterator[None]:
+        """Fills the response, a little with each step."""
+        heap: list[tuple[Position, int, Row, ShardRuntime, Iterator[Row | None]]] = []
+        numbers = count()
+
+        def advance(runtime: ShardRuntime, source: Iterator[Row | None]) -> Iterator[None]:
+            while runtime.leading and (row := next(source, ())) is None:
+                yield
+            if not runtime.leading:  # its rows may be replaced at any moment
+                self.response.shards_missing[:] = sorted({*self.response.shards_missing, runtime.number})
+            elif row:
+                key = row[0]
+                position = _position(records.time_of(key), rows.sequence_of(key), runtime.number,
+                                     records.subject_of(key[:-records.PLACE_BYTES]))
+                heappush(heap, (position, next(numbers), row, runtime, source))
+
+        for runtime in led:
+            for source in self._sources(runtime):
+                yield from advance(runtime, source)
+                yield
+                if not runtime.leading:
+                    break
+
+        size, looked = page_size(self._request.page_size), 0
+        while heap:
+            position, _, row, runtime, source = heappop(heap)
+            if self._after is None or position > self._after:
+                self._add(runtime, *row)
+                looked += 1
+            yield from advance(runtime, source)
+            if heap and heap[0][0] != position and (len(self.response.deliveries) >= size or (self.late and looked >= ROWS_MIN)):
+                self.response.next_page_token = _token_of(position)
+                return
+            if not looked % 16:
+                yield
+
+    def _sources(self, runtime: ShardRuntime) -> Iterator[Iterator[Row | None]]:
+        request, state = self._request, runtime.state
+        reader = Reader(state.log, state.view, self._is_wanted)
+        tenant = request.tenant.encode() if request.HasField("tenant") else None
+        if not request.message_id:
+            yield from reader.of_tenant(tenant or b"", self._between)
+            return
+        yield from reader.of_id(records.id_hash(request.message_id.encode(), 0), tenant, self._between)
+        if (place := UID.fullmatch(request.message_id)) and int(place[1]) == runtime.number:
+            yield from reader.of_id(records.id_hash(b"", int(place[2])), tenant, self._between)
+
+    def _is_wanted(self, subject: bytes, kind: bytes) -> bool:
+        destination, tenant = subject.decode().split("\0")
+        known, request = self._meta.get(destination), self._request
+        if known is None or (self._lists and kind not in self._lists) or (self._destinations and destination not in self._destinations):
+            return False
+        return not request.HasField("tenant") or request.tenant in (tenant, owner_of(known.policy, tenant))
+
+    def _add(self, runtime: ShardRuntime, key: bytes, value: bytes) -> None:
+        record, request = records.decode_record(value), self._request
+        if (request.outcomes and record.outcome not in request.outcomes) or self._name not in (None, record.name):
+            return
+        subject, state = records.subject_of(key[:-records.PLACE_BYTES]), runtime.state
+        destination, tenant, user = names_of(queue := subject + b"\0" + record.key)
+        if self._key not in (None, user):
+            return
+        time_ms, sequence, name = records.time_of(key), rows.sequence_of(key), destination.encode()
+        message_id = record.message_id.decode(errors="replace") or uid(runtime.number, sequence, state.uid_tags.of(sequence))
+        if request.message_id not in ("", message_id) and (record.message_id or request.message_id != uid(runtime.number, sequence, "")):
+            return
+        forgotten = state.erasures.forgotten.get(name)
+        if (time_ms + (self._context.policy(name).delivery_log_age_ms or LOG_MS) <= self._context.now_ms()
+                or (forgotten is not None and sequence < forgotten.sequence) or runtime.erasing.blocks(queue)):
+            return
+        one = self.response.deliveries.add(
+            destination=destination, tenant=tenant, key=user, message_id=printable(message_id),
+            event_name=record.name.decode(errors="replace"), outcome=pb.DeliveryOutcome.ValueType(record.outcome), reason=record.reason,
+            attempts=record.attempt, status=record.status, shard=runtime.number, sequence=sequence)
+        one.time.FromMilliseconds(time_ms)
