@@ -27,6 +27,7 @@ class Stored:
     def __init__(self, rows: GroupRows) -> None:
         self.rows = rows
         self.get, self.get_many, self.having, self.first_rows = rows.get, rows.get_many, rows.having, rows.first_rows
+        self.scan_back = rows.scan_back
 
     def scan(self, start: bytes, end: bytes, limit: int | None = None) -> Iterator[tuple[bytes, bytes]]:
         """See GroupRows."""
@@ -62,6 +63,7 @@ def test_rows_are_the_same_in_memory_and_in_the_database(
     memory, stored = views
     assert list(memory.scan(b"\0", b"\xff")) == list(stored.scan(b"\0", b"\xff"))
     assert list(memory.scan(start, max(start, end), limit)) == list(stored.scan(start, max(start, end), limit))
+    assert memory.scan_back(start, end, limit or 1) == stored.scan_back(start, end, limit or 1)
     for bytes_max in 1, 4, 100:
         assert len({repr(view.first_rows(start, max(start, end), limit or 1, bytes_max)) for view in views}) == 1
     assert memory.get(start) == stored.get(start)

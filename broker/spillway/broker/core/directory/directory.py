@@ -49,8 +49,9 @@ from spillway.broker.core.directory.records import (
     decode_record,
     encode_record,
     key_of,
+    with_default_log,
 )
-from spillway.broker.core.features import LARGE, LEVEL_MIN
+from spillway.broker.core.features import DELIVERY_LOG, LARGE, LEVEL_MIN
 from spillway.broker.core.policy import Policy
 
 DESTINATIONS_MAX = 100_000  # each takes about 1 KiB on every node
@@ -480,6 +481,9 @@ class Directory:
 
     def _raise(self, c: Raise, index: int, change: Change, rows: _Rows) -> None:
         if c.level > self.level:
+            if self.level == LEVEL_MIN and c.level >= DELIVERY_LOG:  # a new cluster takes changes before it has a level
+                for one in [one for one in self.destinations.values() if one.http is not None]:
+                    self._put(with_default_log(one, None, True), rows)
             change.record = self._put(Level(c.level, index), rows)
         else:
             change.outcome = EXISTS
