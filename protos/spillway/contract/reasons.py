@@ -17,6 +17,7 @@ _THROTTLING = re.compile(rf"HTTP (?:429|\d{{3}}{_THROTTLED})")
 _FOR_KEY = ", only its key waits"
 _STATUS = re.compile(rf"HTTP \d{{3}}(?:{_THROTTLED})?")
 _KIND = re.compile("|".join((_STATUS.pattern, *_OF_REQUESTS[1:])))
+_BEFORE_RESPONSE = re.compile(r"(?:HTTP \d{3}[^:]{0,40}|refused in a batch|mapping\.outcome)(?=: )")
 PATTERN_CHARACTERS_MAX = 120  # reasons are cut at different places if their ids differ in length
 _VARIES = re.compile(r"""(?x) (?<![\w…-]) (?:
     ((?:HTTP(?:/[\d.]{1,3})? | [Ss]tatus(?:[ _]?[Cc]ode)?) ["':= ]{1,4} \d{3} (?![\w-]))  # stays
@@ -53,6 +54,12 @@ def kind_of(reason: str) -> str:
 def without_answer(reason: str) -> str:
     """Returns a dispatcher's reason without the receiver's words. Those about a batch may name any of its users."""
     return reason.partition(": ")[0] if reason.startswith(("HTTP ", "refused in a batch")) else reason
+
+
+def before_response(reason: str) -> str:
+    """Returns a reason up to where it quotes any response, be it a token URL's, and whatever a node has put before it. Replicas store
+    the result, so it changes only with the version of entries."""
+    return reason[:found.end()] if (found := _BEFORE_RESPONSE.search(reason)) else reason
 
 
 def reach_of(reason: str) -> int:

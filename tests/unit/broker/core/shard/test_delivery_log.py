@@ -64,6 +64,15 @@ def test_the_words_of_a_response_are_not_stored(log):
     assert [(record.status, record.reason) for _, record in read(log)] == [(400, "")]
 
 
+@pytest.mark.parametrize("kept", [
+    "HTTP 400", "3 attempts have failed: HTTP 500", "HTTP 429, only its key waits", "refused in a batch", "mapping.outcome",
+    "cannot log in: HTTP 400", "cannot log in: token URL: HTTP 401"])
+def test_nor_are_they_if_the_settlement_has_no_status(log, kept):
+    settle(log, 1, e.REJECT, f"{kept}: grace@example.com: HTTP 404: unknown")
+    settle(log, 1, e.REJECT, "no connection: unknown host")
+    assert [record.reason for _, record in read(log)] == [kept, "no connection: unknown host"]
+
+
 def test_records_are_found_in_memory_in_the_store_and_after_a_restart(log):
     sequences = settle(log, 300, e.ACK)
     log.checkpoint()

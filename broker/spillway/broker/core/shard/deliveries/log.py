@@ -34,6 +34,7 @@ from spillway.broker.core.shard.deliveries.records import (
 )
 from spillway.broker.core.shard.overlay import Overlay
 from spillway.broker.core.view import View
+from spillway.contract.reasons import before_response
 from spillway.primitives.bounded_map import BoundedMap
 
 # These are part of the format.
@@ -119,8 +120,8 @@ class DeliveryLog:
             self.periods = sorted([*self.periods, period])
             self.lapse_ms = end_ms(self.periods[0])
 
-        # A response may quote other users, and then no erasure would find it.
-        reason = "" if label.status else reason[:REASON_CHARACTERS_MAX]
+        # A response may quote other users, and then no erasure would find it. Failed logins and older dispatchers tell no status.
+        reason = "" if label.status or not reason else before_response(reason[:REASON_CHARACTERS_MAX])
         value = encode_record(RecordRow(1, key, label.message_id, label.name, outcome, min(attempt, COUNT_MAX), label.status, reason))
         owner, place = owner_hash(tenant), place_of(now, sequence)
         names = b"%b%b\0%b\0%b" % (owner, tenant, destination, FAILURES if outcome >= FAILED else SUCCESSES)
