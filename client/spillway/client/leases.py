@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 from types import TracebackType
 from typing import Any, Protocol
 
-from spillway.client.errors import Closed, InternalError, SpillwayError, StaleLease, wrong_type
+from spillway.client.errors import Closed, InternalError, InvalidArgument, SpillwayError, StaleLease, wrong_type
 from spillway.client.held_leases import Lease
 from spillway.client.model import Gap
 from spillway.client.net import frames
@@ -34,7 +34,7 @@ from spillway.client.outcomes import (
     Retry,
     Throttled,
 )
-from spillway.contract.limits import DELAY_MS_MAX
+from spillway.contract.limits import DELAY_MS_MAX, STATUS_MAX
 from spillway.v1 import queue_service_pb2 as pb
 from spillway.v1.message_pb2 import Message
 
@@ -69,6 +69,8 @@ class LeasedRun(Lease):
     Each settling method submits a settlement and returns it at once. Await it to know that it is committed; that raises StaleLease
     if the lease was lost and nothing changed. Without an await, it is committed in the background. All these methods but `ack`,
     `skip` and `extend` end the lease: the rest of the run goes back to the head of its queue.
+
+    `status` is the HTTP status that a receiver responded with, if any. The log of deliveries shows it in place of the reason.
     """
 
     __slots__ = ("_consumer", "_destination", "_key", "_later", "_messages", "_pb", "_tenant", "in_parts", "told", "traced")
@@ -177,17 +179,18 @@ class LeasedRun(Lease):
 
     # Settling
 
-    def ack(self, upto: int | LeasedMessage | None = None) -> Settlement:
+    def ack(self, upto: int | LeasedMessage | None = None, *, status: int = 0) -> Settlement:
         """Marks messages as done: all, or those up to and including `upto` (a message, or its sequence)."""
-        return self._finish(ACK, upto)
+        return self._finish(ACK, upto, "", status)
 
-    def skip(self, upto: int | LeasedMessage | None = None) -> Settlement:
+    def skip(self, upto: int | LeasedMessage | None = None, *, reason: str = "") -> Settlement:
         """Marks messages as left out by a filter. They are done as with `ack`, but count as discarded. For the dispatcher."""
-        return self._finish(SKIP, upto)
+        return self._finish(SKIP, upto, reason, 0)
 
-    def _finish(self, outcome: int, upto: int | LeasedMessage | None) -> Settlement:
+    def _finish(self, outcome: int, upto: int | LeasedMessage | None, reason: str, status: int) -> Settlement:
         if self.ended:
             return self._stale()
+        _check(None, reason, status)
         if upto is None:
             position = self.count - 1
             sequence = self._pb.messages[position].sequence
@@ -201,30 +204,30 @@ class LeasedRun(Lease):
             self.settled = position + 1
         if self.settled == self.count:
             self.ended = True
-        settlement = Settlement(self, outcome, position + 1, sequence, None, "")
+        settlement = Settlement(self, outcome, position + 1, sequence, None, reason, status)
         self._consumer.submit(settlement)
         return settlement
 
-    def retry(self, delay: float | None = None, reason: str = "") -> Settlement:
+    def retry(self, delay: float | None = None, reason: str = "", *, status: int = 0) -> Settlement:
         """Reports that the first unsettled message failed, which counts an attempt. It is delivered again after `delay` seconds (None:
         the destination's backoff)."""
-        return self._end(RETRY, delay, reason)
+        return self._end(RETRY, delay, reason, status)
 
-    def throttled(self, delay: float | None = None, reason: str = "") -> Settlement:
+    def throttled(self, delay: float | None = None, reason: str = "", *, status: int = 0) -> Settlement:
         """Parks the tenant for `delay` seconds, because the destination asked it to slow down. Counts no attempt."""
-        return self._end(THROTTLED, delay, reason)
+        return self._end(THROTTLED, delay, reason, status)
 
-    def down(self, delay: float | None = None, reason: str = "") -> Settlement:
+    def down(self, delay: float | None = None, reason: str = "", *, status: int = 0) -> Settlement:
         """Parks the destination for `delay` seconds, because it is down. Counts no attempt."""
-        return self._end(DOWN, delay, reason)
+        return self._end(DOWN, delay, reason, status)
 
-    def reject(self, reason: str = "") -> Settlement:
+    def reject(self, reason: str = "", *, status: int = 0) -> Settlement:
         """Moves the first unsettled message to the dead letters at once, because it can never be delivered."""
-        return self._end(REJECT, None, reason)
+        return self._end(REJECT, None, reason, status)
 
     def release(self) -> Settlement:
         """Gives back the unsettled messages, which are ready again at once. Counts no attempt."""
-        return self._end(RELEASE, None, "")
+        return self._end(RELEASE, None, "", 0)
 
     def extend(self, seconds: float | None = None) -> Settlement:
         """Makes the lease last `seconds` from now (None: its usual duration)."""
@@ -236,12 +239,12 @@ class LeasedRun(Lease):
         self._consumer.submit(settlement)
         return settlement
 
-    def _end(self, outcome: int, delay: float | None, reason: str) -> Settlement:
+    def _end(self, outcome: int, delay: float | None, reason: str, status: int) -> Settlement:
         if self.ended:
             return self._stale()
-        _check(delay, reason)
+        _check(delay, reason, status)
         self.ended = True
-        settlement = Settlement(self, outcome, self.count, self._pb.messages[self.settled].sequence, delay, reason)
+        settlement = Settlement(self, outcome, self.count, self._pb.messages[self.settled].sequence, delay, reason, status)
         self._consumer.submit(settlement)
         if self._later:
             self._drop_later()
@@ -260,14 +263,14 @@ class LeasedRun(Lease):
 
     # Outcomes of single messages
 
-    def settle_message(self, position: int, outcome: int, delay: float | None, reason: str) -> Settlement:
+    def settle_message(self, position: int, outcome: int, delay: float | None, reason: str, status: int = 0) -> Settlement:
         """Settles one message. Its outcome is sent once the messages before it are settled. If one of those ends the lease, the
         settlement fails with StaleLease, and the message is delivered again."""
         if self.ended or position < self.settled or (self._later and position in self._later):
             return self._stale()
-        _check(delay, reason)
+        _check(delay, reason, status)
         settlement = Settlement(self, outcome, position + 1 if outcome == ACK else self.count,
-                                self._pb.messages[position].sequence, delay, reason)
+                                self._pb.messages[position].sequence, delay, reason, status)
         if position == self.settled:
             self._go(settlement, position)
             later = self._later
@@ -305,12 +308,16 @@ class LeasedRun(Lease):
         self._drop_later()
 
 
-def _check(delay: float | None, reason: str) -> None:
+def _check(delay: float | None, reason: str, status: int) -> None:
     """Raises InvalidArgument for values that cannot be sent. Call it before anything changes."""
     if delay is not None:
         frames.duration("delay", delay)
     if not isinstance(reason, str):
         raise wrong_type("reason", reason, "str")
+    if not isinstance(status, int):
+        raise wrong_type("status", status, "int")
+    if not 0 <= status <= STATUS_MAX:
+        raise InvalidArgument("status", f"it is {status}; it must be 0 to {STATUS_MAX}")
 
 
 def _within_limits(delay: float | None) -> float | None:
@@ -441,25 +448,25 @@ class LeasedMessage:
         run = self.run
         return run.ended or self.position < run.settled or bool(run._later and self.position in run._later)
 
-    def ack(self) -> Settlement:
+    def ack(self, *, status: int = 0) -> Settlement:
         """Marks it as done, so it is never delivered again."""
-        return self.run.settle_message(self.position, ACK, None, "")
+        return self.run.settle_message(self.position, ACK, None, "", status)
 
-    def retry(self, delay: float | None = None, reason: str = "") -> Settlement:
+    def retry(self, delay: float | None = None, reason: str = "", *, status: int = 0) -> Settlement:
         """Reports that it failed; see `LeasedRun.retry`. The rest of its run is delivered again after it."""
-        return self.run.settle_message(self.position, RETRY, delay, reason)
+        return self.run.settle_message(self.position, RETRY, delay, reason, status)
 
-    def throttled(self, delay: float | None = None, reason: str = "") -> Settlement:
+    def throttled(self, delay: float | None = None, reason: str = "", *, status: int = 0) -> Settlement:
         """See `LeasedRun.throttled`."""
-        return self.run.settle_message(self.position, THROTTLED, delay, reason)
+        return self.run.settle_message(self.position, THROTTLED, delay, reason, status)
 
-    def down(self, delay: float | None = None, reason: str = "") -> Settlement:
+    def down(self, delay: float | None = None, reason: str = "", *, status: int = 0) -> Settlement:
         """See `LeasedRun.down`."""
-        return self.run.settle_message(self.position, DOWN, delay, reason)
+        return self.run.settle_message(self.position, DOWN, delay, reason, status)
 
-    def reject(self, reason: str = "") -> Settlement:
+    def reject(self, reason: str = "", *, status: int = 0) -> Settlement:
         """See `LeasedRun.reject`."""
-        return self.run.settle_message(self.position, REJECT, None, reason)
+        return self.run.settle_message(self.position, REJECT, None, reason, status)
 
     def release(self) -> Settlement:
         """See `LeasedRun.release`."""
@@ -525,15 +532,16 @@ class Settlement:
     """Tracks a settlement on its way. Await it to know that it is committed; that raises StaleLease if the lease was lost. It is
     sent even if nobody awaits it, and then a lost lease is reported to the consumer's `on_stale`."""
 
-    __slots__ = ("_error", "_waiters", "at", "delay", "done", "outcome", "reason", "run", "sequence", "span", "upto")
+    __slots__ = ("_error", "_waiters", "at", "delay", "done", "outcome", "reason", "run", "sequence", "span", "status", "upto")
 
-    def __init__(self, run: LeasedRun, outcome: int, upto: int, sequence: int, delay: float | None, reason: str) -> None:
+    def __init__(self, run: LeasedRun, outcome: int, upto: int, sequence: int, delay: float | None, reason: str, status: int = 0) -> None:
         self.run = run
         self.outcome = outcome
         self.upto = upto  # how many messages of the run are settled with it
         self.sequence = sequence
         self.delay = delay
         self.reason = reason
+        self.status = status
         self.at = 0.0  # when it was submitted, by the loop's clock
         self.done = False
         self.span: Any = None  # its span in a trace, if one of its messages is sampled
@@ -576,16 +584,16 @@ class _Elsewhere(LeasedRun):
 
     __slots__ = ()
 
-    def _finish(self, outcome: int, upto: int | LeasedMessage | None) -> Settlement:
+    def _finish(self, outcome: int, upto: int | LeasedMessage | None, reason: str, status: int) -> Settlement:
         raise self._refusal()
 
     def extend(self, seconds: float | None = None) -> Settlement:
         raise self._refusal()
 
-    def settle_message(self, position: int, outcome: int, delay: float | None, reason: str) -> Settlement:
+    def settle_message(self, position: int, outcome: int, delay: float | None, reason: str, status: int = 0) -> Settlement:
         raise self._refusal()
 
-    def _end(self, outcome: int, delay: float | None, reason: str) -> Settlement:
+    def _end(self, outcome: int, delay: float | None, reason: str, status: int) -> Settlement:
         raise self._refusal()
 
     def _refusal(self) -> Closed:

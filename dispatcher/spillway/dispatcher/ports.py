@@ -1,7 +1,8 @@
 """Defines what the engine asks of the world, and nothing of how it is done.
 
 - Of a `Broker`: how destinations are delivered, and leases. `ClientBroker` fulfils it; tests have a small model of a broker.
-- Of a `Transport`: send these messages, and give an `Outcome` for each. `http` fulfils it. URLs, headers and statuses stay there.
+- Of a `Transport`: send these messages, and give an `Outcome` for each. `http` fulfils it. URLs and headers stay there, and
+  the engine only passes statuses on.
 """
 from __future__ import annotations
 
@@ -11,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from enum import Enum
-from functools import cached_property
+from functools import cache, cached_property
 from typing import NamedTuple, Protocol
 
 from spillway.client.consumer.on_demand import Listener
@@ -121,7 +122,7 @@ class Run(Protocol):
     """A lease of consecutive messages of one queue.
 
     Methods that settle return at once. The one who gives out runs commits their settlements, keeps the leases from expiring until then, and
-    calls `Listener.lost` if one was lost all the same.
+    calls `Listener.lost` if one was lost all the same. Their `status` is that of an `Outcome`.
     """
 
     @property
@@ -178,23 +179,23 @@ class Run(Protocol):
     def seconds_left(self) -> float:
         """Returns how long the lease lasts, by the caller's clock; negative if it has ended."""
 
-    def ack(self, upto: int | None = None) -> object:
+    def ack(self, upto: int | None = None, *, status: int = 0) -> object:
         """Acknowledges the message with this sequence and all before it, or the whole run."""
 
-    def skip(self, upto: int | None = None) -> object:
+    def skip(self, upto: int | None = None, *, reason: str = "") -> object:
         """Settles messages as `ack` does, but as left out. That is no sign that the receiver works."""
 
-    def retry(self, delay: float | None, reason: str) -> object:
+    def retry(self, delay: float | None, reason: str, *, status: int = 0) -> object:
         """Settles the first unsettled message as failed. It is tried again after `delay` seconds. Here and below, None leaves the time to
         the destination's backoff."""
 
-    def throttled(self, delay: float | None, reason: str) -> object:
+    def throttled(self, delay: float | None, reason: str, *, status: int = 0) -> object:
         """Parks the tenant for `delay` seconds, because the receiver asked it to slow down. Counts no attempt."""
 
-    def down(self, delay: float | None, reason: str) -> object:
+    def down(self, delay: float | None, reason: str, *, status: int = 0) -> object:
         """Parks the destination for `delay` seconds, because the receiver cannot be reached. Counts no attempt."""
 
-    def reject(self, reason: str) -> object:
+    def reject(self, reason: str, *, status: int = 0) -> object:
         """Moves the first unsettled message to the dead letters, because it can never be delivered."""
 
     def release(self) -> object:
@@ -279,12 +280,20 @@ class Outcome:
     timed_out: bool = field(default=False, compare=False)
     busy: bool = field(default=False, compare=False)  # whether the receiver said that it is unavailable for now
     detail: str = field(default="", compare=False)  # the reason without the report's `code`, for where both are shown
+    # Of the response, or of the message's own entry in it; 0: there was none. It is for the log of deliveries, and decides nothing.
+    status: int = field(default=0, compare=False)
 
 
 PARKING = (Action.THROTTLED, Action.PARK, Action.DOWN)  # they close the gate of the tenant or the destination
 DELIVERED = Outcome(Action.ACK)
 SKIPPED = Outcome(Action.SKIP)
 RELEASED = Outcome(Action.RELEASE)
+
+
+@cache
+def delivered(status: int) -> Outcome:
+    """Returns DELIVERED with a status. There are fewer than a thousand, so no request makes one."""
+    return Outcome(Action.ACK, status=status)
 
 
 class Report(NamedTuple):

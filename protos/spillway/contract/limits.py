@@ -21,6 +21,7 @@ LEASE_MS_MAX = 12 * 3600 * 1000
 RUN_MESSAGES_MAX = 1024
 LOGIN_STATE_BYTES_MAX = 64 << 10  # what dispatchers store about one login; an access token and a refresh token may have 16 KiB each
 REASON_BYTES_MAX = 1024
+STATUS_MAX = 999  # of a settlement, as HTTP has three digits
 SUBSCRIBE_DESTINATIONS_MAX = 256
 DEMAND_DESTINATIONS_MAX = 4096  # in one request; also for the patterns in a stream's first request
 OTHER_DESTINATIONS_MAX = 100  # how many destinations one GetDestination returns besides the one that it names

@@ -293,15 +293,20 @@ class SettleRequest(_message.Message):
     DELAY_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     LIST_ERRORS_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
     outcome: _queue_service_pb2.Outcome.ValueType
     """What became of them; default ACK. In a run, ACK and SKIP also settle all earlier messages. Any
     other outcome but EXTEND must name the first unacknowledged one, and gives back the later ones.
     """
     reason: _builtins.str
-    """Why the messages failed, as human-readable text; up to 1024 bytes."""
+    """Why the messages failed or were skipped, as human-readable text; up to 1024 bytes."""
     list_errors: _builtins.bool
     """Lists refused handles in the response. Otherwise the call fails with one of their errors.
     Either way, the others are settled.
+    """
+    status: _builtins.int
+    """The HTTP status that a receiver responded with, up to 999. The log of deliveries shows it in
+    place of the reason. Since 0.6.0.
     """
     @_builtins.property
     def handles(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -321,10 +326,11 @@ class SettleRequest(_message.Message):
         delay: _duration_pb2.Duration | None = ...,
         reason: _builtins.str = ...,
         list_errors: _builtins.bool = ...,
+        status: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["delay", b"delay"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delay", b"delay", "handles", b"handles", "list_errors", b"list_errors", "outcome", b"outcome", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delay", b"delay", "handles", b"handles", "list_errors", b"list_errors", "outcome", b"outcome", "reason", b"reason", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -229,5 +229,6 @@ SEEN = {
     "a refused event is acknowledged": Mutation(_acknowledge_refused, "all 502", "loss"),
     "a broken mapping makes dead letters of all": Mutation(_unjudged_mappings, "broken mapping of batches", "dead letter"),
     "bodies take any memory": Mutation(lambda: patch.object(TenantMapping, "_hold", lambda *_: True), "inflated batches", "memory"),
-    "a skipped event is acknowledged": Mutation(lambda: patch.object(LeasedRun, "skip", LeasedRun.ack), "broken mapping", "skipped"),
+    "a skipped event is acknowledged": Mutation(
+        lambda: patch.object(LeasedRun, "skip", lambda self, upto, reason: self.ack(upto)), "broken mapping", "skipped"),
 }

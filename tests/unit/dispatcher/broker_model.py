@@ -69,7 +69,8 @@ class Run:
     def seconds_left(self) -> float:
         return self.ends - asyncio.get_running_loop().time()
 
-    def _settle(self, *what: object) -> bool:
+    def _settle(self, *what: object, told: object = 0) -> bool:
+        self.broker.told.append((self.key, what[0], told))
         self.broker.settlements.append((self.tenant, *what))
         self.broker.changed.set()
         return self.queue.lease is self and not self.ended
@@ -90,9 +91,9 @@ class Run:
         self.broker.pump()
         return self._outcome()
 
-    def ack(self, upto: int | None = None) -> asyncio.Future[None]:
+    def ack(self, upto: int | None = None, *, status: int = 0) -> asyncio.Future[None]:
         upto = self.messages[-1].sequence if upto is None else upto
-        if not self._settle("ack", upto):
+        if not self._settle("ack", upto, told=status):
             return self._outcome(StaleLease("ack"))
         messages = self.queue.messages
         while messages and messages[0].sequence <= upto:
@@ -100,34 +101,34 @@ class Run:
             self.queue.gap = None
         return self._end() if upto == self.messages[-1].sequence else self._outcome()
 
-    def skip(self, upto: int) -> asyncio.Future[None]:
-        if not self._settle("skip", upto):
+    def skip(self, upto: int, *, reason: str = "") -> asyncio.Future[None]:
+        if not self._settle("skip", upto, told=reason):
             return self._outcome(StaleLease("skip"))
         messages = self.queue.messages
         while messages and messages[0].sequence <= upto:
             messages.popleft()
         return self._end() if upto == self.messages[-1].sequence else self._outcome()
 
-    def retry(self, delay: float | None, reason: str) -> asyncio.Future[None]:
-        if not self._settle("retry", delay, reason):
+    def retry(self, delay: float | None, reason: str, *, status: int = 0) -> asyncio.Future[None]:
+        if not self._settle("retry", delay, reason, told=status):
             return self._outcome(StaleLease("retry"))
         self.queue.messages[0].attempt += 1
         return self._end()
 
-    def throttled(self, delay: float | None, reason: str) -> asyncio.Future[None]:
-        if not self._settle("throttled", delay, reason):
+    def throttled(self, delay: float | None, reason: str, *, status: int = 0) -> asyncio.Future[None]:
+        if not self._settle("throttled", delay, reason, told=status):
             return self._outcome(StaleLease("throttled"))
         self.broker.parked.add((self.destination, self.tenant))
         return self._end()
 
-    def down(self, delay: float | None, reason: str) -> asyncio.Future[None]:
-        if not self._settle("down", delay, reason):
+    def down(self, delay: float | None, reason: str, *, status: int = 0) -> asyncio.Future[None]:
+        if not self._settle("down", delay, reason, told=status):
             return self._outcome(StaleLease("down"))
         self.broker.parked.add((self.destination, None))
         return self._end()
 
-    def reject(self, reason: str) -> asyncio.Future[None]:
-        if not self._settle("reject", reason):
+    def reject(self, reason: str, *, status: int = 0) -> asyncio.Future[None]:
+        if not self._settle("reject", reason, told=status):
             return self._outcome(StaleLease("reject"))
         dead = self.queue.messages.popleft()
         self.broker.dead.append(dead.sequence)
@@ -177,6 +178,7 @@ class FakeBroker:
         self.stand_ins: dict[str, asyncio.Queue[Run]] = {}
         self.queues: dict[QueueName, Queue] = {}
         self.settlements: list[tuple[object, ...]] = []
+        self.told: list[tuple[str, object, object]] = []  # of each settlement: key, outcome, and the status or the reason of a skip
         self.parked: set[tuple[str, str | None]] = set()
         self.dead: list[int] = []
         self.extended = 0

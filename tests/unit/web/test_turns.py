@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 from spillway.v1.queue_service_pb2 import LANE_BULK
-from spillway.v1.simple_service_pb2 import SendRequest, SendResponse
+from spillway.v1.simple_service_pb2 import SendRequest, SendResponse, SettleRequest
 from spillway.web.api import coalescing
 from spillway.web.errors import Refusal
 from spillway.web.guards.parse_time import LARGE_BYTES, ParseTime
@@ -96,3 +96,17 @@ async def test_a_small_body_passes_between_large_ones():
     large[1].cancel()
     await asyncio.wait(large)
     assert parsed == [0, "small", 2, 3, 4]
+
+
+async def test_only_settlements_with_the_same_status_share_a_call():
+    calls = []
+
+    async def call(method, data, token, at):
+        calls.append((SettleRequest.FromString(data).status, list(SettleRequest.FromString(data).handles)))
+        return b""
+
+    nodes = SimpleNamespace(call=call, node=SimpleNamespace(doubted=False), node_for=lambda queues, token: None)
+    joining = coalescing.Joining(nodes, nodes)
+    wanted = [SettleRequest(handles=[handle], status=status) for handle, status in (("a", 200), ("b", 0), ("c", 200))]
+    await asyncio.gather(*[joining.settle(one, "") for one in wanted])
+    assert sorted(calls) == [(0, ["b"]), (200, ["a", "c"])]

@@ -68,7 +68,7 @@ class _Stream(RequestStream[_Request]):
             if not run.send(outcome):
                 self.settler.hold(one)
                 continue
-            piece = encode(run.shard, run.fencing_token, one.sequence, outcome, one.delay, one.reason)
+            piece = encode(run.shard, run.fencing_token, one.sequence, outcome, one.delay, one.reason, one.status)
             settlements.append(one)
             pieces.append(piece)
             room -= len(piece)

@@ -37,6 +37,8 @@ _SETTLEMENT = struct.Struct("<BIBQBQBB")  # shard = 1, fencing_token = 2, sequen
 # The same inside `settlements = 1`, for settlements that have no other fields.
 _PLAIN = struct.Struct("<BBBIBQBQBB")
 _pack_plain = _PLAIN.pack
+_pack_with_status = struct.Struct("<BBBIBQBQBBBI").pack  # and status = 7; nodes read a request of only these as one table
+_STATUS = struct.Struct("<BI")
 
 
 _VARINTS = [varint(i) for i in range(0x1000)]
@@ -183,9 +185,11 @@ def number(value: int) -> bytes:
     return _NUMBER.pack(0x21, value)
 
 
-def settlement(shard: int, token: int, sequence: int, outcome: int, delay: float | None, reason: str) -> bytes:
+def settlement(shard: int, token: int, sequence: int, outcome: int, delay: float | None, reason: str, status: int = 0) -> bytes:
     """Encodes one settlement of an AckRequest."""
     if delay is None and not reason:
+        if status:
+            return _pack_with_status(0x0A, 30, 0x0D, shard, 0x11, token, 0x19, sequence, 0x20, outcome, 0x3D, status)
         return _pack_plain(0x0A, 25, 0x0D, shard, 0x11, token, 0x19, sequence, 0x20, outcome)
     fields = _SETTLEMENT.pack(0x0D, shard, 0x11, token, 0x19, sequence, 0x20, outcome)
     if delay is not None:
@@ -195,4 +199,6 @@ def settlement(shard: int, token: int, sequence: int, outcome: int, delay: float
         text = reason.encode(errors="replace")[:REASON_BYTES_MAX]
         text = text.decode(errors="ignore").encode()  # cut between characters
         fields += b"\x32" + _VARINTS[len(text)] + text
+    if status:
+        fields += _STATUS.pack(0x3D, status)
     return b"\x0a" + _varint(len(fields)) + fields

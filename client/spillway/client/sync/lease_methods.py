@@ -49,22 +49,22 @@ class LeasedRunMethods:
         """Messages before this run that went to the dead letters since the last delivery."""
         return self._leased.gap
 
-    def retry(self, delay: float | None = None, reason: str = "", *, wait: bool = True) -> None:
+    def retry(self, delay: float | None = None, reason: str = "", *, status: int = 0, wait: bool = True) -> None:
         """Reports that the first unsettled message failed, which counts an attempt. It is delivered again after `delay` seconds (None: the
         destination's backoff)."""
-        self._loop.settle(wait, self._leased.retry, delay, reason)
+        self._loop.settle(wait, self._leased.retry, delay, reason, status=status)
 
-    def throttled(self, delay: float | None = None, reason: str = "", *, wait: bool = True) -> None:
+    def throttled(self, delay: float | None = None, reason: str = "", *, status: int = 0, wait: bool = True) -> None:
         """Parks the tenant for `delay` seconds, because the destination asked it to slow down. Counts no attempt."""
-        self._loop.settle(wait, self._leased.throttled, delay, reason)
+        self._loop.settle(wait, self._leased.throttled, delay, reason, status=status)
 
-    def down(self, delay: float | None = None, reason: str = "", *, wait: bool = True) -> None:
+    def down(self, delay: float | None = None, reason: str = "", *, status: int = 0, wait: bool = True) -> None:
         """Parks the destination for `delay` seconds, because it is down. Counts no attempt."""
-        self._loop.settle(wait, self._leased.down, delay, reason)
+        self._loop.settle(wait, self._leased.down, delay, reason, status=status)
 
-    def reject(self, reason: str = "", *, wait: bool = True) -> None:
+    def reject(self, reason: str = "", *, status: int = 0, wait: bool = True) -> None:
         """Moves the first unsettled message to the dead letters at once, because it can never be delivered."""
-        self._loop.settle(wait, self._leased.reject, reason)
+        self._loop.settle(wait, self._leased.reject, reason, status=status)
 
     def release(self, *, wait: bool = True) -> None:
         """Gives back the unsettled messages, which are ready again at once. Counts no attempt."""
@@ -122,21 +122,21 @@ class LeasedMessageMethods:
         """Messages right before this one that went to the dead letters."""
         return self._leased.gap
 
-    def retry(self, delay: float | None = None, reason: str = "", *, wait: bool = True) -> None:
+    def retry(self, delay: float | None = None, reason: str = "", *, status: int = 0, wait: bool = True) -> None:
         """Reports that it failed; see `LeasedRun.retry`. The rest of its run is delivered again after it."""
-        self._loop.settle(wait, self._leased.retry, delay, reason)
+        self._loop.settle(wait, self._leased.retry, delay, reason, status=status)
 
-    def throttled(self, delay: float | None = None, reason: str = "", *, wait: bool = True) -> None:
+    def throttled(self, delay: float | None = None, reason: str = "", *, status: int = 0, wait: bool = True) -> None:
         """See `LeasedRun.throttled`."""
-        self._loop.settle(wait, self._leased.throttled, delay, reason)
+        self._loop.settle(wait, self._leased.throttled, delay, reason, status=status)
 
-    def down(self, delay: float | None = None, reason: str = "", *, wait: bool = True) -> None:
+    def down(self, delay: float | None = None, reason: str = "", *, status: int = 0, wait: bool = True) -> None:
         """See `LeasedRun.down`."""
-        self._loop.settle(wait, self._leased.down, delay, reason)
+        self._loop.settle(wait, self._leased.down, delay, reason, status=status)
 
-    def reject(self, reason: str = "", *, wait: bool = True) -> None:
+    def reject(self, reason: str = "", *, status: int = 0, wait: bool = True) -> None:
         """See `LeasedRun.reject`."""
-        self._loop.settle(wait, self._leased.reject, reason)
+        self._loop.settle(wait, self._leased.reject, reason, status=status)
 
     def release(self, *, wait: bool = True) -> None:
         """See `LeasedRun.release`."""
@@ -146,9 +146,9 @@ class LeasedMessageMethods:
         """See `LeasedRun.extend`."""
         self._loop.settle(wait, self._leased.extend, seconds)
 
-    def ack(self, *, wait: bool = True) -> None:
+    def ack(self, *, status: int = 0, wait: bool = True) -> None:
         """Marks it as done, so it is never delivered again."""
-        self._loop.settle(wait, self._leased.ack)
+        self._loop.settle(wait, self._leased.ack, status=status)
 
     @property
     def sequence(self) -> int:

@@ -30,9 +30,9 @@ class LeasedRun(LeasedRunMethods):
         """The messages, oldest first."""
         return [LeasedMessage(message, self._loop) for message in self._leased.messages]
 
-    def ack(self, upto: int | LeasedMessage | None = None, *, wait: bool = True) -> None:
+    def ack(self, upto: int | LeasedMessage | None = None, *, status: int = 0, wait: bool = True) -> None:
         """Marks messages as done: all, or those up to and including `upto` (a message, or its sequence)."""
-        self._loop.settle(wait, self._leased.ack, upto.sequence if isinstance(upto, LeasedMessage) else upto)
+        self._loop.settle(wait, self._leased.ack, upto.sequence if isinstance(upto, LeasedMessage) else upto, status=status)
 
 
 class LeasedMessage(LeasedMessageMethods):

@@ -64,11 +64,11 @@ class LoopThread:
 
         return self.run(called())
 
-    def settle(self, wait: bool, function: Callable[..., Awaitable[None]], *args: Any) -> None:
+    def settle(self, wait: bool, function: Callable[..., Awaitable[None]], *args: Any, **named: Any) -> None:
         """Calls a function there that submits a settlement. With `wait`, also waits until that is committed."""
 
         async def settled() -> None:
-            settlement = function(*args)
+            settlement = function(*args, **named)
             if wait:
                 await settlement
 

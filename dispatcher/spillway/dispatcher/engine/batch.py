@@ -32,13 +32,15 @@ _OF_EVENTS = (Action.RETRY, Action.REJECT)
 class Progress:
     """Says how far one run has come."""
 
-    __slots__ = ("done", "events", "failure", "run", "skipped", "unfit")
+    __slots__ = ("done", "earlier", "events", "failure", "run", "skipped", "status", "unfit")
 
     def __init__(self, run: Run, delivery: BatchDelivery) -> None:
         self.run = run
         self.events, self.unfit = delivery.encode(run)  # `unfit` is the outcome of the message after these, which no batch can take
         self.done = 0  # messages that were delivered or skipped
         self.skipped: list[int] = []  # their positions
+        self.status = 0  # this and the next are as for `Courier.settle`
+        self.earlier: Sequence[tuple[int, int]] = ()
         self.failure: Outcome | None = None
         self.pass_skipped()
 
@@ -148,14 +150,17 @@ class Batches:
                         break
         return items
 
-    def taken(self, items: list[Item], failures: Mapping[int, Outcome]) -> None:
-        """Notes that the receiver took a batch, except for the messages at some positions in it."""
+    def taken(self, items: list[Item], failures: Mapping[int, Outcome], status: int = 0) -> None:
+        """Notes that the receiver took a batch with a status, except for the messages at some positions in it."""
         for i, (one, _) in enumerate(items):
             if one.failure is None:
                 if i in failures:
                     one.failure = failures[i]
                     self._stopped |= one.failure.action not in _OF_EVENTS
                 else:
+                    if one.status and one.status != status:
+                        one.earlier = (*one.earlier, (one.done, one.status))
+                    one.status = status
                     one.done += 1
                     one.pass_skipped()
 

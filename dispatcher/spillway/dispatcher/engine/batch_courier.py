@@ -118,7 +118,7 @@ class BatchCourier:
                     outcome = one.failure = courier.unmapped(delivery, one.run, one.run.message_at(one.done), outcome, mapped)
                 else:
                     outcome = RELEASED  # the new target's mapping decides
-            courier.settle(one.run, one.done, outcome, one.skipped)
+            courier.settle(one.run, one.done, outcome, one.skipped, one.status, one.earlier)
 
     async def _send(self, delivery: BatchDelivery, batches: Batches, search: Search, items: list[Item]) -> None:
         courier, noted = self._courier, 0
@@ -130,7 +130,7 @@ class BatchCourier:
 
         failures = dict(report.refused)
         self._judge_each(sent, items, failures)
-        batches.taken(items, failures)
+        batches.taken(items, failures, outcome.status)
         if len(failures) < len(items):
             courier.count(outcome, report.code, len(items) - len(failures))
             search.told_apart()

@@ -57,6 +57,7 @@ LEASE_SECONDS = 30.0
 LEASE_MARGIN_SECONDS = 5.0  # beyond a request's timeout, for clocks that differ and for the settlement to arrive
 LATENCY_GAIN = 0.2  # weight of a new observation in the moving average
 TENANTS_REMEMBERED_MAX = 1024  # throttled tenants
+FILTERED = "the mapping's filter leaves it out"  # the reason of each skip. Customers read it, so it quotes no data and no expression
 
 
 class Gate(Enum):
@@ -175,8 +176,9 @@ class Courier:
 
         If it is cancelled, it gives up the request under way, and settles what came before.
         """
-        done = 0
+        done = status = 0
         skipped: list[int] = []
+        earlier: Sequence[tuple[int, int]] = ()
         outcome = DELIVERED
         if self.withholds((run,)):
             return Action.PARK
@@ -216,6 +218,9 @@ class Courier:
                 outcome = await self._send(delivery, run, message, gap)
                 if outcome.action is not Action.ACK:
                     break
+                if (latest := outcome.status) != status and status:
+                    earlier = (*earlier, (position, status))
+                status = latest
                 gap = None
                 done += 1
 
@@ -227,12 +232,13 @@ class Courier:
             if first.maps:
                 first.release()
             if isinstance(error, asyncio.CancelledError):
-                self.settle(run, done, RELEASED, skipped)  # nobody knows whether the receiver has the message, so it comes again
+                # Nobody knows whether the receiver has the message, so it comes again.
+                self.settle(run, done, RELEASED, skipped, status, earlier)
             raise
 
         if first.maps:
             first.release()
-        self.settle(run, done, outcome, skipped)
+        self.settle(run, done, outcome, skipped, status, earlier)
         return outcome.action
 
     def withholds(self, runs: Sequence[Run]) -> bool:
@@ -372,39 +378,46 @@ class Courier:
         elif action is Action.THROTTLED:
             counts.throttled += messages
 
-    def settle(self, run: Run, done: int, outcome: Outcome, skipped: Sequence[int] = ()) -> None:
+    def settle(self, run: Run, done: int, outcome: Outcome, skipped: Sequence[int] = (), status: int = 0,
+               earlier: Sequence[tuple[int, int]] = ()) -> None:
         """Settles the first `done` messages as delivered, or as skipped if `skipped` has their positions, and the next one with the
-        outcome. Does not wait until that is committed: the consumer that handed out the run takes care of it."""
+        outcome. Does not wait until that is committed: the consumer that handed out the run takes care of it.
+
+        `status` is that of the last delivered message. `earlier` has each position where it changed, and what it was before."""
         action = outcome.action
         if run.ended:
             self.counts.lost += 1
             return
-        if skipped:
+        if skipped or earlier:
             self.counts.skipped += len(skipped)
-            _settle_stretches(run, done, set(skipped))
+            _settle_stretches(run, set(skipped), [*earlier, (done, status)])
         elif done:
-            run.ack(None if action is Action.ACK else run.message_at(done - 1).sequence)
+            run.ack(None if action is Action.ACK else run.message_at(done - 1).sequence, status=status)
         if action is Action.RETRY:
-            run.retry(outcome.delay, outcome.reason)
+            run.retry(outcome.delay, outcome.reason, status=outcome.status)
         elif action is Action.THROTTLED or action is Action.PARK:
-            run.throttled(outcome.delay, outcome.reason)
+            run.throttled(outcome.delay, outcome.reason, status=outcome.status)
         elif action is Action.DOWN:
-            run.down(outcome.delay, outcome.reason)
+            run.down(outcome.delay, outcome.reason, status=outcome.status)
         elif action is Action.REJECT:
-            run.reject(outcome.reason)
+            run.reject(outcome.reason, status=outcome.status)
         elif action is Action.RELEASE:
             self.counts.released += self.stopping
             run.release()
 
 
-def _settle_stretches(run: Run, done: int, skipped: set[int]) -> None:
-    """Settles the first `done` messages, with one settlement for each stretch of delivered or of skipped ones."""
-    for position in range(done):
-        if position + 1 == done or (position in skipped) != (position + 1 in skipped):
-            if position in skipped:
-                run.skip(run.message_at(position).sequence)
-            else:
-                run.ack(run.message_at(position).sequence)
+def _settle_stretches(run: Run, skipped: set[int], statuses: list[tuple[int, int]]) -> None:
+    """Makes one settlement for each stretch of skipped messages, or of delivered ones with one status. `statuses` has the position
+    before which each holds."""
+    begin = 0
+    for end, status in statuses:
+        for position in range(begin, end):
+            if position + 1 == end or (position in skipped) != (position + 1 in skipped):
+                if position in skipped:
+                    run.skip(run.message_at(position).sequence, reason=FILTERED)
+                else:
+                    run.ack(run.message_at(position).sequence, status=status)
+        begin = end
 
 
 def _auto_for(target: Target) -> Concurrency | None:

@@ -85,14 +85,14 @@ def outcome_of(refusal: Refusal, result: Result, payload: bytes, now: float, rul
     if status := refusal.status or (result.status if result.status >= 400 else 0):
         outcome = decide(Result(status, result.headers, text=text), now, rules)
     else:
-        outcome = Outcome(Action.RETRY, reason=f"refused in a batch: {text}".removesuffix(": "))
+        outcome = Outcome(Action.RETRY, reason=f"refused in a batch: {text}".removesuffix(": "), status=result.status)
     return replace(outcome, detail=outcome.reason)
 
 
 def not_understood(error: Unreadable, result: Result, body: bytes) -> Outcome:
     """Returns the outcome of a batch whose response cannot be read. `body` is that of the request."""
     text = _shown(str(error), result, body)
-    return Outcome(Action.RETRY, reason=f"HTTP {result.status}: {text}", detail=text)
+    return Outcome(Action.RETRY, reason=f"HTTP {result.status}: {text}", detail=text, status=result.status)
 
 
 def _shown(text: str, result: Result, payload: bytes) -> str:

@@ -18,7 +18,7 @@ from spillway.dispatcher.http.statuses import decide, pressure, readable
 from spillway.dispatcher.http.tenant_senders import Shared, TenantSender, TenantSenders, lacks_login
 from spillway.dispatcher.http1.url import parse
 from spillway.dispatcher.mapping.parts import Mapped
-from spillway.dispatcher.ports import DELIVERED, RELEASED, Action, Gap, Item, Message, Outcome, Report, Run, Target, message_of
+from spillway.dispatcher.ports import RELEASED, Action, Gap, Item, Message, Outcome, Report, Run, Target, delivered, message_of
 from spillway.system.telemetry.context import TRACEPARENT, TRACESTATE
 from spillway.system.telemetry.names import STATUS
 
@@ -215,7 +215,7 @@ class HttpBatchDelivery:
         if not stored:  # `mapping.outcome` has judged the response, and not its status
             refused = {at: one if refusals[at].status else replace(one, action=outcome.action) for at, one in refused.items()}
         elif refusals:
-            outcome = DELIVERED
+            outcome = delivered(result.status)
         if result.judged is not None:
             if stored and len(refused) == len(items):
                 refused[0] = result.judged(refused[0])

@@ -151,7 +151,7 @@ class TenantMapping:
             found = await self._sender.group.shared.runner.evaluate(self._subject, step, result.body, variables)
         if isinstance(found, Verdict):
             return ruled(result, now, ACTIONS[found.outcome], found.after, found.reason, sent) if found.outcome else None
-        return _outcome(found) if by_status.action in _FINAL else by_status
+        return replace(_outcome(found), status=result.status) if by_status.action in _FINAL else by_status
 
 
 def line_of(mapped: Mapped) -> RequestLine:

@@ -32,7 +32,7 @@ from spillway.contract.reasons import of_status
 from spillway.dispatcher.http.excerpt import without_echo
 from spillway.dispatcher.http.result import Failure, Result
 from spillway.dispatcher.http.retry_after import rate_limit_reset, retry_after
-from spillway.dispatcher.ports import DELIVERED, Action, Outcome
+from spillway.dispatcher.ports import Action, Outcome, delivered
 
 TEXT_CHARACTERS_MAX = 200  # of a response's body in a reason: enough for an error's name, and short enough for a log line
 
@@ -76,7 +76,7 @@ def decide(result: Result, now: float, rules: Rules = NO_RULES, sent: Mapping[st
     """
     status, headers, failure, detail, text = result[:5]
     if 200 <= status <= 299:
-        return DELIVERED
+        return delivered(status)
 
     if not status:
         assert failure is not None, "a result has a status or a failure"
@@ -89,7 +89,7 @@ def decide(result: Result, now: float, rules: Rules = NO_RULES, sent: Mapping[st
     own = rules.get(status) or rules.get(status // 100)
     action = own or RULES.get(status) or RULES.get(status // 100) or Action.RETRY
     if action is Action.ACK:
-        return DELIVERED
+        return delivered(status)
 
     delay = retry_after(headers.get("Retry-After"), now)
     if delay is None and status == 429:
@@ -103,19 +103,19 @@ def decide(result: Result, now: float, rules: Rules = NO_RULES, sent: Mapping[st
     detail = text + _too_much(sent) if status in _TOO_LARGE else text
     reason = f"{of_status(status, action is Action.THROTTLED)}{': ' if text else ''}{detail}"
     # A wait of 0 s would lead to a tight loop, so the destination's backoff decides then.
-    return Outcome(action, delay or None, reason, True, own is not None, busy=status == 503, detail=detail)
+    return Outcome(action, delay or None, reason, True, own is not None, busy=status == 503, detail=detail, status=status)
 
 
 def ruled(result: Result, now: float, action: Action, after: float | None, reason: str, payload: bytes) -> Outcome:
     """Returns the outcome of a response for which a mapping has chosen the action, and perhaps a delay and a reason; see `decide`."""
     if action is Action.ACK:
-        return DELIVERED
+        return delivered(result.status)
     delay = after or retry_after(result.headers.get("Retry-After"), now)
     if delay is None and action is Action.THROTTLED:
         delay = rate_limit_reset(result.headers, now)
     text = readable(without_echo(result.excerpt(reason.encode(errors="replace") or result.body), payload))
     begin = of_status(result.status, action is Action.THROTTLED)
-    return Outcome(action, delay or None, f"{begin}{': ' if text else ''}{text}", True, True, detail=text)
+    return Outcome(action, delay or None, f"{begin}{': ' if text else ''}{text}", True, True, detail=text, status=result.status)
 
 
 def pressure(outcome: Outcome, status: int) -> float:

@@ -51,13 +51,13 @@ def test_a_record_parses_as_what_it_was(destination: str, tenant: str, key: str,
 
 
 @given(st.integers(0, (1 << 32) - 1), st.integers(0, (1 << 64) - 1), st.integers(0, (1 << 64) - 1), st.integers(1, 7),
-       st.none() | st.floats(0, 7 * 86400), st.text(st.characters(exclude_categories=("Cs",)), max_size=600))
+       st.none() | st.floats(0, 7 * 86400), st.text(st.characters(exclude_categories=("Cs",)), max_size=600), st.integers(0, 999))
 def test_a_settlement_parses_as_what_it_was(shard: int, token: int, sequence: int, outcome: int, delay: float | None,
-                                            reason: str) -> None:
+                                            reason: str, status: int) -> None:
     """Every field survives; a long reason is cut between characters."""
-    request = q.AckRequest.FromString(frames.settlement(shard, token, sequence, outcome, delay, reason))
+    request = q.AckRequest.FromString(frames.settlement(shard, token, sequence, outcome, delay, reason, status))
     (one,) = request.settlements
-    assert (one.shard, one.fencing_token, one.sequence, one.outcome) == (shard, token, sequence, outcome)
+    assert (one.shard, one.fencing_token, one.sequence, one.outcome, one.status) == (shard, token, sequence, outcome, status)
     assert one.HasField("delay") == (delay is not None)
     assert reason.startswith(one.reason) and len(one.reason.encode()) <= 1024
     assert one.reason == reason or len(one.reason.encode()) > 1020

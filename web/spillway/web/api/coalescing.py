@@ -86,7 +86,8 @@ class Joining:
 
     def settle(self, request: SettleRequest, token: str) -> asyncio.Future[Result]:
         """Settles messages."""
-        shared = SettleRequest(outcome=request.outcome, reason=request.reason, delay=request.delay if request.HasField("delay") else None)
+        shared = SettleRequest(outcome=request.outcome, reason=request.reason, delay=request.delay if request.HasField("delay") else None,
+                               status=request.status)
         return self._add((_SETTLE, token, shared.SerializeToString()), request.SerializeToString(), len(request.handles))
 
     def _add(self, key: _Key, data: bytes, items: int, records: Sequence[ProduceRecord] = ()) -> asyncio.Future[Result]:

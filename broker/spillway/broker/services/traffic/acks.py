@@ -17,7 +17,7 @@ from spillway.broker.runtime.peers.reroute import Reroute
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.broker.services.rpc.fields import duration_ms
-from spillway.contract.limits import DELAY_MS_MAX, SETTLEMENTS_PER_REQUEST_MAX
+from spillway.contract.limits import DELAY_MS_MAX, SETTLEMENTS_PER_REQUEST_MAX, STATUS_MAX
 from spillway.peer.v1.queue_view_pb2 import AckScope
 from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT, ERROR_CODE_UNAVAILABLE
 from spillway.v1.queue_service_pb2 import OUTCOME_SKIP, SETTLEMENT_RESULT_REFUSED, AckRequest, Settlement
@@ -29,7 +29,6 @@ _ACK = struct.Struct("<xxxIxQxQxx")
 _ONLY_DELIVERED = re.compile(rb"(?:\x0a\x1e\x0d.{4}\x11.{8}\x19.{8}\x20\x01\x3d.[\x00-\x02]\0\0)+", re.DOTALL)  # with a status each
 _DELIVERED = struct.Struct("<xxxIxQxQ7x")
 _STATUS = struct.Struct("<28xI")
-STATUS_MAX = 999
 
 
 class Acks:

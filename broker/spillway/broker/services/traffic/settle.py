@@ -70,13 +70,15 @@ class Settlements:
             self.only_acks = False
             if not OUTCOME_ACK < outcome <= OUTCOME_SKIP:
                 raise RequestError(self._path(i, "outcome"), f"{outcome} is not an outcome")
+        if request.status > limits.STATUS_MAX:
+            raise RequestError(self._path(i, "status"), f"is {request.status}; it must be 0 to {limits.STATUS_MAX}")
         if request.HasField("delay"):
             duration_ms(self._path(i, "delay"), request.delay, 0, limits.DELAY_MS_MAX)
         return outcome
 
     def _settle(self, lease: Lease, run: list[_Handle]) -> None:
-        """Makes one settlement for the extensions, one for each stretch of acknowledged or skipped messages, and one for the first
-        failure."""
+        """Makes one settlement for the extensions, one for each stretch of acknowledged or skipped messages of which the same is
+        said, and one for the first failure."""
         extended, failed = list[_Handle](), list[_Handle]()
         done: list[list[_Handle]] = []
         behind = []
@@ -84,7 +86,7 @@ class Settlements:
             if one.outcome == OUTCOME_EXTEND:
                 extended.append(one)
             elif not failed and one.outcome in _DONE:
-                if not done or done[-1][-1].outcome != one.outcome:
+                if not done or not _are_alike(done[-1][-1], one):
                     done.append([])
                 done[-1].append(one)
             elif not failed or one.outcome not in _FINAL or (one.sequence, one.outcome) == (failed[0].sequence, failed[0].outcome):
@@ -113,8 +115,15 @@ class Settlements:
         return f"{self._field}[{i}].{name}" if self._field else name
 
 
+def _are_alike(one: _Handle, other: _Handle) -> bool:
+    return one.request is other.request or (one.outcome == other.outcome and one.request.status == other.request.status
+                                            and (one.outcome == OUTCOME_ACK or one.request.reason == other.request.reason))
+
+
 def _settlement(lease: Lease, one: _Handle) -> Settlement:
     made = Settlement(shard=lease[0], fencing_token=lease[1], sequence=one.sequence, outcome=one.outcome)  # type: ignore[arg-type]
+    if status := one.request.status:
+        made.status = status
     if one.outcome != OUTCOME_ACK:
         made.reason = cut(one.request.reason, limits.REASON_BYTES_MAX)
         if one.request.HasField("delay"):

@@ -10,10 +10,12 @@ from spillway.broker.config import Peer
 from spillway.broker.runtime.base.calls import Call
 from spillway.broker.services.auth.quotas import Quotas, enter_quota, share_of
 from spillway.broker.services.rpc.principal import Limits, Principal, enter
-from spillway.broker.services.traffic import gathering, simple, workers
+from spillway.broker.services.traffic import acks, gathering, simple, workers
 from spillway.broker.services.traffic.produce import in_doubt_if_repeated
 from spillway.broker.services.traffic.send import _numbers_are_known
+from spillway.broker.services.traffic.settle import Settlements
 from spillway.broker.serving import simple_service
+from spillway.client.net import frames
 from spillway.cluster.machine import Role
 from spillway.v1 import message_pb2 as codes
 from spillway.v1 import simple_service_pb2 as pb
@@ -247,6 +249,30 @@ async def test_skipped_and_acknowledged_messages_of_a_run_are_counted_apart(lead
     await exchange(call, settling(run[0], run[1], run[4], outcome="SKIP"), settling(run[2], run[3]))
     totals = leader.totals("d")
     assert (totals.acked, totals.discarded, totals.messages) == (2, 3, 0)
+
+
+def test_messages_of_a_run_keep_their_own_statuses_and_reasons():
+    def said(*sequences, **fields):
+        return pb.SettleRequest(handles=[f"1-1-{one}" for one in sequences], **fields)
+
+    made = Settlements([said(1, status=200), said(2, status=200), said(3, status=202), said(4, outcome="OUTCOME_SKIP", reason="a"),
+                        said(5, outcome="OUTCOME_SKIP", reason="b"), said(6, outcome="OUTCOME_RETRY", status=500)], "settle").made
+    assert [(one.sequence, one.status, one.reason) for one in made] == [(2, 200, ""), (3, 202, ""), (4, 0, "a"), (5, 0, "b"), (6, 500, "")]
+
+
+async def test_a_status_has_three_digits(call):
+    with pytest.raises(Refused, match=r"status.*is 1000; it must be 0 to 999"):
+        await call("Settle", handles=["1-1-1"], status=1000)
+
+
+async def test_acknowledgements_of_the_client_with_a_status_are_read_as_one_table(leader, call):
+    await send(call, "12")
+    places = [[int(part, 16) for part in one.handle.split("-")] for one in await receive(call, messages_max=9, run_messages_max=9)]
+    request = frames.settlement(*places[0], 1, None, "", 200) + frames.settlement(*places[1], 1, None, "", 404)
+    assert acks._ONLY_DELIVERED.fullmatch(request)
+    made = leader.service._settle(request)
+    await made.done
+    assert not made.errors and (made.statuses, leader.totals("d").acked) == ([200, 404], 2)
 
 
 async def test_a_failure_is_refused_while_earlier_messages_of_its_run_are_open(leader, call):
