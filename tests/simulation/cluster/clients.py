@@ -427,6 +427,7 @@ class Operator(Client):
             await asyncio.sleep(0.05)
         for destination in self.world.destinations:
             opened = admin.Destination(name=destination.name, policy=admin.DeliveryPolicy(ordering=destination.policy.ordering))
+            opened.policy.delivery_log = destination.policy.delivery_log
             if self.world.options.opt_outs:
                 opt_outs.describe(opened.name, opened.policy)
             await self._open(opened)

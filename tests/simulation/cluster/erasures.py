@@ -204,6 +204,14 @@ class Eraser(Operator):
         """Returns whether a record may have been removed: it was sent before an erasure of its user had ended."""
         return any(sent.drawn_at <= end for _, end in self._spans_of(sent))
 
+    def has_touched(self, tenant: str, key: str) -> bool:
+        """Returns whether an erasure of a user, or of its tenant, was ever filed."""
+        return (tenant, key) in self._spans or (tenant, "") in self._spans
+
+    def has_erased(self, payload: bytes) -> bool:
+        """Returns whether nothing may be left of a message."""
+        return payload in self._erased
+
     def _spans_of(self, sent: Sent) -> list[list[float]]:
         return [span for key in ("", sent.record.key) for span in self._spans.get((sent.record.tenant, key), ())]
 

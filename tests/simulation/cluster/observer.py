@@ -6,6 +6,7 @@ For the observer an entry is committed when the first replica applies it. From t
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from spillway.broker.core import entry as e
@@ -39,6 +40,8 @@ class Observer:
         self.bodies: dict[int, tuple[bytes, bytes]] = {}  # sequence -> (queue, body) of everything that was ever stored
         self.stored: Counter[tuple[str, int]] = Counter()  # (producer, number) -> how often it was stored
         self.gone: dict[int, str] = {}  # sequence -> how it left: acked, skipped, dead, discarded, purged
+        self.outcomes: dict[int, list[tuple[int, str]]] = {}  # sequence -> when it failed, and when and how it left, unless by a purge
+        self.times: dict[int, int] = {}  # index -> the shard's clock
         self.acked_by: dict[int, int] = {}  # sequence -> fencing token
         self.digests: dict[int, tuple[int, str]] = {}  # index -> (digest, node)
         self.totals: dict[int, Any] = {}
@@ -79,6 +82,7 @@ class Observer:
                  for name in (*(trim.queue for trim in entry.trims), *entry.purges)}
         dead = {key: found for key in {*entry.redrives, *entry.dead_purges} if (found := naive.dead.get(key))}
         out = naive.apply(index, entry)
+        self.times[index] = naive.now
         for token, *_ in out.released:
             self.live.pop(token, None)
         self._enqueued(index, entry, out)
@@ -120,6 +124,10 @@ class Observer:
         self.bodies.update((message.sequence, (name, message.body)) for name, message in out.stored)
         self.history += [Produced(name, (message.sequence,)) for name, message in out.entered]
 
+    def _note(self, sequences: Iterable[int], how: str) -> None:
+        for sequence in sequences:
+            self.outcomes.setdefault(sequence, []).append((self.naive.now, how))
+
     def _end(self, lease: NaiveLease) -> None:
         if lease.token not in self._ended:
             self._ended.add(lease.token)
@@ -139,11 +147,14 @@ class Observer:
                 for sequence in acked:
                     self.gone[sequence] = "acked" if outcome == e.ACK else "skipped"
                     self.acked_by[sequence] = token
+                self._note(acked, "acked" if outcome == e.ACK else "skipped")
                 self.history.append(Acked(lease.queue, token, acked, outcome == e.SKIP))
                 seen[token] = position
             elif outcome in (e.REJECT, e.DISCARD):
                 self._drop(lease.queue, [lease.run[done]], "dead" if outcome == e.REJECT else "discarded")
                 seen[token] = done + 1
+            elif outcome in (e.RETRY, e.THROTTLED, e.DOWN):
+                self._note([lease.run[done]], "failed")
             if token in over and (outcome not in (e.ACK, e.SKIP) or position == len(lease.run)) and outcome != e.EXTEND:
                 self._end(lease)
         for expire in entry.expires:
@@ -152,11 +163,14 @@ class Observer:
                 lease = leases[token][0]
                 if fate:
                     self._drop(lease.queue, [lease.run[seen[token]]], "dead" if fate == e.DEAD else "discarded")
+                elif (token, lease.queue, e.EXPIRED) in out.released:
+                    self._note([lease.run[seen[token]]], "failed")
                 self._end(lease)
 
     def _drop(self, queue: bytes, sequences: list[int], how: str) -> None:
         for sequence in sequences:
             self.gone[sequence] = how
+        self._note(sequences, how)
         self.history.append(Dropped(queue, tuple(sequences)))
 
     def _removed(self, entry: Entry, out: Outcome, there: dict[bytes, list[int]], dead: dict[bytes, Any],
@@ -169,6 +183,7 @@ class Observer:
                 self.gone.update((sequence, "acked") for sequence in trimmed)
             elif trim.fate == e.FILTERED:
                 self.gone.update((sequence, "discarded") for sequence in trimmed)
+                self._note(trimmed, "skipped")
                 self.history.append(Filtered(trim.queue, tuple(trimmed)))
             else:
                 self._drop(trim.queue, trimmed, "dead" if trim.fate in (e.DEAD, e.SHED_DEAD) else "discarded")

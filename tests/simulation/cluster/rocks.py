@@ -36,10 +36,15 @@ class WriteBatch:
 
 
 class ReadOptions:
-    """Says where reading ends."""
+    """Says where reading begins and ends."""
 
     def __init__(self) -> None:
+        self.start = b""
         self.end: bytes | None = None
+
+    def set_iterate_lower_bound(self, start: bytes) -> None:
+        """Sets the first key that is read."""
+        self.start = start
 
     def set_iterate_upper_bound(self, end: bytes) -> None:
         """Sets the first key that is not read."""
@@ -94,9 +99,10 @@ class Table:
 class Cursor:
     """An iterator over rows."""
 
-    def __init__(self, table: Table, bad: set[bytes], end: bytes | None) -> None:
+    def __init__(self, table: Table, bad: set[bytes], start: bytes, end: bytes | None) -> None:
         self._table = table
         self._bad = bad
+        self._start = bisect_left(table.keys, start)
         self._end = len(table.keys) if end is None else bisect_left(table.keys, end)
         self._at = self._end
         self._broken = False
@@ -106,13 +112,18 @@ class Cursor:
         self._at = bisect_left(self._table.keys, key)
         self._look()
 
+    def seek_to_last(self) -> None:
+        """Moves to the last row."""
+        self._at = self._end
+        self.prev()
+
     def _look(self) -> None:
-        if self._bad and self._at < self._end and self._table.keys[self._at] in self._bad:
+        if self._bad and self._start <= self._at < self._end and self._table.keys[self._at] in self._bad:
             self._broken = True
 
     def valid(self) -> bool:
         """Returns whether there is a row, and it is not damaged."""
-        return self._at < self._end and not self._broken
+        return self._start <= self._at < self._end and not self._broken
 
     def key(self) -> bytes:
         """Returns the row's key."""
@@ -125,6 +136,11 @@ class Cursor:
     def next(self) -> None:
         """Moves to the next row."""
         self._at += 1
+        self._look()
+
+    def prev(self) -> None:
+        """Moves to the row before."""
+        self._at -= 1
         self._look()
 
     def status(self) -> None:
@@ -188,7 +204,7 @@ class Rdict:
 
     def iter(self, read: ReadOptions) -> Cursor:
         """Returns an iterator over the rows as of now."""
-        return Cursor(self._table.version(), self._disk.bad, read.end)
+        return Cursor(self._table.version(), self._disk.bad, read.start, read.end)
 
     def flush_wal(self, sync: bool) -> None:
         """Makes all batches durable."""

@@ -16,6 +16,17 @@ def _scan(database: Any, read: Any, end: bytes, start: bytes) -> list[tuple[byte
     return _rows(database.iter(read), start)
 
 
+def _scan_back(database: Any, read: Any, end: bytes, start: bytes) -> list[bytes]:
+    read.set_iterate_lower_bound(start)
+    read.set_iterate_upper_bound(end)
+    rows, found = database.iter(read), []
+    rows.seek_to_last()
+    while rows.valid():
+        found.append(rows.key())
+        rows.prev()
+    return found
+
+
 def _rows(rows: Any, start: bytes = b"") -> list[tuple[bytes, bytes]]:
     rows.seek(start)
     found = []
@@ -53,6 +64,7 @@ def test_both_databases_behave_alike(tmp_path: Path) -> None:
             database.write(batch)
         start, end = sorted(draw.sample(keys, 2))
         assert _scan(real, rocksdict.ReadOptions(), end, start) == _scan(twin, rocks.ReadOptions(), end, start)
+        assert _scan_back(real, rocksdict.ReadOptions(), end, start) == _scan_back(twin, rocks.ReadOptions(), end, start)
         some = draw.sample(keys, 5)
         assert real.get(some) == twin.get(some) and real.get(some[0]) == twin.get(some[0])
         assert _rows(moments[0]) == before == _rows(moments[1])

@@ -5,6 +5,7 @@ dead letters or purged, and the same on every replica. A run depends only on its
 """
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import random
 from collections import Counter
@@ -15,7 +16,7 @@ from typing import Any
 
 from google.protobuf.duration_pb2 import Duration
 from spillway.broker.core.admission import prices
-from spillway.broker.core.features import PROCESSES
+from spillway.broker.core.features import DELIVERY_LOG, PROCESSES
 from spillway.broker.core.outbox import OUTBOX
 from spillway.broker.core.shard.kept import REPLAYED
 from spillway.broker.core.subjects import destination_of
@@ -27,6 +28,7 @@ from spillway.cluster.raft.progress import Limits
 from spillway.contract.hashing import PART, queue_key
 from spillway.contract.processes import process_id
 from spillway.v1 import admin_service_pb2 as admin
+from spillway.v1.deliveries_pb2 import Delivery
 from spillway.v1.message_pb2 import Message
 from spillway.v1.queue_service_pb2 import OUTCOME_ACK, LeasedRun
 
@@ -55,6 +57,8 @@ from tests.simulation.cluster.switches import Switcher
 from tests.simulation.cluster.tenants import TenantOperator
 from tests.simulation.cluster.trials import Trier, is_trial
 from tests.simulation.cluster.violation import Violation
+from tests.simulation.deliveries import checkers as log_checkers
+from tests.simulation.deliveries.reading import LogReader
 from tests.simulation.members import Operator as Members
 from tests.simulation.network import RoughNetwork
 from tests.simulation.raft.checkers import (
@@ -168,6 +172,14 @@ class Options:
 
     opt_outs: bool = False
     """Whether records are Segment events, of which some refuse destinations."""
+
+    logs: bool = False
+    """Whether destinations keep a log of deliveries, which is read and checked in the end."""
+
+    def with_logs(self, seed: int) -> Options:
+        """Adds that from 1,000,000 on: in half of the seeds, and in all with erasures."""
+        wanted = self.erasures or random.Random(f"with logs {seed}").random() < 1 / 2
+        return replace(self, logs=seed >= 1_000_000 and not self.changes and wanted)
 
     def with_opt_outs(self, seed: int) -> Options:
         """Adds that in a third of the seeds from 1,000,000 on."""
@@ -295,6 +307,7 @@ class World:
             .with_subscriptions(seed).with_searches(seed).with_scarcity(seed))
         if options is None and self.MEDDLES:
             self.options = self.options.with_erasures(seed).with_trials(seed).with_budgets(seed).with_moves(seed).with_opt_outs(seed)
+            self.options = self.options.with_logs(seed)
         if nodes:
             self.options = self.options.with_nodes(nodes)
         self.counts: Counter[str] = Counter()
@@ -367,6 +380,8 @@ class World:
             budgets.draw(rnd, policy)
         if self.options.opt_outs:
             opt_outs.describe(name, policy)
+        if self.options.logs:
+            policy.delivery_log = "on"
         return admin.Destination(name=name, policy=policy)
 
     def _plan(self) -> None:
@@ -573,6 +588,9 @@ class World:
         ready = [False]
 
         async def prepare() -> None:
+            while any(one.policy.delivery_log for one in self.destinations) and any(
+                    not node.started or node.level < DELIVERY_LOG for node in self.nodes.values()):
+                await asyncio.sleep(0.05)
             await self.operator.create(self.destinations, self.routes)
             if self.options.tenants:
                 await self.tenants.prepare()
@@ -720,8 +738,19 @@ class World:
         self.trier.check()
         self.histories.check(self)
         self.configurations.final()
+        if self.options.logs:
+            self._check_log()
         self.counts["runs"] += 1
         self.trace("end", "", f"{sorted(self.counts.items())}")
+
+    def _check_log(self) -> list[Delivery]:
+        """Reads the log of deliveries, and holds it against what was committed. Returns its records."""
+        reader, before = LogReader(self), log_checkers.stories(self)
+        reader.start(reader.read(Counter(copy.tenant for copy, story in before.items() for _ in story.outcomes)))
+        if not self._run_until(REST_SECONDS, lambda: reader.finished):
+            raise Violation("progress", f"the log of deliveries is not read after {REST_SECONDS:.0f} s")
+        log_checkers.agree(self, reader.records, before, log_checkers.stories(self))
+        return reader.records
 
     def _fates(self) -> None:
         """Checks I1: what became of every acknowledged record."""

@@ -92,8 +92,10 @@ class _Guarded(Receivers):
     async def post(self, payload: bytes, headers: Mapping[str, str], *line) -> Result:
         """See Sends."""
         if not (grant := self.server.accepts(headers["Authorization"])):
+            status = 404 if self._parks else 401
+            self.told[json.loads(payload)].add((status, False))
             await asyncio.sleep(REFUSAL_SECONDS)
-            return Result(404 if self._parks else 401)
+            return Result(status)
         tenant = self.events[json.loads(payload)][0].name
         assert grant == (tenant if tenant in OWN else SITE.name), f"{tenant} has the token of {grant}"
         self._taken[grant] += 1

@@ -17,6 +17,7 @@ from tests.simulation.dispatcher import mappings
 from tests.simulation.dispatcher.scenes import HANG, REFUSE, STOPPING, TIMEOUT_SECONDS, Event, Scene, Tenant
 
 REFUSAL_SECONDS = 0.01  # a refusal at the door comes much sooner than a success
+VARYING = ("small", "statuses")  # the kinds of scenes whose successes differ in their status, so that runs are settled in parts
 
 
 @dataclass(frozen=True)
@@ -42,6 +43,7 @@ class Receivers:
     def __init__(self, scene: Scene, now: Callable[[], float], seen: Callable[[Request], None]) -> None:
         self.requests: list[Request] = []
         self.taken: dict[str, float] = {}  # event -> when it was first answered with success
+        self.told: defaultdict[str, set[tuple[int, bool]]] = defaultdict(set)  # event -> each status that it got, and whether it was taken
         self.events = {event.name: (tenant, event) for tenant in scene.tenants for event in tenant.events}
         self._scene, self._now, self._seen = scene, now, seen
         self._allowed_at: defaultdict[tuple[str, str], float] = defaultdict(float)  # when a tenant's quota has room again
@@ -71,11 +73,12 @@ class Receivers:
         if status == HANG or seconds >= TIMEOUT_SECONDS:
             status, seconds = HANG, TIMEOUT_SECONDS
 
-        refused, results = events, b""
+        refused, results, own = events, b"", {}
         if status == 200:
             statuses = [self._status_of(tenant, event, now) for event in events]
             if tenant.site.partial:
                 status, results = 207, json.dumps(statuses).encode()
+                own = {event.name: one for event, one in zip(events, statuses, strict=True) if one >= 300}
                 refused = [event for event, one in zip(events, statuses, strict=True) if one != 200]
             elif (status := max(statuses)) == 200:
                 refused = []
@@ -90,14 +93,23 @@ class Receivers:
             if event not in refused:
                 self.taken.setdefault(event.name, request.ended)
         self._seen(request)
+        result = self._result(request, said, results)
+        for event in events:
+            self.told[event.name].add((own.get(event.name, result.status), event not in refused))
         await asyncio.sleep(seconds)
+        return result
+
+    def _result(self, request: Request, said: dict[str, str], results: bytes) -> Result:
+        tenant, status = request.tenant, request.status
         if status < 0:
             return Result(0, failure=Failure.CONNECT if status == REFUSE else Failure.TIMEOUT)
         if tenant.site.mapped and status == 200:
             results = b'{"ok": true}'
         # A rule that says "dead_letter" is always believed, so an outage with 400 keeps its status.
-        elif tenant.site.mapped and status in mappings.OUTCOMES and not (spell and status == 400):
+        elif tenant.site.mapped and status in mappings.OUTCOMES and not (request.in_spell and status == 400):
             status, results = 200, json.dumps({"ok": False, "error": mappings.OUTCOMES[status]}).encode()
+        elif status == 200 and self._scene.kind in VARYING and not len(self.requests) % 3:
+            status = 202
         return Result(status, said, body=results)
 
     def _admit(self, tenant: Tenant, first: Event, now: float) -> tuple[int, float, dict[str, str]]:

@@ -26,6 +26,7 @@ from spillway.dispatcher.engine.turns import Turns
 from spillway.dispatcher.mapping.body_memory import BodyMemory
 from spillway.dispatcher.ports import Clocks
 from spillway.v1 import admin_service_pb2 as admin
+from spillway.v1.deliveries_pb2 import Delivery
 from spillway.v1.message_pb2 import Message
 
 from tests.simulation.archive.world import ArchiveWorld, has_archive
@@ -39,6 +40,7 @@ from tests.simulation.cluster.switches import Switcher
 from tests.simulation.cluster.tenants import TenantOperator
 from tests.simulation.cluster.violation import Violation
 from tests.simulation.cluster.world import REST_SECONDS, Options, World, _ms
+from tests.simulation.deliveries import checkers as log_checkers
 from tests.simulation.dispatcher import aws, checkers, mappings, scenes, secrets
 from tests.simulation.dispatcher.receivers import Receivers, Request
 from tests.simulation.dispatcher.scenes import Scene, Site
@@ -90,7 +92,8 @@ class DispatcherWorld(World):
 
     def _plan(self) -> None:
         # With `changes`, nothing raises the feature level, which batches and tenants' URLs need.
-        self.options = replace(self.options, changes=0.0, applications=False, tenants=False, simple=False, subscriptions=False)
+        self.options = replace(self.options, changes=0.0, applications=False, tenants=False, simple=False, subscriptions=False,
+                               logs=True)  # no policy says so: HTTP destinations have one by default
         scene = self.scene = self._draw_scene()
         if scene.kind == "small" and self.seed % SEALED_EVERY == 1:  # `tenants` starts their operator
             self.options = replace(self.options, seal_public_key=secrets.keys()[1], tenants=True)
@@ -185,6 +188,11 @@ class DispatcherWorld(World):
         self.counts["runs with dispatchers"] += 1
         self.counts += Counter({"events skipped": sum(self.fate(name) == "skipped" for name in self.receivers.events),
                                 "mappings failed": len(self.unmapped())})
+
+    def _check_log(self) -> list[Delivery]:
+        records = super()._check_log()
+        log_checkers.statuses(self, records)
+        return records
 
     def _orders(self) -> None:
         """Does nothing: order is checked at the receivers."""
