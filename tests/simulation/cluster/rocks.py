@@ -36,15 +36,10 @@ class WriteBatch:
 
 
 class ReadOptions:
-    """Says where reading begins and ends."""
+    """Says where reading ends."""
 
     def __init__(self) -> None:
-        self.start = b""
         self.end: bytes | None = None
-
-    def set_iterate_lower_bound(self, start: bytes) -> None:
-        """Sets the first key that is read."""
-        self.start = start
 
     def set_iterate_upper_bound(self, end: bytes) -> None:
         """Sets the first key that is not read."""
@@ -99,10 +94,9 @@ class Table:
 class Cursor:
     """An iterator over rows."""
 
-    def __init__(self, table: Table, bad: set[bytes], start: bytes, end: bytes | None) -> None:
+    def __init__(self, table: Table, bad: set[bytes], end: bytes | None) -> None:
         self._table = table
         self._bad = bad
-        self._start = bisect_left(table.keys, start)
         self._end = len(table.keys) if end is None else bisect_left(table.keys, end)
         self._at = self._end
         self._broken = False
@@ -118,12 +112,12 @@ class Cursor:
         self.prev()
 
     def _look(self) -> None:
-        if self._bad and self._start <= self._at < self._end and self._table.keys[self._at] in self._bad:
+        if self._bad and 0 <= self._at < self._end and self._table.keys[self._at] in self._bad:
             self._broken = True
 
     def valid(self) -> bool:
         """Returns whether there is a row, and it is not damaged."""
-        return self._start <= self._at < self._end and not self._broken
+        return 0 <= self._at < self._end and not self._broken
 
     def key(self) -> bytes:
         """Returns the row's key."""
@@ -204,7 +198,7 @@ class Rdict:
 
     def iter(self, read: ReadOptions) -> Cursor:
         """Returns an iterator over the rows as of now."""
-        return Cursor(self._table.version(), self._disk.bad, read.start, read.end)
+        return Cursor(self._table.version(), self._disk.bad, read.end)
 
     def flush_wal(self, sync: bool) -> None:
         """Makes all batches durable."""

@@ -404,3 +404,13 @@ def test_a_replica_is_forgotten_for_good(tmp_path: Path) -> None:
     assert store.applied(1) == (0, 0) and rows_of(store.group(1)) == {}
     assert store.applied(2) == (4, 1) and rows_of(store.group(2)) == {b"k": b"v"}
     store.close()
+
+
+def test_a_scan_backwards_stays_within_its_range_and_its_group(tmp_path):
+    store = StateStore(tmp_path)
+    for number in (1, 2):
+        store.group(number).commit(1, 1, [(key, b"%d" % number) for key in (b"a", b"c", b"e", b"g")], [], [])
+    group = store.group(2)
+    assert group.scan_back(b"b", b"g", 9) == [(b"e", b"2"), (b"c", b"2")] and group.scan_back(b"b", b"g", 1) == [(b"e", b"2")]
+    assert group.scan_back(b"h", b"i", 9) == group.scan_back(b"A", b"B", 9) == []
+    store.close()
