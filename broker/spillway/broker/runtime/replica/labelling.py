@@ -93,8 +93,8 @@ class Labelling:
         for i, which in enumerate(chosen):
             if which >= 0 and (targets := fans[which].opted_out + fans[which].skipped) and enqueue.bodies[i]:
                 queues = names_of_copies(targets, rest_of(enqueue.queues[i]))
-                if any(self._is_logged(destination_of(one), one) for one in queues) and not (
-                        self._state.erasures.marked and any(self._blocks(one) for one in queues)):
+                logged = [self._is_logged(destination_of(one), one) for one in queues]  # of all, as that puts their logs into the entry
+                if any(logged) and not (self._state.erasures.marked and any(self._blocks(one) for one in queues)):
                     self._label(e.label_of_record(number, i), enqueue.bodies[i], 0)
 
     def _label(self, number: int, body: bytes, status: int) -> None:
