@@ -41,6 +41,7 @@ class Observer:
         self.stored: Counter[tuple[str, int]] = Counter()  # (producer, number) -> how often it was stored
         self.gone: dict[int, str] = {}  # sequence -> how it left: acked, skipped, dead, discarded, purged
         self.outcomes: dict[int, list[tuple[int, str]]] = {}  # sequence -> when it failed, and when and how it left, unless by a purge
+        self.cramped_ms = 0  # when a full disk last left the log of deliveries little room, so that it may have dropped records
         self.times: dict[int, int] = {}  # index -> the shard's clock
         self.acked_by: dict[int, int] = {}  # sequence -> fencing token
         self.digests: dict[int, tuple[int, str]] = {}  # index -> (digest, node)
@@ -83,6 +84,8 @@ class Observer:
         dead = {key: found for key in {*entry.redrives, *entry.dead_purges} if (found := naive.dead.get(key))}
         out = naive.apply(index, entry)
         self.times[index] = naive.now
+        if isinstance(entry, e.HeadsEntry) and entry.notes is not None and any(log.bytes_max < 1 << 20 for log in entry.notes.logs):
+            self.cramped_ms = naive.now
         for token, *_ in out.released:
             self.live.pop(token, None)
         self._enqueued(index, entry, out)

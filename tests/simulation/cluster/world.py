@@ -332,6 +332,7 @@ class World:
         self.faults = Faults(self)
         self.members = Members(self, list(self.observers), voters_min=3)
         self.purged: set[str] = set()
+        self.unlogged: set[str] = set()  # destinations that keep no log in spite of `options.logs`
         self.acks: list[tuple[Source, Sent, int]] = []
         self.refused_payloads: set[bytes] = set()
         """Payloads of records that are not stored, as a producer was told."""
@@ -588,8 +589,7 @@ class World:
         ready = [False]
 
         async def prepare() -> None:
-            while any(one.policy.delivery_log for one in self.destinations) and any(
-                    not node.started or node.level < DELIVERY_LOG for node in self.nodes.values()):
+            while any(one.policy.delivery_log for one in self.destinations) and not self.can_log():
                 await asyncio.sleep(0.05)
             await self.operator.create(self.destinations, self.routes)
             if self.options.tenants:
@@ -630,6 +630,10 @@ class World:
         self._run_until(self.options.seconds)
         self._heal()
         self._final()
+
+    def can_log(self) -> bool:
+        """Returns whether all nodes know that the feature level allows logs of deliveries."""
+        return all(node.started and node.level >= DELIVERY_LOG for node in self.nodes.values())
 
     def _all_admitted(self) -> bool:
         """Returns whether every node is in the meta group, which only seven have founded."""

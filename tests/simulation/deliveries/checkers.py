@@ -46,12 +46,12 @@ def stories(world):
                 for queue in names_of_copies(targets, rest_of(name)) if body else ():
                     outcome = observer.times[observer.index_of[sequence]], how
                     found[Copy(shard, sequence, *names_of(queue))] = Story(Message.FromString(body), [outcome])
-    return found
+    return {copy: story for copy, story in found.items() if copy.destination not in world.unlogged}
 
 
 def agree(world, records, before, after):
-    """Each attempt that failed, and each end of a copy, has exactly one record, unless its user was erased: then it has none. `before` and
-    `after` are the stories from when the reading began and ended."""
+    """Each attempt that failed, and each end of a copy, has exactly one record, unless its user was erased: then it has none. A full disk
+    may cost older records. `before` and `after` are the stories from when the reading began and ended."""
     found = defaultdict(list)
     for one in records:
         copy = Copy(one.shard, one.sequence, one.destination, one.tenant, one.key)
@@ -68,7 +68,8 @@ def agree(world, records, before, after):
     safe = {sent.record.message.payload for _, sent, _ in world.acks if not world.eraser.may_remove(sent)}
     for copy, story in after.items():
         spared = story.message.payload in safe or not world.eraser.has_touched(copy.tenant, copy.key)
-        needed = set(before[copy].outcomes) if spared and copy in before else set()
+        outcomes = before[copy].outcomes if spared and copy in before else ()
+        needed = {one for one in outcomes if one[0] > world.observers[copy.shard].cramped_ms}
         if not needed <= set(found[copy]) <= set(story.outcomes) or len(set(found[copy])) < len(found[copy]):
             raise Violation("log", f"{copy} has the records {sorted(found[copy])}, and its outcomes were {story.outcomes}")
         world.counts["copies erased from the log"] += world.eraser.has_erased(story.message.payload)

@@ -190,6 +190,10 @@ class DispatcherWorld(World):
                                 "mappings failed": len(self.unmapped())})
 
     def _check_log(self) -> list[Delivery]:
+        """Only a destination that was created before the feature level had risen may lack a log."""
+        meta = max((node.node.meta for node in self.nodes.values()), key=lambda meta: meta.rows.applied_index)
+        self.unlogged = {name for name in self.unlogged if not meta.get(name).policy.logs}
+        self.counts["destinations too early for a log"] += len(self.unlogged)
         records = super()._check_log()
         log_checkers.statuses(self, records)
         return records
@@ -331,6 +335,8 @@ class _Operator(OperatingApplication):
         world, scene = self.world, self.world.scene
         async with self.client() as client:
             for site in scene.sites:
+                if not world.can_log():
+                    world.unlogged.add(site.name)
                 await self._until_done(partial(client.admin.create_destination, _destination(world, site)))
                 own = [_tenant(world, one) for one in scene.tenants if one.site is site and (site.own_urls or one.own_body)]
                 if own:
