@@ -106,13 +106,18 @@ class Cursor:
         self._at = bisect_left(self._table.keys, key)
         self._look()
 
+    def seek_to_last(self) -> None:
+        """Moves to the last row."""
+        self._at = self._end
+        self.prev()
+
     def _look(self) -> None:
-        if self._bad and self._at < self._end and self._table.keys[self._at] in self._bad:
+        if self._bad and 0 <= self._at < self._end and self._table.keys[self._at] in self._bad:
             self._broken = True
 
     def valid(self) -> bool:
         """Returns whether there is a row, and it is not damaged."""
-        return self._at < self._end and not self._broken
+        return 0 <= self._at < self._end and not self._broken
 
     def key(self) -> bytes:
         """Returns the row's key."""
@@ -125,6 +130,11 @@ class Cursor:
     def next(self) -> None:
         """Moves to the next row."""
         self._at += 1
+        self._look()
+
+    def prev(self) -> None:
+        """Moves to the row before."""
+        self._at -= 1
         self._look()
 
     def status(self) -> None:
