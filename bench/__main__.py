@@ -23,6 +23,7 @@ from bench.workloads.throughput import PAYLOAD_BYTES
 
 DISK_TYPES_REFUSED = ("tmpfs", "ramfs")
 _IN_TURNS = ("neighbours", "release", "floors", "path")
+_WITH_ROWS = [name for name, one in WORKLOADS.items() if one.rows]
 _OPTIONS_OF = {**dict.fromkeys(("nodes", "seconds", "checkout"), _IN_TURNS), **dict.fromkeys(Shape._fields, ("release",)),
                "peers": ("peers",)}
 _RANGES = {"seconds": (1, 60), "tenants": (SENDERS, 1_000_000), "batch": (1, 400), "minutes": (1, 1_440), "rounds": (1, 1_000)}
@@ -67,7 +68,7 @@ def choose(names: Sequence[str], patterns: Sequence[str]) -> dict[str, list[str]
         found = [(name, row) for name in chosen for row in fnmatch.filter(WORKLOADS[name].rows, ROW_ALIASES.get(pattern, pattern))]
         if not found:
             known = ", ".join(row for name in chosen for row in WORKLOADS[name].rows)
-            raise ValueError(f"no row {pattern}; " + (f"there are {known}" if known else f"only {', '.join(_IN_TURNS)} have rows"))
+            raise ValueError(f"no row {pattern}; " + (f"there are {known}" if known else f"only {', '.join(_WITH_ROWS)} have rows"))
         for name, row in found:
             chosen[name] += [] if row in chosen[name] else [row]
     return chosen
@@ -80,15 +81,15 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--quick", action="store_true", help="run shorter and smaller workloads, for a quick look and not for figures")
     parser.add_argument("--rounds", type=int, metavar="N",
                         help=f"report medians of N rounds of {', '.join(name for name, one in WORKLOADS.items() if one.repeated)} "
-                             "(default: 1), of neighbours, floors, path, go (3), of release (5) and of tracing (16)")
+                             "(default: 1), of neighbours, floors, path, go, delivery-log (3), of release (5) and of tracing (16)")
     parser.add_argument("--minutes", type=float, default=60.0, metavar="N", help="how long the workload soak runs; default: 60")
     parser.add_argument("--peers", metavar="NAMES", help=f"the systems for the workload peers; default: {','.join(PEERS)}")
     parser.add_argument("--out", type=Path, default=Path("build/bench/results.json"), help="file for the results as JSON")
     parser.add_argument("--dir", type=Path, default=Path("build/bench"), help="directory on a disk, for the nodes' data")
     parser.add_argument("--json", action="store_true", help="print the JSON instead of the tables")
+    parser.add_argument("--rows", metavar="NAMES", help="what to measure; * stands for any text. " + ". ".join(
+        f"{name}: {', '.join(WORKLOADS[name].rows)}" for name in _WITH_ROWS))
     turns = parser.add_argument_group(f"options of {', '.join(_IN_TURNS)}")
-    turns.add_argument("--rows", metavar="NAMES", help="what to measure; * stands for any text. " + ". ".join(
-        f"{name}: {', '.join(WORKLOADS[name].rows)}" for name in _IN_TURNS))
     turns.add_argument("--nodes", choices=("1", "3", "1,3"), metavar="COUNTS", help="sizes of the cluster: 1, 3, or 1,3 (default)")
     turns.add_argument("--seconds", type=float, metavar="N", help=f"counted time of each run, except in release; default: {SECONDS:g}")
     turns.add_argument("--checkout", metavar="COMMIT|DIR",

@@ -19,7 +19,7 @@ ROLES = {
     "roles.storing": "fill", "roles.dispatch": "configure store_events count_events flood collector", "roles.web": "make_calls",
     "roles.real_job": "real_job slow_urls", "roles.soak": "come_and_go", "roles.plain_job": "full_speed hot_tenant",
     "roles.subscriptions": "subscribed", "roles.simple_calls": "send_singly receive_and_settle",
-    "roles.mapping_cost": "map_alone", "neighbours.roles": "beside_troubles",
+    "roles.mapping_cost": "map_alone", "roles.delivery_log": "log_events", "neighbours.roles": "beside_troubles",
     "neighbours.loads": "at_each_load at_each_depth", "console.company": "fill_company", "console.viewers": "watch_company",
     "peers.load": "peer_produce peer_consume peer_rounds"}
 

@@ -19,6 +19,7 @@ from spillway.v1.signing_pb2 import RotateSigningSecretRequest
 from bench.neighbours.scene import Scene
 from bench.neighbours.troubles import Trouble
 from bench.roles.company import SOURCE
+from bench.roles.delivery_log import GOOD, make_log
 from bench.roles.storing import create, store
 
 TENANT = "noisy"
@@ -27,6 +28,8 @@ SIGNED, SEALED = TOOLS[20:22]  # the tenant has its own URL in these
 URL = "https://noisy.example"  # only stored, as those tools get no message; a customer's URL may not be on loopback
 USERS, USERS_AT_ONCE = 20_000, 10  # each has a message in a backlog; one call erases some
 PAST, PAST_MESSAGES, STUCK = "past", 4000, 100  # there the tenant has as many kept messages as dead letters, and stuck queues
+LOGGED = tuple(f"logged-{i}" for i in range(100))  # a page merges their lists in all shards
+LOGGED_USERS, LOGGED_EACH = 20, 50  # 100,000 records: more than one call reads
 RESENDS = ("retries", "redrives", "replays", "dry-runs", "test-events")
 REFUSALS = {"too-many": "RESOURCE_EXHAUSTED", "forbidden": "PERMISSION_DENIED"}
 LINKS_PER_SECOND = 100  # page views at a company's backend, whose token has no rate
@@ -56,6 +59,11 @@ class Calls(Trouble):
             await store(self.scene.client, (Record("unread", bytes(100), TENANT, key) for key in users(0, USERS)))
         if self._kind in RESENDS:
             await self._make_a_past()
+        if self._kind.startswith("log"):
+            await make_log(self.scene.client, LOGGED, (Record(name, GOOD, TENANT, key) for name in LOGGED
+                                                       for key in users(0, LOGGED_USERS) for _ in range(LOGGED_EACH)))
+            if not (await self._stub.ListDeliveries(_log()[1], metadata=self._metadata)).deliveries:
+                raise RuntimeError("the token sees no log")
 
     async def _make_a_past(self) -> None:
         client = self.scene.client
@@ -111,6 +119,12 @@ def _switch(number: int) -> tuple[str, Any]:
     return _patch({TOOLS[-1]: {"disabled": bool(number % 2)}})
 
 
+def _log(**fields: Any) -> tuple[str, Any]:
+    from spillway.v1.deliveries_pb2 import ListDeliveriesRequest  # the other rows also run with the client of 0.5.0
+
+    return "ListDeliveries", ListDeliveriesRequest(tenant=TENANT, page_size=1000, **fields)
+
+
 _READS = (("GetTenant", pb.GetTenantRequest(destination=SOURCE, tenant=TENANT)),
           ("GetTenant", pb.GetTenantRequest(destination=SEALED, tenant=TENANT)),
           ("ListDestinations", pb.ListDestinationsRequest(page_size=1000)), ("ListRoutes", pb.ListRoutesRequest()))
@@ -127,6 +141,8 @@ KINDS: dict[str, Callable[[int], tuple[str, Any]]] = {
                             ("GetTenant", pb.GetTenantRequest(destination=SOURCE, tenant=f"other-{n}"))),
     "reads": lambda n: _READS[n % len(_READS)],
     "counts": lambda n: ("ListDeliveryCounts", ListDeliveryCountsRequest(destination=TOOLS[n % len(TOOLS)], tenant=TENANT)),
+    "log": lambda _: _log(),
+    "log-no-match": lambda n: _log(event_name=f"never sent {n}"),
     "erasure-states": lambda n: ("GetErasures", erasure_pb2.GetErasuresRequest(tenant=TENANT, keys=users(n, 100))),
     "erasures": lambda n: ("Erase", erasure_pb2.EraseRequest(tenant=TENANT, keys=users(n * USERS_AT_ONCE, USERS_AT_ONCE), suppress=True)),
     "retries": lambda _: ("RetryStuckQueues", pb.RetryStuckQueuesRequest(destination=PAST, tenant=TENANT)),

@@ -46,14 +46,14 @@ class Company:
         self._users = itertools.count(_OTHER_USERS)
 
     async def set_up(self, timeout: float | None, keep_seconds: float | None, dedup_seconds: float | None = None,
-                     concurrency: int | Literal["auto"] = "auto") -> None:
-        """Creates the tools' destinations and the route."""
+                     concurrency: int | Literal["auto"] = "auto", **fields: Any) -> None:
+        """Creates the tools' destinations and the route. `fields` are further ones of their policy."""
         await self.client.wait_ready(30)
         for tool in self.tools.all:
             batch = Batch() if tool.batches else None
             http = (HttpTarget(url_per_tenant=True, timeout=timeout, allow_private_addresses=True) if tool.own_urls else
                     HttpTarget(self.tools.url(tool), timeout, concurrency, allow_private_addresses=True, batch=batch))
-            policy = DeliveryPolicy(keep_delivered=keep_seconds if tool is ANALYTICS else None, dedup_window=dedup_seconds)
+            policy = DeliveryPolicy(keep_delivered=keep_seconds if tool is ANALYTICS else None, dedup_window=dedup_seconds, **fields)
             await self.client.admin.create_destination(Destination(tool.name, policy, http))
         await self.client.admin.create_route(Route(SOURCE, tuple(RouteTarget(tool.name) for tool in self.tools.all)))
 

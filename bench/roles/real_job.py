@@ -21,7 +21,7 @@ SLOW_HOOKS = Tool("hooks", 0.2, 2.0, own_urls=True)
 
 
 async def real_job(counters: Counters, port: int, customers: int, outstanding_max: int, lead_in: float, seconds: float, drain_max: float,
-                   timeout: float | None, **told: Any) -> dict[str, Any]:
+                   timeout: float | None, delivery_log: str = "", **told: Any) -> dict[str, Any]:
     """Runs the job as fast as the healthy customers' copies arrive. Then mends the receivers, and says what became of all copies."""
     tools = Tools(TOOLS, port, customers)
     async with open_company(tools, **told) as company:
@@ -29,7 +29,7 @@ async def real_job(counters: Counters, port: int, customers: int, outstanding_ma
         everyone = [ledger.add(number, trouble_of(number) if trouble_of(number) in FAILING else "") for number in range(customers)]
         for customer in everyone:
             customer.failing = bool(customer.trouble)
-        await company.set_up(timeout, keep_seconds=3600)
+        await company.set_up(timeout, keep_seconds=3600, delivery_log=delivery_log)
         await client.admin.update_tenants(HOOKS.name, (Tenant(one.name, Endpoint(tools.url(HOOKS, one))) for one in everyone))
         job = _Job(Shape(customers), company)
         job.outstanding_max = outstanding_max

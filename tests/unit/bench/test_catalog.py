@@ -16,7 +16,9 @@ from bench.neighbours.rows import DEFAULT
 @pytest.mark.parametrize(("names", "rows", "chosen"), [
     (["e", "failover"], [], {"failover": []}), (["c", "g"], [], {"neighbours": ["consumer", "dead"]}),
     (["w"], [], {"neighbours": ["hot"], "hot-tenant": []}), (["v"], ["a3", "job*", "job1"], {"release": ["throughput3", "job3", "job1"]}),
-    (["release", "neighbours"], ["flood"], {"neighbours": ["flood"], "release": []})])
+    (["release", "neighbours"], ["flood"], {"neighbours": ["flood"], "release": []}),
+    (["delivery-log"], ["search"], {"delivery-log": ["search"]}),
+    (["neighbours"], ["token-log*"], {"neighbours": ["token-log", "token-log-no-match"]})])
 def test_names_letters_and_rows(names, rows, chosen):
     assert choose(names, rows) == chosen
 
