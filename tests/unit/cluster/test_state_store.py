@@ -404,3 +404,14 @@ def test_a_replica_is_forgotten_for_good(tmp_path: Path) -> None:
     assert store.applied(1) == (0, 0) and rows_of(store.group(1)) == {}
     assert store.applied(2) == (4, 1) and rows_of(store.group(2)) == {b"k": b"v"}
     store.close()
+
+
+def test_a_scan_backwards_stays_in_its_range_and_group(tmp_path: Path) -> None:
+    """The last rows of a range come last first, with none from before it."""
+    store = StateStore(tmp_path)
+    for group in 1, 2, 3:
+        store.group(group).commit(1, 1, [(key, b"%d" % group) for key in (b"a", b"b1", b"b2", b"c")], [], [])
+    back = store.group(2).scan_back
+    found = [back(b"b1", b"c", 9), back(b"b", b"c", 1), back(b"d", b"e", 9), back(b"", b"b", 9)]
+    store.close()
+    assert found == [[(b"b2", b"2"), (b"b1", b"2")], [(b"b2", b"2")], [], [(b"a", b"2")]]
