@@ -161,6 +161,8 @@ def _from_descriptor(field: FieldDescriptor) -> Attribute:
     if field.message_type is not None:
         kind = OBJECT_MAP if field.message_type.GetOptions().map_entry else OBJECT_LIST if field.is_repeated else OBJECT
         return found | {"kind": kinds.SECONDS if field.message_type.name == "Duration" else kind}
+    if field.type == field.TYPE_STRING and field.is_repeated:
+        return found | {"kind": kinds.TEXTS}
     if field.type == field.TYPE_BOOL:
         return found | {"kind": kinds.SWITCH, "default": False}
     return found | {"kind": kinds.TEXT if field.type == field.TYPE_STRING else kinds.BYTES if "bytes" in field.name else kinds.COUNT}

@@ -7,6 +7,7 @@ from spillway.archive.events import Event
 from spillway.client import Destination, Route
 from spillway.client.admin.admin import Admin
 from spillway.contract import opt_outs
+from spillway.contract.event_names import filter_of
 from spillway.contract.filters import passes
 
 
@@ -28,7 +29,7 @@ class Wanted:
 
     def passes(self, event: Event) -> bool:
         """Returns whether the subscription takes an event."""
-        return not self._filters or passes(self._filters, event.headers, event.tenant, event.key, event.id)
+        return not self._filters or passes(self._filters, event.headers, event.tenant, event.key, event.id, event.content)
 
 
 async def subscribed_filters(admin: Admin, routes: Sequence[Route], archived: str, target: str, tenant: str) -> list[str]:
@@ -39,5 +40,5 @@ async def subscribed_filters(admin: Admin, routes: Sequence[Route], archived: st
     for route in feeding or routes:
         settings = await admin.get_tenant(route.source, tenant)
         if settings is not None and target in settings.subscriptions:
-            filters.append(settings.subscriptions[target].filter)
+            filters.append(filter_of(settings.subscriptions[target].events, settings.subscriptions[target].filter))
     return filters if all(filters) else []

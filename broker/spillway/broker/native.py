@@ -6,7 +6,7 @@ from spillway.system.native import Library
 _PACKAGES = {
     "broker.core": "gates outbox producers queue rows subjects uid_tags",
     "broker.core.admission": "lease_funds",
-    "broker.core.diagnosis": "history last_deliveries",
+    "broker.core.diagnosis": "history last_deliveries sent_names",
     "broker.core.directory": "colocation",
     "broker.core.scheduler": "demands flows index limits names scheduler",
     "broker.core.shard": "chores dedup effects fans intake kept kept_shares leases overlay queues shard usage",

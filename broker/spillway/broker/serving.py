@@ -36,12 +36,14 @@ from spillway.broker.services.admin.top_tenants import TopTenants
 from spillway.broker.services.auth.audit import Audit
 from spillway.broker.services.diagnosis.dead_letter_summary import DeadLetterSummary
 from spillway.broker.services.diagnosis.deliveries import Deliveries
+from spillway.broker.services.diagnosis.event_names import EventNames
 from spillway.broker.services.diagnosis.explain import Explain
 from spillway.broker.services.diagnosis.explain_text import Causes
 from spillway.broker.services.diagnosis.find import Find
 from spillway.broker.services.diagnosis.history import Histories
 from spillway.broker.services.diagnosis.progress import Progress
 from spillway.broker.services.diagnosis.search import Search
+from spillway.broker.services.diagnosis.tenant_names import TenantNames
 from spillway.broker.services.diagnosis.tenant_overview import TenantOverview
 from spillway.broker.services.peer.incidents import IncidentService
 from spillway.broker.services.peer.member import MemberService
@@ -117,7 +119,8 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         Histories(node.context, leader, node.shards, node.history_upkeep, node.members, node.links),
         Replay(node.context, leader, shards, node.disk, node.budgets, node.settings), Search(node.context, leader, shards, explain),
         TenantOverview(node.meta, shards, explain, gates, now_ms), DeadLetterSummary(leader, shards),
-        Deliveries(node.context, leader, shards),
+        deliveries := Deliveries(node.context, leader, shards), EventNames(node.context, node.meta, shards, deliveries),
+        TenantNames(node.context, leader, shards),
         Trial(leader, Sending(intake_of(node), node.context.config.shards), tenants.GetTenant, now_ms),
         DryRun(leader, sealer, node.context.config.payload_bytes_max, node.mapping_checks))
 

@@ -68,6 +68,7 @@ class Subscription:
     filter: str = ""  # CEL, as in a RouteTarget; a message must pass both
     disabled: bool = False  # no new copies are made
     http: Endpoint | None = None  # only for changes: what is set here is stored in the tenant's settings in the target
+    events: tuple[str, ...] = ()  # only events with these names are copied; empty: names do not matter
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +86,7 @@ class Tenant:
     # Set by the broker, while the tenant stays disabled: when the policy's `disable_after` disabled it, and why.
     disabled_time: datetime | None = field(default=None, compare=False)
     disabled_reason: str = field(default="", compare=False)
+    events: tuple[str, ...] = ()  # events with other names are deleted; empty: names do not matter
 
 
 @dataclass(frozen=True, slots=True)
@@ -720,6 +722,22 @@ class TenantDestination:
     value_names: tuple[str, ...]  # that the destination's mapping or wrapper reads, and that each tenant has to give
     offered_by: str  # the source of a route that offers the destination by subscription; "" if none does
     endpoints_max: int  # the destination's `tenant_endpoints_max`
+
+
+@dataclass(frozen=True, slots=True)
+class EventName:
+    """Names a kind of event that a tenant has sent."""
+
+    name: str
+    last_time: datetime  # up to ten minutes too early
+
+
+@dataclass(frozen=True, slots=True)
+class EventNames:
+    """Says what a tenant has sent lately."""
+
+    names: tuple[EventName, ...]  # the 500 that were seen last, by name
+    shards_missing: tuple[int, ...]  # did not respond
 
 
 @dataclass(frozen=True, slots=True)

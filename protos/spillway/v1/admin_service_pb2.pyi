@@ -2667,6 +2667,7 @@ class DeadLetterStuckQueuesRequest(_message.Message):
     ATTEMPTS_MIN_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The destination's name."""
     tenant: _builtins.str
@@ -2679,6 +2680,10 @@ class DeadLetterStuckQueuesRequest(_message.Message):
     """A human-readable reason; up to 1024 bytes. The dead letters show it before the last failure."""
     validate_only: _builtins.bool
     """Only counts, and changes nothing."""
+    sequence: _builtins.int
+    """With a key: selects only the message that has this `sequence` in StuckQueue, so that a repeated
+    call cannot take the next one. Since 0.6.0.
+    """
     @_builtins.property
     def stuck_min(self) -> _duration_pb2.Duration:
         """Selects only messages that first failed at least this long ago. If unset, all."""
@@ -2693,17 +2698,22 @@ class DeadLetterStuckQueuesRequest(_message.Message):
         attempts_min: _builtins.int = ...,
         reason: _builtins.str = ...,
         validate_only: _builtins.bool = ...,
+        sequence: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_tenant", b"_tenant", "key", b"key", "stuck_min", b"stuck_min", "tenant", b"tenant"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_sequence", b"_sequence", "_tenant", b"_tenant", "key", b"key", "sequence", b"sequence", "stuck_min", b"stuck_min", "tenant", b"tenant"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_tenant", b"_tenant", "attempts_min", b"attempts_min", "destination", b"destination", "key", b"key", "reason", b"reason", "stuck_min", b"stuck_min", "tenant", b"tenant", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_sequence", b"_sequence", "_tenant", b"_tenant", "attempts_min", b"attempts_min", "destination", b"destination", "key", b"key", "reason", b"reason", "sequence", b"sequence", "stuck_min", b"stuck_min", "tenant", b"tenant", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__key: _TypeAlias = _typing.Literal["key"]  # noqa: Y015
     _WhichOneofArgType__key: _TypeAlias = _typing.Literal["_key", b"_key"]  # noqa: Y015
+    _WhichOneofReturnType__sequence: _TypeAlias = _typing.Literal["sequence"]  # noqa: Y015
+    _WhichOneofArgType__sequence: _TypeAlias = _typing.Literal["_sequence", b"_sequence"]  # noqa: Y015
     _WhichOneofReturnType__tenant: _TypeAlias = _typing.Literal["tenant"]  # noqa: Y015
     _WhichOneofArgType__tenant: _TypeAlias = _typing.Literal["_tenant", b"_tenant"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__key) -> _WhichOneofReturnType__key | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__sequence) -> _WhichOneofReturnType__sequence | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__tenant) -> _WhichOneofReturnType__tenant | None: ...
 
@@ -4067,6 +4077,7 @@ class Tenant(_message.Message):
     SUBSCRIPTIONS_FIELD_NUMBER: _builtins.int
     DISABLED_TIME_FIELD_NUMBER: _builtins.int
     DISABLED_REASON_FIELD_NUMBER: _builtins.int
+    EVENTS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The tenant's name: up to 255 bytes, no control characters. May be empty."""
     disabled: _builtins.bool
@@ -4101,6 +4112,12 @@ class Tenant(_message.Message):
         does, and the policy's `disabled_messages` applies meanwhile. Since 0.5.0.
         """
 
+    @_builtins.property
+    def events(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Delivers only events with one of these names, and deletes the others; up to 200. They must pass
+        `filter`, too. If empty, names do not matter. Since 0.6.0.
+        """
+
     def __init__(
         self,
         *,
@@ -4113,10 +4130,11 @@ class Tenant(_message.Message):
         subscriptions: _abc.Mapping[_builtins.str, Global___Subscription] | None = ...,
         disabled_time: _timestamp_pb2.Timestamp | None = ...,
         disabled_reason: _builtins.str = ...,
+        events: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["disabled_time", b"disabled_time", "http", b"http", "policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disabled", b"disabled", "disabled_reason", b"disabled_reason", "disabled_time", b"disabled_time", "etag", b"etag", "filter", b"filter", "http", b"http", "name", b"name", "policy", b"policy", "subscriptions", b"subscriptions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disabled", b"disabled", "disabled_reason", b"disabled_reason", "disabled_time", b"disabled_time", "etag", b"etag", "events", b"events", "filter", b"filter", "http", b"http", "name", b"name", "policy", b"policy", "subscriptions", b"subscriptions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4131,6 +4149,7 @@ class Subscription(_message.Message):
     FILTER_FIELD_NUMBER: _builtins.int
     DISABLED_FIELD_NUMBER: _builtins.int
     HTTP_FIELD_NUMBER: _builtins.int
+    EVENTS_FIELD_NUMBER: _builtins.int
     filter: _builtins.str
     """Chooses the messages to copy, in addition to the filter of the RouteTarget, and by its rules."""
     disabled: _builtins.bool
@@ -4141,16 +4160,23 @@ class Subscription(_message.Message):
         in its settings in that destination, before the subscription is. They have their etag there.
         """
 
+    @_builtins.property
+    def events(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Copies only events with one of these names, as ListEventNames shows them; up to 200. They must
+        pass `filter`, too. If empty, names do not matter. Since 0.6.0.
+        """
+
     def __init__(
         self,
         *,
         filter: _builtins.str = ...,
         disabled: _builtins.bool = ...,
         http: _http_pb2.Endpoint | None = ...,
+        events: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["http", b"http"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disabled", b"disabled", "filter", b"filter", "http", b"http"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disabled", b"disabled", "events", b"events", "filter", b"filter", "http", b"http"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

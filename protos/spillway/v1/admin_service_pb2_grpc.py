@@ -9,6 +9,7 @@ from spillway.v1 import deliveries_pb2 as spillway_dot_v1_dot_deliveries__pb2
 from spillway.v1 import erasure_pb2 as spillway_dot_v1_dot_erasure__pb2
 from spillway.v1 import history_pb2 as spillway_dot_v1_dot_history__pb2
 from spillway.v1 import logins_pb2 as spillway_dot_v1_dot_logins__pb2
+from spillway.v1 import names_pb2 as spillway_dot_v1_dot_names__pb2
 from spillway.v1 import portal_pb2 as spillway_dot_v1_dot_portal__pb2
 from spillway.v1 import signing_pb2 as spillway_dot_v1_dot_signing__pb2
 from spillway.v1 import token_pb2 as spillway_dot_v1_dot_token__pb2
@@ -184,6 +185,16 @@ class AdminServiceStub:
                 '/spillway.v1.AdminService/DescribeTenant',
                 request_serializer=spillway_dot_v1_dot_admin__service__pb2.DescribeTenantRequest.SerializeToString,
                 response_deserializer=spillway_dot_v1_dot_admin__service__pb2.DescribeTenantResponse.FromString,
+                _registered_method=True)
+        self.SearchTenants = channel.unary_unary(
+                '/spillway.v1.AdminService/SearchTenants',
+                request_serializer=spillway_dot_v1_dot_names__pb2.SearchTenantsRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_names__pb2.SearchTenantsResponse.FromString,
+                _registered_method=True)
+        self.ListEventNames = channel.unary_unary(
+                '/spillway.v1.AdminService/ListEventNames',
+                request_serializer=spillway_dot_v1_dot_names__pb2.ListEventNamesRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_names__pb2.ListEventNamesResponse.FromString,
                 _registered_method=True)
         self.PatchTenants = channel.unary_unary(
                 '/spillway.v1.AdminService/PatchTenants',
@@ -467,7 +478,8 @@ class AdminServiceServicer:
 
     def DeadLetterStuckQueues(self, request, context):
         """Makes the first message of each stuck queue a dead letter, whatever the policy says. The
-        messages behind it are delivered, and their consumer is told of the gap.
+        messages behind it are delivered, and their consumer is told of the gap. With only a scope to
+        resend, it needs `tenant`, `key` and `sequence`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -562,6 +574,23 @@ class AdminServiceServicer:
     def DescribeTenant(self, request, context):
         """Shows how one tenant stands in all destinations that know it and that the caller may read.
         Since 0.5.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SearchTenants(self, request, context):
+        """Lists tenants across destinations and routes, by name: those with settings, subscriptions or
+        hourly counts, and those that have lately sent named events to a route. Since 0.6.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListEventNames(self, request, context):
+        """Lists the names of the events that a tenant has sent lately, also of those that no target of
+        their route got. A restart or a change of leaders leaves only the names in the newest records of
+        the log of deliveries, until the others are sent again. Since 0.6.0.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -954,6 +983,16 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.DescribeTenant,
                     request_deserializer=spillway_dot_v1_dot_admin__service__pb2.DescribeTenantRequest.FromString,
                     response_serializer=spillway_dot_v1_dot_admin__service__pb2.DescribeTenantResponse.SerializeToString,
+            ),
+            'SearchTenants': grpc.unary_unary_rpc_method_handler(
+                    servicer.SearchTenants,
+                    request_deserializer=spillway_dot_v1_dot_names__pb2.SearchTenantsRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_names__pb2.SearchTenantsResponse.SerializeToString,
+            ),
+            'ListEventNames': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListEventNames,
+                    request_deserializer=spillway_dot_v1_dot_names__pb2.ListEventNamesRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_names__pb2.ListEventNamesResponse.SerializeToString,
             ),
             'PatchTenants': grpc.unary_unary_rpc_method_handler(
                     servicer.PatchTenants,
@@ -1865,6 +1904,60 @@ class AdminService:
             '/spillway.v1.AdminService/DescribeTenant',
             spillway_dot_v1_dot_admin__service__pb2.DescribeTenantRequest.SerializeToString,
             spillway_dot_v1_dot_admin__service__pb2.DescribeTenantResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SearchTenants(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/SearchTenants',
+            spillway_dot_v1_dot_names__pb2.SearchTenantsRequest.SerializeToString,
+            spillway_dot_v1_dot_names__pb2.SearchTenantsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListEventNames(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/ListEventNames',
+            spillway_dot_v1_dot_names__pb2.ListEventNamesRequest.SerializeToString,
+            spillway_dot_v1_dot_names__pb2.ListEventNamesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -11,6 +11,7 @@ from spillway.v1 import deliveries_pb2 as _deliveries_pb2
 from spillway.v1 import erasure_pb2 as _erasure_pb2
 from spillway.v1 import history_pb2 as _history_pb2
 from spillway.v1 import logins_pb2 as _logins_pb2
+from spillway.v1 import names_pb2 as _names_pb2
 from spillway.v1 import portal_pb2 as _portal_pb2
 from spillway.v1 import signing_pb2 as _signing_pb2
 from spillway.v1 import token_pb2 as _token_pb2
@@ -103,7 +104,8 @@ class AdminServiceStub:
     """
     DeadLetterStuckQueues: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.DeadLetterStuckQueuesRequest, _admin_service_pb2.DeadLetterStuckQueuesResponse]
     """Makes the first message of each stuck queue a dead letter, whatever the policy says. The
-    messages behind it are delivered, and their consumer is told of the gap.
+    messages behind it are delivered, and their consumer is told of the gap. With only a scope to
+    resend, it needs `tenant`, `key` and `sequence`.
     """
     PeekMessages: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.PeekMessagesRequest, _admin_service_pb2.PeekMessagesResponse]
     """Returns messages of one queue, oldest first, without leasing them. An empty queue has none.
@@ -145,6 +147,15 @@ class AdminServiceStub:
     DescribeTenant: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.DescribeTenantRequest, _admin_service_pb2.DescribeTenantResponse]
     """Shows how one tenant stands in all destinations that know it and that the caller may read.
     Since 0.5.0.
+    """
+    SearchTenants: _grpc.UnaryUnaryMultiCallable[_names_pb2.SearchTenantsRequest, _names_pb2.SearchTenantsResponse]
+    """Lists tenants across destinations and routes, by name: those with settings, subscriptions or
+    hourly counts, and those that have lately sent named events to a route. Since 0.6.0.
+    """
+    ListEventNames: _grpc.UnaryUnaryMultiCallable[_names_pb2.ListEventNamesRequest, _names_pb2.ListEventNamesResponse]
+    """Lists the names of the events that a tenant has sent lately, also of those that no target of
+    their route got. A restart or a change of leaders leaves only the names in the newest records of
+    the log of deliveries, until the others are sent again. Since 0.6.0.
     """
     PatchTenants: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.PatchTenantsRequest, _admin_service_pb2.PatchTenantsResponse]
     """Creates tenants' settings, or changes some of their fields and keeps the others. Otherwise like
@@ -330,7 +341,8 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """
     DeadLetterStuckQueues: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.DeadLetterStuckQueuesRequest, _admin_service_pb2.DeadLetterStuckQueuesResponse]  # type: ignore[assignment]
     """Makes the first message of each stuck queue a dead letter, whatever the policy says. The
-    messages behind it are delivered, and their consumer is told of the gap.
+    messages behind it are delivered, and their consumer is told of the gap. With only a scope to
+    resend, it needs `tenant`, `key` and `sequence`.
     """
     PeekMessages: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.PeekMessagesRequest, _admin_service_pb2.PeekMessagesResponse]  # type: ignore[assignment]
     """Returns messages of one queue, oldest first, without leasing them. An empty queue has none.
@@ -372,6 +384,15 @@ class AdminServiceAsyncStub(AdminServiceStub):
     DescribeTenant: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.DescribeTenantRequest, _admin_service_pb2.DescribeTenantResponse]  # type: ignore[assignment]
     """Shows how one tenant stands in all destinations that know it and that the caller may read.
     Since 0.5.0.
+    """
+    SearchTenants: _aio.UnaryUnaryMultiCallable[_names_pb2.SearchTenantsRequest, _names_pb2.SearchTenantsResponse]  # type: ignore[assignment]
+    """Lists tenants across destinations and routes, by name: those with settings, subscriptions or
+    hourly counts, and those that have lately sent named events to a route. Since 0.6.0.
+    """
+    ListEventNames: _aio.UnaryUnaryMultiCallable[_names_pb2.ListEventNamesRequest, _names_pb2.ListEventNamesResponse]  # type: ignore[assignment]
+    """Lists the names of the events that a tenant has sent lately, also of those that no target of
+    their route got. A restart or a change of leaders leaves only the names in the newest records of
+    the log of deliveries, until the others are sent again. Since 0.6.0.
     """
     PatchTenants: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.PatchTenantsRequest, _admin_service_pb2.PatchTenantsResponse]  # type: ignore[assignment]
     """Creates tenants' settings, or changes some of their fields and keeps the others. Otherwise like
@@ -650,7 +671,8 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_service_pb2.DeadLetterStuckQueuesResponse, _abc.Awaitable[_admin_service_pb2.DeadLetterStuckQueuesResponse]]:
         """Makes the first message of each stuck queue a dead letter, whatever the policy says. The
-        messages behind it are delivered, and their consumer is told of the gap.
+        messages behind it are delivered, and their consumer is told of the gap. With only a scope to
+        resend, it needs `tenant`, `key` and `sequence`.
         """
 
     @_abc_1.abstractmethod
@@ -764,6 +786,27 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_admin_service_pb2.DescribeTenantResponse, _abc.Awaitable[_admin_service_pb2.DescribeTenantResponse]]:
         """Shows how one tenant stands in all destinations that know it and that the caller may read.
         Since 0.5.0.
+        """
+
+    @_abc_1.abstractmethod
+    def SearchTenants(
+        self,
+        request: _names_pb2.SearchTenantsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_names_pb2.SearchTenantsResponse, _abc.Awaitable[_names_pb2.SearchTenantsResponse]]:
+        """Lists tenants across destinations and routes, by name: those with settings, subscriptions or
+        hourly counts, and those that have lately sent named events to a route. Since 0.6.0.
+        """
+
+    @_abc_1.abstractmethod
+    def ListEventNames(
+        self,
+        request: _names_pb2.ListEventNamesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_names_pb2.ListEventNamesResponse, _abc.Awaitable[_names_pb2.ListEventNamesResponse]]:
+        """Lists the names of the events that a tenant has sent lately, also of those that no target of
+        their route got. A restart or a change of leaders leaves only the names in the newest records of
+        the log of deliveries, until the others are sent again. Since 0.6.0.
         """
 
     @_abc_1.abstractmethod

@@ -163,6 +163,10 @@ def request_of(name: str) -> Any:
             request.ClearField("key")
         case "ListAttempts" | "ListDeliveryCounts":
             request.tenant = "acme"
+        case "ListEventNames":
+            request.tenant = "acme"
+        case "DeadLetterStuckQueues":
+            request.sequence = 1 << 20
         case "GetHistory":
             request.destinations.append("crm")
         case "SearchMessages":
@@ -269,14 +273,15 @@ def test_the_audit_log_tells_who_made_changed_and_read_what(node: Node) -> None:
 FOR_LINKS = {  # decide for a new call after you have read what it answers
     True: """DescribeTenant Explain GetCaller GetHistory GetTenant ListAttempts ListDeadLetters ListDeliveryCounts ListDestinations
         ListQueues ListRoutes ListStuckQueues ListTopTenants PatchTenants PeekMessages RedriveDeadLetters ReplayMessages RetryStuckQueues
-        RotateSigningSecret SearchMessages SendTestEvent SummarizeDeadLetters""",
+        RotateSigningSecret SearchMessages SendTestEvent SummarizeDeadLetters
+        DeadLetterStuckQueues ListEventNames""",
     False: """Ack Backup ColocateRoute
-        CreateDestination CreatePortalLink CreateRoute CreateToken DeadLetterStuckQueues DeleteDestination DeleteRoute
+        CreateDestination CreatePortalLink CreateRoute CreateToken DeleteDestination DeleteRoute
         DeleteTenants DrainNode Erase FindMessage GetClusterStatus GetDestination GetDestinationStats GetErasures GetNodeStatus GetRoute
         GetTopology Lease LiftSuppressions ListDestinationStats ListErasures ListGates ListTenants ListTokens ParkDelivery PauseDelivery
         Produce PurgeDeadLetters PurgeMessages Receive RecordAttempts RemoveNode ResumeDelivery RevokeToken Send Settle SettleAndReceive
         SwapLoginState UndrainNode UnparkDelivery UpdateDestination UpdateDestinations UpdateRoute UpdateTenants ValidateDefinitions
-        WatchTopology"""}
+        SearchTenants WatchTopology"""}
 
 
 def test_a_link_makes_only_the_calls_of_its_page_and_learns_nothing_else(node: Node) -> None:

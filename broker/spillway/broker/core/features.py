@@ -70,6 +70,7 @@ LOGIN_STATES = 5  # SwapLoginState, its operation and its rows
 PARCELS = 5  # ForwardService
 REDRIVE_MARKS = 6  # in entries of shards
 DELIVERY_LOG = 6  # labels in entries of shards, the rows of `shard.deliveries`, and ListDeliveries
+NAMES = 6  # names of events in stored filters, SearchTenants, and the `sequence` of DeadLetterStuckQueues
 REDACTIONS = 6  # the operation `erasure.Redact`
 SEARCHES = 5  # older leaders do not know SearchMessages
 

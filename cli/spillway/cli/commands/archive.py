@@ -148,7 +148,7 @@ async def may_be_skipped(admin: Admin, destination: str, tenant: str | None) -> 
         http = (await admin.get_destination(destination)).http
         filters.append(http and http.mapping and http.mapping.filter)
         if tenant is not None and (own := await admin.get_tenant(destination, tenant)):
-            filters += [own.filter, own.http and own.http.mapping and own.http.mapping.filter]
+            filters += [own.filter, own.events, own.http and own.http.mapping and own.http.mapping.filter]
     return any(filters)
 
 

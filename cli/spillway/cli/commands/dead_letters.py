@@ -80,6 +80,8 @@ async def add(
     stuck_for: Annotated[float | None, typer.Option(parser=seconds, metavar="DURATION", help=(
         "Only messages that first failed at least this long ago."))] = None,
     attempts: Annotated[int | None, typer.Option(min=1, help="Only messages that failed at least this many times.")] = None,
+    sequence: Annotated[int | None, typer.Option(min=0, help=(
+        "With a key: only the message with this sequence, as `stuck -o json` shows it. A token that may only resend needs it."))] = None,
     reason: Annotated[str, typer.Option(help="Reason, shown to operators; up to 1024 bytes.")] = "",
     yes: Yes = False,
     dry_run: DryRun = False,
@@ -93,7 +95,7 @@ async def add(
     async with admin_of(connection) as admin:
         async def skip(dry_run: bool) -> GivenUp:
             return await admin.dead_letter_stuck_queues(destination, tenant, key, stuck_seconds=stuck_for, attempts=attempts, reason=reason,
-                                                        dry_run=dry_run)
+                                                        sequence=sequence, dry_run=dry_run)
 
         found = await skip(dry_run=True)
         if not dry_run and found.dead_letters:

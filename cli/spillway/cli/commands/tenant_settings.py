@@ -11,7 +11,19 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from spillway.cli.frame.running import admin_of, command, confirmed, connect
 from spillway.cli.input.named_values import check_one_stdin, field_texts, named_values
-from spillway.cli.options.shared import HERE, Connection, DryRun, FieldFiles, Fields, Format, Output, ValueFiles, Yes
+from spillway.cli.options.shared import (
+    HERE,
+    Connection,
+    DryRun,
+    EventNames,
+    FieldFiles,
+    Fields,
+    Format,
+    Output,
+    ValueFiles,
+    Yes,
+    chosen_events,
+)
 from spillway.cli.output.formatting import plural
 from spillway.cli.output.printing import JsonList, emit, line_of, print_done, remark, say
 
@@ -51,6 +63,7 @@ async def apply(
     field_files: FieldFiles = None,
     wanted: Annotated[str | None, typer.Option("--filter", metavar="CEL", help=(
         "Deliver only messages that match; '' delivers all."))] = None,
+    event: EventNames = None,
     disabled: Annotated[bool | None, typer.Option("--disable/--enable", help="Stop or resume its deliveries.")] = None,
     etag: Annotated[str | None, typer.Option(help="Fail if the tenant has changed since `tenant show` printed this etag.")] = None,
     dry_run: DryRun = False,
@@ -65,7 +78,7 @@ async def apply(
     from spillway.client import Endpoint, Tenant
     from spillway.client.files.field_texts import update_mask, with_texts
 
-    if file is not None and (value or value_file or fields or field_files or (tenant, url, wanted, disabled, etag) != (None,) * 5):
+    if file is not None and (value or value_file or event or fields or field_files or (tenant, url, wanted, disabled, etag) != (None,) * 5):
         raise typer.BadParameter("cannot be combined with a tenant or with its options", param_hint="--file")
     if file is None and tenant is None:
         raise typer.BadParameter("give a tenant, or --file", param_hint="TENANT")
@@ -76,9 +89,10 @@ async def apply(
     check_one_stdin("--value-file", *(value_file or ()), *(field_files or ()))
     values, texts = named_values("--value", value, value_file), field_texts(fields, field_files)
     http = Endpoint(url or "", values={name: text for name, text in values.items() if text})
-    given = Tenant(tenant or "", None if http == Endpoint() else http, disabled=bool(disabled), filter=wanted or "", etag=etag or "")
+    given = Tenant(tenant or "", None if http == Endpoint() else http, disabled=bool(disabled), filter=wanted or "", etag=etag or "",
+                   events=chosen_events(event) or ())
     mask = [path for path, said in (("http.url", url), ("filter", wanted), ("disabled", disabled)) if said is not None]
-    mask += [f"http.values.{name}" for name in values]
+    mask += [f"http.values.{name}" for name in values] + ["events"] * bool(event)
 
     one, paths = with_texts(given, texts), mask + update_mask(texts)
     async with connect(connection) as client:

@@ -1,4 +1,4 @@
-"""Shows, limits and stops the tenants of a destination: tenant list, show, overview, limits, pause, resume, park, unpark."""
+"""Finds, shows, limits and stops tenants: tenant list, search, show, overview, events, limits, pause, resume, park, unpark."""
 from __future__ import annotations
 
 import dataclasses
@@ -81,7 +81,8 @@ async def _list_subscribers(admin: Admin, source: str, limit: int, output: Outpu
         print_json({"tenants": [_row(one.name, None, None, None, one) for one in some], "shards_missing": []})
     elif some:
         print_table(("tenant", "subscriptions"), [(one.name or "''", ", ".join(
-            target + (" (off)" if own.disabled else " (filtered)" if own.filter else "") for target, own in one.subscriptions.items()))
+            target + (" (off)" if own.disabled else " (filtered)" if own.filter or own.events else "")
+            for target, own in one.subscriptions.items()))
             for one in some])
     elif not left_out.missing:
         say(f"no tenant has subscriptions on the route of {source!r}")
@@ -91,8 +92,8 @@ async def _list_subscribers(admin: Admin, source: str, limit: int, output: Outpu
 async def _show_subscriptions(admin: Admin, source: str, tenant: str, output: Output) -> int:
     settings = await admin.get_tenant(source, tenant)
     subscriptions = {} if settings is None else settings.subscriptions
-    rows = ((target, "off" if one.disabled else "on", one.filter) for target, one in subscriptions.items())
-    print_list({"source": source, "tenant": tenant, "settings": settings}, output, ("target", "state", "filter"), rows,
+    rows = ((target, "off" if one.disabled else "on", ", ".join(one.events), one.filter) for target, one in subscriptions.items())
+    print_list({"source": source, "tenant": tenant, "settings": settings}, output, ("target", "state", "events", "filter"), rows,
                f"{tenant!r} has no subscriptions on the route of {source!r}")
     return 0
 
@@ -189,6 +190,42 @@ async def overview(
                "none of these destinations exists" if destinations else f"no destination knows tenant {tenant!r}{hint}")
     if found.truncated:
         remark("some destinations are left out; name those that you want to see")
+    return LeftOut(0, silent_shards(found.shards_missing)).told()
+
+
+@command(app, "search", examples=("spillway tenant search", "spillway tenant search ac --in track -n 0 -o json"))
+async def search(
+    admin: Admin,
+    prefix: Annotated[str, typer.Argument(help="Only names that begin with this.", metavar="PREFIX", show_default=False)] = "",
+    places: Annotated[list[str] | None, typer.Option("--in", metavar="DESTINATION", help=(
+        "Search only this destination, or source of a route; repeatable."))] = None,
+    limit: Annotated[int, typer.Option("--limit", "-n", min=0, help="List at most this many; 0 lists all.")] = 100,
+    output: Format = Output.TABLE,
+) -> int:
+    """Lists tenants across destinations and routes. It finds those with settings, subscriptions or deliveries in the last 40 days, and
+    those that have lately sent named events to a route.
+
+    Exit code 4 if some shards did not respond."""
+    names, left_out = await listed(admin.search_tenants(prefix, places or ()), limit)
+    print_list([{"tenant": name} for name in names], output, ("tenant",), ((name or "''",) for name in names),
+               f"no tenant begins with {prefix!r}" if prefix else "no tenant is known")
+    return left_out.told()
+
+
+@command(app, "events", examples=("spillway tenant events acme", "spillway tenant events acme track -o json"))
+async def events(
+    admin: Admin,
+    tenant: Tenant,
+    destinations: Annotated[list[str] | None, typer.Argument(metavar="DESTINATION", help=(
+        "Only these destinations, or sources of routes; by default all."))] = None,
+    output: Format = Output.TABLE,
+) -> int:
+    """Lists the names of the events that a tenant has sent lately. `subscribe --event` takes them.
+
+    Exit code 4 if some shards did not respond."""
+    found = await admin.event_names(tenant, destinations or ())
+    print_list(found, output, ("event", "last seen"), ((one.name, when(one.last_time)) for one in found.names),
+               f"no event of tenant {tenant!r} with a name is known")
     return LeftOut(0, silent_shards(found.shards_missing)).told()
 
 

@@ -175,3 +175,14 @@ def size_of(text: str | int) -> int:
         return parse_size(text)
     except ValueError as error:
         raise typer.BadParameter(str(error)) from None
+
+
+EventNames = Annotated[list[str] | None, typer.Option("--event", metavar="NAME", help=(
+    "Take only events with this name; repeatable. It replaces the earlier names, and '' takes all. `tenant events` lists them."))]
+
+
+def chosen_events(given: list[str] | None) -> tuple[str, ...] | None:
+    """Returns the names that --event has given; None without that option."""
+    if given and "" in given and any(given):
+        raise typer.BadParameter("'' takes all events, so it cannot be combined with names", param_hint="--event")
+    return tuple(dict.fromkeys(filter(None, given))) if given else None

@@ -259,14 +259,20 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
 
     async def dead_letter_stuck_queues(self, destination: str, tenant: str | None = None, key: str | None = None, *,
                                        stuck_seconds: float | None = None, attempts: int | None = None, reason: str = "",
-                                       dry_run: bool = False, timeout: float = PURGE_TIMEOUT_SECONDS) -> GivenUp:
+                                       sequence: int | None = None, dry_run: bool = False,
+                                       timeout: float = PURGE_TIMEOUT_SECONDS) -> GivenUp:
         """Moves the first message of stuck queues to the dead letters, even if the policy would keep trying, so that the queues continue.
 
         If they are given, only queues count that have been stuck for `stuck_seconds` at least, or whose message has failed `attempts` times
         at least. `reason` is for people, and has up to 1024 bytes. `dry_run` only counts. Raises DestinationNotFound.
+
+        With a key, `sequence` takes only the message that `list_stuck_queues` has shown; nodes before 0.6.0 ignore it. A token that may
+        only resend needs it.
         """
         request = pb.DeadLetterStuckQueuesRequest(destination=destination, tenant=tenant, key=_key(tenant, key), reason=reason,
                                                   attempts_min=count("attempts", attempts), validate_only=dry_run)
+        if sequence is not None:
+            request.sequence = count("sequence", sequence, 64)
         if stuck_seconds is not None:
             request.stuck_min.CopyFrom(duration("stuck_seconds", stuck_seconds))
         response = await self._call(request, timeout, PURGE_ATTEMPT_SECONDS_MAX)

@@ -19,7 +19,7 @@ from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
 from spillway.client.endpoints import CLASSES as HTTP_CLASSES
 from spillway.client.endpoints import Endpoint
-from spillway.client.errors import InternalError, InvalidArgument, wrong_type
+from spillway.client.errors import InternalError, InvalidArgument, texts, wrong_type
 from spillway.client.model import (
     Attempt,
     DeadLetter,
@@ -258,6 +258,7 @@ def tenant_to_pb(path: str, tenant: Tenant) -> pb.Tenant:
         out = pb.Tenant(name=tenant.name, disabled=tenant.disabled, filter=tenant.filter, etag=tenant.etag)
     except (TypeError, UnicodeError):
         raise InvalidArgument(path, "name, filter and etag must be text that UTF-8 can encode, and disabled a bool") from None
+    _events_to_pb(path, tenant.events, out)
     if tenant.http is not None:
         _fields_to_pb(f"{path}.http", "Endpoint", tenant.http, out.http)
     if tenant.policy is not None:
@@ -269,6 +270,13 @@ def tenant_to_pb(path: str, tenant: Tenant) -> pb.Tenant:
     return out
 
 
+def _events_to_pb(path: str, events: object, out: pb.Tenant | pb.Subscription) -> None:
+    try:
+        out.events.extend(texts(f"{path}.events", events))
+    except UnicodeError:
+        raise InvalidArgument(f"{path}.events", "must be texts that UTF-8 can encode") from None
+
+
 def _subscription_to_pb(path: str, target: str, one: Subscription, out: pb.Tenant) -> None:
     if not isinstance(one, Subscription):
         raise wrong_type(path, one, "a Subscription")
@@ -277,6 +285,7 @@ def _subscription_to_pb(path: str, target: str, one: Subscription, out: pb.Tenan
         made.filter, made.disabled = one.filter, one.disabled
     except (TypeError, ValueError):
         raise InvalidArgument(path, "target and filter must be text that UTF-8 can encode, and disabled a bool") from None
+    _events_to_pb(path, one.events, made)
     if one.http is not None:
         if not isinstance(one.http, Endpoint):
             raise wrong_type(f"{path}.http", one.http, "an Endpoint")
@@ -285,12 +294,13 @@ def _subscription_to_pb(path: str, target: str, one: Subscription, out: pb.Tenan
 
 def tenant_from_pb(found: pb.Tenant) -> Tenant:
     """Translates the settings of a tenant."""
-    subscriptions = {target: Subscription(one.filter, one.disabled, endpoint_from_pb(one.http) if one.HasField("http") else None)
+    subscriptions = {target: Subscription(one.filter, one.disabled, endpoint_from_pb(one.http) if one.HasField("http") else None,
+                                          tuple(one.events))
                      for target, one in sorted(found.subscriptions.items())}
     return Tenant(found.name, endpoint_from_pb(found.http) if found.HasField("http") else None,
                   _fields_from_pb("TenantPolicy", found.policy) if found.HasField("policy") else None, found.disabled, found.filter,
                   subscriptions=subscriptions, etag=found.etag, disabled_time=_moment_of(found, "disabled_time"),
-                  disabled_reason=found.disabled_reason)
+                  disabled_reason=found.disabled_reason, events=tuple(found.events))
 
 
 def replayed_from_pb(response: history_pb2.ReplayMessagesResponse) -> Replayed:

@@ -2,16 +2,18 @@
 methods."""
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Iterable
 
 from spillway.client.admin.calls import TIMEOUT_SECONDS, Calls
 from spillway.client.admin.convert import from_pb
-from spillway.client.errors import InvalidArgument, texts
-from spillway.client.model import DeadLetterSummary, TenantOverview
+from spillway.client.errors import InvalidArgument, Unavailable, texts
+from spillway.client.model import DeadLetterSummary, EventNames, TenantOverview
 from spillway.v1 import admin_service_pb2 as pb
+from spillway.v1 import names_pb2
 
 SUMMARY_TIMEOUT_SECONDS = 40.0  # a thorough one takes up to 10 s, and twice as long for the group of the rest
 NEWEST_MAX = 1000
+SEARCH_TIMEOUT_SECONDS = 30.0  # for one page, which every shard reads in its spare time
 
 
 class OverviewCalls(Calls):
@@ -22,6 +24,27 @@ class OverviewCalls(Calls):
         request = pb.DescribeTenantRequest(tenant=tenant, destinations=texts("destinations", destinations))
         response = await self._call(request, timeout)
         return from_pb(TenantOverview, response)
+
+    async def search_tenants(self, prefix: str = "", destinations: Iterable[str] = (), *,
+                             timeout: float = SEARCH_TIMEOUT_SECONDS) -> AsyncIterator[str]:
+        """Yields the names of the tenants that begin with `prefix`, sorted, from all destinations and routes or from the named ones.
+
+        Finds those with settings, subscriptions or hourly counts, and those that have lately sent named events to a route. If shards do
+        not respond, raises Unavailable after the tenants of the others. Needs 0.6.0."""
+        missing: set[int] = set()
+        request = names_pb2.SearchTenantsRequest(prefix=prefix, destinations=texts("destinations", destinations))
+        async for page in self._pages(request, timeout, timeout):
+            missing.update(page.shards_missing)
+            for one in page.tenants:
+                yield one.tenant
+        if missing:
+            raise Unavailable(f"shards {', '.join(map(str, sorted(missing)))} did not respond; tenants that only they know are missing")
+
+    async def event_names(self, tenant: str, destinations: Iterable[str] = (), *, timeout: float = TIMEOUT_SECONDS) -> EventNames:
+        """Returns the names of the events that a tenant has sent lately, anywhere or to the named routes and destinations. They are what
+        `events` of a subscription takes. Needs 0.6.0."""
+        request = names_pb2.ListEventNamesRequest(tenant=tenant, destinations=texts("destinations", destinations))
+        return from_pb(EventNames, await self._call(request, timeout))
 
     async def summarize_dead_letters(self, destination: str, tenant: str | None = None, *, reason: str | None = None, newest: int = 20,
                                      thorough: bool = False, timeout: float = SUMMARY_TIMEOUT_SECONDS) -> DeadLetterSummary:

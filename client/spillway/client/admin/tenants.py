@@ -3,6 +3,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from contextlib import suppress
 from datetime import datetime
 from itertools import islice
 from typing import Any
@@ -19,19 +20,30 @@ from spillway.client.admin.convert import (
     tenant_to_pb,
 )
 from spillway.client.endpoints import Endpoint
-from spillway.client.errors import Conflict, InvalidArgument, OutcomeUnknown, Unavailable, texts, wrong_type
+from spillway.client.errors import (
+    Conflict,
+    DestinationNotFound,
+    InvalidArgument,
+    OutcomeUnknown,
+    PermissionDenied,
+    Unavailable,
+    texts,
+    wrong_type,
+)
 from spillway.client.model import Attempt, DeliveryCount, History, Replayed, Subscription, Tenant, TenantChange
 from spillway.contract.http.sealed import listed_secrets
 from spillway.contract.ids import unique_id
 from spillway.contract.limits import FRAME_BYTES_SOFT_MAX, TENANTS_PER_REQUEST_MAX
 from spillway.v1 import admin_service_pb2 as pb
-from spillway.v1 import counts_pb2, history_pb2, logins_pb2
+from spillway.v1 import counts_pb2, history_pb2, logins_pb2, names_pb2
 
 COUNTS_TIMEOUT_SECONDS = 60.0  # for one page, which every shard reads in its spare time
 REPLAY_TIMEOUT_SECONDS = 1800.0  # below the hour for which the broker recognises a repeated call
 SECRETS_PER_CALL_MAX = 1000  # nodes that seal them need a few seconds for that many, beside their other work
 MAPPINGS_PER_CALL_MAX = 200  # nodes check one at a time, in a third of their time
 SUBSCRIPTIONS_PER_CALL_MAX = 1500  # each may change a tenant in its target, too; a call should take a second or so
+
+_Changing = Callable[[list[pb.Tenant]], Awaitable[pb.UpdateTenantsResponse | pb.PatchTenantsResponse]]
 
 
 class TenantCalls(Calls):
@@ -43,7 +55,7 @@ class TenantCalls(Calls):
         """Creates or replaces the settings of tenants, and returns what changed for each. `dry_run` only checks and compares.
 
         Sends up to a thousand in each call; `timeout` is for one call. After an error, those of earlier calls are stored."""
-        return await _change(tenants, lambda some: self._call(
+        return await self._change(destination, tenants, timeout, lambda some: self._call(
             pb.UpdateTenantsRequest(destination=destination, tenants=some, validate_only=dry_run), timeout, _attempt_seconds(timeout)))
 
     async def patch_tenants(self, destination: str, tenants: Iterable[Tenant], update_mask: Iterable[str] = (), *, dry_run: bool = False,
@@ -57,8 +69,24 @@ class TenantCalls(Calls):
         Raises Conflict if a tenant's etag is set and outdated. Raises OutcomeUnknown instead if an earlier attempt of this call got no
         response, and so may be what changed the tenant. Raises Unavailable until all nodes run 0.5.0."""
         mask = texts("update_mask", update_mask)
-        return await _change(tenants, lambda some: self._patch(pb.PatchTenantsRequest(
+        return await self._change(destination, tenants, timeout, lambda some: self._patch(pb.PatchTenantsRequest(
             destination=destination, tenants=some, update_mask=mask, validate_only=dry_run, as_customer=as_customer), timeout))
+
+    async def _change(self, destination: str, tenants: Iterable[Tenant], timeout: float, call: _Changing) -> list[TenantChange]:
+        async def checked(some: list[pb.Tenant]) -> pb.UpdateTenantsResponse | pb.PatchTenantsResponse:
+            if chooser := next((one for one in some if any(part.events for part in (one, *one.subscriptions.values()))), None):
+                await self._check_events_known(destination, chooser.name, timeout)
+            return await call(some)
+
+        return await _change(tenants, checked)
+
+    async def _check_events_known(self, destination: str, tenant: str, timeout: float) -> None:
+        """Raises Unavailable if a node may ignore `events`, and so let all events through. A newer one answers once there are none."""
+        with IfKnown():
+            with suppress(InvalidArgument, DestinationNotFound, PermissionDenied):  # the change itself says so better
+                await self._call(names_pb2.ListEventNamesRequest(tenant=tenant, destinations=[destination]), timeout)
+            return
+        raise Unavailable("events: the nodes are older than 0.6.0, and would let all events through; upgrade them")
 
     async def _patch(self, request: pb.PatchTenantsRequest, timeout: float) -> pb.PatchTenantsResponse:
         attempts = 0
@@ -80,14 +108,17 @@ class TenantCalls(Calls):
         raise Unavailable("the nodes are older than 0.5.0, and can only replace whole tenants; upgrade them all")
 
     async def subscribe(self, source: str, tenant: str, target: str, *, filter: str | None = None, http: Endpoint | None = None,
-                        dry_run: bool = False, as_customer: bool = False, timeout: float = TIMEOUT_SECONDS) -> TenantChange:
+                        events: Iterable[str] | None = None, dry_run: bool = False, as_customer: bool = False,
+                        timeout: float = TIMEOUT_SECONDS) -> TenantChange:
         """Switches a target of a route on for a tenant. That holds for every message that is sent after this call returns.
 
-        What is set in `http`, such as a URL, a header or a value, is stored in the tenant's settings in the target first. A `filter` of
-        None keeps the one that the subscription has. `as_customer` is as in `patch_tenants`. Raises InvalidArgument unless the route has
-        that target `by_subscription`."""
-        wanted = Tenant(tenant, subscriptions={target: Subscription(filter or "", http=http)})
-        mask = [f"subscriptions.`{target}`{part}" for part in ((".disabled", ".http") if filter is None else ("",))]
+        What is set in `http`, such as a URL, a header or a value, is stored in the tenant's settings in the target first. `events` names
+        the events to copy; if it is empty, names do not matter. For it and `filter`, None keeps what the subscription has. `as_customer`
+        is as in `patch_tenants`. Raises InvalidArgument unless the route has that target `by_subscription`."""
+        names = () if events is None else tuple(dict.fromkeys(texts("events", events)))
+        wanted = Tenant(tenant, subscriptions={target: Subscription(filter or "", http=http, events=names)})
+        parts = ["disabled", "http", *(part for part, given in (("filter", filter), ("events", events)) if given is not None)]
+        mask = [f"subscriptions.`{target}`.{part}" for part in parts]
         return await self._switch(source, wanted, mask, dry_run, timeout, as_customer)
 
     async def unsubscribe(self, source: str, tenant: str, target: str, *, dry_run: bool = False,
@@ -225,8 +256,7 @@ def _attempt_seconds(timeout: float) -> float:
     return max(ATTEMPT_SECONDS_MAX, timeout / 2)
 
 
-async def _change(tenants: Iterable[Tenant],
-                  call: Callable[[list[pb.Tenant]], Awaitable[pb.UpdateTenantsResponse | pb.PatchTenantsResponse]]) -> list[TenantChange]:
+async def _change(tenants: Iterable[Tenant], call: _Changing) -> list[TenantChange]:
     """Makes as many calls as the tenants need. An error names a tenant by its position among all."""
     changes: list[TenantChange] = []
     for some in _in_calls(tenants):

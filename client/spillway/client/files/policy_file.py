@@ -248,6 +248,11 @@ def _http(path: str, value: Any) -> HttpTarget:
     return HttpTarget(**_fields(path, table, _HTTP, () if table.get("url_per_tenant") else ("url",)))
 
 
+def _events(path: str, value: Any) -> tuple[str, ...]:
+    """Names have spaces, so commas divide them in a cell."""
+    return tuple(filter(None, map(str.strip, value.split(",")))) if isinstance(value, Cell) else _texts(path, value)
+
+
 def _subscriptions(path: str, value: Any) -> dict[str, Subscription]:
     """Parses a table of subscriptions by target, or a list of targets."""
     if isinstance(value, Cell | list):
@@ -258,7 +263,7 @@ def _subscriptions(path: str, value: Any) -> dict[str, Subscription]:
 
 _HTTP = _keys("HttpTarget")
 _DESTINATION: dict[str, Parse] = {"name": _text, "http": _http, **_keys("DeliveryPolicy")}
-_SUBSCRIBING: dict[str, Parse] = {"http": _part("Endpoint"), "disabled": _flag, "filter": _text}
+_SUBSCRIBING: dict[str, Parse] = {"http": _part("Endpoint"), "disabled": _flag, "filter": _text, "events": _events}
 _SUBSCRIPTION = _struct(Subscription, _SUBSCRIBING)
 _TENANT: dict[str, Parse] = {"name": _text, **_SUBSCRIBING, "subscriptions": _subscriptions, **_keys("TenantPolicy")}
 _TARGET = _struct(RouteTarget, {"destination": _text, "filter": _text, "skip_over_budget": _flag, "by_subscription": _flag},

@@ -10,7 +10,7 @@ from spillway.client import client as aio
 from spillway.client.admin.admin import FIND_TIMEOUT_SECONDS, PURGE_TIMEOUT_SECONDS, REDRIVE_TIMEOUT_SECONDS
 from spillway.client.admin.calls import TIMEOUT_SECONDS
 from spillway.client.admin.erasure import ERASE_TIMEOUT_SECONDS, ERASURE_CALL_SECONDS
-from spillway.client.admin.overview import SUMMARY_TIMEOUT_SECONDS
+from spillway.client.admin.overview import SEARCH_TIMEOUT_SECONDS, SUMMARY_TIMEOUT_SECONDS
 from spillway.client.admin.tenants import COUNTS_TIMEOUT_SECONDS, REPLAY_TIMEOUT_SECONDS
 from spillway.client.endpoints import Endpoint
 from spillway.client.errors import SpillwayError
@@ -29,6 +29,7 @@ from spillway.client.model import (
     DestinationStats,
     Erasure,
     ErasurePage,
+    EventNames,
     Explanation,
     FoundMessage,
     Gate,
@@ -172,14 +173,17 @@ class Admin:
         return self._loop.run(self._admin.retry_stuck_queues(destination, tenant, key, timeout=timeout))
 
     def dead_letter_stuck_queues(self, destination: str, tenant: str | None = None, key: str | None = None, *,
-                                 stuck_seconds: float | None = None, attempts: int | None = None, reason: str = "", dry_run: bool = False,
-                                 timeout: float = PURGE_TIMEOUT_SECONDS) -> GivenUp:
+                                 stuck_seconds: float | None = None, attempts: int | None = None, reason: str = "",
+                                 sequence: int | None = None, dry_run: bool = False, timeout: float = PURGE_TIMEOUT_SECONDS) -> GivenUp:
         """Moves the first message of stuck queues to the dead letters, even if the policy would keep trying, so that the queues continue.
 
         If they are given, only queues count that have been stuck for `stuck_seconds` at least, or whose message has failed `attempts` times
-        at least. `reason` is for people, and has up to 1024 bytes. `dry_run` only counts. Raises DestinationNotFound."""
+        at least. `reason` is for people, and has up to 1024 bytes. `dry_run` only counts. Raises DestinationNotFound.
+
+        With a key, `sequence` takes only the message that `list_stuck_queues` has shown; nodes before 0.6.0 ignore it. A token that may
+        only resend needs it."""
         return self._loop.run(self._admin.dead_letter_stuck_queues(destination, tenant, key, stuck_seconds=stuck_seconds, attempts=attempts,
-                                                                   reason=reason, dry_run=dry_run, timeout=timeout))
+                                                                   reason=reason, sequence=sequence, dry_run=dry_run, timeout=timeout))
 
     def list_dead_letters(self, destination: str, *, tenant: str | None = None, timeout: float = TIMEOUT_SECONDS) -> list[DeadLetter]:
         """Returns the dead letters of a destination, or of one of its tenants, in pages of 100. Those of a shard come oldest first. Raises
@@ -318,6 +322,22 @@ class Admin:
         return self._loop.run(self._admin.describe_tenant(tenant, destinations if isinstance(destinations, str) else list(destinations),
                                                           timeout=timeout))
 
+    def search_tenants(self, prefix: str = "", destinations: Iterable[str] = (), *,
+                       timeout: float = SEARCH_TIMEOUT_SECONDS) -> Iterator[str]:
+        """Yields the names of the tenants that begin with `prefix`, sorted, from all destinations and routes or from the named ones.
+
+        Finds those with settings, subscriptions or hourly counts, and those that have lately sent named events to a route. If shards do not
+        respond, raises Unavailable after the tenants of the others. Needs 0.6.0."""
+        yield from self._loop.iterate(self._admin.search_tenants(prefix,
+                                                                 destinations if isinstance(destinations, str) else list(destinations),
+                                                                 timeout=timeout))
+
+    def event_names(self, tenant: str, destinations: Iterable[str] = (), *, timeout: float = TIMEOUT_SECONDS) -> EventNames:
+        """Returns the names of the events that a tenant has sent lately, anywhere or to the named routes and destinations. They are what
+        `events` of a subscription takes. Needs 0.6.0."""
+        return self._loop.run(self._admin.event_names(tenant, destinations if isinstance(destinations, str) else list(destinations),
+                                                      timeout=timeout))
+
     def summarize_dead_letters(self, destination: str, tenant: str | None = None, *, reason: str | None = None, newest: int = 20,
                                thorough: bool = False, timeout: float = SUMMARY_TIMEOUT_SECONDS) -> DeadLetterSummary:
         """Counts dead letters by reason, and returns the `newest` ones; with the `reason` of a group, the newest of that group.
@@ -384,13 +404,14 @@ class Admin:
                                                         as_customer=as_customer, timeout=timeout))
 
     def subscribe(self, source: str, tenant: str, target: str, *, filter: str | None = None, http: Endpoint | None = None,
-                  dry_run: bool = False, as_customer: bool = False, timeout: float = TIMEOUT_SECONDS) -> TenantChange:
+                  events: Iterable[str] | None = None, dry_run: bool = False, as_customer: bool = False,
+                  timeout: float = TIMEOUT_SECONDS) -> TenantChange:
         """Switches a target of a route on for a tenant. That holds for every message that is sent after this call returns.
 
-        What is set in `http`, such as a URL, a header or a value, is stored in the tenant's settings in the target first. A `filter` of
-        None keeps the one that the subscription has. `as_customer` is as in `patch_tenants`. Raises InvalidArgument unless the route has
-        that target `by_subscription`."""
-        return self._loop.run(self._admin.subscribe(source, tenant, target, filter=filter, http=http, dry_run=dry_run,
+        What is set in `http`, such as a URL, a header or a value, is stored in the tenant's settings in the target first. `events` names
+        the events to copy; if it is empty, names do not matter. For it and `filter`, None keeps what the subscription has. `as_customer` is
+        as in `patch_tenants`. Raises InvalidArgument unless the route has that target `by_subscription`."""
+        return self._loop.run(self._admin.subscribe(source, tenant, target, filter=filter, http=http, events=list(events), dry_run=dry_run,
                                                     as_customer=as_customer, timeout=timeout))
 
     def unsubscribe(self, source: str, tenant: str, target: str, *, dry_run: bool = False,

@@ -191,6 +191,26 @@ class Counts:
             check_subject(subject)
         return found, last
 
+    def tenants_from(self, destination: bytes, start: bytes, now_ms: int) -> Iterator[bytes]:
+        """Yields the tenants of a destination that have rows of days, from `start` on, sorted. Takes one seek for each."""
+        prefix, first_slot = rows.COUNTS + destination + b"\0", first_hour(now_ms) * KINDS
+        start = prefix + start
+        while found := list(self._view.scan(start, rows.prefix_end(prefix), 1)):
+            key, subject = found[0][0], _subject_of(found[0][0])
+            if key >= (start := _day_key(subject, first_slot)):
+                start = rows.COUNTS + subject + b"\1"
+                if not self._rows.deletes(key):
+                    yield subject[len(destination) + 1:]
+
+    def unmoved(self, part: int | None, tenant: bytes, now_ms: int) -> set[bytes]:
+        """Returns the subjects with counts in a part of the journal, or with None in memory. May leave out those whose tenant's name does
+        not begin with `tenant`."""
+        found = [self._new] if part is None else [
+            rows.decode_row(CountsJournalRow, value).slots
+            for _, value in self._rows.scan(rows.COUNTS_JOURNAL + bytes((part,))) if b"\0" + tenant in value]
+        first_slot = first_hour(now_ms) * KINDS
+        return set[bytes]().union(*[counts for slots in found for slot, counts in slots.items() if slot >= first_slot])
+
     def _unmoved(self, journal: bytes, wanted: bytes, slots: range) -> Iterator[tuple[int, dict[bytes, int]]]:
         """Yields (slot, counts) from memory, and from those rows of the journal that have the prefix `journal` and may name `wanted`."""
         yield from [one for one in self._new.items() if one[0] in slots]

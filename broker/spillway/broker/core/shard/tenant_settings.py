@@ -45,6 +45,14 @@ class StoredSettings:
         """Yields (subject, row) for the tenants of a destination that come after `subject`."""
         return ((key[1:], row) for key, row in self._rows.scan(rows.SETTINGS + destination + b"\0", rows.SETTINGS + subject))
 
+    def tenants_from(self, destination: bytes, start: bytes) -> Iterator[bytes]:
+        """Yields the names of those tenants, from `start` on."""
+        prefix = destination + b"\0"
+        if self.get(prefix + start):
+            yield start
+        for subject, _ in self.after(destination, prefix + start):
+            yield subject[len(prefix):]
+
     def changed_since(self, revision: int) -> list[bytes] | None:
         """Returns the tenants that changed after a revision, or None if that is not known."""
         if revision == self.revision:

@@ -7,6 +7,7 @@ from spillway.broker.core.policy import Policy
 from spillway.broker.core.queue import Queue
 from spillway.broker.runtime.base.timers import Timers
 from spillway.broker.runtime.replica.shard import ShardRuntime
+from spillway.contract.event_names import name_of
 from spillway.contract.filters import FilterError, compile_filter
 from spillway.contract.hashing import PART
 from spillway.contract.limits import FRAME_BYTES_SOFT_MAX
@@ -15,6 +16,7 @@ from spillway.v1.message_pb2 import Message
 
 UNWANTED_MAX = 64  # messages of a queue that are filtered out at a time
 PICK_MICROSECONDS = 40  # a filter of this cost is as much work as a pick
+PICK_NAME_BYTES = 16 << 10  # and so is the search for the name in a payload of this size
 
 
 class Runs:
@@ -57,8 +59,8 @@ class Runs:
             test.unpaid = 0
             for stored in queue.front:
                 message = Message.FromString(stored.body)
-                passes = test.matches(message.headers, tenant, key, message.id)
-                self.work += test.cost // PICK_MICROSECONDS
+                passes = test.matches(message.headers, tenant, key, message.id, name_of(message.payload) if test.events else "")
+                self.work += test.cost // PICK_MICROSECONDS + (len(stored.body) // PICK_NAME_BYTES if test.events else 0)
                 if unwanted if passes else passing:
                     break
                 passing += passes

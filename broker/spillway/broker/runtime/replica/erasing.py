@@ -8,8 +8,9 @@ from contextlib import contextmanager
 from math import inf
 
 from spillway.broker.core import rows
+from spillway.broker.core.diagnosis.sent_names import SentNames
 from spillway.broker.core.entry import Attempted, Enqueue, Entry, Notes, Option
-from spillway.broker.core.erasure import DROPPED, Mark, Step
+from spillway.broker.core.erasure import DROPPED, WHOLE, Block, Mark, Step, Unblock
 from spillway.broker.core.outbox import DESTINATION
 from spillway.broker.core.policy import Policy, owner_of
 from spillway.broker.core.shard import Shard
@@ -27,11 +28,13 @@ _NO_OPTION = Option(0, 0, b"", 0)
 class Erasing:
     """Works for one shard while this node leads it."""
 
-    def __init__(self, state: Shard, policy: Callable[[bytes], Policy], has_only_events: Callable[[bytes], bool]) -> None:
+    def __init__(self, state: Shard, policy: Callable[[bytes], Policy], has_only_events: Callable[[bytes], bool],
+                 sent_names: SentNames) -> None:
         self._state = state
         self._erasures = state.erasures
         self._policy = policy
         self._has_only_events = has_only_events
+        self._sent_names = sent_names
         self.waiting: deque[tuple[list[Step], asyncio.Future[None]]] = deque()
         self._ending: list[bytes] = []  # tenants
 
@@ -45,6 +48,7 @@ class Erasing:
         """Drops all that waits, and returns the futures that must fail."""
         futures = [done for _, done in self.waiting]
         self.waiting.clear()
+        self._sent_names.clear()  # only a leader hears of erasures, and this process may lead nothing now
         return futures
 
     @contextmanager
@@ -64,6 +68,9 @@ class Erasing:
             notes = notes or Notes([], [], [])
             notes.erasures, future = self.waiting.popleft()
             done.append(future)
+            for step in notes.erasures:  # names still come in until Block is applied
+                if isinstance(step, Block | Unblock) and any(order.digest == WHOLE for order in step.orders):
+                    self._sent_names.forget(step.tenant.decode())
         return notes
 
     def screen(self, entry: Entry, batches: list[RecordBatch]) -> None:

@@ -155,7 +155,7 @@ class ShardRuntime:
         self.ids = IdIndex(rows)
         self.chores = Chores(self.state, self.leads, context.policy, shared.ttl_destinations)
         self.side_rows = SideRows(self.state, context)
-        self.erasing = Erasing(self.state, context.policy, context.has_only_events)
+        self.erasing = Erasing(self.state, context.policy, context.has_only_events, context.sent_names)
         self.fanning = Fanning(number, self.state, context, self.erasing.blocks, shared.releases)
         self._labelling = Labelling(self.state, context, self.erasing.blocks, shared.disk_spare)
         self.holding = Holding(self.state, context, self.chores, self.leads, self._released, self.next_sequence)

@@ -298,7 +298,7 @@ def _keep_passing(filters: list[str], chosen: list[tuple[bytes, str, KeptRow]]) 
     """Removes from `chosen` what passes no filter. Yields after each message."""
     for i in reversed(range(len(chosen))):
         _, tenant, key = (row := chosen[i][2]).queue.partition(PART)[0].decode().split("\0")
-        if not passes(filters, (message := Message.FromString(row.body)).headers, tenant, key, message.id):
+        if not passes(filters, (message := Message.FromString(row.body)).headers, tenant, key, message.id, message.payload):
             del chosen[i]
         yield
 

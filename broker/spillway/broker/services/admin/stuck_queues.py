@@ -11,23 +11,26 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 from spillway.broker.core import features
+from spillway.broker.core.access import ADMIN, ANY
 from spillway.broker.core.entry import DEAD, KEEP, Head
 from spillway.broker.core.outcomes import OUTCOMES
 from spillway.broker.core.queue import Queue
-from spillway.broker.errors import Unavailable
+from spillway.broker.errors import PermissionDenied, RequestError, Unavailable
 from spillway.broker.runtime.membership.feature_levels import Levels
 from spillway.broker.runtime.peers.all_leaders import Need
 from spillway.broker.runtime.replica.gates import Gates
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.runtime.replica.stuck_queues import Place
 from spillway.broker.services.admin.messages import PAGE
+from spillway.broker.services.auth.access import restricted
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.rpc.failures import failure_proto, told
 from spillway.broker.services.rpc.fields import check_reason, duration_ms
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import Pager, page_size, place_token, token_place
-from spillway.broker.services.rpc.shard_leaders import LONG_CALL_SECONDS, ShardLeaders
+from spillway.broker.services.rpc.principal import current
+from spillway.broker.services.rpc.shard_leaders import LONG_CALL_SECONDS, ShardLeaders, copy_with
 from spillway.broker.services.rpc.subjects import gate_of, prefixes_of, subject_of_request
 from spillway.broker.services.rpc.visible_tenants import Seen, seen_in
 from spillway.contract.hashing import PART, queue_key
@@ -40,6 +43,7 @@ STUCK_MS_MAX = 366 * 86_400_000
 LEASED_SECONDS = 5.0  # how long to wait for a message that is being delivered
 LEASED_POLL_SECONDS = 0.1
 NO_REASON = "given up by an operator"
+BY_CUSTOMER = "skipped by the customer"
 MAY_RETRY = "operators can retry stuck queues"
 LAYOUT = ">QQ"  # of page tokens: since when it is stuck, and the sequence of its first message; then the queue
 
@@ -106,8 +110,15 @@ class StuckQueues:
 
     async def DeadLetterStuckQueues(self, request: pb.DeadLetterStuckQueuesRequest, context: Any) -> pb.DeadLetterStuckQueuesResponse:
         """See admin_service.proto."""
-        await self._leader.check_subject(*subject_of_request(request))
+        destination, tenant, key = subject_of_request(request)
+        customer = (grants := restricted(ADMIN)) is not None and not grants.allows(ADMIN, destination, ANY if tenant is None else tenant)
+        if customer and (tenant is None or key is None or not request.HasField("sequence")):
+            raise PermissionDenied(f"{current().name} has no admin scope here, so it can skip only one message at a time; name its tenant, "
+                                   "key and sequence, as ListStuckQueues shows them")
+        await self._leader.check_subject(destination, tenant, key)
         self._checked_stuck_ms(request)
+        if customer:  # or its words could pass for an operator's
+            request = copy_with(request, reason=cut(f"{BY_CUSTOMER}: {request.reason}".removesuffix(": "), REASON_BYTES_MAX))
         parts, _ = await self._shards.ask_all(self.DeadLetterStuckQueuesHere, request, Need.INSIST, LONG_CALL_SECONDS)
         total = pb.DeadLetterStuckQueuesResponse(dead_letters=sum(part.dead_letters for part in parts),
                                                  leased=sum(part.leased for part in parts))
@@ -120,6 +131,8 @@ class StuckQueues:
         part, stuck_ms = pb.DeadLetterStuckQueuesResponse(), self._checked_stuck_ms(request)
         for runtime in local.whole():
             async for page in self._stuck(runtime, request, max(1, request.attempts_min), stuck_ms):
+                if request.HasField("sequence"):
+                    page = [queue for queue in page if runtime.state.head_sequence(queue) == request.sequence]
                 moved = len(page) if request.validate_only else await self._give_up(runtime, page, request.reason)
                 part.dead_letters += moved
                 part.leased += len(page) - moved
@@ -129,6 +142,10 @@ class StuckQueues:
         check_reason("reason", request.reason)
         stuck_ms = duration_ms("stuck_min", request.stuck_min, 0, STUCK_MS_MAX) if request.HasField("stuck_min") else 0
         self._levels.require(features.HEADS, "operators can dead-letter stuck messages")
+        if request.HasField("sequence"):
+            if not request.HasField("key"):
+                raise RequestError("sequence", "needs a tenant and a key")
+            self._leader.meta.require(features.NAMES, "sequence: ")  # older leaders would take any message
         return stuck_ms
 
     async def _give_up(self, runtime: ShardRuntime, page: list[Queue], reason: str) -> int:

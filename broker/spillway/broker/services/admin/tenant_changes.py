@@ -98,6 +98,8 @@ class TenantChanges:
         place = await self._leader.destination_or_route("destination", request.destination)
         self._leader.meta.require(max([features.PATCHES if isinstance(place, Route) else level,
                                        *(needed for one in tenants for needed in levels(one.http).values())]))
+        if any(part.events for one in tenants for part in (one, *one.subscriptions.values())):
+            self._leader.meta.require(features.NAMES, "events: ")
         items = [Item(f"tenants[{i}]", place, one) for i, one in enumerate(tenants)]
         request.as_customer |= is_customer(request.destination)
         request.keep_shared_url |= current().link is not None

@@ -117,7 +117,7 @@ _SERVICES = {
         "PeekMessages": Rule(_tenant, RESEND, scans=True),
         "PurgeMessages": Rule(_tenant),
         "RetryStuckQueues": Rule(_tenant, RESEND),
-        "DeadLetterStuckQueues": Rule(_tenant),
+        "DeadLetterStuckQueues": Rule(_tenant, RESEND),  # the handler lets only an admin take more than one message
         "ReplayMessages": Rule(_tenant, RESEND, lasts=True),
         "SendTestEvent": Rule(_tenant, RESEND),
         # Dead letters
@@ -139,6 +139,8 @@ _SERVICES = {
         "ListTenants": Rule(_destination, READ, reads=True, secrets=True),
         "GetTenant": Rule(_tenant, READ, reads=True, secrets=True),
         "DescribeTenant": Rule(None, READ, reads=True, scans=True, wide=True),
+        "SearchTenants": Rule(None, READ, reads=True, scans=True, wide=True, links=False),  # checks each destination
+        "ListEventNames": Rule(None, READ, reads=True, scans=True, wide=True),  # likewise
         "ListAttempts": Rule(_tenant_or_all, READ, reads=True, scans=True),
         "ListDeliveries": Rule(None, READ, reads=True, scans=True, wide=True),  # checks each destination
         "ListDeliveryCounts": Rule(_tenant, READ, reads=True, scans=True, wide=True),

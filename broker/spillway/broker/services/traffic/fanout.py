@@ -14,6 +14,7 @@ from spillway.broker.core.outbox import Choice, CopyTo
 from spillway.broker.core.policy import Policy, suffixes_of
 from spillway.broker.core.redaction import named
 from spillway.broker.core.tenant_settings import Subscription, TenantSettings
+from spillway.contract.event_names import name_of
 from spillway.contract.filters import Filter, FilterError, compile_filter
 from spillway.primitives.bounded_map import BoundedMap
 from spillway.v1.message_pb2 import Message
@@ -124,6 +125,7 @@ class Fanout:
     def choose(self, message: Message, tenant: str, key: str, subscriptions: Subscriptions) -> Generator[None, None, Choice]:
         """Returns where copies go. Yields after each filter."""
         headers: dict[str, str] | None = None
+        event: str | None = None
         chosen: dict[str, CopyTo] = {}
         failed: dict[str, None] = {}
         seen = {self._source}
@@ -135,8 +137,11 @@ class Fanout:
                 if test is not None or own:
                     headers = dict(message.headers) if headers is None else headers
                     try:
+                        wanted = compile_filter(own) if own else None
+                        if event is None and wanted is not None and wanted.events:
+                            event = name_of(message.payload)
                         if (test is not None and not test.matches(headers, tenant, key, message.id)) or (
-                                own and not compile_filter(own).matches(headers, tenant, key, message.id)):
+                                wanted is not None and not wanted.matches(headers, tenant, key, message.id, event or "")):
                             continue
                     except FilterError:
                         failed[name] = None

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from spillway.cli.frame.running import admin_of, command
 from spillway.cli.input.named_values import check_one_stdin, named_values, value_in
-from spillway.cli.options.shared import HERE, Connection, DryRun, Format, Output, SourceName, ValueFiles
+from spillway.cli.options.shared import HERE, Connection, DryRun, EventNames, Format, Output, SourceName, ValueFiles, chosen_events
 from spillway.cli.output.printing import print_done, remark
 
 if TYPE_CHECKING:
@@ -20,7 +20,8 @@ Target = Annotated[str, typer.Argument(help="A target of the route; hooks#2 is t
 
 @command(app, examples=("spillway subscribe track acme hooks --url https://acme.example/events",
                         "spillway subscribe track acme hooks --header-file X-Api-Key=key.txt",
-                        "spillway subscribe track acme hooks --value-file api_key=key.txt"))
+                        "spillway subscribe track acme hooks --value-file api_key=key.txt",
+                        "spillway subscribe track acme slack --event 'Order Completed' --event identify"))
 async def subscribe(
     source: SourceName,
     tenant: Tenant,
@@ -35,6 +36,7 @@ async def subscribe(
         "Set a value for the target's mapping or batch wrapper; repeatable. For a key, prefer --value-file."))] = None,
     value_file: ValueFiles = None,
     wanted: Annotated[str | None, typer.Option("--filter", metavar="CEL", help="Copy only messages that match; '' copies all.")] = None,
+    event: EventNames = None,
     dry_run: DryRun = False,
     output: Format = Output.TABLE,
     connection: Connection = HERE,
@@ -54,7 +56,7 @@ async def subscribe(
     http = Endpoint((url or "") if url_file is None else value_in(url_file, "--url-file"), headers, values=values)
 
     async with admin_of(connection) as admin:
-        change = await admin.subscribe(source, tenant, target, filter=wanted, http=http, dry_run=dry_run)
+        change = await admin.subscribe(source, tenant, target, filter=wanted, events=chosen_events(event), http=http, dry_run=dry_run)
         _report(change, source, target, "subscribes to", "already subscribes to", dry_run, output)
 
 

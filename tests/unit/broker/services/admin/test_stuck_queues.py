@@ -10,9 +10,11 @@ import grpc
 import pytest
 from google.protobuf.duration_pb2 import Duration
 from spillway.broker.core import features
+from spillway.broker.core.access import RESEND, Grants, Scope
 from spillway.broker.core.policy import Nack, Policy
 from spillway.broker.runtime.replica import stuck_queues as index
 from spillway.broker.services.admin import stuck_queues
+from spillway.broker.services.rpc.principal import Principal, enter
 from spillway.contract.reasons import for_key
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, OUTCOME_RETRY, OUTCOME_THROTTLED
@@ -230,3 +232,29 @@ async def test_reasons_are_one_printable_line_everywhere(world: World) -> None:
     for reason in (one.last_failure.reason, peeked.messages[0].last_failure.reason, told.last_failure.reason):
         assert reason.startswith("\\x1b[31m; no \\u202exxx") and len(reason) <= 256
     assert told.sentence.isprintable() and "2 messages wait" in told.sentence
+
+
+async def test_a_customer_skips_only_the_message_that_it_names(world: World) -> None:
+    """The message becomes a dead letter even where the policy discards, and a second click takes no other."""
+    world.know("d", policy=Policy(discard=True))
+    await fail(world, "ada", "bob")
+    enter(Principal("link", Grants([Scope(RESEND, "d", "t")])))
+    stuck = (await listed(world, tenant="t"))[0]
+
+    async def skip(**fields: Any) -> int:
+        request = pb.DeadLetterStuckQueuesRequest(destination="d", tenant="t", **fields)
+        return int((await world.admin("DeadLetterStuckQueues", request)).dead_letters)
+
+    for fields in {}, {"key": "ada"}, {"sequence": stuck.sequence}:
+        with pytest.raises(Refused, match="only one message at a time"):
+            await skip(**fields)
+    assert (stuck.key, await skip(key="ada", sequence=stuck.sequence)) == ("ada", 1)
+    (letter,) = (await world.admin("ListDeadLetters", pb.ListDeadLettersRequest(destination="d", tenant="t"))).dead_letters
+    assert (letter.message.payload, letter.reason) == (b"bad", "skipped by the customer: HTTP 503")
+
+    (run,) = await world.take(world.consumer(1000, 1 << 20, "d"))
+    world.settle(run, OUTCOME_RETRY, 0, delay=Duration(seconds=60))
+    assert await skip(key="ada", sequence=stuck.sequence) == 0 and len(await listed(world, tenant="t")) == 2
+    world.node.meta.directory.level = features.NAMES - 1
+    with pytest.raises(Refused, match="sequence: the cluster is at feature level"):
+        await skip(key="ada", sequence=stuck.sequence)

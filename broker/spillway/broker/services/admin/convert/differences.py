@@ -9,6 +9,7 @@ from google.protobuf.message import Message
 from spillway.broker.services.rpc.hidden_secrets import host_only
 from spillway.contract.http.fields import EXPRESSIONS, URL, secret_at
 from spillway.contract.http.guard import GUARDS
+from spillway.v1.admin_service_pb2 import Tenant
 
 TEXT_CHARACTERS_MAX = 100
 _LEFT_OUT = ("disabled_reason", "disabled_time", "etag", "name", "source")
@@ -33,6 +34,8 @@ def _values(message: Message) -> dict[str, Any]:
     found = {field.name: value for field, value in message.ListFields()}
     if "set_by_customer" in found:  # a set, whose entries have no places
         found["set_by_customer"] = " ".join(found["set_by_customer"])
+    if "events" in found and isinstance(message, Tenant):  # likewise
+        found["events"] = ", ".join(found["events"])
     if found.pop("concurrency_auto", False):
         found["concurrency_max"] = "auto"
     return found

@@ -14,7 +14,7 @@ from spillway.v1.admin_service_pb2 import Subscription, Tenant
 ALL = "*"
 PATHS_MAX = 256
 _FIXED = ("name", "etag", "disabled_time", "disabled_reason")
-_SUBSCRIPTION = re.compile(r"(?:`(.*)`|(.*?))(?:\.(filter|disabled|http)(\..*)?)?", re.DOTALL)
+_SUBSCRIPTION = re.compile(r"(?:`(.*)`|(.*?))(?:\.(filter|events|disabled|http)(\..*)?)?", re.DOTALL)
 
 
 class Path(NamedTuple):
@@ -69,7 +69,8 @@ def _set_in(message: Any, above: tuple[FieldDescriptor, ...]) -> Iterator[Path]:
         fields = (*above, field)
         if field.name == "subscriptions":
             parts = Subscription.DESCRIPTOR.fields
-            yield from (Path(fields, key, part) for key in sorted(value) for part in parts if part.name != "filter" or value[key].filter)
+            yield from (Path(fields, key, part) for key in sorted(value) for part in parts
+                        if part.name not in ("filter", "events") or getattr(value[key], part.name))
         elif _is_map(field):
             yield from (Path(fields, key) for key in sorted(value))
         elif _parts(field) and (not above or value.ByteSize()):  # an empty limit is a value; an empty policy is none

@@ -8,6 +8,7 @@ from spillway.broker.core.directory import Destination, Route
 from spillway.broker.core.policy import ENDPOINT_SUFFIXES, suffixes_of
 from spillway.broker.core.tenant_settings import Subscription
 from spillway.broker.errors import RequestError
+from spillway.contract.event_names import choice_in
 from spillway.contract.limits import NAME_BYTES_MAX
 
 
@@ -54,5 +55,6 @@ def switches(before: Sequence[Subscription], after: Sequence[Subscription]) -> I
             continue
         if was is None or was.disabled != now.disabled:
             yield f"subscriptions.{target}: {'off' if now.disabled else 'on'}"
-        if now.filter != (was.filter if was else ""):
-            yield f"subscriptions.{target}.filter: {'removed' if not now.filter else 'changed' if was and was.filter else 'set'}"
+        for part, had, has in zip(("events", "filter"), choice_in(was.filter if was else ""), choice_in(now.filter), strict=True):
+            if had != has:
+                yield f"subscriptions.{target}.{part}: {'removed' if not has else 'changed' if had else 'set'}"

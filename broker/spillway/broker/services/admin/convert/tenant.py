@@ -1,7 +1,7 @@
 """Converts the settings of tenants between the protocol's messages and what is stored."""
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from spillway.broker.core.policy import Limit, Retention, TenantPolicy
 from spillway.broker.core.tenant_settings import MAPPINGS, UNSET, Subscription, TenantSettings
@@ -9,7 +9,8 @@ from spillway.broker.errors import RequestError
 from spillway.broker.services.admin.convert.destination import parse_tenant_policy, tenant_policy_proto
 from spillway.broker.services.admin.convert.endpoints import check_endpoint
 from spillway.broker.services.admin.convert.http_target import checked
-from spillway.broker.services.rpc.fields import check_name, entry
+from spillway.broker.services.rpc.fields import check_name, check_size, entry
+from spillway.contract.event_names import EVENT_NAME_BYTES_MAX, EVENTS_MAX, choice_in, filter_of, shown_name
 from spillway.contract.filters import Filter, FilterError, compile_filter
 from spillway.contract.http.guard import remove_guard
 from spillway.contract.http.sealed import clear_message_size
@@ -28,18 +29,21 @@ def parse_tenant(field: str, tenant: pb.Tenant, old: TenantSettings = UNSET) -> 
     if tenant.ByteSize() > TENANT_BYTES_MAX and (size := clear_message_size(tenant)) > TENANT_BYTES_MAX:
         raise RequestError(field, f"has {size} bytes; at most {TENANT_BYTES_MAX}")
     check_endpoint(f"{field}.http", checked(f"{field}.http", tenant.http), needs_url=False)
-    if tenant.filter and tenant.filter != old.filter:
+    if tenant.filter and tenant.filter != choice_in(old.filter)[1]:
         _check_filter(f"{field}.filter", tenant.filter)
     policy = parse_tenant_policy(f"{field}.policy", tenant.policy) if tenant.HasField("policy") else _NO_POLICY
     return TenantSettings(UNSET.version, tenant.http.SerializeToString(deterministic=True), bool(tenant.http.url), tenant.disabled,
-                          tenant.filter, tenant.policy.weight, policy.limit, policy.retention,
+                          _stored_filter(field, tenant.events, tenant.filter), tenant.policy.weight, policy.limit, policy.retention,
                           subscriptions=_parse_subscriptions(f"{field}.subscriptions", tenant.subscriptions, old))
 
 
 def tenant_proto(name: str, settings: TenantSettings) -> pb.Tenant:
     """Returns stored settings as the protocol's message, without the etag."""
-    tenant = pb.Tenant(name=name, disabled=settings.disabled, filter=settings.filter, subscriptions={
-        one.target: pb.Subscription(filter=one.filter, disabled=one.disabled) for one in settings.subscriptions})
+    events, expression = choice_in(settings.filter)
+    tenant = pb.Tenant(name=name, disabled=settings.disabled, filter=expression, events=events)
+    for one in settings.subscriptions:
+        events, expression = choice_in(one.filter)
+        tenant.subscriptions[one.target].CopyFrom(pb.Subscription(filter=expression, events=events, disabled=one.disabled))
     if settings.disabled_ms:
         tenant.disabled_time.FromMilliseconds(settings.disabled_ms)
         tenant.disabled_reason = settings.disabled_reason
@@ -68,20 +72,38 @@ def traits_of(tenant: pb.Tenant) -> int:
 def _parse_subscriptions(field: str, given: Mapping[str, pb.Subscription], old: TenantSettings) -> tuple[Subscription, ...]:
     if len(given) > SUBSCRIPTIONS_MAX:
         raise RequestError(field, f"has {len(given)} entries; at most {SUBSCRIPTIONS_MAX}: remove some")
-    found = tuple(Subscription(target, given[target].filter, given[target].disabled) for target in sorted(given))
+    found = tuple(Subscription(target, _stored_filter(entry(field, target), one.events, one.filter), one.disabled)
+                  for target, one in sorted(given.items()))
     if not all(one.target for one in found):
         raise RequestError(field, "has an entry without a name; name a target of the route")
-    if {(one.target, one.filter) for one in found if one.filter} <= {(one.target, one.filter) for one in old.subscriptions}:
+    expressions = {target: one.filter for target, one in sorted(given.items()) if one.filter}
+    if expressions.items() <= {(one.target, choice_in(one.filter)[1]) for one in old.subscriptions}:
         return found  # compiling them all may take long
-    cost = sum(_check_filter(f"{entry(field, one.target)}.filter", one.filter) for one in found if one.filter)
+    cost = sum(_check_filter(f"{entry(field, target)}.filter", text) for target, text in expressions.items())
     if cost > SUBSCRIPTIONS_MICROSECONDS_MAX:
         raise RequestError(field, f"have filters that may take {cost} µs for a message; at most {SUBSCRIPTIONS_MICROSECONDS_MAX}: use "
                                   "fewer or simpler ones")
     return found
 
 
+def _stored_filter(field: str, events: Sequence[str], expression: str) -> str:
+    """Raises RequestError for a name that no event can have."""
+    check_size(f"{field}.events", len(events), EVENTS_MAX, "names")
+    seen: set[str] = set()
+    for i, name in enumerate(events):
+        if not name or name != shown_name(name):
+            raise RequestError(f"{field}.events[{i}]", f"must have 1 to {EVENT_NAME_BYTES_MAX} bytes of printable text; write it as "
+                                                       "`spillway tenant events` shows it")
+        if name in seen:
+            raise RequestError(f"{field}.events[{i}]", f"has {name!r} a second time; remove one")
+        seen.add(name)
+    return filter_of(events, expression)
+
+
 def checked_filter(field: str, text: str) -> Filter:
     """Returns a filter of a tenant or a route. Raises RequestError if it does not compile, or fails on every message."""
+    if choice_in(text)[0]:
+        raise RequestError(field, "is not an expression in CEL; to choose events by name, set `events` of a subscription or tenant")
     try:
         compiled = compile_filter(text)
     except FilterError as error:

@@ -1,0 +1,67 @@
+"""Serves AdminService.ListEventNames. Leaders remember what was sent to routes. The newest records of the log of deliveries add what went
+straight to a destination, and outlast a restart."""
+from __future__ import annotations
+
+from collections.abc import Iterable
+from heapq import nlargest
+from typing import Any
+
+from spillway.broker.core.access import READ
+from spillway.broker.core.diagnosis.sent_names import TENANT_NAMES_MAX
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.base.meta_group import MetaRuntime
+from spillway.broker.runtime.peers.all_leaders import Need
+from spillway.broker.services.auth.access import restricted
+from spillway.broker.services.diagnosis.deliveries import Deliveries
+from spillway.broker.services.rpc.local_shards import LocalShards
+from spillway.broker.services.rpc.pages import PAGE_MAX
+from spillway.broker.services.rpc.shard_leaders import ShardLeaders
+from spillway.contract.trial import TEST_KEY_PREFIX
+from spillway.v1 import names_pb2 as pb
+from spillway.v1.deliveries_pb2 import ListDeliveriesRequest
+
+
+class EventNames:
+    """Handles the call."""
+
+    def __init__(self, context: Context, meta: MetaRuntime, shards: ShardLeaders, deliveries: Deliveries) -> None:
+        self._context = context
+        self._meta = meta
+        self._shards = shards
+        self._deliveries = deliveries
+
+    async def ListEventNames(self, request: pb.ListEventNamesRequest, context: Any) -> pb.ListEventNamesResponse:
+        """See admin_service.proto."""
+        log = await self._deliveries.ListDeliveries(  # it also checks the fields, the caller and the feature level
+            ListDeliveriesRequest(tenant=request.tenant, destinations=request.destinations, page_size=PAGE_MAX), context)
+        seen = [(one.event_name, one.time.ToMilliseconds()) for one in log.deliveries
+                if one.event_name and not one.key.startswith(TEST_KEY_PREFIX)]
+        missing = set(log.shards_missing)
+
+        routes, grants = self._meta.directory.routes, restricted(READ)
+        if sources := [name for name in request.destinations or routes
+                       if name in routes and (grants is None or grants.allows(READ, name, request.tenant))]:
+            asked = pb.ListEventNamesRequest(tenant=request.tenant, destinations=sources)
+            parts, silent = await self._shards.ask_all(self.ListEventNamesHere, asked, Need.PART)
+            seen += [(one.name, one.last_time.ToMilliseconds()) for part in parts for one in part.names]
+            missing.update(silent)
+
+        response = _newest(seen)
+        response.shards_missing.extend(sorted(missing))
+        return response
+
+    async def ListEventNamesHere(self, request: pb.ListEventNamesRequest, local: LocalShards) -> pb.ListEventNamesResponse:
+        """Returns what this process remembers of the routes that the request names."""
+        sources = set(request.destinations)
+        return _newest((name, ms) for source, name, ms in self._context.sent_names.of(request.tenant, self._context.now_ms())
+                       if source in sources)
+
+
+def _newest(seen: Iterable[tuple[str, int]]) -> pb.ListEventNamesResponse:
+    last: dict[str, int] = {}
+    for name, ms in seen:
+        last[name] = max(ms, last.get(name, 0))
+    response = pb.ListEventNamesResponse()
+    for name in sorted(nlargest(TENANT_NAMES_MAX, last, key=last.__getitem__)):
+        response.names.add(name=name).last_time.FromMilliseconds(last[name])
+    return response
