@@ -478,14 +478,13 @@ class GroupRows:
     def scan_back(self, start: bytes, end: bytes, limit: int) -> list[tuple[bytes, bytes]]:
         """Returns the last rows of [start, end), the last first; at most `limit`. Raises StorageFailed."""
         read: Any = ReadOptions()
-        read.set_iterate_lower_bound(self.prefix + start)
-        read.set_iterate_upper_bound(self.prefix + end)
+        read.set_iterate_upper_bound(self.prefix + end)  # rocksdict's set_iterate_lower_bound sets this one, too
         rows: Any = self._store.db.iter(read)
         rows.seek_to_last()
 
-        found, cut = [], len(self.prefix)
-        while rows.valid():
-            found.append((rows.key()[cut:], rows.value()))
+        found, cut, first = [], len(self.prefix), self.prefix + start
+        while rows.valid() and (key := rows.key()) >= first:
+            found.append((key[cut:], rows.value()))
             if len(found) == limit:
                 return found
             rows.prev()
