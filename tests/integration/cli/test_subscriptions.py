@@ -89,6 +89,23 @@ def subscriptions(admin, source):
     return {one.name: dict(one.subscriptions) for one in admin.list_tenants(source)}
 
 
+def test_events_are_listed_and_chosen_by_name(spillway, admin):
+    """`--event` and `--filter` each keep the other."""
+    spillway("destination", "apply", "tick-tool")
+    spillway("route", "create", "ticks", "tick-tool", "--by-subscription")
+    spillway("produce", "ticks", "--tenant", "ticker", stdin='{"event": "Order Completed"}\n')
+    assert "Order Completed" in spillway("tenant", "events", "ticker")
+    assert json.loads(spillway("tenant", "search", "tick", "-o", "json")) == [{"tenant": "ticker"}]
+
+    spillway("subscribe", "ticks", "ticker", "tick-tool", "--event", "Order Completed", "--event", "identify")
+    spillway("subscribe", "ticks", "ticker", "tick-tool", "--filter", "true")
+    assert subscriptions(admin, "ticks")["ticker"] == {"tick-tool": Subscription("true", events=("Order Completed", "identify"))}
+    spillway("subscribe", "ticks", "ticker", "tick-tool", "--event", "")
+    assert subscriptions(admin, "ticks")["ticker"] == {"tick-tool": Subscription("true")}
+    spillway("tenant", "apply", "tick-tool", "ticker", "--event", "identify")
+    assert json.loads(spillway("tenant", "export", "tick-tool")) == {"name": "ticker", "events": ["identify"]}
+
+
 def test_the_page_switches_tools_by_command_file_and_http(spillway, admin, server):
     """Each way stores the subscription and its URL or key, and leaves the rest as it is."""
     spillway("route", "apply", file=PAGE["toml"])

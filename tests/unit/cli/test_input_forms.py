@@ -145,6 +145,12 @@ def test_tenants_as_csv() -> None:
             tenants(text)
 
 
+def test_names_of_events_keep_their_spaces() -> None:
+    assert tenants('name,target,events\na,x,"Order Completed, identify"') == [
+        Tenant("a", subscriptions={"x": Subscription(events=("Order Completed", "identify"))})]
+    assert tenants('{"name": "a", "events": ["a, b"]}') == [Tenant("a", events=("a, b",))]
+
+
 def test_rows_of_subscriptions_are_gathered_by_tenant() -> None:
     """A row is one subscription, wherever its tenant's other rows are, and in every format."""
     wanted = [Tenant("007", subscriptions={"Crm.eu": Subscription(http=Endpoint(headers={"X-Key": "12"})),

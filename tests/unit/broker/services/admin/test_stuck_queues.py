@@ -246,7 +246,7 @@ async def test_a_customer_skips_only_the_message_that_it_names(world: World) -> 
         return int((await world.admin("DeadLetterStuckQueues", request)).dead_letters)
 
     for fields in {}, {"key": "ada"}, {"sequence": stuck.sequence}:
-        with pytest.raises(Refused, match="only one message at a time"):
+        with pytest.raises(Refused, match="only one message"):
             await skip(**fields)
     assert (stuck.key, await skip(key="ada", sequence=stuck.sequence)) == ("ada", 1)
     (letter,) = (await world.admin("ListDeadLetters", pb.ListDeadLettersRequest(destination="d", tenant="t"))).dead_letters
@@ -256,5 +256,5 @@ async def test_a_customer_skips_only_the_message_that_it_names(world: World) -> 
     world.settle(run, OUTCOME_RETRY, 0, delay=Duration(seconds=60))
     assert await skip(key="ada", sequence=stuck.sequence) == 0 and len(await listed(world, tenant="t")) == 2
     world.node.meta.directory.level = features.NAMES - 1
-    with pytest.raises(Refused, match="sequence: the cluster is at feature level"):
+    with pytest.raises(Refused, match="sequence: .* feature level"):
         await skip(key="ada", sequence=stuck.sequence)

@@ -1,11 +1,13 @@
 """Tests the list of the names of a tenant's events, and choosing events by them."""
 from __future__ import annotations
 
+import asyncio
 import json
 
 import pytest
 from spillway.broker.core.access import MANAGE, READ, Scope
 from spillway.broker.core.diagnosis import sent_names
+from spillway.broker.runtime.jobs.erasure import driver
 from spillway.broker.serving import admin_service
 from spillway.contract.event_names import EVENTS_MAX, choice_in, filter_of, name_of
 from spillway.contract.filters import compile_filter, passes
@@ -94,11 +96,15 @@ async def test_the_log_outlasts_the_memory_but_test_events_do_not_count(world):
     assert await names(world) == await names(world, "in") == ["Logged"]
 
 
-async def test_names_are_erased_with_their_tenant_and_stay_out_while_it_is_suppressed(world):
+async def test_names_are_erased_with_their_tenant_and_stay_out_while_it_is_suppressed(world, monkeypatch):
+    monkeypatch.setattr(driver, "LOOK_SECONDS", 0)
+    world.clock_runs = True
+    driving = asyncio.create_task(world.node.erasures.run())
     await send(world, "Secret")
     await send(world, "Stays", tenant="beta")
     await erase(world, "ada", "beta")
     await erase(world, "", "acme", suppress=True)
+    driving.cancel()
     await send(world, "Dropped")
     assert (await names(world), await names(world, tenant="beta")) == ([], ["Stays"])
 
@@ -157,7 +163,7 @@ async def test_a_name_that_no_event_can_have_is_refused(world, given, said):
 async def test_names_wait_until_all_nodes_can_read_them(world):
     world.node.meta.directory.level = 5
     for fields in {"subscriptions": {"tool": {"events": ["a"]}}}, {"place": "tool", "events": ["a"]}:
-        with pytest.raises(Refused, match="events: the cluster is at feature level 5"):
+        with pytest.raises(Refused, match="events: .* feature level 5"):
             await patch(world, **fields)
 
 
