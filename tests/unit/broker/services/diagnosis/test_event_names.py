@@ -15,7 +15,7 @@ from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.counts_pb2 import ListDeliveryCountsRequest
 from spillway.v1.deliveries_pb2 import DELIVERY_OUTCOME_SKIPPED, ListDeliveriesRequest
 from spillway.v1.names_pb2 import ListEventNamesRequest
-from spillway.v1.queue_service_pb2 import OUTCOME_ACK, OUTCOME_SKIP
+from spillway.v1.queue_service_pb2 import OUTCOME_SKIP
 
 from tests.unit.broker.node_world import Context, Refused, payloads
 from tests.unit.broker.services.admin.test_erasure import erase
@@ -125,7 +125,9 @@ def test_names_are_bounded_for_each_tenant_in_all_and_by_age():
 async def test_a_customer_ticks_events_and_keeps_its_filter(world):
     token(world, Scope(MANAGE, "*", "acme"))
     ticked = ['Said "hi" \\', "Größe", *(f"Event {i:02} " + "x" * 90 for i in range(EVENTS_MAX - 2))]
-    await patch(world, subscriptions={"tool": {"filter": "key != 'bot'"}})
+    await patch(world, subscriptions={"tool": {"filter": "key != 'bot'", "events": ["Other"]}})
+    await patch(world, "subscriptions.tool.events", subscriptions={"tool": {}})
+    assert (await stored(world)).subscriptions["tool"] == pb.Subscription(filter="key != 'bot'")
     change = await patch(world, "subscriptions.tool.events", subscriptions={"tool": {"events": ticked}})
     assert change.differences == ["subscriptions.tool.events: set"]
     await patch(world, subscriptions={"tool": {}})
@@ -135,10 +137,6 @@ async def test_a_customer_ticks_events_and_keeps_its_filter(world):
     await send(world, ticked[0], key="bot")
     await world.put("in", b"no JSON", tenant="acme")
     assert await delivered(world) == [ticked[0], ticked[1], ticked[-1]]
-
-    await patch(world, "subscriptions.tool.events", subscriptions={"tool": {}})
-    await send(world, "Other")
-    assert await delivered(world) == ["Other"] and (await stored(world)).subscriptions["tool"].filter == "key != 'bot'"
 
 
 async def test_a_tenants_own_settings_can_name_events(world):
@@ -178,10 +176,10 @@ def test_whatever_is_listed_can_be_chosen(payload):
 
 async def test_a_link_learns_that_its_events_were_skipped(world):
     await patch(world, subscriptions={"tool": {}})
+    await send(world, "Signed Up")
+    assert await delivered(world) == ["Signed Up"]
     await send(world, "Order Completed")
     await settle_all(world, "tool", OUTCOME_SKIP)
-    await send(world, "Signed Up")
-    await settle_all(world, "tool", OUTCOME_ACK)
     token(world, Scope(READ, "*", "acme"))
     (counts,) = (await world.admin("ListDeliveryCounts", ListDeliveryCountsRequest(destination="tool", tenant="acme", total=True))).counts
     log = await world.admin("ListDeliveries", ListDeliveriesRequest(tenant="acme", outcomes=[DELIVERY_OUTCOME_SKIPPED]))
