@@ -256,5 +256,5 @@ async def test_a_customer_skips_only_the_message_that_it_names(world: World) -> 
     world.settle(run, OUTCOME_RETRY, 0, delay=Duration(seconds=60))
     assert await skip(key="ada", sequence=stuck.sequence) == 0 and len(await listed(world, tenant="t")) == 2
     world.node.meta.directory.level = features.NAMES - 1
-    with pytest.raises(Refused, match="sequence: .* feature level"):
+    with pytest.raises(Refused, match=r"sequence: .* feature level"):
         await skip(key="ada", sequence=stuck.sequence)

@@ -161,7 +161,7 @@ async def test_a_name_that_no_event_can_have_is_refused(world, given, said):
 async def test_names_wait_until_all_nodes_can_read_them(world):
     world.node.meta.directory.level = 5
     for fields in {"subscriptions": {"tool": {"events": ["a"]}}}, {"place": "tool", "events": ["a"]}:
-        with pytest.raises(Refused, match="events: .* feature level 5"):
+        with pytest.raises(Refused, match=r"events: .* feature level 5"):
             await patch(world, **fields)
 
 
