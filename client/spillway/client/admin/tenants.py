@@ -2,7 +2,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime
 from itertools import islice
@@ -74,7 +74,7 @@ class TenantCalls(Calls):
 
     async def _change(self, destination: str, tenants: Iterable[Tenant], timeout: float, call: _Changing) -> list[TenantChange]:
         async def checked(some: list[pb.Tenant]) -> pb.UpdateTenantsResponse | pb.PatchTenantsResponse:
-            if chooser := next((one for one in some if any(part.events for part in (one, *one.subscriptions.values()))), None):
+            if chooser := next((one for one in some if one.events or any(to.events for to in one.subscriptions.values())), None):
                 await self._check_events_known(destination, chooser.name, timeout)
             return await call(some)
 
@@ -108,7 +108,7 @@ class TenantCalls(Calls):
         raise Unavailable("the nodes are older than 0.5.0, and can only replace whole tenants; upgrade them all")
 
     async def subscribe(self, source: str, tenant: str, target: str, *, filter: str | None = None, http: Endpoint | None = None,
-                        events: Iterable[str] | None = None, dry_run: bool = False, as_customer: bool = False,
+                        events: Sequence[str] | None = None, dry_run: bool = False, as_customer: bool = False,
                         timeout: float = TIMEOUT_SECONDS) -> TenantChange:
         """Switches a target of a route on for a tenant. That holds for every message that is sent after this call returns.
 

@@ -404,14 +404,14 @@ class Admin:
                                                         as_customer=as_customer, timeout=timeout))
 
     def subscribe(self, source: str, tenant: str, target: str, *, filter: str | None = None, http: Endpoint | None = None,
-                  events: Iterable[str] | None = None, dry_run: bool = False, as_customer: bool = False,
+                  events: Sequence[str] | None = None, dry_run: bool = False, as_customer: bool = False,
                   timeout: float = TIMEOUT_SECONDS) -> TenantChange:
         """Switches a target of a route on for a tenant. That holds for every message that is sent after this call returns.
 
         What is set in `http`, such as a URL, a header or a value, is stored in the tenant's settings in the target first. `events` names
         the events to copy; if it is empty, names do not matter. For it and `filter`, None keeps what the subscription has. `as_customer` is
         as in `patch_tenants`. Raises InvalidArgument unless the route has that target `by_subscription`."""
-        return self._loop.run(self._admin.subscribe(source, tenant, target, filter=filter, http=http, events=list(events), dry_run=dry_run,
+        return self._loop.run(self._admin.subscribe(source, tenant, target, filter=filter, http=http, events=events, dry_run=dry_run,
                                                     as_customer=as_customer, timeout=timeout))
 
     def unsubscribe(self, source: str, tenant: str, target: str, *, dry_run: bool = False,

@@ -98,7 +98,7 @@ class TenantChanges:
         place = await self._leader.destination_or_route("destination", request.destination)
         self._leader.meta.require(max([features.PATCHES if isinstance(place, Route) else level,
                                        *(needed for one in tenants for needed in levels(one.http).values())]))
-        if any(part.events for one in tenants for part in (one, *one.subscriptions.values())):
+        if any(one.events or any(to.events for to in one.subscriptions.values()) for one in tenants):
             self._leader.meta.require(features.NAMES, "events: ")
         items = [Item(f"tenants[{i}]", place, one) for i, one in enumerate(tenants)]
         request.as_customer |= is_customer(request.destination)
