@@ -27,12 +27,12 @@ ELSEWHERE = {"Batch": ROOT / "docs/deliver/batches.md", "HttpMapping": ROOT / "d
              **dict.fromkeys(("Certificates", *LOGINS), ROOT / "docs/deliver/logins.md")}
 CLASSES = {ROOT / "client/spillway/client/policy.py": kinds.FIELDS, ROOT / "client/spillway/client/endpoints.py": http.FIELDS}
 FORMS = ROOT / "web/spillway/web/console/fields.js"
-NOT_IN_FORMS = ("tenants", "http.signing_secret_ends",  # tenant settings replace the first; nodes write the others
+NOT_IN_FORMS = ("tenants", "needs", "http.signing_secret_ends",  # tenant settings and files have the first two; nodes write the others
                 *(f"http.{name}.{one}" for name, kind in http.AUTHENTICATION.items() for one in kind.assigned))
 LINE_CHARACTERS = 140
 OPTIONAL = {kinds.COUNT: "int", kinds.BYTES: "int", kinds.NUMBER: "float", kinds.SECONDS: "float", kinds.SWITCH: "bool",
             kinds.COUNT_OR_AUTO: 'int | Literal["auto"]'}  # kind -> type, of fields that may be None
-MAPPINGS = {kinds.TENANTS: "TenantPolicy", kinds.TABLE: "str", kinds.STATUSES: "str"}  # kind -> type of the values
+MAPPINGS = {**kinds.ENTRIES, kinds.TABLE: "str", kinds.STATUSES: "str"}  # kind -> type of the values
 
 
 def default(field: Field) -> str:

@@ -103,8 +103,9 @@ def _from_field(table: str, field: Field, message: Descriptor, prefix: str) -> A
         found |= {"kind": OBJECT, "attributes": from_table(field.kind, there.message_type)}
         if table == "DeliveryPolicy" and field.default is None:
             found["empty_is_unset"] = True
-    elif field.kind == kinds.TENANTS:
-        found |= {"kind": OBJECT_MAP, "default": {}, "attributes": from_table("TenantPolicy", pb.TenantPolicy.DESCRIPTOR)}
+    elif field.kind in kinds.ENTRIES:
+        entry = there.message_type.fields_by_name["value"].message_type
+        found |= {"kind": OBJECT_MAP, "default": {}, "attributes": from_table(kinds.ENTRIES[field.kind], entry)}
     elif field.kind == kinds.NACK_POLICY:
         found |= {"kind": kinds.CHOICE, "numbers": enum_numbers(there), "choices": list(enum_numbers(there))}
     elif field.kind == kinds.STATUSES:

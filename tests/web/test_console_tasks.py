@@ -222,6 +222,8 @@ def test_a_destination_is_made_from_a_recipe_and_edited_and_its_mapping_is_tried
         dialog.get_by_role("link", name="chat").click()
 
     button(page, "Try the mapping").click()
+    expect(dialog).to_contain_text("Spillway Test Event by spillway-test-user")  # the recipe's sample
+    dialog.get_by_label("Sample event").fill('{"type": "track", "event": "Order Completed", "userId": "user-1"}')
     expect(dialog).to_contain_text(re.compile("the filter skips it.*Placeholders stand in"))
     assert "hush" not in page.content()
     dialog.get_by_label("Use and show the stored secrets").check()

@@ -118,12 +118,14 @@ if TYPE_CHECKING:
         Route,
         RouteTarget,
         SentTestEvent,
+        Setup,
         StallCause,
         StuckQueue,
         Subscription,
         Tenant,
         TenantChange,
         TenantDestination,
+        TenantNeed,
         TenantOverview,
         TenantStats,
         Token,
@@ -136,7 +138,7 @@ if TYPE_CHECKING:
     )
     from spillway.client.net.topology import Topology
     from spillway.client.outcomes import Down, Outcome, Reject, Release, Retry, Throttled
-    from spillway.client.policy import AdaptiveLimit, DeliveryPolicy, Limit, NackPolicy, Retention, TenantPolicy
+    from spillway.client.policy import AdaptiveLimit, DeliveryPolicy, Limit, NackPolicy, Need, Retention, TenantPolicy
     from spillway.client.producer.producer import Producer
     from spillway.system.backup import GroupFile, Manifest
 
@@ -226,6 +228,7 @@ __all__ = [
     "MessageFate",
     "MessageSearch",
     "NackPolicy",
+    "Need",
     "NodeNotFound",
     "NodeReport",
     "NodeState",
@@ -261,6 +264,7 @@ __all__ = [
     "SendTimeout",
     "SentTestEvent",
     "Settlement",
+    "Setup",
     "SpillwayError",
     "StaleLease",
     "StallCause",
@@ -269,6 +273,7 @@ __all__ = [
     "Tenant",
     "TenantChange",
     "TenantDestination",
+    "TenantNeed",
     "TenantOverview",
     "TenantPolicy",
     "TenantStats",

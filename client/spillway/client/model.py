@@ -696,6 +696,28 @@ class DeadLetterSummary:
 
 
 @dataclass(frozen=True, slots=True)
+class TenantNeed:
+    """Says how a tenant stands with one of a destination's `needs`."""
+
+    part: str  # "url", "oauth2", "aws", "headers.NAME" or "values.NAME"
+    label: str
+    help: str
+    required: bool
+    secret: bool
+    given: bool  # the tenant's settings have it
+    value: str  # what they have, unless it is secret
+
+
+@dataclass(frozen=True, slots=True)
+class Setup:
+    """Says what a destination declares, and what one tenant has of it."""
+
+    title: str
+    description: str
+    needs: tuple[TenantNeed, ...]  # those that the destination leaves to the tenant, in the order for a form
+
+
+@dataclass(frozen=True, slots=True)
 class TenantDestination:
     """Says how a tenant, or one of its further endpoints, stands in one destination."""
 
@@ -720,6 +742,8 @@ class TenantDestination:
     value_names: tuple[str, ...]  # that the destination's mapping or wrapper reads, and that each tenant has to give
     offered_by: str  # the source of a route that offers the destination by subscription; "" if none does
     endpoints_max: int  # the destination's `tenant_endpoints_max`
+    setup: Setup | None = None  # None if the destination declares nothing
+    missing: tuple[str, ...] = ()  # the parts without which nothing can be delivered, and that the tenant lacks
 
 
 @dataclass(frozen=True, slots=True)

@@ -61,6 +61,20 @@ class AdaptiveLimit:
 
 
 @dataclass(frozen=True, slots=True)
+class Need:
+    """Describes one thing that each tenant brings to a destination."""
+
+    # Call it this in forms; if empty, by its name (up to 100 bytes)
+    label: str = ""
+    # Tell customers where to find it, or how to write it (up to 500 bytes)
+    help: str = ""
+    # Report it as missing until the tenant has it (default true)
+    required: bool | None = None
+    # Hide it. Otherwise whoever may read the tenant sees it, and a value is not sealed (default true)
+    secret: bool | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class DeliveryPolicy:
     """Says how messages of a destination are kept, leased and retried. None takes the broker's default. All times are seconds."""
 
@@ -133,6 +147,14 @@ class DeliveryPolicy:
     # Keep about this much of them for each tenant, by default 64 MiB, split equally between shards, and between failures and the rest. The
     # oldest make room
     delivery_log_bytes_max: int | None = None
+    # Show customers this in place of the destination's name (up to 100 bytes)
+    title: str = ""
+    # Tell customers what the destination does (up to 500 bytes)
+    description: str = ""
+    # Use this payload for test events and previews; ${id} stands for the message's id, and ${now} for the time (up to 4,096 bytes)
+    sample_event: str = ""
+    # What each tenant brings, unless the destination has it: url, oauth2, aws, headers.NAME, values.NAME (1 to 32)
+    needs: Mapping[str, Need] = field(default_factory=dict, hash=False)
 
 
-CLASSES: dict[str, type] = {one.__name__: one for one in (Limit, Retention, TenantPolicy, AdaptiveLimit, DeliveryPolicy)}
+CLASSES: dict[str, type] = {one.__name__: one for one in (Limit, Retention, TenantPolicy, AdaptiveLimit, Need, DeliveryPolicy)}

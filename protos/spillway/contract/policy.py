@@ -37,6 +37,8 @@ CHOICE, CHOICES = "choice", "choices"  # one, or any, of the field's `choices`
 STATUSES = "statuses"  # "404" or "5xx" -> one of the field's `choices`
 NACK_POLICY = "NackPolicy"
 TENANTS = "tenants"  # name of a tenant -> table "TenantPolicy"
+NEEDS = "needs"  # part of a tenant's endpoint -> table "Need"
+ENTRIES = {TENANTS: "TenantPolicy", NEEDS: "Need"}  # kinds that have tables by name -> the kind of those
 
 WAIT, DEAD_LETTER, DISCARD = "wait", "dead_letter", "discard"  # the choices of `disabled_messages`
 OBEY, IGNORE = "obey", "ignore"  # those of `segment_all`
@@ -44,6 +46,7 @@ ON, OFF = "on", "off"  # those of `delivery_log`
 
 # Tables of docs/reference/policies.md.
 LEASES, FAILURES, KEPT, PACE, OPT_OUTS = "leases and order", "failures", "backlog", "limits", "consent"
+DECLARED = "declaration"
 
 
 class Field(NamedTuple):
@@ -130,6 +133,12 @@ FIELDS = named({
         Field("pinned", COUNT,
               help="Always allow this many leases; at most `limit.leases_max`"),
     ),
+    "Need": (
+        Field("label", TEXT, most=100, help="Call it this in forms; if empty, by its name"),
+        Field("help", TEXT, most=500, help="Tell customers where to find it, or how to write it"),
+        Field("required", SWITCH, default=True, help="Report it as missing until the tenant has it"),
+        Field("secret", SWITCH, default=True, help="Hide it. Otherwise whoever may read the tenant sees it, and a value is not sealed"),
+    ),
     "DeliveryPolicy": (
         Field("run_messages_max", COUNT, 1, RUN_MESSAGES_MAX, 64, topic=LEASES, option="--run-messages-max",
               help="Lease at most this many messages of a queue together"),
@@ -199,6 +208,12 @@ FIELDS = named({
         Field("delivery_log_bytes_max", BYTES, 1 << 20, BYTES_MAX, topic=KEPT, level=6,
               help="Keep about this much of them for each tenant, by default 64 MiB, split equally between shards, and between failures "
                    "and the rest. The oldest make room"),
+        Field("title", TEXT, most=100, topic=DECLARED, level=6, help="Show customers this in place of the destination's name"),
+        Field("description", TEXT, most=500, topic=DECLARED, level=6, help="Tell customers what the destination does"),
+        Field("sample_event", TEXT, most=4096, topic=DECLARED, level=6,
+              help="Use this payload for test events and previews; `${id}` stands for the message's id, and `${now}` for the time"),
+        Field("needs", NEEDS, 1, 32, topic=DECLARED, level=6,
+              help="What each tenant brings, unless the destination has it: `url`, `oauth2`, `aws`, `headers.NAME`, `values.NAME`"),
     ),
 })
 

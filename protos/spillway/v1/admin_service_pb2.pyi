@@ -11,6 +11,7 @@ from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from spillway.v1 import cluster_service_pb2 as _cluster_service_pb2
+from spillway.v1 import declaration_pb2 as _declaration_pb2
 from spillway.v1 import history_pb2 as _history_pb2
 from spillway.v1 import http_pb2 as _http_pb2
 from spillway.v1 import message_pb2 as _message_pb2
@@ -475,6 +476,27 @@ class DeliveryPolicy(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class NeedsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> _declaration_pb2.Need: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _declaration_pb2.Need | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     RUN_MESSAGES_MAX_FIELD_NUMBER: _builtins.int
     LEASE_DURATION_FIELD_NUMBER: _builtins.int
     BACKOFF_FIELD_NUMBER: _builtins.int
@@ -505,6 +527,10 @@ class DeliveryPolicy(_message.Message):
     DELIVERY_LOG_FIELD_NUMBER: _builtins.int
     DELIVERY_LOG_AGE_FIELD_NUMBER: _builtins.int
     DELIVERY_LOG_BYTES_MAX_FIELD_NUMBER: _builtins.int
+    TITLE_FIELD_NUMBER: _builtins.int
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    SAMPLE_EVENT_FIELD_NUMBER: _builtins.int
+    NEEDS_FIELD_NUMBER: _builtins.int
     run_messages_max: _builtins.int
     """Maximum number of messages of a queue in one lease; 1 to 1024, default 64."""
     nack_policy: Global___NackPolicy.ValueType
@@ -548,6 +574,14 @@ class DeliveryPolicy(_message.Message):
     delivery_log_bytes_max: _builtins.int
     """About how many bytes of them each tenant keeps; at least 1 MiB. Each shard has an equal part,
     half of it for failures. 0 means 64 MiB.
+    """
+    title: _builtins.str
+    """What customers see in place of the destination's name; up to 100 bytes. Since 0.6.0."""
+    description: _builtins.str
+    """What it does, for customers; up to 500 bytes. Since 0.6.0."""
+    sample_event: _builtins.str
+    """The payload of test events; up to 4096 bytes. `${id}` stands for the message's id, and `${now}`
+    for the time in RFC 3339. If empty, a track event in Segment's format. Since 0.6.0.
     """
     @_builtins.property
     def lease_duration(self) -> _duration_pb2.Duration:
@@ -630,6 +664,12 @@ class DeliveryPolicy(_message.Message):
     def delivery_log_age(self) -> _duration_pb2.Duration:
         """How long these records are kept; 1 h to 90 days. If unset, 7 days."""
 
+    @_builtins.property
+    def needs(self) -> _containers.MessageMap[_builtins.str, _declaration_pb2.Need]:
+        """What each tenant brings, unless the destination has it: "url", "oauth2", "aws", "headers.NAME"
+        or "values.NAME"; up to 32. Needs an HTTP target. Since 0.6.0.
+        """
+
     def __init__(
         self,
         *,
@@ -663,10 +703,14 @@ class DeliveryPolicy(_message.Message):
         delivery_log: _builtins.str = ...,
         delivery_log_age: _duration_pb2.Duration | None = ...,
         delivery_log_bytes_max: _builtins.int = ...,
+        title: _builtins.str = ...,
+        description: _builtins.str = ...,
+        sample_event: _builtins.str = ...,
+        needs: _abc.Mapping[_builtins.str, _declaration_pb2.Need] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["adaptive_limit", b"adaptive_limit", "age_max", b"age_max", "backoff", b"backoff", "dedup_window", b"dedup_window", "delivery_log_age", b"delivery_log_age", "disable_after", b"disable_after", "keep_delivered", b"keep_delivered", "lease_duration", b"lease_duration", "lease_duration_max", b"lease_duration_max", "limit", b"limit", "retention", b"retention", "tenant_limit", b"tenant_limit", "tenant_retention", b"tenant_retention", "ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adaptive_limit", b"adaptive_limit", "age_max", b"age_max", "attempts_max", b"attempts_max", "backoff", b"backoff", "consent_categories", b"consent_categories", "dead_letter_policy", b"dead_letter_policy", "dedup_window", b"dedup_window", "delivery_log", b"delivery_log", "delivery_log_age", b"delivery_log_age", "delivery_log_bytes_max", b"delivery_log_bytes_max", "disable_after", b"disable_after", "disabled_messages", b"disabled_messages", "keep_delivered", b"keep_delivered", "keep_delivered_bytes_max", b"keep_delivered_bytes_max", "lease_duration", b"lease_duration", "lease_duration_max", b"lease_duration_max", "limit", b"limit", "message_bytes_max", b"message_bytes_max", "nack_policy", b"nack_policy", "ordering", b"ordering", "retention", b"retention", "run_messages_max", b"run_messages_max", "segment_all", b"segment_all", "segment_names", b"segment_names", "tenant_endpoints_max", b"tenant_endpoints_max", "tenant_limit", b"tenant_limit", "tenant_retention", b"tenant_retention", "tenants", b"tenants", "ttl", b"ttl", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adaptive_limit", b"adaptive_limit", "age_max", b"age_max", "attempts_max", b"attempts_max", "backoff", b"backoff", "consent_categories", b"consent_categories", "dead_letter_policy", b"dead_letter_policy", "dedup_window", b"dedup_window", "delivery_log", b"delivery_log", "delivery_log_age", b"delivery_log_age", "delivery_log_bytes_max", b"delivery_log_bytes_max", "description", b"description", "disable_after", b"disable_after", "disabled_messages", b"disabled_messages", "keep_delivered", b"keep_delivered", "keep_delivered_bytes_max", b"keep_delivered_bytes_max", "lease_duration", b"lease_duration", "lease_duration_max", b"lease_duration_max", "limit", b"limit", "message_bytes_max", b"message_bytes_max", "nack_policy", b"nack_policy", "needs", b"needs", "ordering", b"ordering", "retention", b"retention", "run_messages_max", b"run_messages_max", "sample_event", b"sample_event", "segment_all", b"segment_all", "segment_names", b"segment_names", "tenant_endpoints_max", b"tenant_endpoints_max", "tenant_limit", b"tenant_limit", "tenant_retention", b"tenant_retention", "tenants", b"tenants", "title", b"title", "ttl", b"ttl", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3854,6 +3898,8 @@ class TenantDestination(_message.Message):
     VALUE_NAMES_FIELD_NUMBER: _builtins.int
     OFFERED_BY_FIELD_NUMBER: _builtins.int
     ENDPOINTS_MAX_FIELD_NUMBER: _builtins.int
+    SETUP_FIELD_NUMBER: _builtins.int
+    MISSING_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The destination's name."""
     tenant: _builtins.str
@@ -3904,6 +3950,18 @@ class TenantDestination(_message.Message):
         destination does not set. Each tenant has to give them.
         """
 
+    @_builtins.property
+    def setup(self) -> _declaration_pb2.Setup:
+        """What the destination declares, and what the tenant has of it. Unset if it has no title,
+        description or needs. Since 0.6.0.
+        """
+
+    @_builtins.property
+    def missing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The parts without which nothing can be delivered, and that the tenant lacks: required `needs`,
+        and "url" with `url_per_tenant`. Since 0.6.0.
+        """
+
     def __init__(
         self,
         *,
@@ -3928,10 +3986,12 @@ class TenantDestination(_message.Message):
         value_names: _abc.Iterable[_builtins.str] | None = ...,
         offered_by: _builtins.str = ...,
         endpoints_max: _builtins.int = ...,
+        setup: _declaration_pb2.Setup | None = ...,
+        missing: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["explanation", b"explanation", "last_attempt", b"last_attempt"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["explanation", b"explanation", "last_attempt", b"last_attempt", "setup", b"setup"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dead_letters", b"dead_letters", "dead_letters_incomplete", b"dead_letters_incomplete", "destination", b"destination", "destination_paused", b"destination_paused", "disabled", b"disabled", "disabled_reason", b"disabled_reason", "endpoints_max", b"endpoints_max", "explanation", b"explanation", "has_own_url", b"has_own_url", "has_settings", b"has_settings", "http", b"http", "keeps_delivered", b"keeps_delivered", "last_attempt", b"last_attempt", "messages", b"messages", "offered_by", b"offered_by", "paused", b"paused", "source", b"source", "subscribed", b"subscribed", "tenant", b"tenant", "url_per_tenant", b"url_per_tenant", "value_names", b"value_names"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dead_letters", b"dead_letters", "dead_letters_incomplete", b"dead_letters_incomplete", "destination", b"destination", "destination_paused", b"destination_paused", "disabled", b"disabled", "disabled_reason", b"disabled_reason", "endpoints_max", b"endpoints_max", "explanation", b"explanation", "has_own_url", b"has_own_url", "has_settings", b"has_settings", "http", b"http", "keeps_delivered", b"keeps_delivered", "last_attempt", b"last_attempt", "messages", b"messages", "missing", b"missing", "offered_by", b"offered_by", "paused", b"paused", "setup", b"setup", "source", b"source", "subscribed", b"subscribed", "tenant", b"tenant", "url_per_tenant", b"url_per_tenant", "value_names", b"value_names"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -121,7 +121,7 @@ class SendTestEventRequest(_message.Message):
     tenant: _builtins.str
     """The tenant's name."""
     text: _builtins.str
-    """The payload. If empty, a sample: a track event in Segment's format. To set it, the caller must
+    """The payload. If empty, the destination's `sample_event`. To set it, the caller must
     be allowed to produce for the tenant, or to administer the whole destination.
     """
     def __init__(

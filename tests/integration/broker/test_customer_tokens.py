@@ -325,6 +325,9 @@ async def test_a_test_event_shows_the_answer_of_the_receiver(cluster, capsys):
             code, said = await spillway("destination", "test", "tried", "acme", "--wait", "60s", "--event", "bad",
                                         token=cluster.token("resend tried acme", "produce tried acme"))
             assert code == 1 and said.startswith("failed: HTTP 422") and "no such user" in said
+            cluster.call(ADMIN_TOKEN, "UpdateTenants", destination="tried", tenants=[{"name": "choosy", "filter": 'key == "none"'}])
+            code, said = await spillway("destination", "test", "tried", "choosy", "--wait", "60s")
+            assert code == 1 and "was not delivered" in said
         finally:
             dispatcher.stop()
             await running

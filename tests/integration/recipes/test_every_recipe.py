@@ -12,6 +12,7 @@ import pytest
 from spillway.client.files.policy_file import load_destinations
 from spillway.client.files.recipes import read_filled, recipe, recipes
 from spillway.contract.reasons import is_for_key
+from spillway.contract.trial import sample_payload
 from spillway.dispatcher.engine.attempts import AttemptLog
 from spillway.dispatcher.engine.batch_courier import BatchCourier
 from spillway.dispatcher.engine.courier import Courier
@@ -131,6 +132,14 @@ async def test_nothing_is_lost_while_the_tool_stores_nothing(hub, name, outage):
     hub.outage = None
     await hub.round()
     assert sorted(hub.stored) == list(range(12)) and not hub.broker.left("d") and not hub.broker.dead
+
+
+@every_recipe
+async def test_the_sample_reaches_the_tool(hub, name):
+    sample = sample_payload(destination(name).policy.sample_event, "mark-1", int(datetime.now(UTC).timestamp() * 1000))
+    hub.put(json.loads(sample.replace(b"spillway-test", b"mark-1")))  # the stand-ins know an event by its mark
+    await hub.round()
+    assert list(hub.stored) == [1] and not hub.broker.left("d")
 
 
 @every_recipe

@@ -54,6 +54,15 @@ class Adaptive(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fiel
     pinned: Count = 0  # always this many leases; 0: adapts
 
 
+class Need(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """Describes one thing that each tenant brings to a destination."""
+
+    label: str = ""
+    help: str = ""
+    required: bool = True
+    secret: bool = True
+
+
 UNLIMITED = Limit()
 UNBOUNDED = Retention()
 KEPT_BYTES = 1 << 30
@@ -100,6 +109,10 @@ class Policy(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
     delivery_log_age_ms: Time = 0  # 0: LOG_MS
     delivery_log_bytes_max: Number = 0  # 0: LOG_BYTES
     logs_by_default: bool = False  # it got its HTTP target when the cluster could keep logs. Nodes set this, and no file has it
+    title: str = ""
+    description: str = ""
+    sample_event: str = ""  # "": see `contract.trial`
+    needs: dict[str, Need] = {}  # by the part of a tenant's endpoint
 
     @property
     def logs(self) -> bool:

@@ -104,7 +104,7 @@ async def stats(admin: Admin, name: DestinationName, output: Format = Output.TAB
 async def send_test(
     name: DestinationName,
     tenant: Annotated[str, typer.Argument(help="The tenant; by default the one without a name.", metavar="TENANT")] = "",
-    event: Annotated[str | None, typer.Option("--event", metavar="TEXT", help="The payload; by default a sample track event.")] = None,
+    event: Annotated[str | None, typer.Option("--event", metavar="TEXT", help="The payload; by default the destination's sample.")] = None,
     wait: Annotated[float | None, typer.Option("--wait", parser=seconds, metavar="DURATION", show_default="15s", help=(
         "How long to wait for the response; 0 only sends."))] = None,
     output: Format = Output.TABLE,
@@ -112,13 +112,16 @@ async def send_test(
 ) -> int:
     """Sends a test event, and shows the receiver's response. The event expires after a minute.
 
-    Exit code 1 if it failed, or still waits."""
+    Exit code 1 unless it was delivered, or --wait is 0."""
     if event == "":
         raise typer.BadParameter("it is empty; give a payload, or leave the option out to send a sample", param_hint="--event")
 
     async with admin_of(connection) as admin:
         sent = await admin.send_test_event(name, tenant, text=event or "")
         attempt, waits = (None, None) if wait == 0 else await _outcome(admin, name, tenant, sent.key, wait or 15.0)
+        # Only dispatchers report their attempts.
+        unsent = wait != 0 and attempt is None and waits is None and any(
+            one.http for one in (await admin.describe_tenant(tenant, destinations=[name])).destinations)
         if output is Output.JSON:
             print_json({**plain(sent), "attempt": plain(attempt), "explanation": plain(waits)})
         elif attempt is not None:
@@ -130,10 +133,13 @@ async def send_test(
             say(f"{sent.message_id} still waits: {waits.sentence}")
             if waits.remedy:
                 say(waits.remedy)
+        elif wait == 0:
+            say(f"{sent.message_id} is queued")
+        elif unsent:
+            say(f"{sent.message_id} was not delivered: a filter skipped it, or it was dropped or suppressed")
         else:
-            say(f"{sent.message_id} is queued" if wait == 0 else
-                f"{sent.message_id} is gone, and no request is known: a consumer took it, or it was skipped, dropped or suppressed")
-        return EXIT_FAILED if waits is not None or (attempt is not None and attempt.failed) else 0
+            say(f"{sent.message_id} is gone, and no request is known: a consumer took it, or it was skipped, dropped or suppressed")
+        return EXIT_FAILED if unsent or waits is not None or (attempt is not None and attempt.failed) else 0
 
 
 async def _outcome(admin: Admin, name: str, tenant: str, key: str, wait: float) -> tuple[Attempt | None, Explanation | None]:
@@ -203,6 +209,8 @@ async def apply(
         found = _recipe(recipe)
         if "url" in found.blanks and "url" in http:
             blanks["url"] = http["url"]
+        elif "url" in found.blanks and http.get("url_per_tenant"):
+            blanks.setdefault("url", "")
         await apply_file(found.path, blanks, dry_run, output, connection, changed, create)
     elif blanks:
         raise typer.BadParameter("needs --recipe or --file", param_hint="--set")

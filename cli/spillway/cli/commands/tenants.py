@@ -197,7 +197,7 @@ def _standing(one: TenantDestination) -> str:
         return one.explanation.sentence.removeprefix(f"tenant {one.tenant} of {one.destination}: ")
     states = {"paused": one.paused, "destination paused": one.destination_paused, "disabled": one.disabled,
               "no URL": one.url_per_tenant and not one.has_own_url, "subscribed": one.subscribed,
-              "subscription off": one.source and not one.subscribed}
+              "subscription off": one.source and not one.subscribed} | {f"no {part}": True for part in one.missing if part != "url"}
     return ", ".join(filter(states.get, states))
 
 

@@ -169,9 +169,9 @@ def _fields_to_pb(path: str, kind: str, values: Any, out: Any) -> None:
         value, where = getattr(values, field.name), f"{path}.{field.name}"
         if value is None:
             continue
-        if field.kind == kinds.TENANTS:
-            for tenant, own in value.items():
-                _fields_to_pb(f'{where}["{tenant}"]', "TenantPolicy", own, out.tenants[tenant])
+        if field.kind in kinds.ENTRIES:
+            for key, own in value.items():
+                _fields_to_pb(f'{where}["{key}"]', kinds.ENTRIES[field.kind], own, getattr(out, field.name)[key])
         elif field.kind in FIELDS:
             _fields_to_pb(where, field.kind, value, getattr(out, field.name))
         elif field.kind == kinds.COUNT_OR_AUTO and value == "auto":
@@ -232,8 +232,8 @@ def _value_from_pb(field: Field, value: Any) -> Any:
         return value if isinstance(value, bool) else value == 1
     if field.kind == kinds.NACK_POLICY:
         return NackPolicy(value) if value in _NACK_POLICIES else None
-    if field.kind == kinds.TENANTS:
-        return {tenant: _fields_from_pb("TenantPolicy", own) for tenant, own in sorted(value.items())}
+    if field.kind in kinds.ENTRIES:
+        return {key: _fields_from_pb(kinds.ENTRIES[field.kind], own) for key, own in sorted(value.items())}
     if field.kind == kinds.STATUSES:
         return {status: _OUTCOME_NAMES.get(outcome, str(outcome)) for status, outcome in sorted(value.items())}
     if field.kind in (kinds.TEXTS, kinds.CHOICES, kinds.TABLE):

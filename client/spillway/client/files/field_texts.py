@@ -32,7 +32,7 @@ _TABLES, _LISTS = (kinds.TABLE, kinds.STATUSES), (kinds.TEXTS, kinds.CHOICES)
 # Other parts go with their last field.
 _MEANT_WHEN_EMPTY = ("Batch", "HttpTarget", *(field.kind for field in FIELDS["HttpTarget"]
                                               if field.name in AUTHENTICATION and not any(one.required for one in FIELDS[field.kind])))
-_NOT_SHOWN = ("name", "tenants", "subscriptions", "http.signing_secret_ends", "http.set_by_customer")
+_NOT_SHOWN = ("name", "tenants", "needs", "subscriptions", "http.signing_secret_ends", "http.set_by_customer")
 _SWITCH = Field("", kinds.SWITCH)
 
 
@@ -87,6 +87,8 @@ def _split(keys: Mapping[str, Field], key: str) -> tuple[str, str | None]:
             return known, key[len(known) + 1:]
     if key.startswith("tenants.") and "tenants" in keys:
         raise InvalidArgument(key, "cannot be set by its key; use `spillway tenant apply`, or a policy file")
+    if key.startswith("needs.") and "needs" in keys:
+        raise InvalidArgument(key, "cannot be set by its key; use a policy file")
     alike = "".join(f"did you mean {one}? " for one in get_close_matches(key[:64], keys, 1))
     raise InvalidArgument(key, f"not known; {alike}docs/{'reference/policies' if 'tenants' in keys else 'deliver/tenants'}.md has the keys")
 
@@ -95,6 +97,8 @@ def _parsed(key: str, field: Field, text: str) -> Any:
     """Returns the value of a field; None to remove it, and True to add a part."""
     if not text:
         return None
+    if field.kind == kinds.NEEDS:
+        raise InvalidArgument(key, "is a table; set it in a policy file, or remove it with an empty text")
     if field.kind in _TABLES or field.kind == kinds.TENANTS:
         raise InvalidArgument(key, f"is a table; set an entry as {key}.NAME, or remove all with an empty text")
     if HIDDEN in text and (field.secret or text == HIDDEN):

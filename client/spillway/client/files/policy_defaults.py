@@ -7,7 +7,7 @@ from typing import Any
 from spillway.client.model import Destination, HttpTarget
 from spillway.client.policy import CLASSES, DeliveryPolicy, NackPolicy
 from spillway.contract.http.fields import FIELDS as HTTP_FIELDS
-from spillway.contract.policy import CHOICES, COUNT, FIELDS, NACK_POLICY, STATUSES, TABLE, TENANTS
+from spillway.contract.policy import CHOICES, COUNT, ENTRIES, FIELDS, NACK_POLICY, STATUSES, TABLE
 from spillway.primitives.bounded_map import BoundedMap
 
 FILLED_MAX = 1000  # policies that are remembered; in a large file, many destinations have the same one
@@ -29,8 +29,8 @@ def _filled_policy(kind: str, given: Any) -> Any:
     found: dict[str, Any] = {}
     for field in FIELDS[kind]:
         value = getattr(given, field.name)
-        if field.kind == TENANTS:
-            value = {tenant: _filled_policy("TenantPolicy", own) for tenant, own in sorted(value.items())}
+        if field.kind in ENTRIES:
+            value = {key: _filled_policy(ENTRIES[field.kind], own) for key, own in sorted(value.items())}
         elif field.kind in FIELDS:
             empty = CLASSES[field.kind]()
             if value is not None or field.default is not None:

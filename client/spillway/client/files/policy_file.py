@@ -223,8 +223,8 @@ _PARSERS: dict[str, Parse] = {
 
 def parser_of(field: Field) -> Parse:
     """Returns how to parse a field's value."""
-    if field.kind == kinds.TENANTS:
-        return _mapping(_part("TenantPolicy"))
+    if field.kind in kinds.ENTRIES:
+        return _mapping(_part(kinds.ENTRIES[field.kind]))
     if field.kind == kinds.STATUSES:
         return partial(_statuses, field)
     if field.kind == kinds.CHOICE:

@@ -5,6 +5,7 @@ import argparse
 import asyncio
 import json
 import sys
+import time
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -18,6 +19,7 @@ from spillway.client.programs.contexts import ContextError
 from spillway.client.programs.exit_codes import EXIT_FAILED, EXIT_USAGE, exit_code_of
 from spillway.contract.files.text import text_of
 from spillway.contract.limits import PAYLOAD_BYTES_CEILING
+from spillway.contract.trial import TEST_KEY_PREFIX, sample_payload
 from spillway.dispatcher.ports import Action
 from spillway.dispatcher.preview.previews import preview
 from spillway.dispatcher.preview.printing import as_json, as_text
@@ -37,6 +39,7 @@ def parser() -> argparse.ArgumentParser:
     out.add_argument("-e", "--event", metavar="PAYLOAD", action="append", dest="events", default=[], type=_typed,
                      help="the event; repeatable (default: standard input)")
     out.add_argument("-f", "--file", metavar="FILE", action="append", dest="events", type=Path, help="a file with one event; repeatable")
+    out.add_argument("--sample", action="store_true", help="take the destination's sample event, as `destination test` does")
     out.add_argument("--key", default="", help="the message's key")
     out.add_argument("--id", default="", help="the message's id")
     out.add_argument("--header", metavar="NAME=VALUE", action="append", default=[], type=_pair, help="a header of the message; repeatable")
@@ -132,6 +135,9 @@ def _text_in(path: Path) -> str:
 
 async def _run(options: argparse.Namespace) -> int:
     destination, tenant = await _settings(options)
+    if options.sample:
+        options.id = options.id or f"{TEST_KEY_PREFIX}sample"
+        options.events.append(sample_payload(destination.policy.sample_event, options.id, int(time.time() * 1000)))
     events = (Event(payload, number, options.id, dict(options.header))
               for number, payload in enumerate(map(_content, options.events or [STDIN]), 1))
     replies = options.status is not None or options.response is not None or bool(options.response_header)
@@ -145,8 +151,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Runs `spillway map`, and returns the exit code."""
     arguments = parser()
     options = arguments.parse_intermixed_args(argv)
-    if not options.events and sys.stdin.isatty():
-        arguments.error("give the event with --event or --file, or on standard input")
+    if not (options.events or options.sample) and sys.stdin.isatty():
+        arguments.error("give the event with --event, --file or --sample, or on standard input")
     try:
         return asyncio.run(_run(options))
     except (SpillwayError, ContextError) as error:

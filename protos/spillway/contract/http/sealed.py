@@ -146,6 +146,11 @@ def _value_with(path: str, field: Field, value: Any, change: Change, refers: boo
     return None if new == value else new
 
 
+def public_values(needs: Mapping[str, Any]) -> list[str]:
+    """Returns the names of the values that a destination's `needs` declare not to be secret. Those of tenants are not sealed."""
+    return [part.removeprefix("values.") for part, need in needs.items() if part.startswith("values.") and need.secret is False]
+
+
 def listed_secrets(message: Any) -> int:
     """Returns how many secrets the lists and tables of a target or endpoint of the protocol have. Its other fields have about ten."""
     return sum(len(value) for _, field, value in secrets_in(message) if field.kind in (TABLE, TEXTS))

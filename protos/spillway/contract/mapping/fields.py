@@ -41,6 +41,11 @@ def values_read_by(mapping: Any) -> list[str]:
             if found.lastindex]
 
 
+def reads_other_values(mapping: Any) -> bool:
+    """Returns whether a mapping may read entries of `values` that it does not spell out, as `values[event.type]` does."""
+    return any(re.search(r"(?<![\w.?])values\b", _VALUE.sub("", getattr(mapping, field))) for field in (*FOR_EACH_EVENT, *FOR_EACH_REQUEST))
+
+
 def misfit_of(mapping: Any, batch: Any) -> tuple[str, str] | None:
     """Returns a field that does not fit the others or the target's batches, and why; see `checks.fault_of`."""
     if mapping.format not in ("", "json"):

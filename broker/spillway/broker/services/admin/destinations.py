@@ -17,7 +17,13 @@ from spillway.broker.runtime.base.mapping_checks import MappingChecks
 from spillway.broker.runtime.base.spare_time import SpareTime
 from spillway.broker.runtime.jobs.erasure.steps import Steps
 from spillway.broker.services.admin.convert.aws_roles import AwsRoles
-from spillway.broker.services.admin.convert.destination import check_replacement, destination_proto, parse_destination, removed_opt_outs
+from spillway.broker.services.admin.convert.destination import (
+    check_replacement,
+    destination_proto,
+    parse_destination,
+    removed_needs,
+    removed_opt_outs,
+)
 from spillway.broker.services.admin.convert.differences import differences
 from spillway.broker.services.admin.convert.http_target import warnings
 from spillway.broker.services.admin.convert.sealing import Sealer, builds_on_stored
@@ -233,7 +239,7 @@ def _updated(before: d.Destination | None, stored: d.Destination, roles: AwsRole
     out = destination_proto(stored)
     _note_change(before, out, several)
     said = warnings("destination.http", stored.http, roles, stored.traits, before.http if before is not None else None)
-    return pb.UpdateDestinationResponse(destination=out, warnings=[*said, *removed_opt_outs(before, stored)])
+    return pb.UpdateDestinationResponse(destination=out, warnings=[*said, *removed_opt_outs(before, stored), *removed_needs(before, stored)])
 
 
 def _note_change(before: d.Destination | None, after: pb.Destination, several: bool = False) -> None:
@@ -264,7 +270,8 @@ def _for_some_tenants(destination: d.Destination) -> pb.Destination:
     tenants. A link sees only what says what the customer can do."""
     if current().link is not None:
         shown = pb.Destination(name=destination.name, policy=pb.DeliveryPolicy(
-            tenant_endpoints_max=destination.policy.tenant_endpoints_max))
+            tenant_endpoints_max=destination.policy.tenant_endpoints_max, title=destination.policy.title,
+            description=destination.policy.description))
         if destination.policy.keep_delivered_ms:
             shown.policy.keep_delivered.FromMilliseconds(destination.policy.keep_delivered_ms)
         return shown

@@ -167,7 +167,7 @@ class TenantChanges:
 
     async def _resolve(self, route: Route, items: list[Item], paths: list[Path]) -> tuple[list[Item], list[Beside]]:
         """Returns the items, each with the subscriptions that the route refuses. Also returns the tenants in targets whose settings
-        a subscription changes, or that may lack a URL. Raises RequestError."""
+        a subscription changes, or that may lack a URL or a need. Raises RequestError."""
         offer, checked_at = Offer(route, self._leader.meta.directory.destinations), self._leader.meta.applied_index
         refused: list[dict[str, str]] = [{} for _ in items]
         found: dict[bytes, Beside] = {}
@@ -188,7 +188,8 @@ class TenantChanges:
                         continue
                     if one.http.ByteSize() and known is None:
                         raise RequestError(f"{field}.http", "needs a destination, and this target is a route; leave it out")
-                    needs_some = known and known.http and not one.disabled and (known.http.url_per_tenant or name != item.given.name)
+                    needs_some = known and known.http and not one.disabled and (
+                        known.http.url_per_tenant or known.policy.needs or name != item.given.name)
                     if known is not None and (one.http.ByteSize() or needs_some):
                         self._leader.meta.require(max(levels(one.http).values(), default=features.PATCHES))
                         beside = Beside(position, target, Item(field, known, pb.Tenant(name=name, http=one.http)))

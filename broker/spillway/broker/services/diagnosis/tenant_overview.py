@@ -20,6 +20,7 @@ from spillway.broker.runtime.peers.all_leaders import Need
 from spillway.broker.runtime.replica.gates import Gates, holds_now
 from spillway.broker.services.auth.access import restricted
 from spillway.broker.services.diagnosis.explain import Explain, merged
+from spillway.broker.services.diagnosis.needs import add_needs
 from spillway.broker.services.diagnosis.tenant_search import SIMILAR_MAX, TenantSearch
 from spillway.broker.services.rpc.fields import check_destination, check_name, check_size
 from spillway.broker.services.rpc.local_shards import LocalShards
@@ -162,7 +163,12 @@ class TenantOverview:
         """Adds up what the leaders have found, and what the destination says."""
         entry = pb.TenantDestination(destination=known.name, tenant=tenant)
         for part in sorted(parts, key=lambda part: part.subscribed):  # of several routes, one counts on which it is switched on
+            if part.has_settings:  # while a shard changes its leader, two nodes may find them
+                entry.ClearField("setup")
+                entry.ClearField("missing")
             entry.MergeFrom(part)
+        if not entry.has_settings:
+            add_needs(entry, known, b"")
         entry.messages, entry.dead_letters = sum(part.messages for part in parts), sum(part.dead_letters for part in parts)
         if explained := [part.explanation for part in parts if part.HasField("explanation")]:
             entry.explanation.CopyFrom(merged(pb.ExplainRequest(destination=known.name, tenant=tenant), explained, self._now_ms()))

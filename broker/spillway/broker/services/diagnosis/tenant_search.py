@@ -9,12 +9,14 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 
 from spillway.broker.core import rows
+from spillway.broker.core.directory import Destination
 from spillway.broker.core.policy import ENDPOINT_SUFFIXES, endpoints_of, suffixes_of
 from spillway.broker.core.queue import Counters
 from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.replica.gates import Gates
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.diagnosis.explain import Explain
+from spillway.broker.services.diagnosis.needs import add_needs
 from spillway.broker.services.rpc.failures import newest_first, shown
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.contract.hashing import shard_of_tenant
@@ -59,7 +61,7 @@ class TenantSearch:
                 tenants = (self._tenant, *(further if few else further[:len(suffixes_of(known.policy))]))
                 subjects = self._subjects[name.encode()] = sorted(f"{name}\0{tenant}".encode() for tenant in tenants)
                 for subject in subjects:
-                    self._read_own_rows(subject, bool(known.traits))
+                    self._read_own_rows(subject, known)
                 if known.http is None:
                     unrecorded.add(name.encode())
             yield
@@ -114,16 +116,17 @@ class TenantSearch:
                     if not entry.subscribed:
                         entry.source, entry.subscribed = source, not one.disabled
 
-    def _read_own_rows(self, subject: bytes, has_settings: bool) -> None:
+    def _read_own_rows(self, subject: bytes, known: Destination) -> None:
         now = self._now_ms()
         if subject in self._gates.failed or self._shards.shards.deliveries.last_ms(subject, now):
             self._entry(subject)
         if (home := self._home(subject)) is None:
             return
-        if has_settings and (row := home.state.settings.get(subject)):
+        if known.traits and (row := home.state.settings.get(subject)):
             settings, entry = rows.decode_settings(row), self._entry(subject)
             entry.has_settings, entry.has_own_url = True, settings.has_url
             entry.disabled, entry.disabled_reason = settings.disabled, settings.disabled_reason
+            add_needs(entry, known, settings.endpoint)
         if any(kept := home.state.attempts.of(subject, now)):
             self._entry(subject).last_attempt.CopyFrom(shown(newest_first(map(Attempt.FromString, kept[1] + kept[0]))[0], subject))
 

@@ -3,12 +3,11 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Awaitable, Callable
-from datetime import UTC, datetime
 from typing import Any
 
-import msgspec
 from spillway.broker.core import features
 from spillway.broker.core.access import ADMIN, PRODUCE
+from spillway.broker.core.directory import Destination
 from spillway.broker.core.policy import owner_of
 from spillway.broker.errors import PermissionDenied, RequestError
 from spillway.broker.services.auth.access import restricted
@@ -20,7 +19,7 @@ from spillway.broker.services.rpc.status import error_of_item
 from spillway.broker.services.traffic.rules import as_tool
 from spillway.broker.services.traffic.send import Sending, Sent
 from spillway.contract import opt_outs
-from spillway.contract.trial import TEST_HEADER, TEST_KEY_PREFIX
+from spillway.contract.trial import TEST_HEADER, TEST_KEY_PREFIX, sample_payload
 from spillway.v1.admin_service_pb2 import GetTenantRequest, GetTenantResponse
 from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT, Message
 from spillway.v1.portal_pb2 import SendTestEventRequest, SendTestEventResponse
@@ -41,11 +40,14 @@ class Trial:
 
     async def SendTestEvent(self, request: SendTestEventRequest, context: Any) -> SendTestEventResponse:
         """See admin_service.proto."""
-        await self._check(request, context)
+        check_name("tenant", request.tenant, empty=True)
+        known = await self._leader.known("destination", request.destination)
+        await self._check(request, known, context)
         name = TEST_KEY_PREFIX + secrets.token_hex(8)
+        payload = request.text.encode() or sample_payload(known.policy.sample_event, name, self._now_ms())
         send = SendRequest()
         send.records.add(destination=request.destination, tenant=request.tenant, key=name, message=Message(
-            id=name, headers={TEST_HEADER: "true"}, payload=request.text.encode() or _sample(name, self._now_ms())),
+            id=name, headers={TEST_HEADER: "true"}, payload=payload),
         ).ttl.FromSeconds(TTL_SECONDS)
         _, errors = await self._sending.send(Sent.parse(send.SerializeToString()), None)
         for error in errors:
@@ -54,10 +56,8 @@ class Trial:
         note(message_id=name)
         return SendTestEventResponse(message_id=name, key=name)
 
-    async def _check(self, request: SendTestEventRequest, context: Any) -> None:
+    async def _check(self, request: SendTestEventRequest, known: Destination, context: Any) -> None:
         destination, tenant = request.destination, request.tenant
-        check_name("tenant", tenant, empty=True)
-        known = await self._leader.known("destination", destination)
         self._leader.meta.require(features.TEST_EVENTS)
         if (grants := restricted(ADMIN)) is None or grants.allows(ADMIN, destination) or grants.allows(PRODUCE, destination, tenant):
             if (said := opt_outs.read(request.text.encode())) is not None and said.refuses(as_tool(known)):
@@ -69,9 +69,3 @@ class Trial:
         if owner_of(known.policy, tenant) != tenant and not (
                 await self._get_tenant(GetTenantRequest(destination=destination, tenant=tenant), context)).HasField("tenant"):
             raise RequestError("tenant", "is a further endpoint that does not exist; give it a URL first")
-
-
-def _sample(message_id: str, now_ms: int) -> bytes:
-    time = datetime.fromtimestamp(now_ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-    return msgspec.json.encode({"type": "track", "event": "Test Event", "messageId": message_id, "userId": "spillway-test-user",
-                                "timestamp": time, "properties": {"test": True}, "context": {"library": {"name": "spillway"}}})

@@ -16,7 +16,7 @@ from spillway.cli.output.progress import Bar
 from spillway.client import Admin, Client, Conflict, Endpoint, HttpTarget, InvalidArgument, NotFound, OutcomeUnknown, Tenant, Unavailable
 from spillway.client.programs.exit_codes import EXIT_FAILED
 from spillway.contract.http.seal_keys import KeyMissing, PrivateKeys, PublicKey
-from spillway.contract.http.sealed import Owner, with_secrets
+from spillway.contract.http.sealed import Owner, is_sealed, public_values, with_secrets
 from spillway.contract.http.secrets import SEALED
 
 H = TypeVar("H", HttpTarget, Endpoint)
@@ -83,6 +83,7 @@ class _Pass:
         self.secrets: Counter[str] = Counter()  # as they were found, by the id of their key
         self.resealed = 0  # destinations and tenants
         self.warnings: list[str] = []
+        self._public: list[str] = []  # the values that are no secrets in the destination at hand
 
     async def run(self) -> None:
         names = [one.name async for one in self._admin.list_destinations()]
@@ -98,6 +99,7 @@ class _Pass:
     async def _destination(self, name: str) -> None:
         for attempt in range(CONFLICTS_MAX):
             found = await self._admin.get_destination(name)
+            self._public = public_values(found.policy.needs)
             if found.http is None or (http := self._sealed(found.http, Owner(name), not attempt)) is found.http:
                 return
             try:
@@ -123,9 +125,13 @@ class _Pass:
 
     def _sealed_tenant(self, destination: str, found: Tenant | None, first: bool) -> list[Tenant]:
         """Returns the tenant with its secrets resealed, or nothing if it needs no change."""
-        if found is None or found.http is None or (http := self._sealed(found.http, Owner(destination, found.name), first)) is found.http:
+        if found is None or found.http is None:
             return []
-        return [Tenant(found.name, http, etag=found.etag)]
+        clear = {name: text for name, text in found.http.values.items() if name in self._public and not is_sealed(text)}
+        rest = replace(found.http, values={name: text for name, text in found.http.values.items() if name not in clear})
+        if (http := self._sealed(rest, Owner(destination, found.name), first)) is rest:
+            return []
+        return [Tenant(found.name, replace(http, values={**http.values, **clear}), etag=found.etag)]
 
     async def _store(self, destination: str, some: list[Tenant], conflicts: int = 0) -> None:
         try:

@@ -1,7 +1,8 @@
 """Has the recipes, which are policy files for well-known APIs, and fills in their blanks.
 
 A recipe's first line says what it does. A comment such as `# --set region: the queue's region` declares the blank `<region>`, which may
-stand in any string. A key that has only a blank is left out if that is filled with nothing. A user's own file may have blanks, too.
+stand in any string. A key that has only a blank is left out if that is filled with nothing; without its URL, a destination has
+one for each tenant. A user's own file may have blanks, too.
 """
 from __future__ import annotations
 
@@ -65,7 +66,10 @@ def read_filled(path: Path, given: Mapping[str, str]) -> Any:
 def _filled(value: Any, given: Mapping[str, str]) -> Any:
     if isinstance(value, dict):
         emptied = [f"<{name}>" for name, text in given.items() if not text]
-        return {key: _filled(one, given) for key, one in value.items() if one not in emptied}
+        found = {key: _filled(one, given) for key, one in value.items() if one not in emptied}
+        if isinstance(http := value.get("http"), dict) and http.get("url") in emptied and "name" in value:
+            found["http"].setdefault("url_per_tenant", True)
+        return found
     if isinstance(value, list):
         return [_filled(one, given) for one in value]
     return _BLANK.sub(lambda found: given.get(found[1], found[0]), value) if isinstance(value, str) else value

@@ -21,12 +21,13 @@ from spillway.broker.services.admin.convert.patches import Path, patched
 from spillway.broker.services.admin.convert.sealing import Sealer
 from spillway.broker.services.admin.convert.subscriptions import switches
 from spillway.broker.services.admin.convert.tenant import etag_of, parse_tenant, tenant_proto
+from spillway.broker.services.diagnosis.needs import Needs
 from spillway.broker.services.rpc.fields import entry
 from spillway.contract.http.customers import URL
 from spillway.contract.http.fields import PRIVATE_ADDRESSES
 from spillway.contract.http.guard import remove_guard
 from spillway.contract.http.inheritance import effective, heirs_of
-from spillway.contract.http.sealed import Owner
+from spillway.contract.http.sealed import Owner, public_values
 from spillway.v1 import admin_service_pb2 as pb
 
 
@@ -56,7 +57,8 @@ def stored_settings(sealer: Sealer, item: Item, request: pb.PatchTenantsRequest,
     owner = Owner(item.place_name, item.given.name)
     if old is not None and not request.as_customer:  # a part that is given in clear as it is stored stays the customer's
         item = item._replace(given=sealer.recognized(owner, item.given, old))
-    return sealer.tenant(item.field, owner, new_settings(item, request, paths, old), old)
+    public = public_values(item.place.policy.needs) if isinstance(item.place, Destination) else []
+    return sealer.tenant(item.field, owner, new_settings(item, request, paths, old), old, public)
 
 
 def new_settings(item: Item, request: pb.PatchTenantsRequest, paths: list[Path], old: TenantSettings | None) -> TenantSettings:
@@ -136,4 +138,6 @@ def described(item: Item, old_row: bytes, new_row: bytes, customer: bool, roles:
             change.warnings.append("http.url: nothing will be delivered until the tenant has one")
         elif not new.endpoint and owner_of(item.place.policy, tenant.name) != tenant.name:
             change.warnings.append("http: this endpoint has no URL or credentials of its own, so the destination's URL gets its messages")
+        if item.place.policy.needs:
+            change.warnings.extend(Needs(item.place, tenant.http).warnings())
     return change

@@ -1,27 +1,34 @@
 """Converts destinations between the protocol's messages and what is stored. Refuses what is out of range, and names the field."""
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from google.protobuf.duration_pb2 import Duration
 from spillway.broker.core import directory as d
-from spillway.broker.core.policy import Adaptive, Limit, Nack, Policy, Retention, TenantPolicy, stored_name
+from spillway.broker.core.policy import Adaptive, Limit, Nack, Need, Policy, Retention, TenantPolicy, stored_name
 from spillway.broker.errors import RequestError
 from spillway.broker.services.admin.convert.http_target import http_proto, parse_http
 from spillway.broker.services.rpc.fields import check_destination, check_name, check_size, count, duration_ms, entry, number, number_or
+from spillway.contract.http.customers import URL
+from spillway.contract.http.fields import AUTHENTICATION
+from spillway.contract.http.headers import HEADER_NAME, is_reserved
 from spillway.contract.limits import HEADERS_BYTES_MAX, PAYLOAD_BYTES_MAX
 from spillway.contract.policy import (
     BYTES,
     CHOICE,
     COUNT,
+    ENTRIES,
     FIELDS,
     NACK_POLICY,
+    NEEDS,
     NUMBER,
     OPT_OUTS,
     SECONDS,
     SWITCH,
     TENANTS,
+    TEXT,
     TEXTS,
     Field,
     given,
@@ -30,8 +37,9 @@ from spillway.contract.policy import (
 from spillway.v1 import admin_service_pb2 as pb
 
 MESSAGE_OVERHEAD_MAX = HEADERS_BYTES_MAX + 1024  # of a message besides its payload: headers, id, framing
+_NAMED_PART = re.compile(rf"values\.[\w-]{{1,64}}|headers\.(?=.{{1,128}}\Z){HEADER_NAME.pattern}", re.ASCII)
 _STORED: dict[str, Any] = {"Limit": Limit, "Retention": Retention, "TenantPolicy": TenantPolicy, "AdaptiveLimit": Adaptive,
-                           "DeliveryPolicy": Policy}
+                           "Need": Need, "DeliveryPolicy": Policy}
 # Kind -> its fields, each with its stored name, and the value that is stored if it is not set.
 _COLUMNS = {kind: [(field, stored_name(field), getattr(stored(), stored_name(field))) for field in FIELDS[kind]]
             for kind, stored in _STORED.items()}
@@ -42,6 +50,9 @@ def parse_destination(message: pb.Destination, payload_bytes_max: int = PAYLOAD_
     bounds `message_bytes_max`. Raises RequestError naming the field."""
     check_destination("destination.name", message.name)
     policy = _parse_policy("destination.policy", message.policy, payload_bytes_max + MESSAGE_OVERHEAD_MAX)
+    if policy.needs and not message.HasField("http"):
+        raise RequestError("destination.policy.needs", "are parts of HTTP requests; give the destination a URL or url_per_tenant, or "
+                                                       "remove them")
     return d.destination(message.name, policy,
                          parse_http("destination.http", message.http) if message.HasField("http") else None)
 
@@ -58,6 +69,14 @@ def removed_opt_outs(before: d.Destination | None, stored: d.Destination) -> lis
     names = [field.name for field in FIELDS["DeliveryPolicy"] if field.topic == OPT_OUTS]
     return [f"destination.policy.{name}: was removed, so other Segment events may get here; if that was not meant, set it again with a "
             "client of 0.6.0 or newer" for name in names if before and getattr(before.policy, name) and not getattr(stored.policy, name)]
+
+
+def removed_needs(before: d.Destination | None, stored: d.Destination) -> list[str]:
+    """Returns a warning if a change has removed all needs, as clients before 0.6.0 do without knowing."""
+    if before is None or not before.policy.needs or stored.policy.needs:
+        return []
+    return ["destination.policy.needs: were removed, so tenants are no longer checked; if that was not meant, set them again with a client "
+            "of 0.6.0 or newer"]
 
 
 def destination_proto(stored: d.Destination, secrets: bool = True) -> pb.Destination:
@@ -133,6 +152,11 @@ def _parse_value(path: str, field: Field, value: Any, found: Mapping[str, Any]) 
         if value not in field.choices:
             raise RequestError(path, f"{value[:40]!r} is not {' or '.join(map(repr, field.choices))}")
         return value
+    if field.kind == TEXT:
+        check_size(path, len(value.encode()), int(field.most), "bytes")
+        return value
+    if field.kind == NEEDS:
+        return _parse_needs(path, value, int(field.most))
     if field.kind == TEXTS:
         return _parse_names(path, value, int(field.most))
     if field.kind == NACK_POLICY:
@@ -167,6 +191,25 @@ def _parse_tenants(path: str, tenants: Mapping[str, pb.TenantPolicy], most: int)
     return found
 
 
+def _parse_needs(path: str, needs: Mapping[str, Any], most: int) -> dict[str, Need]:
+    check_size(path, len(needs), most, "entries")
+    found, headers = {}, set()
+    for part in sorted(needs):
+        where = entry(path, part)
+        if part not in (URL, *AUTHENTICATION) and not _NAMED_PART.fullmatch(part):
+            raise RequestError(where, f"is not {', '.join((URL, *AUTHENTICATION))}, headers.NAME or values.NAME")
+        if part.startswith("headers."):
+            if is_reserved(name := part.removeprefix("headers.").lower()):
+                raise RequestError(where, "is set by the dispatcher, so no tenant can bring it; use another name")
+            if name in headers:
+                raise RequestError(where, "differs from another header only in case; remove one")
+            headers.add(name)
+        found[part] = Need(**_parse(where, "Need", needs[part]))
+    if len(logins := [name for name in AUTHENTICATION if name in found and found[name].required]) > 1:
+        raise RequestError(path, f"require {' and '.join(logins)}, but a tenant has only one login; remove one")
+    return found
+
+
 def _check_adaptive(path: str, adaptive: Adaptive, leases_max: int) -> None:
     floor, pinned = adaptive.floor, adaptive.pinned
     if pinned and floor > pinned:
@@ -186,9 +229,9 @@ def _write(kind: str, stored: Any, message: Any) -> None:
         value = getattr(stored, name)
         if field.default is None and value == unset:
             continue
-        if field.kind == TENANTS:
-            for tenant, own in value.items():
-                _write("TenantPolicy", own, message.tenants[tenant])
+        if field.kind in ENTRIES:
+            for key, own in value.items():
+                _write(ENTRIES[field.kind], own, getattr(message, field.name)[key])
         elif field.kind in FIELDS:
             part = getattr(message, field.name)
             part.SetInParent()  # even if it limits nothing: a tenant's own limit replaces the one of all tenants

@@ -6,7 +6,7 @@ the node's may stay, but is never stored anew. So once all nodes have a new key,
 """
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, TypeVar
 
 from msgspec.structs import replace
@@ -51,12 +51,14 @@ class Sealer:
         http = self._stored("destination.http", Owner(wanted.name), http_proto(wanted.http, secrets=True), old)
         return replace(wanted, http=stored_http(http))
 
-    def tenant(self, field: str, owner: Owner, wanted: TenantSettings, before: TenantSettings | None) -> TenantSettings:
-        """Returns a tenant's settings as they are stored in the place of `before`. Raises as `_stored`."""
+    def tenant(self, field: str, owner: Owner, wanted: TenantSettings, before: TenantSettings | None,
+               public: Collection[str] = ()) -> TenantSettings:
+        """Returns a tenant's settings as they are stored in the place of `before`. The `public` values stay in clear. Raises as
+        `_stored`."""
         if not wanted.endpoint:
             return wanted
         old = Endpoint.FromString(b"" if before is None else before.endpoint)
-        http = self._stored(f"{field}.http", owner, Endpoint.FromString(wanted.endpoint), old)
+        http = self._stored(f"{field}.http", owner, Endpoint.FromString(wanted.endpoint), old, public)
         return replace(wanted, endpoint=http.SerializeToString(deterministic=True))
 
     def recognized(self, owner: Owner, given: Tenant, before: TenantSettings) -> Tenant:
@@ -73,9 +75,9 @@ class Sealer:
         """Returns whether `tenant` may refuse an endpoint that is otherwise valid."""
         return has_sealed(http.SerializeToString()) or listed_secrets(http) > SEALED_MAX
 
-    def _stored(self, field: str, owner: Owner, http: H, before: H) -> H:
+    def _stored(self, field: str, owner: Owner, http: H, before: H, public: Collection[str] = ()) -> H:
         """Returns a checked target or endpoint as it is stored in the place of `before`. Raises RequestError, or Unavailable during an
-        upgrade: with a key, nothing is ever stored in clear."""
+        upgrade: with a key, no secret is ever stored in clear."""
         remove_guard(http)
         keep_ends(http, before)
         self.roles.assign(owner, http)
@@ -84,7 +86,9 @@ class Sealer:
                 raise RequestError(field, f"has {count} headers, values, signing secrets and OAuth parameters; at most {SEALED_MAX} can be "
                                           "sealed")
             known = _by_head(before) if says(before, SEALED_SECRETS) else {}
+            clear = {name: http.values[name] for name in public if name in http.values}
             http = with_secrets(http, lambda path, text: self._sealed(field + path.removeprefix("http"), owner, path, text, known))
+            http.values.update(clear)
 
         needed = needs(http)
         if SEALED_SECRETS in needed:

@@ -1,0 +1,117 @@
+"""Compares a tenant's endpoint with what its destination declares. Every change of a tenant or subscription, and DescribeTenant, ask here.
+
+Nothing is refused: settings and subscription may come in either order, one part at a time, and before or after the declaration.
+"""
+from __future__ import annotations
+
+from collections.abc import Iterator
+from difflib import get_close_matches
+from itertools import islice
+
+from spillway.broker.core.directory import Destination
+from spillway.contract.http.authentication import AUTHORIZATION, logins_of
+from spillway.contract.http.customers import URL
+from spillway.contract.http.fields import AUTHENTICATION, hidden
+from spillway.contract.http.inheritance import effective
+from spillway.contract.http.sealed import is_sealed
+from spillway.contract.http.secrets import wrapper_names
+from spillway.contract.mapping.fields import reads_other_values, values_read_by
+from spillway.v1.admin_service_pb2 import HttpTarget, TenantDestination
+from spillway.v1.declaration_pb2 import TenantNeed
+from spillway.v1.http_pb2 import Endpoint
+
+UNKNOWN_MAX = 3  # names of each table that are looked at, as the search for the right one takes time
+_ORDER = (URL, *AUTHENTICATION, "headers", "values")
+
+
+class Needs:
+    """Knows what one tenant has to bring to a destination, and what it has."""
+
+    def __init__(self, known: Destination, own: Endpoint) -> None:
+        self._declared, self._own = known.policy.needs, own
+        self._lacks_url = known.http is not None and known.http.url_per_tenant and not own.url
+        self._read: set[str] | None = None  # the values that something reads; None: any may be
+        self.asked: list[TenantNeed] = []
+        """What the destination leaves to the tenant, in the order for a form."""
+        if known.http is None or not self._declared:
+            return
+
+        http = HttpTarget(url=known.http.url, headers=known.http.headers)
+        http.MergeFromString(known.http.delivery)
+        # The URL that is yet to come may be a customer's, which inherits no credentials.
+        found = effective(http, Endpoint(set_by_customer=[URL]) if self._lacks_url else own)
+        mapping = effective(http, own).target.mapping if self._lacks_url else found.target.mapping
+        if not reads_other_values(mapping):
+            self._read = {*values_read_by(mapping), *wrapper_names(http.batch.wrapper)}
+        own = own if self._lacks_url else found.own
+        for part, need in sorted(self._declared.items(), key=lambda one: (not one[1].required, _ORDER.index(one[0].partition(".")[0]))):
+            table, _, name = part.partition(".")
+            text = _text_of(own, part)
+            unread = table == "values" and self._read is not None and name not in self._read
+            if text is None and (unread or _inherits(found.target, part)):
+                continue
+            self.asked.append(TenantNeed(
+                part=part, label=need.label or name or part, help=need.help, required=need.required, secret=need.secret,
+                given=text is not None, value="" if need.secret or not text or is_sealed(text) else text))
+
+    @property
+    def missing(self) -> list[str]:
+        """The parts without which nothing can be delivered."""
+        lacking = [one.part for one in self.asked if one.required and not one.given and one.part != URL]
+        return [URL] * self._lacks_url + lacking
+
+    def warnings(self) -> Iterator[str]:
+        """Yields what is misspelt, unknown or missing. A missing URL has its own warning, which needs no declaration."""
+        if not self._declared:
+            return
+        absent = {one.part.rpartition(".")[2].lower(): one.part for one in self.asked if not one.given}
+        declared_headers = {part.lower() for part in self._declared if part.startswith("headers.")}
+        values = (name for name in sorted(self._own.values) if f"values.{name}" not in self._declared and name not in (self._read or ()))
+        headers = (name for name in sorted(self._own.headers) if f"headers.{name.lower()}" not in declared_headers)
+        for table, names in (("values", values), ("headers", headers)):
+            for name in islice(names, UNKNOWN_MAX):
+                if meant := get_close_matches(name[:64].lower(), absent, 1, 0.75):
+                    yield f"http.{table}.{name}: the destination does not know it; did you mean http.{absent[meant[0]]}?"
+                elif table == "values" and self._read is not None:  # any header is sent, so it may have a use
+                    known = [one.part.removeprefix("values.") for one in self.asked if one.part.startswith("values.")]
+                    yield f"http.values.{name}: nothing reads it; the destination asks for {', '.join(known) or 'no values'}"
+        for one in self.asked:
+            if one.required and not one.given and one.part != URL:
+                yield f"http.{one.part}: nothing will be delivered until the tenant has it ({one.label})"
+
+
+def add_needs(entry: TenantDestination, known: Destination, endpoint: bytes) -> None:
+    """Writes `setup` and `missing` of a tenant with this stored endpoint."""
+    policy = known.policy
+    if policy.needs or (known.http is not None and known.http.url_per_tenant):
+        needs = Needs(known, Endpoint.FromString(endpoint))
+        entry.missing[:] = needs.missing
+        if policy.needs:
+            entry.setup.SetInParent()
+            entry.setup.needs.extend(needs.asked)
+    if policy.title or policy.description:
+        entry.setup.title, entry.setup.description = policy.title, policy.description
+
+
+def _text_of(http: Endpoint | HttpTarget, part: str) -> str | None:
+    """Returns what may be shown of a part that is not secret, or None if it is not set. An empty header or value counts as none."""
+    table, _, name = part.partition(".")
+    if table == "values":
+        return http.values.get(name) or ("" if name in http.secrets else None)
+    if table == "headers":
+        return next((text for other, text in http.headers.items() if text and other.lower() == name.lower()), None)
+    if part == URL:
+        return hidden(URL, http.url) or None
+    if not any(login.name == part for login in logins_of(http)):
+        return None
+    return http.aws.role_arn if part == "aws" else ""
+
+
+def _inherits(target: HttpTarget, part: str) -> bool:
+    """Returns whether a tenant's requests have a part that its own endpoint lacks, or other authentication in its place."""
+    if part == "oauth2" and target.HasField("oauth2"):  # without these, it is only the operator's app, to which tenants log in
+        return bool(target.oauth2.refresh_token or target.oauth2.private_key)
+    if part in AUTHENTICATION or part.lower() == f"headers.{AUTHORIZATION.lower()}":
+        authority = target.url.partition("//")[2].partition("/")[0]
+        return bool(logins_of(target)) or "@" in authority or _text_of(target, f"headers.{AUTHORIZATION}") is not None
+    return _text_of(target, part) is not None
