@@ -145,6 +145,8 @@ def other_value(field: Field) -> Any:
         return {one.name: other_value(one) for one in TABLES[field.kind]}
     if field.kind == kinds.TENANTS:
         return {"a tenant": other_value(Field("", "TenantPolicy"))}
+    if field.kind == kinds.NEEDS:
+        return {"values.own": other_value(Field("", "Need"))}
     if field.kind == kinds.NUMBER:
         return 0.3 if float(field.least) < 0.3 else float(field.least) + 0.3
     return {kinds.COUNT: 3, kinds.COUNT_OR_AUTO: 3, kinds.BYTES: "3.0 kib", kinds.SECONDS: "0.125m", kinds.SWITCH: not field.default,
@@ -202,7 +204,8 @@ async def test_every_field_goes_round_trip(tofu: Tofu, client: Client, tmp_path:
     tenants = {f"t{i}": {"name": f"t/{i}", "disabled": True, "filter": "key != 'a'", **policy["tenants"]["a tenant"],
                          "http": {name: value for name, value in http.items() if name.removesuffix("_wo") in of_tenants}}
                for i, http in enumerate([https[0], without(https[1], "mapping"), https[2]])}
-    covered = set().union(names_in(policy, "DeliveryPolicy"), *(names_in(as_file(one), "HttpTarget") for one in https),
+    covered = set().union(names_in(policy, "DeliveryPolicy"), names_in(policy["needs"]["values.own"], "Need"),
+                          *(names_in(as_file(one), "HttpTarget") for one in https),
                           *(names_in(one, "TenantPolicy") | names_in(as_file(one["http"]), "Endpoint") for one in tenants.values()))
     outputs = load("terraform").OUTPUTS
     assert covered == {(kind, field.name) for kind, fields in TABLES.items() for field in fields if field.name not in outputs}
@@ -271,6 +274,7 @@ def test_no_policy_field_is_named_in_go() -> None:
     source = "".join(re.sub(r"//.*", "", path.read_text()) for path in MODULE.rglob("*.go")
                      if path.stem not in ("tokens", "tenants"))  # their requests have a `ttl` and `tenants` of their own
     fields = [field for table in kinds.FIELDS.values() for field in table]
+    source = re.sub(r"\b(Description|Required)\b", "", source)  # every attribute of Terraform has these
     assert not [one.name for one in fields if re.search(rf'"{one.name}"|\b(Get)?{one.proto.title().replace("_", "")}\b', source)]
 
 

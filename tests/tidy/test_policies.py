@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 from google.protobuf.descriptor import FieldDescriptor
 from spillway.broker.core.directory import PutDestination, destination, encode_command
-from spillway.broker.core.policy import Adaptive, Limit, Policy, Retention, TenantPolicy, stored_name
+from spillway.broker.core.policy import Adaptive, Limit, Need, Policy, Retention, TenantPolicy, stored_name
 from spillway.broker.services.admin.convert.destination import destination_proto, parse_destination
 from spillway.client.admin.convert import destination_from_pb
 from spillway.client.files.policy_defaults import DEFAULT_POLICY
 from spillway.contract.http.fields import FIELDS as HTTP_FIELDS
-from spillway.contract.policy import BYTES, CHOICE, COUNT, FIELDS, NACK_POLICY, NUMBER, SWITCH, TENANTS, TEXTS
+from spillway.contract.policy import BYTES, CHOICE, COUNT, FIELDS, NACK_POLICY, NUMBER, SWITCH, TENANTS, TEXT, TEXTS
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1 import http_pb2
 
@@ -26,11 +26,12 @@ from tests.scripts import load
 
 ROOT = Path(__file__).resolve().parents[2]
 STORED: dict[str, Any] = {"Limit": Limit, "Retention": Retention, "TenantPolicy": TenantPolicy, "AdaptiveLimit": Adaptive,
-                          "DeliveryPolicy": Policy}
+                          "Need": Need, "DeliveryPolicy": Policy}
 TYPES = {
     COUNT: {FieldDescriptor.TYPE_UINT32}, BYTES: {FieldDescriptor.TYPE_UINT32, FieldDescriptor.TYPE_UINT64},
     NUMBER: {FieldDescriptor.TYPE_DOUBLE}, SWITCH: {FieldDescriptor.TYPE_BOOL, FieldDescriptor.TYPE_ENUM},
-    NACK_POLICY: {FieldDescriptor.TYPE_ENUM}, CHOICE: {FieldDescriptor.TYPE_STRING}, TEXTS: {FieldDescriptor.TYPE_STRING}}
+    NACK_POLICY: {FieldDescriptor.TYPE_ENUM}, CHOICE: {FieldDescriptor.TYPE_STRING}, TEXTS: {FieldDescriptor.TYPE_STRING},
+    TEXT: {FieldDescriptor.TYPE_STRING}}
 
 
 def test_what_follows_from_the_table_is_up_to_date() -> None:
@@ -42,7 +43,7 @@ def test_what_follows_from_the_table_is_up_to_date() -> None:
 def test_the_protocol_and_what_is_stored_have_the_fields_of_the_table(kind: str) -> None:
     """The protocol and the stored policy have exactly the fields of the table. If 0 or false is a valid value, the protocol can tell it
     from a missing one."""
-    message = pb.DESCRIPTOR.message_types_by_name[kind]
+    message = pb.DESCRIPTOR.pool.FindMessageTypeByName(f"spillway.v1.{kind}")
     known = {field.name: field for field in message.fields}
     if "backoff" in known:
         known |= {f"backoff.{field.name}": field for field in known.pop("backoff").message_type.fields}

@@ -23,7 +23,7 @@ SAMPLES = {kinds.COUNT: "7", kinds.BYTES: "10MiB", kinds.NUMBER: "0.25", kinds.S
 
 def test_every_field_is_set_shown_and_removed_by_its_key():
     for key, field in DESTINATION_KEYS.items():
-        if field.kind in FIELDS or key in ("tenants", "http.signing_secret_ends", "http.url", "http.url_per_tenant"):
+        if field.kind in FIELDS or key in ("tenants", "needs", "http.signing_secret_ends", "http.url", "http.url_per_tenant"):
             continue
         text = SAMPLES.get(field.kind) or (field.choices[-1] if field.choices else str(not field.default).lower())
         name = f"{key}.4.04" if field.kind in (kinds.TABLE, kinds.STATUSES) else key

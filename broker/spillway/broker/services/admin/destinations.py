@@ -239,7 +239,8 @@ def _updated(before: d.Destination | None, stored: d.Destination, roles: AwsRole
     out = destination_proto(stored)
     _note_change(before, out, several)
     said = warnings("destination.http", stored.http, roles, stored.traits, before.http if before is not None else None)
-    return pb.UpdateDestinationResponse(destination=out, warnings=[*said, *removed_opt_outs(before, stored), *removed_needs(before, stored)])
+    removed = removed_opt_outs(before, stored) + removed_needs(before, stored)
+    return pb.UpdateDestinationResponse(destination=out, warnings=[*said, *removed])
 
 
 def _note_change(before: d.Destination | None, after: pb.Destination, several: bool = False) -> None:
