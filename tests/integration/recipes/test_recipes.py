@@ -256,6 +256,13 @@ def test_a_node_takes_a_recipe_with_its_own_urls(world, command_line, name):
     assert (code, said.partition("\n")[0], warned) == (0, "tried: would be created", "")
 
 
+@pytest.mark.parametrize("options", [["--set=url="], ["--url-per-tenant"], ["--set=url=", "--url-per-tenant"]], ids=" ".join)
+def test_a_recipe_takes_a_url_for_each_tenant(world, command_line, options):
+    code, said, _ = command_line("destination", "apply", "tried", "--recipe", "clickhouse", "--set=table=t", "--set=user=",
+                                 "--set=password=", *options, "--dry-run", "-a", world.server.nodes.addresses[0])
+    assert code == 0 and "http.url_per_tenant" in said
+
+
 def test_every_recipe_is_tested_and_documented():
     page = (ROOT / "docs" / "deliver" / "recipes.md").read_text()
     assert {one.name for one in recipes()} == TOOLS.keys()

@@ -18,6 +18,7 @@ from spillway.client import (
     InvalidArgument,
     Limit,
     NackPolicy,
+    Need,
     Retention,
     Route,
     RouteTarget,
@@ -40,7 +41,7 @@ from tests.golden import golden
 PAGE = (Path(__file__).resolve().parents[4] / "docs" / "reference/policies.md").read_text()
 EXAMPLE = re.findall(r"^```toml\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)[0]
 KINDS = {"destination": Destination, "policy": DeliveryPolicy, "http": HttpTarget, "limit": Limit, "retention": Retention,
-         "tenant": TenantPolicy, "adaptive": AdaptiveLimit, "route": Route, "target": RouteTarget}
+         "tenant": TenantPolicy, "adaptive": AdaptiveLimit, "need": Need, "route": Route, "target": RouteTarget}
 
 
 def written(tmp_path: Path, text: str) -> Path:

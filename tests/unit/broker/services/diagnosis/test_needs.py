@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import json
+from unittest.mock import AsyncMock
 
 import pytest
 from spillway.broker.core import directory as d
@@ -12,7 +13,9 @@ from spillway.broker.services.admin.convert.destination import destination_proto
 from spillway.broker.services.admin.convert.patches import WHOLE
 from spillway.broker.services.admin.convert.sealing import Sealer
 from spillway.broker.services.diagnosis.needs import Needs
-from spillway.client import DeliveryPolicy, Destination, HttpTarget, Need
+from spillway.cli.commands.secret.resealing import _Pass
+from spillway.client import DeliveryPolicy, Destination, HttpTarget, Need, Tenant
+from spillway.client import Endpoint as ClientEndpoint
 from spillway.client.admin.convert import destination_from_pb, destination_to_pb, from_pb
 from spillway.client.files.field_texts import with_texts
 from spillway.client.files.policy_changes import compared
@@ -170,3 +173,19 @@ def test_values_count_as_read_if_the_mapping_computes_their_names():
                                              http={"url": URL, "mapping": {"body": "values[event.type]"}}))
     assert list(Needs(known, Endpoint(values={"page": "x"})).warnings()) == [
         "http.values.track: nothing will be delivered until the tenant has it (track)"]
+
+
+async def test_resealing_leaves_a_value_that_is_not_secret():
+    admin = AsyncMock()
+    admin.get_destination.return_value = Destination("d", DeliveryPolicy(needs={"values.channel": Need(secret=False)}), HttpTarget(URL))
+
+    async def listed(*items):
+        for one in items:
+            yield one
+
+    admin.list_destinations = lambda: listed(Destination("d"))
+    admin.list_tenants = lambda *_, **__: listed(*(Tenant(name, ClientEndpoint(values={"channel": "C1", **more}))
+                                                   for name, more in (("open", {}), ("keyed", {"api_key": "hush"}))))
+    await _Pass(admin, None, KEY, False).run()
+    (one,) = admin.patch_tenants.call_args.args[1]
+    assert one.name == "keyed" and one.http.values["channel"] == "C1" and is_sealed(one.http.values["api_key"])
