@@ -24,6 +24,7 @@ PAGE = ROOT / "docs/reference/policies.md"
 LOGINS = [field.kind for field in http.FIELDS["HttpTarget"] if field.name in http.AUTHENTICATION]
 # Tables that stand on the page about their subject.
 ELSEWHERE = {"Batch": ROOT / "docs/deliver/batches.md", "HttpMapping": ROOT / "docs/deliver/mapping.md",
+             "Signature": ROOT / "docs/deliver/webhooks.md",
              **dict.fromkeys(("Certificates", *LOGINS), ROOT / "docs/deliver/logins.md")}
 CLASSES = {ROOT / "client/spillway/client/policy.py": kinds.FIELDS, ROOT / "client/spillway/client/endpoints.py": http.FIELDS}
 FORMS = ROOT / "web/spillway/web/console/fields.js"

@@ -152,7 +152,7 @@ def test_a_customer_sets_up_and_mends_its_integrations(page, server):
     change(page, "Edit", "sets URL, sets the header X-Note", "Saved", verb="Save", URL="https://hooks.example/moved",
            Headers=f"X-Note={MARKUP}")
     shows(page, "https://hooks.example/moved")
-    assert (len(settings("hooks")["http"]["signing_secrets"]), settings("hooks")["http"]["headers"]) == (1, {"X-Note": MARKUP})
+    assert (len(settings("hooks")["http"]["signing_secrets"]), settings("hooks")["http"]["headers"]) == (2, {"X-Note": MARKUP})
     change(page, "Disconnect", "gets no new events", "disconnected")  # before any event, so that nothing goes to that URL
     assert not settings("events")["subscriptions"]
     shows(page, "Not connected")

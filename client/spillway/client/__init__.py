@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from spillway.client.admin.cluster import Cluster
     from spillway.client.client import Client
     from spillway.client.consumer.consumer import Consumer, ConsumerState
-    from spillway.client.endpoints import AwsLogin, Batch, Certificates, Endpoint, HttpMapping, HttpTarget, OAuth2
+    from spillway.client.endpoints import AwsLogin, Batch, Certificates, Endpoint, HttpMapping, HttpTarget, OAuth2, Signature
     from spillway.client.errors import (
         AlreadyExists,
         BackupError,
@@ -261,6 +261,7 @@ __all__ = [
     "SendTimeout",
     "SentTestEvent",
     "Settlement",
+    "Signature",
     "SpillwayError",
     "StaleLease",
     "StallCause",

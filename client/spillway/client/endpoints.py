@@ -123,6 +123,30 @@ class AwsLogin:
 
 
 @dataclass(frozen=True, slots=True)
+class Signature:
+    """Signs requests with an HMAC in a format of your own; see docs/deliver/webhooks.md."""
+
+    # Send the signature in this header (up to 128 bytes)
+    header: str = ""
+    # Compute the HMAC with this hash function (sha256, sha1, sha384, sha512, default "sha256")
+    algorithm: str = "sha256"
+    # Write the HMAC in this encoding (hex, base64, base64url, default "hex")
+    encoding: str = "hex"
+    # Sign this text, with {body} and any of {timestamp}, {id}, {method} and {url}; if empty, the body (up to 256 bytes)
+    content: str = ""
+    # Give the header this value, with {signature} and any of {timestamp} and {id}; if empty, the signature (up to 256 bytes)
+    value: str = ""
+    # Put this between the signatures of several secrets; if empty, only the oldest secret signs (up to 32 bytes)
+    separator: str = ""
+    # Write the time of the attempt in this format (seconds, milliseconds, rfc3339, default "seconds")
+    timestamp_format: str = "seconds"
+    # Send that time in this header (up to 128 bytes)
+    timestamp_header: str = ""
+    # Leave out the headers of Standard Webhooks
+    alone: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class HttpTarget:
     """Says where and how the HTTP dispatcher sends a destination's messages. `list_destinations` leaves out its signing secrets,
     client secret and private key."""
@@ -170,6 +194,8 @@ class HttpTarget:
     values: Mapping[str, str] = field(default_factory=dict, hash=False, repr=False)
     # Sign requests with AWS Signature Version 4
     aws: AwsLogin | None = None
+    # Add an HMAC of the body in a format of your own
+    signature: Signature | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,4 +227,4 @@ class Endpoint:
     set_by_customer: tuple[str, ...] = ()
 
 
-CLASSES: dict[str, Any] = {one.__name__: one for one in (Batch, OAuth2, Certificates, HttpMapping, AwsLogin, HttpTarget, Endpoint)}
+CLASSES: dict[str, Any] = {one.__name__: one for one in (Batch, OAuth2, Certificates, HttpMapping, AwsLogin, Signature, HttpTarget, Endpoint)}

@@ -96,6 +96,8 @@ class TenantChange:
     differences: tuple[str, ...]  # from the settings that it had, for people, without secrets
     warnings: tuple[str, ...]  # what was stored but will not work
     etag: str = field(default="", compare=False)  # of the settings after the call
+    # Made for each new URL of a customer, by destination or subscription. The customer can never read them again.
+    signing_secrets: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -976,6 +976,7 @@ class HttpTarget(_message.Message):
     MAPPING_FIELD_NUMBER: _builtins.int
     VALUES_FIELD_NUMBER: _builtins.int
     AWS_FIELD_NUMBER: _builtins.int
+    SIGNATURE_FIELD_NUMBER: _builtins.int
     url: _builtins.str
     """The URL that messages are sent to: http:// or https://, up to 2048 bytes. Empty with
     `url_per_tenant`.
@@ -1027,7 +1028,8 @@ class HttpTarget(_message.Message):
         """Secrets that sign requests as Standard Webhooks specifies: "whsec_" and the base64 of 24 to 64
         bytes. Each request gets a signature for each secret; up to 4, so that a receiver can change
         from an old secret to a new one. ListDestinations leaves them out. "whsk_" and the base64 of an
-        Ed25519 private key makes asymmetric signatures.
+        Ed25519 private key makes asymmetric signatures. Since 0.6.0, "plain:" and a text of up to 256
+        bytes has that text as its key.
         """
 
     @_builtins.property
@@ -1090,6 +1092,12 @@ class HttpTarget(_message.Message):
     def aws(self) -> _http_pb2.AwsLogin:
         """Signs requests for AWS, if set. Not together with other authentication. Since 0.5.0."""
 
+    @_builtins.property
+    def signature(self) -> _http_pb2.Signature:
+        """Adds a signature in a format of your own, if set. UNAVAILABLE while a node of the cluster is
+        older than 0.6.0. Dispatchers before 0.6.0 send nothing for such a target.
+        """
+
     def __init__(
         self,
         *,
@@ -1115,10 +1123,11 @@ class HttpTarget(_message.Message):
         mapping: _http_pb2.HttpMapping | None = ...,
         values: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         aws: _http_pb2.AwsLogin | None = ...,
+        signature: _http_pb2.Signature | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["aws", b"aws", "batch", b"batch", "mapping", b"mapping", "oauth2", b"oauth2", "timeout", b"timeout", "tls", b"tls"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["aws", b"aws", "batch", b"batch", "mapping", b"mapping", "oauth2", b"oauth2", "signature", b"signature", "timeout", b"timeout", "tls", b"tls"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_private_addresses", b"allow_private_addresses", "aws", b"aws", "batch", b"batch", "compression", b"compression", "concurrency_auto", b"concurrency_auto", "concurrency_max", b"concurrency_max", "content_type", b"content_type", "headers", b"headers", "mapping", b"mapping", "method", b"method", "oauth2", b"oauth2", "redirects_max", b"redirects_max", "secrets", b"secrets", "signing_secret_ends", b"signing_secret_ends", "signing_secrets", b"signing_secrets", "statuses", b"statuses", "timeout", b"timeout", "tls", b"tls", "url", b"url", "url_per_tenant", b"url_per_tenant", "values", b"values", "withhold_from_tenants", b"withhold_from_tenants"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_private_addresses", b"allow_private_addresses", "aws", b"aws", "batch", b"batch", "compression", b"compression", "concurrency_auto", b"concurrency_auto", "concurrency_max", b"concurrency_max", "content_type", b"content_type", "headers", b"headers", "mapping", b"mapping", "method", b"method", "oauth2", b"oauth2", "redirects_max", b"redirects_max", "secrets", b"secrets", "signature", b"signature", "signing_secret_ends", b"signing_secret_ends", "signing_secrets", b"signing_secrets", "statuses", b"statuses", "timeout", b"timeout", "tls", b"tls", "url", b"url", "url_per_tenant", b"url_per_tenant", "values", b"values", "withhold_from_tenants", b"withhold_from_tenants"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4365,10 +4374,31 @@ class TenantChange(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class SigningSecretsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     CREATED_FIELD_NUMBER: _builtins.int
     DIFFERENCES_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     ETAG_FIELD_NUMBER: _builtins.int
+    SIGNING_SECRETS_FIELD_NUMBER: _builtins.int
     created: _builtins.bool
     """The tenant had no settings before."""
     etag: _builtins.str
@@ -4383,6 +4413,13 @@ class TenantChange(_message.Message):
         text.
         """
 
+    @_builtins.property
+    def signing_secrets(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The signing secret that this call made for each new URL of a customer, by the name of the
+        destination, or on a route by that of the subscription. The customer can never read it again.
+        Empty with `validate_only`. Since 0.6.0.
+        """
+
     def __init__(
         self,
         *,
@@ -4390,10 +4427,11 @@ class TenantChange(_message.Message):
         differences: _abc.Iterable[_builtins.str] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         etag: _builtins.str = ...,
+        signing_secrets: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "differences", b"differences", "etag", b"etag", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "differences", b"differences", "etag", b"etag", "signing_secrets", b"signing_secrets", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -487,6 +487,68 @@ class HttpMapping(_message.Message):
 Global___HttpMapping: _TypeAlias = HttpMapping  # noqa: Y015
 
 @_typing.final
+class Signature(_message.Message):
+    """Signs requests with an HMAC in a format of your own; see docs/deliver/webhooks.md. The key is the
+    text of a signing secret, without "plain:". Since 0.6.0.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    ALGORITHM_FIELD_NUMBER: _builtins.int
+    ENCODING_FIELD_NUMBER: _builtins.int
+    CONTENT_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    SEPARATOR_FIELD_NUMBER: _builtins.int
+    TIMESTAMP_FORMAT_FIELD_NUMBER: _builtins.int
+    TIMESTAMP_HEADER_FIELD_NUMBER: _builtins.int
+    ALONE_FIELD_NUMBER: _builtins.int
+    header: _builtins.str
+    """The header that carries the signature."""
+    algorithm: _builtins.str
+    """The hash function: "sha256" (the default), "sha1", "sha384" or "sha512"."""
+    encoding: _builtins.str
+    """How the HMAC is written: "hex" (the default), "base64", or "base64url" without padding."""
+    content: _builtins.str
+    """What is signed: a text with {body}, and any of {timestamp}, {id}, {method} and {url}. If empty,
+    the body.
+    """
+    value: _builtins.str
+    """The header's value: a text with {signature}, and any of {timestamp} and {id}. If empty, the
+    signature.
+    """
+    separator: _builtins.str
+    """What stands between the signatures of several secrets in {signature}. If empty, only the last
+    secret signs, which is the oldest.
+    """
+    timestamp_format: _builtins.str
+    """How the time is written: "seconds" (the default) or "milliseconds" since 1970, or "rfc3339"."""
+    timestamp_header: _builtins.str
+    """A header that carries the time, if set."""
+    alone: _builtins.bool
+    """Leaves out the headers of Standard Webhooks."""
+    def __init__(
+        self,
+        *,
+        header: _builtins.str = ...,
+        algorithm: _builtins.str = ...,
+        encoding: _builtins.str = ...,
+        content: _builtins.str = ...,
+        value: _builtins.str = ...,
+        separator: _builtins.str = ...,
+        timestamp_format: _builtins.str = ...,
+        timestamp_header: _builtins.str = ...,
+        alone: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["algorithm", b"algorithm", "alone", b"alone", "content", b"content", "encoding", b"encoding", "header", b"header", "separator", b"separator", "timestamp_format", b"timestamp_format", "timestamp_header", b"timestamp_header", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Signature: _TypeAlias = Signature  # noqa: Y015
+
+@_typing.final
 class AwsLogin(_message.Message):
     """Signs requests with AWS Signature Version 4. Dispatchers need `--aws-access`. Since 0.5.0."""
 

@@ -63,6 +63,7 @@ AUTO_CONCURRENCY = 5  # of HTTP targets
 ROUTES = 5  # with dedup windows or subscriptions: the meta group's command 14, and rows of routes of version 2
 PATCHES = 5  # PatchTenants, and rows of tenant settings of version 2
 SEALED = 5  # older nodes would refuse sealed secrets, or drop the ends of signing secrets
+FIRST_SECRETS = 6  # for customers' new URLs: older nodes would not tell them, and drop them when a change is repeated
 ERASURE = 5  # the operations and rows of `erasure`
 OVERVIEWS = 5  # DescribeTenant, SummarizeDeadLetters, and ListAttempts of all tenants: older leaders cannot answer them
 SKIPS = 5  # settlements with the outcome SKIP

@@ -13,6 +13,7 @@ from spillway.cli.frame.running import admin_of, command, confirmed, connect
 from spillway.cli.input.named_values import check_one_stdin, field_texts, named_values
 from spillway.cli.options.shared import HERE, Connection, DryRun, FieldFiles, Fields, Format, Output, ValueFiles, Yes
 from spillway.cli.output.formatting import plural
+from spillway.cli.output.new_secrets import new_secrets
 from spillway.cli.output.printing import JsonList, emit, line_of, print_done, remark, say
 
 if TYPE_CHECKING:
@@ -117,11 +118,12 @@ async def _report(changes: AsyncIterator[TenantChange], dry_run: bool, output: O
         for warning in one.warnings if warned < SHOWN_MAX else ():
             warned += 1
             remark(f"spillway: warning: {name}: {warning}")
+        lines, made = new_secrets(one)
         if output is Output.JSON:
             printed.add({"tenant": one.name, "result": result, "dry_run": dry_run, "changes": list(one.differences),
-                         "warnings": list(one.warnings), "etag": one.etag})
-        elif result != "unchanged" and counts["created"] + counts["changed"] <= SHOWN_MAX:
-            say("\n  ".join((f"{name}: {would}{result}", *one.differences)))
+                         "warnings": list(one.warnings), "etag": one.etag, **made})
+        elif lines or (result != "unchanged" and counts["created"] + counts["changed"] <= SHOWN_MAX):
+            say("\n  ".join((f"{name}: {would}{result}", *one.differences, *lines)))
 
     if output is Output.JSON:
         printed.end()

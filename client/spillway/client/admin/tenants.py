@@ -236,7 +236,7 @@ async def _change(tenants: Iterable[Tenant],
             raise InvalidArgument(_shifted(error.field, len(changes)), error.description) from None
         except Conflict as error:
             raise Conflict(_shifted(str(error), len(changes))) from None
-        changes += [TenantChange(sent.name, one.created, tuple(one.differences), tuple(one.warnings), one.etag)
+        changes += [TenantChange(sent.name, one.created, tuple(one.differences), tuple(one.warnings), one.etag, dict(one.signing_secrets))
                     for sent, one in zip(some, response.changes, strict=False)]
     return changes
 

@@ -22,6 +22,7 @@ from weakref import WeakValueDictionary
 
 from spillway.contract.http.authentication import logins_of
 from spillway.contract.http.customers import alike
+from spillway.contract.http.signature import hmac_secrets
 from spillway.contract.limits import CONCURRENCY_MAX
 from spillway.dispatcher.http.excerpt import excerpt, in_base64, pieces
 from spillway.dispatcher.http.failure_text import NO_HANDSHAKE, no_response, not_connected
@@ -30,6 +31,7 @@ from spillway.dispatcher.http.resolved_target import ResolvedTarget
 from spillway.dispatcher.http.result import Failure, Result
 from spillway.dispatcher.http.secrets import PEM_MARK
 from spillway.dispatcher.http.signing import SIGNATURE_HEADERS, Signer
+from spillway.dispatcher.http.template_signing import TemplateSigner
 from spillway.dispatcher.http1.connection import Connection, End
 from spillway.dispatcher.http1.decompress import CannotUnpack, unpacked
 from spillway.dispatcher.http1.dial import AddressCheck, AddressForbidden, check_public, connect, tls_context_with
@@ -98,9 +100,11 @@ class Sender:
         except ValueError:
             raise ValueError(f"the URL of destination {target.destination!r} is not {HTTP}") from None
 
+        signature = http.signature
+        signing = set() if signature is None else {alike(name) for name in (signature.header, signature.timestamp_header) if name}
         # `message_headers`, because the target's headers may not forge the dispatcher's either.
         own = {name.lower(): f"{name}: {value}\r\n" for name, value in message_headers(http.headers).items()
-               if name.lower() not in SIGNATURE_HEADERS}
+               if name.lower() not in SIGNATURE_HEADERS and alike(name) not in signing}
         logins = logins_of(http)
         if user is not None and not logins:
             own.setdefault("authorization", f"Authorization: Basic {b64encode(':'.join(user).encode()).decode()}\r\n")
@@ -108,7 +112,7 @@ class Sender:
         self._customer_headers = target.customer_headers
         self._customer_login = target.customer_login
         # Names, as `alike` reads them, that no header of a message may have: the receiver would see it beside the operator's.
-        self._taken = {alike(name) for name in own if name not in target.customer_headers}
+        self._taken = {alike(name) for name in own if name not in target.customer_headers} | signing
         if http.signing_secrets:
             self._taken.update(SIGNATURE_HEADERS)
         self._token_header = self._token_prefix = ""
@@ -121,6 +125,11 @@ class Sender:
         if reads:
             self._defaults["accept-encoding"] = "Accept-Encoding: identity\r\n"
         self._signer = Signer(http.signing_secrets) if http.signing_secrets else None
+        self._template: TemplateSigner | None = None
+        if signature is not None and (keys := hmac_secrets(http.signing_secrets)):
+            self._template = TemplateSigner(signature, keys)
+            if signature.alone:
+                self._signer = None
         self._request_signer = target.request_signer
 
         self._timeout = target.timeout
@@ -201,6 +210,12 @@ class Sender:
         if self._signer is not None:
             for name, value in self._signer.headers(headers["Spillway-Message-Id"], payload, self._wall()).items():
                 lines[name] = f"{name}: {value}\r\n"
+        if self._template is not None:
+            method, endpoint = self._method, self.endpoint
+            if line is not None:
+                method, endpoint = line.method or method, endpoint._replace(target=line.after(endpoint.target))
+            for name, value in self._template.headers(headers["Spillway-Message-Id"], payload, self._wall(), method, endpoint.url).items():
+                lines[name.lower()] = f"{name}: {value}\r\n"
         return lines
 
     async def _post_and_follow(self, method: str, endpoint: Endpoint, payload: bytes, lines: Lines, deadline: _Deadline,

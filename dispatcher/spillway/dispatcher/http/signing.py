@@ -13,13 +13,14 @@ from dataclasses import replace
 from typing import TypeVar
 
 from spillway.client.endpoints import Endpoint, HttpTarget
+from spillway.contract.http.headers import STANDARD_HEADERS
 from spillway.contract.http.rotation import end_seconds
 from spillway.contract.http.sealed import signing_secret_id
-from spillway.contract.http.secrets import ASYMMETRIC, SIGNING_FORMS, signing_key
+from spillway.contract.http.secrets import ASYMMETRIC, PLAIN, SIGNING_FORMS, signing_key
 
 H = TypeVar("H", Endpoint, HttpTarget)
-ID, TIMESTAMP, SIGNATURE = "webhook-id", "webhook-timestamp", "webhook-signature"
-SIGNATURE_HEADERS = frozenset((ID, TIMESTAMP, SIGNATURE))
+ID, TIMESTAMP, SIGNATURE = STANDARD_HEADERS
+SIGNATURE_HEADERS = frozenset(STANDARD_HEADERS)
 
 
 class Signer:
@@ -65,7 +66,7 @@ def still_signing(endpoint: H, now: float) -> tuple[H, float]:
 
 def _signing_with(place: int, secret: str) -> Callable[[bytes], str]:
     prefix, _, text = secret.rstrip("=").partition("_")
-    key = signing_key(f"{prefix}_{text}{'=' * (-len(text) % 4)}")
+    key = signing_key(secret if secret.startswith(PLAIN) else f"{prefix}_{text}{'=' * (-len(text) % 4)}")
     if key is None:
         raise ValueError(f"signing_secrets[{place}] is not {SIGNING_FORMS}")
     if not secret.startswith(ASYMMETRIC):

@@ -41,6 +41,11 @@ class Endpoint(NamedTuple):
     def __repr__(self) -> str:
         return f"<Endpoint {self.authority}>"  # paths and queries may hold secrets
 
+    @property
+    def url(self) -> str:
+        """The URL as it is called."""
+        return f"http{'s' if self.origin.secure else ''}://{self.authority}{self.target}"
+
 
 def parse(url: str) -> Endpoint:
     """Takes a URL apart. Raises ValueError if it cannot be used, with the message HTTP if it is no URL of HTTP."""

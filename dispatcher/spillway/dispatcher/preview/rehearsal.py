@@ -150,9 +150,8 @@ class _Sender(Sender):
         self._network = network
 
     async def _post_once(self, method: str, endpoint: Endpoint, payload: bytes, lines: Lines, deadline: object) -> Result:
-        url = f"http{'s' if endpoint.origin.secure else ''}://{endpoint.authority}{endpoint.target}"
         headers = {name: value for name, _, value in (line.removesuffix("\r\n").partition(": ") for line in lines.values())}
-        self._network.requests.append(Request(method, url, headers, payload))
+        self._network.requests.append(Request(method, endpoint.url, headers, payload))
 
         reply, response = self._network.reply, Response()
         response.status = reply.status

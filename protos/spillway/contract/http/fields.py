@@ -124,6 +124,22 @@ FIELDS = named({
         Field("role_arn", TEXT, most=2048, help="Assume this IAM role; if empty, sign with the dispatcher's own credentials"),
         Field("external_id", TEXT, help="Require this in the role's trust policy. Nodes set it, and ignore a value that you give"),
     ),
+    "Signature": (
+        Field("header", TEXT, most=128, required=True, heirs=ALL, help="Send the signature in this header"),
+        Field("algorithm", CHOICE, default="sha256", choices=("sha256", "sha1", "sha384", "sha512"), heirs=ALL,
+              help="Compute the HMAC with this hash function"),
+        Field("encoding", CHOICE, default="hex", choices=("hex", "base64", "base64url"), heirs=ALL, help="Write the HMAC in this encoding"),
+        Field("content", TEXT, most=256, heirs=ALL,
+              help="Sign this text, with `{body}` and any of `{timestamp}`, `{id}`, `{method}` and `{url}`; if empty, the body"),
+        Field("value", TEXT, most=256, heirs=ALL,
+              help="Give the header this value, with `{signature}` and any of `{timestamp}` and `{id}`; if empty, the signature"),
+        Field("separator", TEXT, most=32, heirs=ALL,
+              help="Put this between the signatures of several secrets; if empty, only the oldest secret signs"),
+        Field("timestamp_format", CHOICE, default="seconds", choices=("seconds", "milliseconds", "rfc3339"), heirs=ALL,
+              help="Write the time of the attempt in this format"),
+        Field("timestamp_header", TEXT, most=128, heirs=ALL, help="Send that time in this header"),
+        Field("alone", SWITCH, default=False, heirs=ALL, help="Leave out the headers of Standard Webhooks"),
+    ),
     "HttpTarget": (
         Field("url", TEXT, most=2048, option="--url", secret=URL, tenant=True,
               heirs=CREDENTIALS,  # a tenant's replaces it, but its host says whether an inherited login's server is trusted by `tls.ca`
@@ -161,6 +177,7 @@ FIELDS = named({
         Field("values", TABLE, most=32, secret=VALUE, level=5, tenant=True, heirs=CREDENTIALS,
               help="Give these to expressions as `values.NAME`, and to `batch.wrapper` as `${NAME}`; at most 8 KiB in all"),
         Field("aws", "AwsLogin", level=5, tenant=True, heirs=CREDENTIALS, help="Sign requests with AWS Signature Version 4"),
+        Field("signature", "Signature", level=6, heirs=ALL, help="Add an HMAC of the body in a format of your own"),
     ),
 })
 FIELDS["Endpoint"] = [field for field in FIELDS["HttpTarget"] if field.tenant] + [

@@ -16,13 +16,14 @@ from typing import Any
 
 from spillway.contract.http.fields import FIELDS, PATHS, levels
 from spillway.contract.http.sealed import has_sealed
-from spillway.contract.http.secrets import wrapper_names
+from spillway.contract.http.secrets import PLAIN, wrapper_names
 
 GUARD, LEVEL = "(needs 0.5.0)", 5  # the first entry, and its level
 _ENTRIES = {LEVEL: GUARD, 6: "(needs 0.6.0)"}  # by feature level
 GUARDS = tuple(_ENTRIES.values())
 # What needs the guard, beside fields. Older clients lose none of these; for the last, see `customers`.
 SEALED_SECRETS, WRAPPER_VALUES, CUSTOMER_PARTS = "sealed_secrets", "names_in_the_wrapper", "parts_of_a_customer"
+PLAIN_SECRETS, PLAIN_LEVEL = "plain_signing_secrets", 6  # an older dispatcher refuses a sealed one when it has opened it
 _PREFIX, _AND = "env:SPILLWAY_SECRET_UPGRADE_THE_DISPATCHER_FOR_", "_AND_"
 # Fields from that level on without which a dispatcher still sends what the receiver expects. The last is CUSTOMER_PARTS.
 _UNGUARDED = frozenset(("withhold_from_tenants", "compression", "signing_secret_ends", "batch.stores_rest", "set_by_customer"))
@@ -45,7 +46,14 @@ def needs(http: Any) -> list[str]:
         found.append(WRAPPER_VALUES)
     if getattr(http, "set_by_customer", None):
         found.append(CUSTOMER_PARTS)
+    if has_plain_secret(http):
+        found.append(PLAIN_SECRETS)
     return found
+
+
+def has_plain_secret(http: Any) -> bool:
+    """Returns whether a target or endpoint has a signing secret of the form that came with PLAIN_LEVEL, and is not sealed."""
+    return any(one.startswith(PLAIN) for one in http.signing_secrets)
 
 
 def add_guard(http: Any, names: Iterable[str]) -> None:
@@ -65,7 +73,7 @@ def remove_guard(http: Any) -> None:
 
 def guard_of(name: str) -> str:
     """Returns the entry that names a need."""
-    return _ENTRIES[max(_LEVELS.get(name, LEVEL), LEVEL)]
+    return _ENTRIES[PLAIN_LEVEL if name == PLAIN_SECRETS else max(_LEVELS.get(name, LEVEL), LEVEL)]
 
 
 def guard_reference(names: Iterable[str]) -> str:

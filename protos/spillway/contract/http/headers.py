@@ -8,6 +8,7 @@ RESERVED_HEADERS = frozenset((
     "connection", "content-length", "content-type", "expect", "host", "http2-settings", "keep-alive", "proxy-authenticate",
     "proxy-authorization", "proxy-connection", "te", "trailer", "trailers", "transfer-encoding", "upgrade", "user-agent"))
 RESERVED_PREFIXES = ("spillway-", "webhook-")
+STANDARD_HEADERS = ("webhook-id", "webhook-timestamp", "webhook-signature")  # of Standard Webhooks
 HEADER_NAME = re.compile(r"[!#$%&'*+\-.^_`|~0-9A-Za-z]+", re.ASCII)  # RFC 9110 5.6.2
 
 

@@ -92,8 +92,8 @@ def _growth(text: str) -> int:
 
 
 def signing_secret_id(secret: str) -> str:
-    """Returns the name of a signing secret, which is the same in clear and under every key. Such a secret is random, and each signature
-    would confirm a guess anyway, so the digest needs no key."""
+    """Returns the name of a signing secret, which is the same in clear and under every key. Each signature would confirm a
+    guess anyway, so the digest needs no key."""
     if found := SEALED.fullmatch(secret):
         return found["fingerprint"]
     return digest_text(hashlib.sha256(b"spillway signing secret\0" + secret.encode()).digest()[:FINGERPRINT_BYTES])

@@ -14,7 +14,9 @@ REFERENCE = re.compile(r"env:SPILLWAY_SECRET_\w{1,200}|file:(?:\w[\w.@-]{0,200}/
 REFERENCE_FORMS = '"file:PATH" with a path below the dispatcher\'s --secrets-dir, or "env:SPILLWAY_SECRET_NAME"'
 WRAPPER_WORDS = ("events", "tenant")  # as `${name}` in the wrapper of a batch, these are no values
 SYMMETRIC, ASYMMETRIC = "whsec_", "whsk_"  # prefixes of Standard Webhooks
-SIGNING_FORMS = f"{SYMMETRIC!r} and base64 of 24 to 64 bytes, or {ASYMMETRIC!r} and base64 of an Ed25519 private key"
+PLAIN, PLAIN_BYTES_MAX = "plain:", 256  # a secret that receivers already have. Without a prefix, any mistyped secret would pass for one
+SIGNING_FORMS = (f"{SYMMETRIC!r} and base64 of 24 to 64 bytes, {ASYMMETRIC!r} and base64 of an Ed25519 private key, or {PLAIN!r} and a "
+                 f"line of up to {PLAIN_BYTES_MAX} bytes")
 SEALED_PREFIX = "sealed:"  # see `sealed`
 SEALED = re.compile(rf"{SEALED_PREFIX}(?P<key>[0-9a-f]{{8}}):(?P<place>[\w-]{{4}})(?P<fingerprint>[\w-]{{16}})(?P<ciphertext>[\w-]{{66,}})",
                     re.ASCII)
@@ -43,7 +45,10 @@ def expanded(text: str, values: Mapping[str, str]) -> str:
 
 
 def signing_key(secret: str) -> bytes | None:
-    """Returns the key in a signing secret, or None if that has neither of the SIGNING_FORMS."""
+    """Returns the key in a signing secret, or None if that has none of the SIGNING_FORMS."""
+    if secret.startswith(PLAIN):
+        key = secret.removeprefix(PLAIN).encode() if secret.isprintable() else b""
+        return key if 0 < len(key) <= PLAIN_BYTES_MAX else None
     try:
         key = base64.b64decode(secret.partition("_")[2], validate=True)
     except ValueError:

@@ -95,6 +95,15 @@ export const FIELDS = [
   {"key": "http.aws.service", "kind": "text", "group": "AwsLogin", "help": "Sign for this service, such as `sqs`; if empty, the URL's host names it", "range": "up to 64 bytes", "tenant": true},
   {"key": "http.aws.region", "kind": "text", "group": "AwsLogin", "help": "Sign for this region; if empty, the URL's host names it", "range": "up to 64 bytes", "tenant": true},
   {"key": "http.aws.role_arn", "kind": "text", "group": "AwsLogin", "help": "Assume this IAM role; if empty, sign with the dispatcher's own credentials", "range": "up to 2,048 bytes", "tenant": true},
+  {"key": "http.signature.header", "kind": "text", "group": "Signature", "help": "Send the signature in this header", "range": "up to 128 bytes", "required": true},
+  {"key": "http.signature.algorithm", "kind": "choice", "group": "Signature", "help": "Compute the HMAC with this hash function", "range": "`sha256`, `sha1`, `sha384`, `sha512`", "default": "sha256", "choices": ["sha256", "sha1", "sha384", "sha512"]},
+  {"key": "http.signature.encoding", "kind": "choice", "group": "Signature", "help": "Write the HMAC in this encoding", "range": "`hex`, `base64`, `base64url`", "default": "hex", "choices": ["hex", "base64", "base64url"]},
+  {"key": "http.signature.content", "kind": "text", "group": "Signature", "help": "Sign this text, with `{body}` and any of `{timestamp}`, `{id}`, `{method}` and `{url}`; if empty, the body", "range": "up to 256 bytes"},
+  {"key": "http.signature.value", "kind": "text", "group": "Signature", "help": "Give the header this value, with `{signature}` and any of `{timestamp}` and `{id}`; if empty, the signature", "range": "up to 256 bytes"},
+  {"key": "http.signature.separator", "kind": "text", "group": "Signature", "help": "Put this between the signatures of several secrets; if empty, only the oldest secret signs", "range": "up to 32 bytes"},
+  {"key": "http.signature.timestamp_format", "kind": "choice", "group": "Signature", "help": "Write the time of the attempt in this format", "range": "`seconds`, `milliseconds`, `rfc3339`", "default": "seconds", "choices": ["seconds", "milliseconds", "rfc3339"]},
+  {"key": "http.signature.timestamp_header", "kind": "text", "group": "Signature", "help": "Send that time in this header", "range": "up to 128 bytes"},
+  {"key": "http.signature.alone", "kind": "switch", "group": "Signature", "help": "Leave out the headers of Standard Webhooks", "default": "false"},
 ];
 export const PARTS = [
   {"key": "limit", "help": "Limit all tenants together, across the cluster"},
@@ -107,6 +116,7 @@ export const PARTS = [
   {"key": "http.batch", "help": "Send many events in one request"},
   {"key": "http.mapping", "help": "Reshape requests and judge responses with CEL expressions"},
   {"key": "http.aws", "help": "Sign requests with AWS Signature Version 4"},
+  {"key": "http.signature", "help": "Add an HMAC of the body in a format of your own"},
 ];
 export const RECIPES = [
   {"name": "amplitude", "summary": "Amplitude: sends track, page, screen and identify events.", "blanks": {"api_key": "the API key of the project"}},

@@ -17,7 +17,7 @@ from spillway.broker.core.directory import Destination, Route
 from spillway.broker.core.rows import decode_settings
 from spillway.broker.errors import RequestError
 from spillway.broker.runtime.base.mapping_checks import Check, MappingChecks
-from spillway.broker.services.admin.convert.changed_tenant import Item, described, new_settings, stored_settings
+from spillway.broker.services.admin.convert.changed_tenant import Item, described, new_settings, stored_settings, stores_spare_secret
 from spillway.broker.services.admin.convert.http_target import http_proto
 from spillway.broker.services.admin.convert.patches import ALL, WHOLE, Path, parse_mask, patched, subscriptions_in
 from spillway.broker.services.admin.convert.sealing import Sealer
@@ -35,6 +35,7 @@ from spillway.broker.services.rpc.shard_leaders import ShardLeaders, copy_with
 from spillway.contract.filters import WHOLE_LEVEL, level_of_filter
 from spillway.contract.http.customers import ECHO
 from spillway.contract.http.fields import levels
+from spillway.contract.http.rotation import new_signing_secret
 from spillway.contract.limits import TENANTS_PER_REQUEST_MAX
 from spillway.v1 import admin_service_pb2 as pb
 
@@ -155,14 +156,17 @@ class TenantChanges:
         merge.ClearField("update_mask")
         written = [one.item for one in besides if one.item.given.http.ByteSize()]
         told = await self._at_leaders([one.item for one in besides], merge, True)
+        stored: dict[bytes, pb.TenantChange] = {}
         if not request.validate_only and (written or len(items) > 1):
             await self._try(items, request, paths)
             await self._store.add_traits(await self._missing_traits(written, []))
-            await self._at_leaders(written, merge, False)
+            stored = dict(zip((one.subject for one in written), await self._at_leaders(written, merge, False), strict=True))
         changes = await self._at_leaders(items, request, request.validate_only)
         for beside, change in zip(besides, told, strict=True):
             changes[beside.position].differences.extend(f"subscriptions.{beside.target}.{line}" for line in change.differences)
             changes[beside.position].warnings.extend(f"subscriptions.{beside.target}.{line}" for line in change.warnings)
+            for secret in stored.get(beside.item.subject, change).signing_secrets.values():
+                changes[beside.position].signing_secrets[beside.target] = secret
         return changes
 
     async def _resolve(self, route: Route, items: list[Item], paths: list[Path]) -> tuple[list[Item], list[Beside]]:
@@ -204,9 +208,13 @@ class TenantChanges:
         paths = parse_mask(request.update_mask)
         masks_mapping = any(field.name == "mapping" for path in paths for field in path.fields)
         changes: dict[int, pb.TenantChange] = {}
+        if request.as_customer and self._leader.meta.feature(features.FIRST_SECRETS):
+            items = [item._replace(spare_secret=new_signing_secret()) if item.given.http.url else item for item in items]
 
         def describe(i: int, rows: tuple[bytes, bytes]) -> None:
             changes[i] = described(items[i], *rows, request.as_customer, self._sealer.roles)
+            if not validate_only and stores_spare_secret(items[i], rows[1]):
+                changes[i].signing_secrets[items[i].place_name] = items[i].spare_secret
             if self._leader.meta.feature(features.PATCHES) and (row := rows[not validate_only]):
                 changes[i].etag = etag_of(decode_settings(row))
 

@@ -8,6 +8,7 @@ import typer
 from spillway.cli.frame.running import admin_of, command
 from spillway.cli.input.named_values import check_one_stdin, named_values, value_in
 from spillway.cli.options.shared import HERE, Connection, DryRun, Format, Output, SourceName, ValueFiles
+from spillway.cli.output.new_secrets import new_secrets
 from spillway.cli.output.printing import print_done, remark
 
 if TYPE_CHECKING:
@@ -72,6 +73,7 @@ def _report(change: TenantChange, source: str, target: str, changed: str, unchan
     for warning in change.warnings:
         remark(f"spillway: warning: {warning}")
     sentence = f"{change.name!r} {changed if change.differences else unchanged} {target!r}"
-    print_done("\n  ".join((f"dry run: {sentence}" if dry_run else sentence, *change.differences)), output, source=source,
+    lines, made = new_secrets(change)
+    print_done("\n  ".join((f"dry run: {sentence}" if dry_run else sentence, *change.differences, *lines)), output, source=source,
                tenant=change.name, target=target, result="changed" if change.differences else "unchanged", dry_run=dry_run,
-               changes=list(change.differences), warnings=list(change.warnings))
+               changes=list(change.differences), warnings=list(change.warnings), **made)

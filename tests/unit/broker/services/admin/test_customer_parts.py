@@ -115,7 +115,7 @@ async def lend(world, **http):
     (SIGNED, {}, (), {"http": SIGNED}, "http.signing_secrets"),
     ({}, {"http": SIGNED}, ("http.signing_secrets",), {}, "http.signing_secrets"),
     ({}, {"http": SIGNED}, (), {"http": {"url": OWN}}, "http.signing_secrets"),
-    ({}, {"http": {"url": OWN, **SIGNED, "set_by_customer": ["url"]}}, ("http.url",), {}, "http.signing_secrets"),
+    ({}, {"http": {"url": OWN, **SIGNED, "set_by_customer": ["url"]}}, ("http",), {"http": SIGNED}, "http.signing_secrets"),
     ({}, {"http": {"url": OTHER, **SIGNED}}, ("http.signing_secrets",), {}, "http.signing_secrets"),
     # Overriding them
     (KEY, {}, (), {"http": {"headers": {"x_key": "mine"}}}, 'http.headers["x_key"]'),
@@ -139,7 +139,8 @@ async def test_a_customer_runs_its_integration(leader):
     await leader.set_tenant(policy={"weight": 2})
     assert not (await patch(leader, http={"headers": {"X-Key": "1"}, "oauth2": LOGIN}, filter='key != "a"')).warnings
     assert await marks(leader) == ["headers.x-key", "oauth2"]
-    unsigned, = (await patch(leader, http={"url": OWN, "headers": {"X-Operator": "mine"}}, disabled=True)).warnings
+    assert not (await patch(leader, http={"url": OWN, "headers": {"X-Operator": "mine"}}, disabled=True)).warnings
+    unsigned = (await patch(leader, "http.signing_secrets")).warnings[-1]
     assert "signed only with" in golden(unsigned)
     await patch(leader, "http.oauth2.token_url", "http.headers.X-Key", "http.signing_secrets", "disabled",
                 http={"oauth2": {"token_url": OTHER}, "signing_secrets": [SECRET], "set_by_customer": ["tls"]})

@@ -13,12 +13,14 @@ from spillway.broker.core.tenant_settings import UNSET, TenantSettings
 from spillway.broker.errors import EtagMismatch, NotFound, PermissionDenied, RequestError
 from spillway.broker.services.admin.convert.aws_roles import AwsRoles
 from spillway.broker.services.admin.convert.customer_parts import check_and_mark, check_further_endpoint, keep_marks
+from spillway.broker.services.admin.convert.customer_secrets import follow_url, keep_signed, names_secrets
 from spillway.broker.services.admin.convert.differences import differences
 from spillway.broker.services.admin.convert.endpoints import check_nothing_dropped, no_longer_signed, unreachable
 from spillway.broker.services.admin.convert.http_target import http_proto
 from spillway.broker.services.admin.convert.inherited_credentials import customer_url_warnings, tenant_warnings
 from spillway.broker.services.admin.convert.patches import Path, patched
 from spillway.broker.services.admin.convert.sealing import Sealer
+from spillway.broker.services.admin.convert.signature import without_key
 from spillway.broker.services.admin.convert.subscriptions import switches
 from spillway.broker.services.admin.convert.tenant import etag_of, parse_tenant, tenant_proto
 from spillway.broker.services.rpc.fields import entry
@@ -26,8 +28,9 @@ from spillway.contract.http.customers import URL
 from spillway.contract.http.fields import PRIVATE_ADDRESSES
 from spillway.contract.http.guard import remove_guard
 from spillway.contract.http.inheritance import effective, heirs_of
-from spillway.contract.http.sealed import Owner
+from spillway.contract.http.sealed import Owner, signing_secret_id
 from spillway.v1 import admin_service_pb2 as pb
+from spillway.v1.http_pb2 import Endpoint
 
 
 class Item(NamedTuple):
@@ -38,6 +41,7 @@ class Item(NamedTuple):
     given: pb.Tenant
     checked_at: int = 0  # see TenantPlace, also for the next
     refused: Mapping[str, str] = MappingProxyType({})
+    spare_secret: str = ""  # signs for its URL, if that is a customer's new one
 
     @property
     def place_name(self) -> str:
@@ -94,6 +98,7 @@ def new_settings(item: Item, request: pb.PatchTenantsRequest, paths: list[Path],
     # It would use the slots of all tenants, and failures of the shared URL would never park the destination again.
     if request.keep_shared_url and place.http is not None and place.http.url and tenant.http.url and not before.http.url:
         raise PermissionDenied(f"{field}.http.url: all tenants of this destination share its URL; only an operator can give one its own")
+    follow_url(before.http, tenant.http, given.http, place.http is not None and bool(place.http.url))
     if request.as_customer:
         target = pb.HttpTarget() if place.http is None else http_proto(place.http, secrets=True)
         check_and_mark(field, before, tenant, given, target)
@@ -101,11 +106,19 @@ def new_settings(item: Item, request: pb.PatchTenantsRequest, paths: list[Path],
             check_further_endpoint(field, None if old is None else before, tenant, target)
     else:
         keep_marks(field, before.http, tenant.http, given.http)
+    if not names_secrets(paths) and (request.as_customer or not given.etag):  # with an etag, an operator has read what it leaves out
+        keep_signed(before.http, tenant.http, item.spare_secret)
     settings = parse_tenant(field, tenant, old or UNSET)
     if settings.endpoint and place.http is None:
         raise RequestError(f"{field}.http", f"needs a destination that is delivered by HTTP; give {place.name!r} a URL, "
                                             "or url_per_tenant (--url-per-tenant)")
     return settings
+
+
+def stores_spare_secret(item: Item, row: bytes) -> bool:
+    """Returns whether a tenant's new row has the item's spare secret, in clear or sealed."""
+    return bool(item.spare_secret) and signing_secret_id(item.spare_secret) in map(
+        signing_secret_id, Endpoint.FromString(decode_settings(row).endpoint).signing_secrets)
 
 
 def described(item: Item, old_row: bytes, new_row: bytes, customer: bool, roles: AwsRoles) -> pb.TenantChange:
@@ -132,6 +145,8 @@ def described(item: Item, old_row: bytes, new_row: bytes, customer: bool, roles:
             withheld = PRIVATE_ADDRESSES not in heirs_of(http)
             change.warnings.extend(unreachable("http.url", tenant.http.url, http.allow_private_addresses, withheld))
             change.warnings.extend(tenant_warnings(http, tenant.http))
+        if http.HasField("signature") and not customer:
+            change.warnings.extend(without_key("http", effective(http, tenant.http).target))
         if http.url_per_tenant and not tenant.http.url:
             change.warnings.append("http.url: nothing will be delivered until the tenant has one")
         elif not new.endpoint and owner_of(item.place.policy, tenant.name) != tenant.name:

@@ -20,7 +20,17 @@ from spillway.contract.http.fields import AUTHENTICATION, HIDDEN, KEY, PEM, SECR
 from spillway.contract.http.guard import dropped_fields, guard_of
 from spillway.contract.http.headers import HEADER_NAME, is_reserved
 from spillway.contract.http.sealed import clear_message_size, clear_size, is_sealed, signing_secret_id
-from spillway.contract.http.secrets import NAME, REFERENCE, REFERENCE_FORMS, SIGNING_FORMS, WRAPPER_WORDS, signing_key, used_in
+from spillway.contract.http.secrets import (
+    NAME,
+    PLAIN,
+    PLAIN_BYTES_MAX,
+    REFERENCE,
+    REFERENCE_FORMS,
+    SIGNING_FORMS,
+    WRAPPER_WORDS,
+    signing_key,
+    used_in,
+)
 from spillway.contract.limits import HTTP_HEADERS_BYTES_MAX, HTTP_VALUES_BYTES_MAX
 from spillway.v1.admin_service_pb2 import HttpTarget
 from spillway.v1.http_pb2 import Endpoint
@@ -170,7 +180,7 @@ def _refers(text: str, http: Endpoint | HttpTarget) -> bool:
 def _check_signing(field: str, http: Endpoint | HttpTarget) -> None:
     secrets = http.signing_secrets
     for number, secret in enumerate(secrets):
-        if signing_key(secret) is None and not (_refers(secret, http) and clear_size(secret) < 100):
+        if signing_key(secret) is None and not (_refers(secret, http) and clear_size(secret) <= len(PLAIN) + PLAIN_BYTES_MAX):
             raise RequestError(f"{field}[{number}]", f"is not {SIGNING_FORMS}")
         if signing_secret_id(secret) in map(signing_secret_id, secrets[:number]):
             raise RequestError(f"{field}[{number}]", "appears twice")

@@ -21,6 +21,7 @@ from spillway.broker.services.admin.convert.endpoints import (
     unresolved,
 )
 from spillway.broker.services.admin.convert.inherited_credentials import destination_warnings
+from spillway.broker.services.admin.convert.signature import check_signature, without_key
 from spillway.broker.services.rpc.fields import count, duration, entry
 from spillway.contract.filters import FilterError, check_in_batch
 from spillway.contract.http.fields import FIELDS
@@ -51,6 +52,8 @@ def parse_http(field: str, http: pb.HttpTarget) -> d.HttpTarget:
         raise RequestError(f"{field}.url", "must be empty with url_per_tenant")
     check_endpoint(field, http, needs_url=not http.url_per_tenant)
     _check_batch(f"{field}.batch", http.batch)
+    if http.HasField("signature"):
+        check_signature(f"{field}.signature", http)
     if http.concurrency_auto and http.concurrency_max != CONCURRENCY:  # a caller may send back what it has read
         raise RequestError(f"{field}.concurrency_max", f"is {http.concurrency_max}, and cannot be combined with concurrency_auto; "
                                                        "leave out one of them")
@@ -138,6 +141,8 @@ def warnings(field: str, http: d.HttpTarget | None, roles: AwsRoles, traits: int
                      "not fit the new one; to check them, export the tenants and apply that file with --dry-run")
     if http.url_per_tenant or traits & URLS:
         found += destination_warnings(field, http_proto(http, secrets=False))
+    if delivery.HasField("signature"):
+        found += without_key(field, http_proto(http, secrets=True))
     if before is not None and before.signing_secrets and not http.signing_secrets:
         found.append(no_longer_signed(f"{field}.signing_secrets", "not signed"))
     return found

@@ -17,7 +17,17 @@ from spillway.broker.errors import RequestError
 from spillway.broker.services.admin.convert.aws_roles import AwsRoles
 from spillway.broker.services.admin.convert.http_target import http_proto, stored_http
 from spillway.broker.services.admin.convert.signing_ends import keep_ends
-from spillway.contract.http.guard import LEVEL, SEALED_SECRETS, WRAPPER_VALUES, add_guard, needs, remove_guard, says
+from spillway.contract.http.guard import (
+    LEVEL,
+    PLAIN_LEVEL,
+    SEALED_SECRETS,
+    WRAPPER_VALUES,
+    add_guard,
+    has_plain_secret,
+    needs,
+    remove_guard,
+    says,
+)
 from spillway.contract.http.sealed import Owner, has_sealed, listed_secrets, secrets_of, with_secrets
 from spillway.contract.http.secrets import SEALED
 from spillway.v1.admin_service_pb2 import HttpTarget, Tenant
@@ -79,6 +89,8 @@ class Sealer:
         remove_guard(http)
         keep_ends(http, before)
         self.roles.assign(owner, http)
+        if has_plain_secret(http):
+            self._require(PLAIN_LEVEL, f"{field}.signing_secrets: plain ones cannot be stored yet: ")
         if self._key is not None or has_sealed(http.SerializeToString()):
             if (count := listed_secrets(http)) > SEALED_MAX:
                 raise RequestError(field, f"has {count} headers, values, signing secrets and OAuth parameters; at most {SEALED_MAX} can be "
