@@ -227,4 +227,5 @@ class Endpoint:
     set_by_customer: tuple[str, ...] = ()
 
 
-CLASSES: dict[str, Any] = {one.__name__: one for one in (Batch, OAuth2, Certificates, HttpMapping, AwsLogin, Signature, HttpTarget, Endpoint)}
+CLASSES: dict[str, Any] = {one.__name__: one for one in (
+    Batch, OAuth2, Certificates, HttpMapping, AwsLogin, Signature, HttpTarget, Endpoint)}

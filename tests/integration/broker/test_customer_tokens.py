@@ -95,8 +95,10 @@ def test_the_rules_hold_at_the_leader_and_through_another_node(cluster, node):
             cluster.patch(token, "events", name, node=at, subscriptions={"tool-a": {"http": {"url": OWN}}})
     assert not cluster.tenant(ADMIN_TOKEN, "events", name).subscriptions
 
-    cluster.patch(token, "events", name, node=node, subscriptions={"tool-a#2": {"http": {"url": OWN}}})
-    assert cluster.tenant(token, "tool-a", f"{name}#2", node).http == pb.Tenant(http={"url": OWN, "set_by_customer": ["url"]}).http
+    made = cluster.patch(token, "events", name, node=node, subscriptions={"tool-a#2": {"http": {"url": OWN}}}).changes[0].signing_secrets
+    assert cluster.tenant(ADMIN_TOKEN, "tool-a", f"{name}#2").http.signing_secrets == [made["tool-a#2"]]
+    assert cluster.tenant(token, "tool-a", f"{name}#2", node).http == pb.Tenant(
+        http={"url": OWN, "set_by_customer": ["url"], "signing_secrets": ["whsec_…"]}).http
     cluster.patch(token, "tool-a", f"{name}#2", node=node, disabled=True)
     with refused("tenant_endpoints_max allows 2", grpc.StatusCode.INVALID_ARGUMENT):
         cluster.patch(token, "tool-a", f"{name}#3", node=node, disabled=True)
@@ -267,6 +269,9 @@ def test_commands_work_with_both_scopes(cluster, command_line, monkeypatch):
 
     customer = run(ADMIN_TOKEN, "token create shell --manage events --manage tool-* --tenant shell").strip()
     reader = run(ADMIN_TOKEN, "token create looks --read *").strip()
+    for name, command in ("shell", "tenant apply tool-a shell"), ("shell#2", "subscribe events shell tool-a#2"):
+        out = run(customer, f"{command} --url {OWN}")
+        assert cluster.tenant(ADMIN_TOKEN, "tool-a", name).http.signing_secrets[0] in out
     for command in (f"tenant apply tool-a shell --url {OWN}", "tenant apply tool-a shell --disable", "secret rotate tool-a shell",
                     "subscribe events shell tool-a", "subscribe events shell tool-b", "unsubscribe events shell tool-b"):
         run(reader, command, 5)

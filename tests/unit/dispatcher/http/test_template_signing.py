@@ -24,7 +24,8 @@ from standardwebhooks import Webhook
 from tests.unit.dispatcher.http.test_mapped import api  # noqa: F401
 from tests.unit.dispatcher.http.test_webhooks_page import PAGE
 
-LIKE = {name.lower(): Signature(**tomllib.loads(f"it = {table}")["it"]) for name, table in re.findall(r"\| (\w+) \| `(\{header.*)` \|", PAGE)}
+LIKE = {name.lower(): Signature(**tomllib.loads(f"it = {table}")["it"])
+        for name, table in re.findall(r"\| (\w+) \| `(\{header.*)` \|", PAGE)}
 GITHUB = LIKE["github"]
 OLD, NEW, PRIVATE = "it's an öld_secret=", "whsec_" + "bmV3" * 8, "whsk_" + "A" * 43 + "="
 SECRETS = (NEW, f"plain:{OLD}")
