@@ -75,9 +75,10 @@ async def test_a_url_without_a_key_is_warned_of(leader):
         return (await leader.admin("UpdateDestination", pb.UpdateDestinationRequest(
             destination={"name": "d", "http": {"signature": SIGNATURE, **http}}))).warnings
 
-    assert "lack X-Sig" in golden(*await warnings(url=URL)) and await warnings(url=URL, signing_secrets=["whsk_" + "A" * 43 + "="])
+    assert "lack X-Sig" in golden(*await warnings(url=URL))
     assert not await warnings(url_per_tenant=True)
     assert "lack X-Sig" in (await leader.set_tenant(http={"url": OWN})).warnings[0]
+    assert "lack X-Sig" in (await warnings(url=URL, signing_secrets=["whsk_" + "A" * 43 + "="]))[0]
     assert not await warnings(url_per_tenant=True, signing_secrets=[SECRET])
     assert not (await leader.set_tenant(http={"url": OWN})).warnings
 
