@@ -34,6 +34,7 @@ NEEDED = {
     "Destination": "name", "UpdateDestinationsRequest": "requests", "ParkDeliveryRequest": "destination duration",
     "Route": "source targets", "RouteTarget": "destination", "FindMessageRequest": "destination shard",
     "SearchMessagesRequest": "message_id",
+    "BeginLoginRequest": "destination redirect_uri", "FinishLoginRequest": "destination redirect_uri ticket state code",
     "CreatePortalLinkRequest": "tenant", "CreateTokenRequest": "scopes", "TokenScope": "action", "RevokeTokenRequest": "token_id",
     **{f"{call}Request": fields for fields, calls in {
         "": "Erase GetErasures LiftSuppressions",  # a body, with one of two fields

@@ -424,7 +424,7 @@ web:
     host: ""
     # -- Secret with that host's certificate.
     tlsSecret: ""
-    # -- Path prefixes to expose. [/hooks] keeps the console and API internal.
+    # -- Path prefixes to expose. [/hooks, /customers] keeps the console and API internal; the second is the portal.
     paths: [/]
     # -- Ingress annotations, such as the body size limit.
     annotations: {}
@@ -435,7 +435,7 @@ web:
     parentRefs: []
     # -- Public host names; empty: those of the listener.
     hostnames: []
-    # -- Path prefixes to expose. [/hooks] keeps the console and API internal.
+    # -- Path prefixes to expose. [/hooks, /customers] keeps the console and API internal; the second is the portal.
     paths: [/]
     # -- Request timeout, such as 75s; empty: the gateway's. /v1/receive waits up to 60 s.
     timeout: ""

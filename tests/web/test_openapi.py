@@ -25,7 +25,8 @@ CHOICES = {
     "OAuth2": [{"token_url": URL, "client_id": "c"}],  # or nothing in a patch, which has its own test
     "EraseRequest": ERASURES, "GetErasuresRequest": ERASURES, "LiftSuppressionsRequest": ERASURES}
 # Complete requests that this cluster still refuses.
-IMPOSSIBLE = {"RedriveDeadLetters": "no such dead letter", "DrainNode": "is the last one", "RemoveNode": "is the last one"}
+IMPOSSIBLE = {"RedriveDeadLetters": "no such dead letter", "DrainNode": "is the last one", "RemoveNode": "is the last one",
+              **dict.fromkeys(("BeginLogin", "FinishLogin"), "has no http.oauth2.authorization_url")}
 # A schema has one list for all its places, and the call Settle needs handles.
 LENIENT = {("settle-and-receive", "settle", 0, "handles")}
 NUMBERS = itertools.count()
@@ -82,7 +83,7 @@ class Requests:
             return [self._server.call("receive", destination=self._destination)["messages"][0]["handle"]]
         if field == "token_id":
             return self._server.call("CreateToken", scopes=[{"action": "read"}])["token"]["token_id"]
-        return {"message_id": "evt",
+        return {"message_id": "evt", "redirect_uri": URL, "ticket": "1." + "a" * 43, "state": "s", "code": "c",
                 "destination": self._destination, "name": self._destination, "source": self._source, "tenants": ["t"], "duration": "1s",
                 "shard": 1, "action": "TOKEN_ACTION_READ", "node_id": "n1", "tenant": "t"}[field]
 

@@ -139,11 +139,13 @@ def test_a_token_must_say_where_events_go(server):
     assert server.take("nameless", 1)[0]["tenant"] == ""
 
 
-def test_without_tokens_the_write_key_names_the_destination(tmp_path):
+def test_without_authentication_the_write_key_is_a_token_or_names_the_destination(tmp_path):
     with running(tmp_path, 1, "--shards", "1") as server:
         assert server.request("/v1/t", {"userId": "u1", "writeKey": "events/acme"})[0] == 200
         assert server.request("/v1/t", {"userId": "u1"}, basic("events"))[0] == 200
-        assert {one["tenant"] for one in server.take("events", 2)} == {"acme", ""}
+        key = server.make_token("produce", destinations="events", tenants="globex")
+        assert server.request("/v1/t", {"userId": "u1", "writeKey": key})[0] == 200
+        assert {one["tenant"] for one in server.take("events", 3)} == {"acme", "", "globex"}
         assert [server.request("/v1/t", {"writeKey": key})[0] for key in ("", "spw_of_another_cluster")] == [400, 400]
 
 

@@ -34,6 +34,7 @@ from spillway.broker.services.admin.tenants import Tenants
 from spillway.broker.services.admin.tokens import Tokens
 from spillway.broker.services.admin.top_tenants import TopTenants
 from spillway.broker.services.auth.audit import Audit
+from spillway.broker.services.auth.oauth_flow import OAuthFlow
 from spillway.broker.services.diagnosis.dead_letter_summary import DeadLetterSummary
 from spillway.broker.services.diagnosis.deliveries import Deliveries
 from spillway.broker.services.diagnosis.explain import Explain
@@ -103,6 +104,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
     tenants = Tenants(leader, shards, store)
     sealer = Sealer(node.context.config.seal_public_key, node.meta.require,
                     AwsRoles(lambda: node.meta.directory, node.context.config.aws_principal))
+    changes = TenantChanges(leader, shards, store, sealer, node.mapping_checks)
     return AdminService(
         shards, SigningSecrets(leader, shards, store, sealer, now_ms),
         Destinations(leader, sealer, node.context.config.payload_bytes_max, destination_list.report, tenants.exist, node.erasure_steps,
@@ -113,7 +115,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         StuckQueues(leader, shards, gates, node.levels, now_ms), DeadLetters(node.context, leader, shards, node.budgets),
         TopTenants(leader, shards), DeliveryCounts(leader, shards, now_ms),
         OperatedGates(leader, shards, gates, now_ms), Routes(leader, tenants.exist, node.mover), Tokens(leader, now_ms), tenants,
-        TenantChanges(leader, shards, store, sealer, node.mapping_checks), Attempts(leader, shards, now_ms), LoginStates(leader, shards),
+        changes, OAuthFlow(leader, changes.PatchTenants, now_ms), Attempts(leader, shards, now_ms), LoginStates(leader, shards),
         Histories(node.context, leader, node.shards, node.history_upkeep, node.members, node.links),
         Replay(node.context, leader, shards, node.disk, node.budgets, node.settings), Search(node.context, leader, shards, explain),
         TenantOverview(node.meta, shards, explain, gates, now_ms), DeadLetterSummary(leader, shards),

@@ -40,7 +40,7 @@ class Batch:
 class OAuth2:
     """Authenticates with OAuth 2: with a refresh token, a signed JWT, or else with client credentials."""
 
-    # Fetch tokens from this URL (up to 2,048 bytes)
+    # Fetch tokens from this URL; required, unless a tenant gives only refresh_token for its destination's client (up to 2,048 bytes)
     token_url: str = field(default="", repr=False)
     # Authenticate as this client; required, unless there is an issuer
     client_id: str = ""
@@ -70,6 +70,12 @@ class OAuth2:
     token_header: str = ""
     # Put this word before the access token, instead of Bearer (up to 128 bytes)
     token_prefix: str = ""
+    # Let customers authorize this client at this URL, from the portal (up to 2,048 bytes)
+    authorization_url: str = ""
+    # Ask them for these scopes (up to 64)
+    scopes: tuple[str, ...] = ()
+    # Fetch a tenant's first tokens with this authorization code; the portal writes it (up to 6,144 bytes)
+    code_grant: str = field(default="", repr=False)
 
 
 @dataclass(frozen=True, slots=True)

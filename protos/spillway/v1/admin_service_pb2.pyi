@@ -13,6 +13,7 @@ from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from spillway.v1 import cluster_service_pb2 as _cluster_service_pb2
 from spillway.v1 import history_pb2 as _history_pb2
 from spillway.v1 import http_pb2 as _http_pb2
+from spillway.v1 import logins_pb2 as _logins_pb2
 from spillway.v1 import message_pb2 as _message_pb2
 from spillway.v1 import queue_service_pb2 as _queue_service_pb2
 import builtins as _builtins
@@ -3854,6 +3855,7 @@ class TenantDestination(_message.Message):
     VALUE_NAMES_FIELD_NUMBER: _builtins.int
     OFFERED_BY_FIELD_NUMBER: _builtins.int
     ENDPOINTS_MAX_FIELD_NUMBER: _builtins.int
+    LOGIN_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The destination's name."""
     tenant: _builtins.str
@@ -3890,6 +3892,8 @@ class TenantDestination(_message.Message):
     """The source of a route that offers the destination by subscription; empty if none does."""
     endpoints_max: _builtins.int
     """The destination's `tenant_endpoints_max`."""
+    login: _logins_pb2.LoginStatus.ValueType
+    """Whether the tenant has to authorize the destination's OAuth client. Since 0.6.0."""
     @_builtins.property
     def explanation(self) -> Global___ExplainResponse:
         """What Explain says, without the problems of nodes. Set if there are messages."""
@@ -3928,10 +3932,11 @@ class TenantDestination(_message.Message):
         value_names: _abc.Iterable[_builtins.str] | None = ...,
         offered_by: _builtins.str = ...,
         endpoints_max: _builtins.int = ...,
+        login: _logins_pb2.LoginStatus.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["explanation", b"explanation", "last_attempt", b"last_attempt"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dead_letters", b"dead_letters", "dead_letters_incomplete", b"dead_letters_incomplete", "destination", b"destination", "destination_paused", b"destination_paused", "disabled", b"disabled", "disabled_reason", b"disabled_reason", "endpoints_max", b"endpoints_max", "explanation", b"explanation", "has_own_url", b"has_own_url", "has_settings", b"has_settings", "http", b"http", "keeps_delivered", b"keeps_delivered", "last_attempt", b"last_attempt", "messages", b"messages", "offered_by", b"offered_by", "paused", b"paused", "source", b"source", "subscribed", b"subscribed", "tenant", b"tenant", "url_per_tenant", b"url_per_tenant", "value_names", b"value_names"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dead_letters", b"dead_letters", "dead_letters_incomplete", b"dead_letters_incomplete", "destination", b"destination", "destination_paused", b"destination_paused", "disabled", b"disabled", "disabled_reason", b"disabled_reason", "endpoints_max", b"endpoints_max", "explanation", b"explanation", "has_own_url", b"has_own_url", "has_settings", b"has_settings", "http", b"http", "keeps_delivered", b"keeps_delivered", "last_attempt", b"last_attempt", "login", b"login", "messages", b"messages", "offered_by", b"offered_by", "paused", b"paused", "source", b"source", "subscribed", b"subscribed", "tenant", b"tenant", "url_per_tenant", b"url_per_tenant", "value_names", b"value_names"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

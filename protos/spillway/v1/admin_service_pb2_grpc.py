@@ -220,6 +220,16 @@ class AdminServiceStub:
                 request_serializer=spillway_dot_v1_dot_logins__pb2.SwapLoginStateRequest.SerializeToString,
                 response_deserializer=spillway_dot_v1_dot_logins__pb2.SwapLoginStateResponse.FromString,
                 _registered_method=True)
+        self.BeginLogin = channel.unary_unary(
+                '/spillway.v1.AdminService/BeginLogin',
+                request_serializer=spillway_dot_v1_dot_logins__pb2.BeginLoginRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_logins__pb2.BeginLoginResponse.FromString,
+                _registered_method=True)
+        self.FinishLogin = channel.unary_unary(
+                '/spillway.v1.AdminService/FinishLogin',
+                request_serializer=spillway_dot_v1_dot_logins__pb2.FinishLoginRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_logins__pb2.FinishLoginResponse.FromString,
+                _registered_method=True)
         self.ListAttempts = channel.unary_unary(
                 '/spillway.v1.AdminService/ListAttempts',
                 request_serializer=spillway_dot_v1_dot_history__pb2.ListAttemptsRequest.SerializeToString,
@@ -624,6 +634,22 @@ class AdminServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def BeginLogin(self, request, context):
+        """Begins OAuth's authorization code flow with PKCE for a tenant. Stores nothing. Since 0.6.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def FinishLogin(self, request, context):
+        """Makes the code of that flow the tenant's login. A dispatcher redeems it with the tenant's next
+        request, and codes expire soon, so follow it with RetryStuckQueues and SendTestEvent. Since
+        0.6.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListAttempts(self, request, context):
         """Lists the last attempts of a tenant, as long as it had one in the last seven days, or those of
         all tenants of a destination.
@@ -989,6 +1015,16 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.SwapLoginState,
                     request_deserializer=spillway_dot_v1_dot_logins__pb2.SwapLoginStateRequest.FromString,
                     response_serializer=spillway_dot_v1_dot_logins__pb2.SwapLoginStateResponse.SerializeToString,
+            ),
+            'BeginLogin': grpc.unary_unary_rpc_method_handler(
+                    servicer.BeginLogin,
+                    request_deserializer=spillway_dot_v1_dot_logins__pb2.BeginLoginRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_logins__pb2.BeginLoginResponse.SerializeToString,
+            ),
+            'FinishLogin': grpc.unary_unary_rpc_method_handler(
+                    servicer.FinishLogin,
+                    request_deserializer=spillway_dot_v1_dot_logins__pb2.FinishLoginRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_logins__pb2.FinishLoginResponse.SerializeToString,
             ),
             'ListAttempts': grpc.unary_unary_rpc_method_handler(
                     servicer.ListAttempts,
@@ -2054,6 +2090,60 @@ class AdminService:
             '/spillway.v1.AdminService/SwapLoginState',
             spillway_dot_v1_dot_logins__pb2.SwapLoginStateRequest.SerializeToString,
             spillway_dot_v1_dot_logins__pb2.SwapLoginStateResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def BeginLogin(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/BeginLogin',
+            spillway_dot_v1_dot_logins__pb2.BeginLoginRequest.SerializeToString,
+            spillway_dot_v1_dot_logins__pb2.BeginLoginResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FinishLogin(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/FinishLogin',
+            spillway_dot_v1_dot_logins__pb2.FinishLoginRequest.SerializeToString,
+            spillway_dot_v1_dot_logins__pb2.FinishLoginResponse.FromString,
             options,
             channel_credentials,
             insecure,

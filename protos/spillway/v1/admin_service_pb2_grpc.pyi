@@ -172,6 +172,13 @@ class AdminServiceStub:
     to share refresh tokens. The state is removed with the destination, or the tenant's settings.
     Since 0.5.0.
     """
+    BeginLogin: _grpc.UnaryUnaryMultiCallable[_logins_pb2.BeginLoginRequest, _logins_pb2.BeginLoginResponse]
+    """Begins OAuth's authorization code flow with PKCE for a tenant. Stores nothing. Since 0.6.0."""
+    FinishLogin: _grpc.UnaryUnaryMultiCallable[_logins_pb2.FinishLoginRequest, _logins_pb2.FinishLoginResponse]
+    """Makes the code of that flow the tenant's login. A dispatcher redeems it with the tenant's next
+    request, and codes expire soon, so follow it with RetryStuckQueues and SendTestEvent. Since
+    0.6.0.
+    """
     ListAttempts: _grpc.UnaryUnaryMultiCallable[_history_pb2.ListAttemptsRequest, _history_pb2.ListAttemptsResponse]
     """Lists the last attempts of a tenant, as long as it had one in the last seven days, or those of
     all tenants of a destination.
@@ -398,6 +405,13 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Returns the state of a login, after replacing it if it is the expected one. Dispatchers call it
     to share refresh tokens. The state is removed with the destination, or the tenant's settings.
     Since 0.5.0.
+    """
+    BeginLogin: _aio.UnaryUnaryMultiCallable[_logins_pb2.BeginLoginRequest, _logins_pb2.BeginLoginResponse]  # type: ignore[assignment]
+    """Begins OAuth's authorization code flow with PKCE for a tenant. Stores nothing. Since 0.6.0."""
+    FinishLogin: _aio.UnaryUnaryMultiCallable[_logins_pb2.FinishLoginRequest, _logins_pb2.FinishLoginResponse]  # type: ignore[assignment]
+    """Makes the code of that flow the tenant's login. A dispatcher redeems it with the tenant's next
+    request, and codes expire soon, so follow it with RetryStuckQueues and SendTestEvent. Since
+    0.6.0.
     """
     ListAttempts: _aio.UnaryUnaryMultiCallable[_history_pb2.ListAttemptsRequest, _history_pb2.ListAttemptsResponse]  # type: ignore[assignment]
     """Lists the last attempts of a tenant, as long as it had one in the last seven days, or those of
@@ -832,6 +846,25 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """Returns the state of a login, after replacing it if it is the expected one. Dispatchers call it
         to share refresh tokens. The state is removed with the destination, or the tenant's settings.
         Since 0.5.0.
+        """
+
+    @_abc_1.abstractmethod
+    def BeginLogin(
+        self,
+        request: _logins_pb2.BeginLoginRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_logins_pb2.BeginLoginResponse, _abc.Awaitable[_logins_pb2.BeginLoginResponse]]:
+        """Begins OAuth's authorization code flow with PKCE for a tenant. Stores nothing. Since 0.6.0."""
+
+    @_abc_1.abstractmethod
+    def FinishLogin(
+        self,
+        request: _logins_pb2.FinishLoginRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_logins_pb2.FinishLoginResponse, _abc.Awaitable[_logins_pb2.FinishLoginResponse]]:
+        """Makes the code of that flow the tenant's login. A dispatcher redeems it with the tenant's next
+        request, and codes expire soon, so follow it with RetryStuckQueues and SendTestEvent. Since
+        0.6.0.
         """
 
     @_abc_1.abstractmethod

@@ -257,8 +257,13 @@ class OAuth2(_message.Message):
     REQUEST_FORMAT_FIELD_NUMBER: _builtins.int
     TOKEN_HEADER_FIELD_NUMBER: _builtins.int
     TOKEN_PREFIX_FIELD_NUMBER: _builtins.int
+    AUTHORIZATION_URL_FIELD_NUMBER: _builtins.int
+    SCOPES_FIELD_NUMBER: _builtins.int
+    CODE_GRANT_FIELD_NUMBER: _builtins.int
     token_url: _builtins.str
-    """Where tokens are fetched, under the same rules about addresses as the target's URL."""
+    """Where tokens are fetched, under the same rules about addresses as the target's URL. Since 0.6.0,
+    a tenant may give only `refresh_token`, and then uses its destination's client.
+    """
     client_id: _builtins.str
     """The client's id. May be empty if `issuer` is set."""
     client_secret: _builtins.str
@@ -291,6 +296,12 @@ class OAuth2(_message.Message):
     """The header that carries the access token; if empty, Authorization."""
     token_prefix: _builtins.str
     """The word before the access token. If this and `token_header` are empty, "Bearer"."""
+    authorization_url: _builtins.str
+    """In a destination: where customers authorize the client; see BeginLogin. Its query is kept."""
+    code_grant: _builtins.str
+    """In a tenant: the authorization code with its verifier, as FinishLogin stores it. A dispatcher
+    exchanges it for the first tokens. Lists leave it out.
+    """
     @_builtins.property
     def parameters(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """More fields of the token request, such as `scope` or `audience`."""
@@ -298,6 +309,10 @@ class OAuth2(_message.Message):
     @_builtins.property
     def claims(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """More claims of the JWT, such as `scope`."""
+
+    @_builtins.property
+    def scopes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The scopes that they are asked for."""
 
     def __init__(
         self,
@@ -317,10 +332,13 @@ class OAuth2(_message.Message):
         request_format: _builtins.str = ...,
         token_header: _builtins.str = ...,
         token_prefix: _builtins.str = ...,
+        authorization_url: _builtins.str = ...,
+        scopes: _abc.Iterable[_builtins.str] | None = ...,
+        code_grant: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["audience", b"audience", "claims", b"claims", "client_id", b"client_id", "client_secret", b"client_secret", "credentials_in_body", b"credentials_in_body", "issuer", b"issuer", "key_id", b"key_id", "parameters", b"parameters", "private_key", b"private_key", "refresh_token", b"refresh_token", "request_format", b"request_format", "subject", b"subject", "token_header", b"token_header", "token_prefix", b"token_prefix", "token_url", b"token_url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["audience", b"audience", "authorization_url", b"authorization_url", "claims", b"claims", "client_id", b"client_id", "client_secret", b"client_secret", "code_grant", b"code_grant", "credentials_in_body", b"credentials_in_body", "issuer", b"issuer", "key_id", b"key_id", "parameters", b"parameters", "private_key", b"private_key", "refresh_token", b"refresh_token", "request_format", b"request_format", "scopes", b"scopes", "subject", b"subject", "token_header", b"token_header", "token_prefix", b"token_prefix", "token_url", b"token_url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18spillway/v1/logins.proto\x12\x0bspillway.v1\"t\n\x15SwapLoginStateRequest\x12\x13\n\x0b\x64\x65stination\x18\x01 \x01(\t\x12\x13\n\x06tenant\x18\x02 \x01(\tH\x00\x88\x01\x01\x12\x17\n\x0f\x65xpected_sha256\x18\x03 \x01(\x0c\x12\r\n\x05state\x18\x04 \x01(\x0c\x42\t\n\x07_tenant\"<\n\x16SwapLoginStateResponse\x12\r\n\x05state\x18\x01 \x01(\x0c\x12\x13\n\x0bunsupported\x18\x02 \x01(\x08\x42\x18Z\x16spillway/v1;spillwayv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18spillway/v1/logins.proto\x12\x0bspillway.v1\"t\n\x15SwapLoginStateRequest\x12\x13\n\x0b\x64\x65stination\x18\x01 \x01(\t\x12\x13\n\x06tenant\x18\x02 \x01(\tH\x00\x88\x01\x01\x12\x17\n\x0f\x65xpected_sha256\x18\x03 \x01(\x0c\x12\r\n\x05state\x18\x04 \x01(\x0c\x42\t\n\x07_tenant\"<\n\x16SwapLoginStateResponse\x12\r\n\x05state\x18\x01 \x01(\x0c\x12\x13\n\x0bunsupported\x18\x02 \x01(\x08\"N\n\x11\x42\x65ginLoginRequest\x12\x13\n\x0b\x64\x65stination\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x14\n\x0credirect_uri\x18\x03 \x01(\t\"1\n\x12\x42\x65ginLoginResponse\x12\x0b\n\x03url\x18\x01 \x01(\t\x12\x0e\n\x06ticket\x18\x02 \x01(\t\"|\n\x12\x46inishLoginRequest\x12\x13\n\x0b\x64\x65stination\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x14\n\x0credirect_uri\x18\x03 \x01(\t\x12\x0e\n\x06ticket\x18\x04 \x01(\t\x12\r\n\x05state\x18\x05 \x01(\t\x12\x0c\n\x04\x63ode\x18\x06 \x01(\t\"\x15\n\x13\x46inishLoginResponse*\x8e\x01\n\x0bLoginStatus\x12\x1c\n\x18LOGIN_STATUS_UNSPECIFIED\x10\x00\x12\x18\n\x14LOGIN_STATUS_MISSING\x10\x01\x12\x17\n\x13LOGIN_STATUS_SHARED\x10\x02\x12\x16\n\x12LOGIN_STATUS_GIVEN\x10\x03\x12\x16\n\x12LOGIN_STATUS_ENDED\x10\x04\x42\x18Z\x16spillway/v1;spillwayv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,8 +32,18 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'spillway.v1.logins_pb2', _g
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'Z\026spillway/v1;spillwayv1'
+  _globals['_LOGINSTATUS']._serialized_start=502
+  _globals['_LOGINSTATUS']._serialized_end=644
   _globals['_SWAPLOGINSTATEREQUEST']._serialized_start=41
   _globals['_SWAPLOGINSTATEREQUEST']._serialized_end=157
   _globals['_SWAPLOGINSTATERESPONSE']._serialized_start=159
   _globals['_SWAPLOGINSTATERESPONSE']._serialized_end=219
+  _globals['_BEGINLOGINREQUEST']._serialized_start=221
+  _globals['_BEGINLOGINREQUEST']._serialized_end=299
+  _globals['_BEGINLOGINRESPONSE']._serialized_start=301
+  _globals['_BEGINLOGINRESPONSE']._serialized_end=350
+  _globals['_FINISHLOGINREQUEST']._serialized_start=352
+  _globals['_FINISHLOGINREQUEST']._serialized_end=476
+  _globals['_FINISHLOGINRESPONSE']._serialized_start=478
+  _globals['_FINISHLOGINRESPONSE']._serialized_end=499
 # @@protoc_insertion_point(module_scope)

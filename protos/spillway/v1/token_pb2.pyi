@@ -383,6 +383,7 @@ class GetCallerResponse(_message.Message):
     EXPIRE_TIME_FIELD_NUMBER: _builtins.int
     LINK_TENANT_FIELD_NUMBER: _builtins.int
     OFFERED_ONLY_FIELD_NUMBER: _builtins.int
+    UNENFORCED_SCOPES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Who the caller is, as the audit log says."""
     messages_per_second: _builtins.int
@@ -401,6 +402,12 @@ class GetCallerResponse(_message.Message):
     def expire_time(self) -> _timestamp_pb2.Timestamp:
         """When the token expires. If unset, never. Since 0.5.0."""
 
+    @_builtins.property
+    def unenforced_scopes(self) -> _containers.RepeatedCompositeFieldContainer[Global___TokenScope]:
+        """If the cluster has no authentication, and the caller sends one of its tokens anyway: that
+        token's scopes, which limit nothing. Since 0.6.0.
+        """
+
     def __init__(
         self,
         *,
@@ -410,10 +417,11 @@ class GetCallerResponse(_message.Message):
         expire_time: _timestamp_pb2.Timestamp | None = ...,
         link_tenant: _builtins.str = ...,
         offered_only: _builtins.bool = ...,
+        unenforced_scopes: _abc.Iterable[Global___TokenScope] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_messages_per_second", b"_messages_per_second", "expire_time", b"expire_time", "messages_per_second", b"messages_per_second"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_messages_per_second", b"_messages_per_second", "expire_time", b"expire_time", "link_tenant", b"link_tenant", "messages_per_second", b"messages_per_second", "name", b"name", "offered_only", b"offered_only", "scopes", b"scopes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_messages_per_second", b"_messages_per_second", "expire_time", b"expire_time", "link_tenant", b"link_tenant", "messages_per_second", b"messages_per_second", "name", b"name", "offered_only", b"offered_only", "scopes", b"scopes", "unenforced_scopes", b"unenforced_scopes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__messages_per_second: _TypeAlias = _typing.Literal["messages_per_second"]  # noqa: Y015
     _WhichOneofArgType__messages_per_second: _TypeAlias = _typing.Literal["_messages_per_second", b"_messages_per_second"]  # noqa: Y015

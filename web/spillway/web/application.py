@@ -24,7 +24,7 @@ from spillway.web.incoming.hook_file import Hook
 from spillway.web.incoming.hooks import Hooks
 from spillway.web.incoming.segment_api import CALL_PATH, PREFIXES, SETTINGS_PATH, Segment, is_call
 from spillway.web.nodes import Nodes
-from spillway.web.portal import Portal
+from spillway.web.portal import PREFIX, Portal
 
 Handler = Callable[[web.Request, bytes, Work], Awaitable[web.StreamResponse]]
 STOP = web.AppKey[Callable[[], None]]("stop")  # ends the requests that only wait
@@ -85,6 +85,12 @@ def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[],
                 bodies.release(body, customer)
         return cors.opened(web.route("*", path, serve)) if for_pages else web.route("*", path, serve)
 
+    async def call_by_link(request: web.Request, body: bytes, work: Work) -> web.StreamResponse:
+        """The nodes' table of rules says which calls a link may make. Any other token is of no use here, even a stolen one."""
+        if not tokens.is_link(token_of(request)):
+            raise Refusal("PERMISSION_DENIED", f"{PREFIX} takes only the token of a customer's link, so the cluster must require tokens")
+        return await administration.call(request, body, work)
+
     async def probe(request: web.Request) -> web.Response:
         return Refusal("UNAVAILABLE", nodes.trouble).response() if nodes.trouble and request.path == "/readyz" else json_response({})
 
@@ -100,6 +106,7 @@ def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[],
         post("/v1/send/{destination:(?s:.+)}", messages.send_one, takes_query=True, for_pages=True),
         post("/v1/receive", messages.receive), post("/v1/settle", messages.settle),
         post("/v1/settle-and-receive", messages.settle_and_receive), post("/v1/admin/{method}", administration.call),
+        post(PREFIX + "/v1/admin/{method}", call_by_link),
         post("/v1/apply-destination", forms.apply_destination), post("/v1/map", forms.map),
         *(web.route("*", path, webhooks.around(post(path, webhooks.take, takes_query=True, checks_origin=True).handler))
           for path in ("/hooks/{name}", "/hooks/{name}/")),

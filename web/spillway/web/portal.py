@@ -11,6 +11,7 @@ from typing import NamedTuple
 from spillway.client.errors import InvalidArgument
 
 NAME = "Event deliveries"
+PREFIX = "/customers"  # under this path there is only the portal, so a proxy can expose it without the rest
 LOGO_TYPES = {".svg": "image/svg+xml", ".png": "image/png", ".jpg": "image/jpeg", ".jpeg": "image/jpeg", ".webp": "image/webp"}
 LOGO_BYTES_MAX = 1 << 20
 CONTRAST = 5.0  # WCAG asks 4.5 of text, and some stands on a tinted background

@@ -9,7 +9,7 @@ from pathlib import Path
 from posixpath import dirname, normpath
 
 from aiohttp import web
-from spillway.web.portal import Portal
+from spillway.web.portal import PREFIX, Portal
 
 _HERE = Path(__file__).parent
 _TYPES = {".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml", ".json": "application/json"}
@@ -33,17 +33,24 @@ def routes(portal: Portal) -> Iterator[web.RouteDef]:
         head, end, body = text.partition("</head>")
         return (_NAMED.sub(rf"\g<0>@{version}/", head + links) + end + body).encode()
 
-    yield web.get("/", _serving(page((_HERE / "console" / "index.html").read_text(encoding="utf-8")), "text/html"))
-    text = portal.page((_HERE / "console" / "portal.html").read_text(encoding="utf-8"))
-    yield web.get("/portal", _serving(page(text), "text/html", portal.embedders))
-    yield web.get("/portal.css", _serving(portal.style().encode(), "text/css"))
+    console, customers, callback = ((_HERE / "console" / f"{name}.html").read_text(encoding="utf-8")
+                                    for name in ("index", "portal", "portal/callback"))
+    yield web.get("/", _serving(page(console), "text/html"))
+    of_portal = {"/portal": _serving(page(portal.page(customers)), "text/html", portal.embedders),
+                 "/portal-callback": _serving(page(portal.page(callback)), "text/html"),
+                 "/portal.css": _serving(portal.style().encode(), "text/css")}
     if portal.logo:
-        yield web.get("/portal-logo", _serving(portal.logo, portal.logo_type))
+        of_portal["/portal-logo"] = _serving(portal.logo, portal.logo_type)
+    of_console = set(_modules(_MAIN.findall(console), files)).difference(_modules(_MAIN.findall(customers + callback), files))
     for name, content in files.items():
-        serve = _serving(content, _TYPES[Path(name).suffix], version=version)
-        yield web.get(f"/{name}", serve)
+        serve, paths = _serving(content, _TYPES[Path(name).suffix], version=version), [f"/{name}"]
         if name.startswith("console/"):  # of any version: during an upgrade, another server may have sent the page
-            yield web.get(f"/console/@{{version}}/{name.removeprefix('console/')}", serve)
+            paths.append(f"/console/@{{version}}/{name.removeprefix('console/')}")
+        if name.startswith("console/") and name not in of_console:
+            of_portal |= dict.fromkeys(paths, serve)
+        else:
+            yield from (web.get(path, serve) for path in paths)
+    yield from (web.get(prefix + path, serve) for path, serve in of_portal.items() for prefix in ("", PREFIX))
 
 
 def _modules(mains: list[str], files: dict[str, bytes]) -> list[str]:

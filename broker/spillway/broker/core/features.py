@@ -66,6 +66,7 @@ SEALED = 5  # older nodes would refuse sealed secrets, or drop the ends of signi
 ERASURE = 5  # the operations and rows of `erasure`
 OVERVIEWS = 5  # DescribeTenant, SummarizeDeadLetters, and ListAttempts of all tenants: older leaders cannot answer them
 SKIPS = 5  # settlements with the outcome SKIP
+CODE_GRANTS = 6  # BeginLogin and FinishLogin
 LOGIN_STATES = 5  # SwapLoginState, its operation and its rows
 PARCELS = 5  # ForwardService
 REDRIVE_MARKS = 6  # in entries of shards

@@ -31,7 +31,7 @@ SHORT_MAX = 100  # characters of a number, a duration or a choice
 _TABLES, _LISTS = (kinds.TABLE, kinds.STATUSES), (kinds.TEXTS, kinds.CHOICES)
 # Other parts go with their last field.
 _MEANT_WHEN_EMPTY = ("Batch", "HttpTarget", *(field.kind for field in FIELDS["HttpTarget"]
-                                              if field.name in AUTHENTICATION and not any(one.required for one in FIELDS[field.kind])))
+                                              if field.name in AUTHENTICATION and not AUTHENTICATION[field.name].server))
 _NOT_SHOWN = ("name", "tenants", "subscriptions", "http.signing_secret_ends", "http.set_by_customer")
 _SWITCH = Field("", kinds.SWITCH)
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from spillway.client.endpoints import Batch, Endpoint, HttpTarget
-from spillway.contract.http.authentication import logins_of
+from spillway.contract.http.authentication import borrows_client, logins_of
 from spillway.contract.http.customers import added_headers, added_login
 from spillway.contract.http.fields import referring_texts
 from spillway.contract.http.inheritance import Effective, at_login_server, effective
@@ -53,6 +53,8 @@ class TenantTarget:
         stored = self.stored
         if stored.misused:
             raise ValueError(f"{stored.misused[0]} is a secret of the destination, which withholds credentials; give the tenant its own")
+        if borrows_client(stored.target):
+            raise ValueError("the tenant has only a grant, and the destination has no OAuth client for its URL; give it a whole login")
         try:
             return self._resolve(stored.lent, now)
         except ValueError:  # perhaps only for a login that this tenant does not use
@@ -94,13 +96,14 @@ class TenantTarget:
             return None
         login = logins[0]
         url, tls, private = clear.lent.url, clear.lent.tls, self._destination.http.allow_private_addresses
-        if logins_of(clear.own):
+        if theirs := bool(logins_of(clear.own)) and not borrows_client(clear.own):
             there = at_login_server(clear).target
             url, tls, private = target.http.url, there.tls, there.allow_private_addresses
         if tls is not None and urlsplit(url).hostname != urlsplit(login.server_url).hostname:
             tls = replace(tls, ca="")
         server = HttpTarget(login.server_url, target.timeout, 1, tls=tls, allow_private_addresses=private)
-        return ResolvedTarget(target.destination, server, referred=() if login.name in clear.own.set_by_customer else target.referred)
+        return ResolvedTarget(target.destination, server,
+                              referred=() if theirs and login.name in clear.own.set_by_customer else target.referred)
 
     def batch(self) -> Batch | None:
         """Returns the settings for batches, with the wrapper in clear. Raises ValueError."""

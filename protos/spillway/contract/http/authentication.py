@@ -8,6 +8,8 @@ from spillway.contract.http.fields import AUTHENTICATION, FIELDS, KEY, Authentic
 from spillway.contract.policy import TEXT
 
 AUTHORIZATION = "Authorization"
+GRANTS = ("refresh_token", "code_grant")  # the fields of `oauth2` that say whose account it is
+AUTHORIZE_AGAIN = "; authorize again"  # in the answer of an attempt, nodes recognize a login that has ended by this
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +47,17 @@ class Login:
 def logins_of(http: Any) -> list[Login]:
     """Returns the logins of a target or endpoint, of Python or of the protocol. Nodes store at most one."""
     return [Login(name, kind, getattr(http, name)) for name, kind in AUTHENTICATION.items() if is_set(http, name)]
+
+
+def borrows_client(own: Any) -> bool:
+    """Returns whether a tenant's endpoint has only a grant, and takes the rest of its OAuth login from its destination."""
+    return is_set(own, "oauth2") and not own.oauth2.token_url
+
+
+def awaits_grant(login: Any) -> bool:
+    """Returns whether an OAuth login is only a client, which each customer has to authorize."""
+    return bool(login.authorization_url) and not (
+        login.refresh_token or login.code_grant or login.private_key or "grant_type" in login.parameters)
 
 
 def steering_of(logins: list[Login]) -> tuple[str, ...]:

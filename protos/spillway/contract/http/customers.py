@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from spillway.contract.http.authentication import logins_of, steering_of
+from spillway.contract.http.authentication import Login, borrows_client, logins_of, steering_of
 from spillway.contract.http.fields import AUTHENTICATION
 
 URL, TLS = "url", "tls"
@@ -45,7 +45,7 @@ def overriding(own: Any, lent: Any) -> list[str]:
     found = [header_part(name) for name in sorted(own.headers) if alike(name) in taken or alike(name).startswith(steering_of(operators))]
     found += [value_part(name) for name in sorted(own.values) if name in lent.values or name in lent.secrets or name in own.secrets]
     mapped = own if _maps_headers(own) else lent
-    for login in logins_of(own):
+    for login in _whole_logins(own):
         header = alike(login.header)  # the customer's server may choose its value
         if taken & {_AUTHORIZATION, header} or _maps_login(mapped) or (header != _AUTHORIZATION and _maps_headers(mapped)):
             found.append(login.name)
@@ -65,7 +65,12 @@ def added_login(own: Any) -> str:
     """Returns the header of the login that a customer adds at a URL of the operator's, as `alike` reads it, or "". A request for which a
     mapping gives that header goes without the login."""
     theirs = own.set_by_customer
-    return next((alike(login.header) for login in logins_of(own) if URL not in theirs and login.name in theirs), "")
+    return next((alike(login.header) for login in _whole_logins(own) if URL not in theirs and login.name in theirs), "")
+
+
+def _whole_logins(own: Any) -> list[Login]:
+    """A grant for the destination's client adds no header. Were it refused, the tenant's events would go to the operator's account."""
+    return [] if borrows_client(own) else logins_of(own)
 
 
 def _maps_headers(http: Any) -> bool:

@@ -79,7 +79,8 @@ FIELDS = named({
               help="After a 400 or 422, count the events that `failed` does not name as delivered, instead of sending them again"),
     ),
     "OAuth2": (
-        Field("token_url", TEXT, most=2048, secret=URL, required=True, help="Fetch tokens from this URL"),
+        Field("token_url", TEXT, most=2048, secret=URL,
+              help="Fetch tokens from this URL; required, unless a tenant gives only `refresh_token` for its destination's client"),
         Field("client_id", TEXT, help="Authenticate as this client; required, unless there is an `issuer`"),
         Field("client_secret", TEXT, secret=KEY, help="Authenticate with this secret"),
         Field("parameters", TABLE, secret=VALUE, help="Add these to the token request, such as `scope`"),
@@ -95,6 +96,10 @@ FIELDS = named({
         Field("token_header", TEXT, most=128, level=6,
               help="Send the access token in this header instead of `Authorization`, and without `Bearer`"),
         Field("token_prefix", TEXT, most=128, level=6, help="Put this word before the access token, instead of `Bearer`"),
+        Field("authorization_url", TEXT, most=2048, level=6, help="Let customers authorize this client at this URL, from the portal"),
+        Field("scopes", TEXTS, most=64, level=6, help="Ask them for these scopes"),
+        Field("code_grant", TEXT, most=6144, secret=KEY, level=6,
+              help="Fetch a tenant's first tokens with this authorization code; the portal writes it"),
     ),
     "Certificates": (
         Field("certificate", TEXT, secret=PEM,

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from spillway.contract.http.authentication import borrows_client
 from spillway.contract.http.fields import FIELDS, PATHS, levels
 from spillway.contract.http.sealed import has_sealed
 from spillway.contract.http.secrets import wrapper_names
@@ -23,6 +24,7 @@ _ENTRIES = {LEVEL: GUARD, 6: "(needs 0.6.0)"}  # by feature level
 GUARDS = tuple(_ENTRIES.values())
 # What needs the guard, beside fields. Older clients lose none of these; for the last, see `customers`.
 SEALED_SECRETS, WRAPPER_VALUES, CUSTOMER_PARTS = "sealed_secrets", "names_in_the_wrapper", "parts_of_a_customer"
+BORROWED_CLIENT, BORROWED_LEVEL = "the_client_of_the_destination", 6  # they lose nothing of this, either
 _PREFIX, _AND = "env:SPILLWAY_SECRET_UPGRADE_THE_DISPATCHER_FOR_", "_AND_"
 # Fields from that level on without which a dispatcher still sends what the receiver expects. The last is CUSTOMER_PARTS.
 _UNGUARDED = frozenset(("withhold_from_tenants", "compression", "signing_secret_ends", "batch.stores_rest", "set_by_customer"))
@@ -45,6 +47,8 @@ def needs(http: Any) -> list[str]:
         found.append(WRAPPER_VALUES)
     if getattr(http, "set_by_customer", None):
         found.append(CUSTOMER_PARTS)
+    if borrows_client(http):
+        found.append(BORROWED_CLIENT)
     return found
 
 
@@ -65,7 +69,7 @@ def remove_guard(http: Any) -> None:
 
 def guard_of(name: str) -> str:
     """Returns the entry that names a need."""
-    return _ENTRIES[max(_LEVELS.get(name, LEVEL), LEVEL)]
+    return _ENTRIES[BORROWED_LEVEL if name == BORROWED_CLIENT else max(_LEVELS.get(name, LEVEL), LEVEL)]
 
 
 def guard_reference(names: Iterable[str]) -> str:

@@ -11,7 +11,7 @@ import re
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
-from spillway.contract.http.authentication import AUTHORIZATION, logins_of
+from spillway.contract.http.authentication import AUTHORIZATION, GRANTS, borrows_client, logins_of
 from spillway.contract.http.customers import TLS, URL, header_part, overriding, value_part
 from spillway.contract.http.fields import ALL, AUTHENTICATION, CREDENTIALS, FIELDS, OPERATORS, PRIVATE_ADDRESSES, given, is_set
 from spillway.contract.http.rotation import INHERITED
@@ -93,8 +93,9 @@ def _without(own: Any, parts: list[str]) -> Any:
 
 
 def _not_replaced(lent: Any, own: Any) -> Any:
-    """A tenant's authentication replaces the destination's, whatever kind each is: a login, a header, or a user in the URL."""
-    headers, logins = {name.lower() for name in own.headers}, logins_of(own)
+    """A tenant's authentication replaces the destination's, whatever kind each is: a login, a header, or a user in the URL.
+    A mere grant keeps the destination's client, which `lent` has only if the tenant's URL may get its tokens."""
+    headers, logins = {name.lower() for name in own.headers}, [] if borrows_client(own) else logins_of(own)
     replaced = {TLS} if is_set(own, TLS) else set()
     if logins or _USER.match(own.url) or (headers and headers & _login_headers(lent)):
         headers |= _login_headers(own)
@@ -121,6 +122,8 @@ def _merged(kept: Any, own: Any) -> Any:
                 value = {**inherited, **value}
             elif field.name == "mapping":
                 value = type(value)(**given(inherited) | given(value))
+            elif field.name == "oauth2" and borrows_client(own):
+                value = type(value)(**given(inherited) | {name: getattr(value, name) for name in GRANTS})
             elif field.name == "signing_secrets" and INHERITED in own.signing_secret_ends:
                 value = (*value, *inherited)
         fields[field.name] = value

@@ -44,6 +44,10 @@ class Tokens:
         """Names those who share this token's part of the server: all links of a tenant do."""
         return "\0" + known.link_tenant if (known := self._known.get(token)) is not None and known.link_tenant else token
 
+    def is_link(self, token: str) -> bool:
+        """Returns whether a token is known to be that of a customer's link."""
+        return token in self._known and bool(self._known[token].link_tenant)
+
     def has_no_rate(self, token: str) -> bool:
         """Returns whether a token is known to have no rate limit."""
         return token in self._known and self._known[token].no_rate
@@ -52,7 +56,7 @@ class Tokens:
         """Returns the place that a token stands for, if there is exactly one. Raises Refusal unless the token is valid."""
         if not self.knows(token):
             caller = GetCallerResponse.FromString(await self._nodes.call("AdminService/GetCaller", b"", token))
-            place = _only_place(caller.scopes) if caller.scopes else _named_place(token)
+            place = _only_place(scopes) if (scopes := caller.scopes or caller.unenforced_scopes) else _named_place(token)
             no_rate = caller.HasField("messages_per_second") and not caller.messages_per_second
             self._known.put(token, _Known(time.monotonic() + min(VALID_SECONDS, seconds_left(caller)), place, no_rate, caller.link_tenant))
         return self._known[token].place

@@ -16,7 +16,7 @@ from spillway.broker.services.rpc.fields import check_name, check_some, count, d
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import page_size, take_page, token, token_name
-from spillway.broker.services.rpc.principal import current, make_token
+from spillway.broker.services.rpc.principal import current, make_token, stored_token_in
 from spillway.v1 import token_pb2 as pb
 from spillway.v1.portal_pb2 import CreatePortalLinkRequest, CreatePortalLinkResponse
 
@@ -100,6 +100,8 @@ class Tokens:
         response = pb.GetCallerResponse(name=caller.name, scopes=map(_scope_proto, grants.scopes if grants else ()),
                                         messages_per_second=caller.limits.messages_per_second, link_tenant=link.tenant if link else "",
                                         offered_only=grants is not None and grants.offer is not None)
+        if grants is None and (sent := stored_token_in(context.invocation_metadata(), self._meta.directory)) is not None:
+            response.unenforced_scopes.extend(map(_scope_proto, sent.scopes))
         if caller.expires:
             response.expire_time.FromMilliseconds(round(min(caller.expires * 1000, TIME_MS_MAX)))
         return response

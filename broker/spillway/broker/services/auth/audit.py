@@ -140,7 +140,7 @@ def asked(request: Any) -> dict[str, Any]:
     """Returns a request's other plain fields, such as a reason or `validate_only`."""
     found: dict[str, Any] = {}
     for field, value in request.ListFields():
-        if field.name in _NAMES or field.name in ("etag", "signing_secret", "text", "base_url"):
+        if field.name in _NAMES or field.name in ("etag", "signing_secret", "text", "base_url", "ticket", "state", "code"):
             continue
         if isinstance(value, Duration):
             found[field.name] = f"{value.ToMilliseconds() / 1000:g} s"

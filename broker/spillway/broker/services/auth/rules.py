@@ -136,6 +136,8 @@ _SERVICES = {
         "PatchTenants": Rule(_tenants, MANAGE),
         "DeleteTenants": Rule(_destination),
         "RotateSigningSecret": Rule(_tenant, MANAGE),
+        "BeginLogin": Rule(_tenant, MANAGE),
+        "FinishLogin": Rule(_tenant, MANAGE),
         "ListTenants": Rule(_destination, READ, reads=True, secrets=True),
         "GetTenant": Rule(_tenant, READ, reads=True, secrets=True),
         "DescribeTenant": Rule(None, READ, reads=True, scans=True, wide=True),

@@ -27,9 +27,13 @@ from spillway.broker.services.rpc.pages import PAGE_BYTES_MAX, PAGE_MAX, take_pa
 from spillway.broker.services.rpc.principal import current
 from spillway.broker.services.rpc.redaction import tell_all
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
+from spillway.contract.http.authentication import AUTHORIZE_AGAIN, awaits_grant
 from spillway.contract.http.secrets import wrapper_names
 from spillway.contract.mapping.fields import values_read_by
 from spillway.v1 import admin_service_pb2 as pb
+from spillway.v1 import logins_pb2
+from spillway.v1.history_pb2 import Attempt
+from spillway.v1.http_pb2 import OAuth2
 
 NAMED_MAX = 100
 SEARCHED_MAX = 2000  # destinations, and as many routes. Beyond them, only those are found to which the tenant has a subscription
@@ -172,12 +176,21 @@ class TenantOverview:
         entry.paused = self._is_paused(subject) or self._is_paused(owner_subject(known.policy, subject))
         entry.destination_paused = self._is_paused(known.name.encode())
         entry.keeps_delivered, entry.endpoints_max = known.policy.keep_delivered_ms > 0, known.policy.tenant_endpoints_max
+        has_login, entry.login = bool(entry.login), logins_pb2.LOGIN_STATUS_UNSPECIFIED
         if known.http is not None:
             entry.http, entry.url_per_tenant = True, known.http.url_per_tenant
             target = pb.HttpTarget.FromString(known.http.delivery)
+            if target.oauth2.authorization_url:
+                entry.login = _login_status(target.oauth2, has_login, entry.last_attempt)
             read = {*values_read_by(target.mapping), *wrapper_names(target.batch.wrapper)}
             entry.value_names.extend(sorted(read - {*target.values, *target.secrets}))
         return entry
 
     def _is_paused(self, subject: bytes) -> bool:
         return (hold := self._meta.directory.holds.get(subject)) is not None and hold.paused is not None
+
+
+def _login_status(client: OAuth2, has_own: bool, last: Attempt) -> logins_pb2.LoginStatus.ValueType:
+    if has_own:
+        return logins_pb2.LOGIN_STATUS_ENDED if last.failed and AUTHORIZE_AGAIN in last.answer else logins_pb2.LOGIN_STATUS_GIVEN
+    return logins_pb2.LOGIN_STATUS_MISSING if awaits_grant(client) else logins_pb2.LOGIN_STATUS_SHARED

@@ -18,8 +18,11 @@ from spillway.broker.services.diagnosis.explain import Explain
 from spillway.broker.services.rpc.failures import newest_first, shown
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.contract.hashing import shard_of_tenant
+from spillway.contract.http.authentication import AUTHORIZATION, logins_of
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.history_pb2 import Attempt
+from spillway.v1.http_pb2 import Endpoint
+from spillway.v1.logins_pb2 import LOGIN_STATUS_GIVEN
 
 STEP = 160  # subjects that one step asks the store for
 ROW_BYTES = 1024  # reading a row takes about as long as reading this much more of it
@@ -123,6 +126,8 @@ class TenantSearch:
         if has_settings and (row := home.state.settings.get(subject)):
             settings, entry = rows.decode_settings(row), self._entry(subject)
             entry.has_settings, entry.has_own_url = True, settings.has_url
+            if settings.endpoint and _has_login(Endpoint.FromString(settings.endpoint)):
+                entry.login = LOGIN_STATUS_GIVEN
             entry.disabled, entry.disabled_reason = settings.disabled, settings.disabled_reason
         if any(kept := home.state.attempts.of(subject, now)):
             self._entry(subject).last_attempt.CopyFrom(shown(newest_first(map(Attempt.FromString, kept[1] + kept[0]))[0], subject))
@@ -174,3 +179,7 @@ def _split(name: str) -> tuple[str, str]:
     """Returns a name without the suffix of a further endpoint, and that suffix."""
     at = name.rindex("#") if name.endswith(ENDPOINT_SUFFIXES) else len(name)
     return name[:at], name[at:]
+
+
+def _has_login(own: Endpoint) -> bool:
+    return bool(logins_of(own)) or AUTHORIZATION.lower() in map(str.lower, own.headers)

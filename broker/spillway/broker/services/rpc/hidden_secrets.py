@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 from spillway.broker.core.access import ADMIN, MANAGE, READ
 from spillway.broker.core.policy import ENDPOINT_SUFFIXES
 from spillway.broker.services.rpc.principal import current
+from spillway.contract.http.authentication import borrows_client
 from spillway.contract.http.customers import header_part, value_part
 from spillway.contract.http.fields import EXPRESSIONS, HIDDEN, SECRET_PARTS, URL, hidden, secrets_in
 from spillway.v1.admin_service_pb2 import Destination, HttpTarget, Tenant
@@ -33,7 +34,9 @@ def hide_in_tenant(destination: str, tenant: Tenant) -> bool:
             del tenant.subscriptions[name]
     if not tenant.HasField("http") or grants.allows(ADMIN, destination, tenant.name):
         return tenant.HasField("http")
-    shown = tenant.http.set_by_customer if grants.allows(MANAGE, destination, tenant.name) else ()
+    shown: Collection[str] = tenant.http.set_by_customer if grants.allows(MANAGE, destination, tenant.name) else ()
+    if borrows_client(tenant.http):  # its tokens are those of the operator's client
+        shown = [part for part in shown if part != "oauth2"]
     _hide(tenant.http, shown)
     return bool(shown)
 

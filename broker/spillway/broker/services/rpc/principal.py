@@ -271,6 +271,16 @@ def bears_stored_token(metadata: Any) -> bool:
     return any(key == "authorization" and value.partition(" ")[2].strip().startswith(PREFIX) for key, value in metadata or ())
 
 
+def stored_token_in(metadata: Any, directory: Directory) -> Token | None:
+    """Returns the meta group's token that a call's metadata has, if any. It lets nobody in: only `Authenticator` does."""
+    for key, value in metadata or ():
+        if key == "authorization":
+            token_id, _, secret = value.partition(" ")[2].strip().removeprefix(PREFIX).partition("_")
+            if (row := directory.tokens.get(token_id)) is not None and hmac.compare_digest(digest_of(secret), row.digest):
+                return row
+    return None
+
+
 def subject_of(context: Any) -> str:
     """Returns the subject of a client's certificate; "" without one."""
     found = context.auth_context()

@@ -6,11 +6,11 @@ from dataclasses import replace
 from functools import partial
 
 from spillway.client.endpoints import OAuth2
-from spillway.contract.http.authentication import AUTHORIZATION
+from spillway.contract.http.authentication import AUTHORIZATION, awaits_grant
 from spillway.contract.http.customers import alike
 from spillway.dispatcher.http.logins.authenticator import TenantLogin
 from spillway.dispatcher.http.logins.oauth import Token
-from spillway.dispatcher.http.logins.token_url import TokenUrl
+from spillway.dispatcher.http.logins.token_url import LoginFailed, TokenUrl
 from spillway.dispatcher.http.logins.tokens import Tokens
 from spillway.dispatcher.http.network import Network, Sends
 from spillway.dispatcher.http.result import Result
@@ -41,6 +41,8 @@ class Bearer:
     async def post(self, sender: Sends, payload: bytes, headers: Mapping[str, str], line: RequestLine | None) -> Result:
         """Sends a request; again with a new token if the receiver refuses one that was not fetched just now. Raises LoginFailed."""
         url, rules, taken = self._url, self._rules, alike(self._header)
+        if awaits_grant(url.login):  # client credentials would give a token for no account, or for the operator's
+            raise LoginFailed("the tenant has not connected its account yet")
         token = self._tokens.of(self._login, url.server)  # each time, as the dispatcher may forget it
         others = {name: value for name, value in headers.items() if len(name) != len(taken) or alike(name) != taken}
 

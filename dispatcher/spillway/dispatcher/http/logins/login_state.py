@@ -25,7 +25,7 @@ class Family(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
     """Holds the newest tokens that descend from one configured refresh token."""
 
     generation: int  # how many refreshes led to them
-    refresh_token: str
+    refresh_token: str  # "" before a code is redeemed, and if the server gave none for it
     access_token: str = ""
     request: bytes = b""  # a digest of what the access token was asked for with, such as its scope
     asked_at: float = 0.0  # seconds since 1970
@@ -63,11 +63,12 @@ def decode_state(value: bytes) -> LoginState:
 class FamilyKey:
     """Encrypts the family of one configured refresh token, with AES-256-GCM."""
 
-    def __init__(self, owner: Owner, configured: str) -> None:
+    def __init__(self, owner: Owner, configured: str, is_code: bool = False) -> None:
+        """A code has other keys than a refresh token of the same text, which could be given with another token URL."""
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # late, as few use it and it takes 10 MB
 
         def derived(purpose: str) -> bytes:
-            return hmac.digest(configured.encode(), owner.place(f"login state {purpose}"), "sha256")
+            return hmac.digest(configured.encode(), owner.place(f"login {'code' if is_code else 'state'} {purpose}"), "sha256")
 
         self._id, self._cipher = derived("id")[:_ID_BYTES], AESGCM(derived("key"))
 

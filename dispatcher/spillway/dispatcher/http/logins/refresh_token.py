@@ -1,4 +1,5 @@
-"""Fetches access tokens with a refresh token (RFC 6749, 6), together with the other dispatchers.
+"""Fetches access tokens with a refresh token (RFC 6749, 6), together with the other dispatchers. A login may also begin with an
+authorization code (4.1.3), which works only once, too.
 
 A server may replace the refresh token with each use, and revoke all its tokens if a spent one comes again. So:
 
@@ -21,14 +22,16 @@ from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
 from importlib import import_module
 from typing import Any
+from urllib.parse import parse_qsl
 
 from msgspec import structs
 from spillway.client.endpoints import OAuth2
 from spillway.client.errors import NotFound, SpillwayError
+from spillway.contract.http.authentication import AUTHORIZE_AGAIN
 from spillway.contract.http.sealed import Owner
 from spillway.dispatcher.http.logins.login_state import Family, FamilyKey, LoginState, decode_state
 from spillway.dispatcher.http.logins.oauth import RENEW_PART, Token
-from spillway.dispatcher.http.logins.token_url import LoginFailed, TokenUrl, access_token_in, refresh_token_in
+from spillway.dispatcher.http.logins.token_url import LIFE_SECONDS, LoginFailed, TokenUrl, access_token_in, refresh_token_in
 from spillway.dispatcher.http.result import Failure, Result
 from spillway.dispatcher.ports import Clocks
 from spillway.primitives.backoff import Backoff
@@ -41,8 +44,10 @@ LEASE_SECONDS = 45.0  # the rest is for storing
 BEGIN_SECONDS_MAX = 5.0  # of a lease. A holder that was held up for longer takes a new one before it refreshes
 LOOK_SECONDS_MIN, LOOK_SECONDS_MAX = 0.1, 1.0  # between two calls that wait for a lease, or fail
 STOP_SECONDS = 10.0  # for which a dispatcher that stops waits for its refreshes
-# How servers say that a refresh token is of no more use: RFC 6749, Zoho, Slack, and GitHub or HubSpot.
-_ENDED = re.compile(rb"invalid_grant|invalid_code|token_(revoked|expired)|(bad|invalid|expired)[_ ]refresh[_ ]token", re.IGNORECASE)
+ENDLESS_SECONDS = 1e9  # the life of a token that came with neither a time nor a refresh token, as Slack's and Notion's do
+# How servers say that a refresh token or a code is of no more use: RFC 6749, Zoho, Slack, and GitHub or HubSpot.
+_ENDED = re.compile(rb"invalid_grant|invalid_code|token_(revoked|expired)|(bad|invalid|expired)[_ ]refresh[_ ]token"
+                    rb"|(bad|expired)_(auth|verification)_code", re.IGNORECASE)
 _ERROR_CHARACTERS_MAX = 110  # so that the remedy still fits into a reason
 
 Swap = Callable[[SwapLoginStateRequest], Awaitable[SwapLoginStateResponse]]
@@ -59,7 +64,9 @@ async def no_cluster(request: SwapLoginStateRequest) -> SwapLoginStateResponse:
 
 
 def configured_token(login: OAuth2) -> str:
-    """Returns the first refresh token of a login, or "". Before there was a field for it, it was given as a parameter."""
+    """Returns the code or the first refresh token of a login, or "". Before there was a field for that, it was given as a parameter."""
+    if login.code_grant:
+        return login.code_grant
     if login.refresh_token or login.private_key or login.parameters.get("grant_type") != "refresh_token":
         return login.refresh_token
     return login.parameters.get("refresh_token", "")
@@ -98,13 +105,14 @@ class Refreshes:
 class RefreshedToken(Token):
     """Shares its tokens with the other dispatchers."""
 
-    def __init__(self, clocks: Clocks, refreshes: Refreshes, owner: Owner, configured: str) -> None:
+    def __init__(self, clocks: Clocks, refreshes: Refreshes, owner: Owner, login: OAuth2) -> None:
         super().__init__(clocks)
         self.wanted = True  # otherwise it waits for no lease: a tenant that keeps changing its login would pile up refreshes
         self._refreshes = refreshes
         self._owner = owner
         self._key: FamilyKey | None = None
-        self._family = Family(0, configured)  # the newest that it knows; a restored cluster may have an older one
+        # The newest that it knows; a restored cluster may have an older one.
+        self._family = Family(0, "" if login.code_grant else configured_token(login))
         self._name = os.urandom(8)  # its leases begin with this: it need not wait for one of its own whose response was lost
         self._task: asyncio.Task[bool] | None = None
         self._waits_for = ""
@@ -124,7 +132,7 @@ class RefreshedToken(Token):
         try:
             return await self._refresh_together(url, await self._family_key(url))
         except _Unsupported:
-            if url.login.refresh_token or self._family.generation:  # this node lags, as both need that feature level
+            if url.login.refresh_token or url.login.code_grant or self._family.generation:  # this node lags, as all need that feature level
                 return self._fail("the cluster cannot store refresh tokens yet; upgrade all nodes")
             return await self._fetch_with(url, {}, ())
         except SpillwayError as error:
@@ -137,7 +145,7 @@ class RefreshedToken(Token):
             if not self._refreshes.imported:
                 await asyncio.get_running_loop().run_in_executor(None, import_module, "cryptography.hazmat.primitives.ciphers.aead")
                 self._refreshes.imported = True
-            self._key = FamilyKey(self._owner, configured_token(url.login))
+            self._key = FamilyKey(self._owner, configured_token(url.login), bool(url.login.code_grant))
         return self._key
 
     async def _refresh_together(self, url: TokenUrl, key: FamilyKey) -> bool:
@@ -154,6 +162,8 @@ class RefreshedToken(Token):
                 return await self._refresh_as_holder(url, key, value)
             if not holds and self._adopt(url.login):
                 return True
+            if self._family.generation and not self._family.refresh_token:
+                return self._cannot_refresh()
             if self._refreshes.stopping:
                 return self._fail("the dispatcher is stopping")
             if state.holder and not holds:
@@ -169,6 +179,13 @@ class RefreshedToken(Token):
                 log.warning("%s: another dispatcher began to refresh the token, and did not finish", _described(self._owner))
             mine, began = self._name + os.urandom(8), self._clock()
             value = await self._swap(value, state.next(mine))
+
+    def _cannot_refresh(self) -> bool:
+        """Keeps the only token that a code gave, until it expires or gets a 401."""
+        if self._clock() < self._ends_at:
+            self._renew_at = self._ends_at
+            return False
+        return self._fail(f"the access token has ended, and the server gave no refresh token{AUTHORIZE_AGAIN}")
 
     async def _look_again(self, seen_at: float) -> tuple[bytes, float]:
         """Returns the state, and from when another's lease counts. Time that the cluster took does not count: the holder lost it, too."""
@@ -190,10 +207,10 @@ class RefreshedToken(Token):
         result = await self._ask_patiently(url, old.refresh_token)
         new = Family(old.generation + 1, refresh_token_in(result) or old.refresh_token)
         try:
-            access_token, seconds = access_token_in(result)
+            access_token, seconds = access_token_in(result, LIFE_SECONDS if new.refresh_token else ENDLESS_SECONDS)
         except LoginFailed as error:
             await self._store(key, value, None if new.refresh_token == old.refresh_token else new)
-            return self._refused_by(result, _with_remedy(str(error)) if _ENDED.search(result.body) else str(error))
+            return self._refused_by(result, _with_remedy(str(error), url.login) if _ENDED.search(result.body) else str(error))
         new = structs.replace(new, access_token=access_token, request=_digest(url.login), asked_at=wall, seconds=seconds)
         await self._store(key, value, new)
         self._take(access_token, asked_at, seconds)
@@ -203,9 +220,16 @@ class RefreshedToken(Token):
         self._waits_for = "the token URL"
         patient = url._replace(server=replace(url.server, http=replace(url.server.http, timeout=REFRESH_SECONDS)))
         grant = {"grant_type": url.login.parameters.get("grant_type", "refresh_token"), "refresh_token": refresh_token}
+        secrets = [refresh_token]
+        if not refresh_token:
+            given = dict(parse_qsl(url.login.code_grant))  # a customer may have written it, so nothing else of it is sent
+            grant = {"grant_type": "authorization_code"} | {name: given.get(name, "") for name in ("code", "code_verifier", "redirect_uri")}
+            secrets = [grant["code"], grant["code_verifier"]]
+        elif url.login.code_grant:
+            grant["grant_type"] = "refresh_token"
         try:
             async with asyncio.timeout(REFRESH_SECONDS):  # the sender's own does not count waiting for DNS, or a second request
-                return await self._ask(patient, grant, (refresh_token,))
+                return await self._ask(patient, grant, tuple(filter(None, secrets)))
         except TimeoutError:
             return Result(0, failure=Failure.TIMEOUT)
         except ValueError as error:  # the lease must still be ended
@@ -243,9 +267,9 @@ def _after_refresh(state: LoginState, key: FamilyKey, mine: bytes, new: Family |
     return state.next(state.holder, key.encrypted(new)) if new and (stored is None or stored.generation < new.generation) else None
 
 
-def _with_remedy(error: str) -> str:
+def _with_remedy(error: str, login: OAuth2) -> str:
     short = error if len(error) <= _ERROR_CHARACTERS_MAX else f"{error[:_ERROR_CHARACTERS_MAX - 1]}…"
-    return f"{short}; authorize again, and set the new refresh token"
+    return short + AUTHORIZE_AGAIN + ("" if login.authorization_url else ", and set the new refresh token")
 
 
 def _digest(login: OAuth2) -> bytes:

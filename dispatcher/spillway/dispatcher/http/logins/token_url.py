@@ -71,7 +71,7 @@ def request(login: OAuth2, grant: Mapping[str, str], escaped: bool) -> tuple[byt
     return msgspec.json.encode(form) if as_json else urlencode(form).encode(), headers
 
 
-def access_token_in(result: Result) -> tuple[str, float]:
+def access_token_in(result: Result, unsaid_seconds: float = LIFE_SECONDS) -> tuple[str, float]:
     """Returns the token in a response, and for how many seconds it is valid. Raises LoginFailed."""
     if result.failure is not None:
         raise LoginFailed(f"{result.failure.value}: {result.detail}".removesuffix(": "))
@@ -85,7 +85,7 @@ def access_token_in(result: Result) -> tuple[str, float]:
         raise LoginFailed(result.detail or f"the response is {'not JSON with an access_token' if result.complete else 'cut off'}")
     # Some servers write the time as a string, and some write -1 for a token that does not end.
     said = str(issued.expires_in)
-    return issued.access_token, max(float(said), LIFE_SECONDS_MIN) if _SECONDS.fullmatch(said) else LIFE_SECONDS
+    return issued.access_token, max(float(said), LIFE_SECONDS_MIN) if _SECONDS.fullmatch(said) else unsaid_seconds
 
 
 def refresh_token_in(result: Result) -> str:

@@ -3,6 +3,7 @@ from __future__ import annotations
 
 from weakref import WeakValueDictionary
 
+from spillway.client.endpoints import OAuth2
 from spillway.contract.http.sealed import Owner
 from spillway.dispatcher.http.logins.authenticator import TenantLogin
 from spillway.dispatcher.http.logins.jwt_bearer import JwtToken
@@ -32,13 +33,13 @@ class Tokens:
         key = target.destination, configured and whose, login, target.http.tls, used.name in own.set_by_customer and (server.http.tls,)
         if (token := self._known.get(key)) is not None:
             return token
-        token = (self._refreshed_token(key, Owner(target.destination, whose), configured) if configured
+        token = (self._refreshed_token(key, Owner(target.destination, whose), login) if configured
                  else JwtToken(self._clocks) if login.private_key else Token(self._clocks))
         self._known.add(Owner(target.destination, tenant if own.oauth2 or own.tls else None), key, token)
         return token
 
-    def _refreshed_token(self, key: object, owner: Owner, configured: str) -> RefreshedToken:
-        token = self._refreshed[key] = self._refreshed.get(key) or RefreshedToken(self._clocks, self.refreshes, owner, configured)
+    def _refreshed_token(self, key: object, owner: Owner, login: OAuth2) -> RefreshedToken:
+        token = self._refreshed[key] = self._refreshed.get(key) or RefreshedToken(self._clocks, self.refreshes, owner, login)
         token.wanted = True
         return token
 

@@ -17,11 +17,13 @@ from spillway.broker.services.admin.convert.differences import differences
 from spillway.broker.services.admin.convert.endpoints import check_nothing_dropped, no_longer_signed, unreachable
 from spillway.broker.services.admin.convert.http_target import http_proto
 from spillway.broker.services.admin.convert.inherited_credentials import customer_url_warnings, tenant_warnings
+from spillway.broker.services.admin.convert.oauth_grants import check_lender
 from spillway.broker.services.admin.convert.patches import Path, patched
 from spillway.broker.services.admin.convert.sealing import Sealer
 from spillway.broker.services.admin.convert.subscriptions import switches
 from spillway.broker.services.admin.convert.tenant import etag_of, parse_tenant, tenant_proto
 from spillway.broker.services.rpc.fields import entry
+from spillway.contract.http.authentication import borrows_client
 from spillway.contract.http.customers import URL
 from spillway.contract.http.fields import PRIVATE_ADDRESSES
 from spillway.contract.http.guard import remove_guard
@@ -105,6 +107,8 @@ def new_settings(item: Item, request: pb.PatchTenantsRequest, paths: list[Path],
     if settings.endpoint and place.http is None:
         raise RequestError(f"{field}.http", f"needs a destination that is delivered by HTTP; give {place.name!r} a URL, "
                                             "or url_per_tenant (--url-per-tenant)")
+    if place.http is not None and (borrows_client(tenant.http) or borrows_client(before.http)):
+        check_lender(f"{field}.http.oauth2", before.http, tenant.http, http_proto(place.http, secrets=True), request.as_customer)
     return settings
 
 

@@ -8,12 +8,12 @@ from itertools import takewhile
 from urllib.parse import urlsplit
 
 from spillway.broker.errors import RequestError
-from spillway.broker.services.admin.convert.oauth_grants import check_grant
+from spillway.broker.services.admin.convert.oauth_grants import check_authorization, check_borrowed, check_grant
 from spillway.broker.services.admin.convert.signing_ends import check_ends
 from spillway.broker.services.rpc.fields import check_size, entry
 from spillway.contract.files import pem
 from spillway.contract.http.addresses import special_host
-from spillway.contract.http.authentication import Login, logins_of
+from spillway.contract.http.authentication import Login, borrows_client, logins_of
 from spillway.contract.http.aws import signing_scope
 from spillway.contract.http.customers import alike
 from spillway.contract.http.fields import AUTHENTICATION, HIDDEN, KEY, PEM, SECRET_PARTS, is_set, referring_texts, secrets_in
@@ -186,6 +186,11 @@ def _check_alone(field: str, http: Endpoint | HttpTarget, login: Login, has_cred
 
 def _check_oauth2(field: str, http: Endpoint | HttpTarget) -> None:
     check_size(field, clear_message_size(http.oauth2), OAUTH2_BYTES_MAX, "bytes")
+    if isinstance(http, Endpoint) and borrows_client(http):
+        return check_borrowed(field, http.oauth2)
+    check_authorization(field, http.oauth2, isinstance(http, Endpoint))
+    if http.oauth2.authorization_url and _check_url(f"{field}.authorization_url", http.oauth2.authorization_url):
+        raise RequestError(f"{field}.authorization_url", "has credentials, which every customer would see; remove them")
     if _check_url(f"{field}.token_url", http.oauth2.token_url):
         raise RequestError(f"{field}.token_url", "has credentials; give them as client_id and client_secret")
     check_grant(field, http.oauth2, not _refers(http.oauth2.private_key, http))

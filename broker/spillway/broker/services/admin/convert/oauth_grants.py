@@ -1,14 +1,23 @@
-"""Checks that the fields of an OAuth login make one grant: client credentials, a refresh token, or a signed JWT."""
+"""Checks that the fields of an OAuth login make one grant: client credentials, a refresh token, a signed JWT, or a code."""
 from __future__ import annotations
 
-from spillway.broker.errors import RequestError
+import re
+from urllib.parse import parse_qs
+
+from spillway.broker.errors import PermissionDenied, RequestError
 from spillway.broker.services.rpc.fields import entry
-from spillway.contract.http.fields import HIDDEN
-from spillway.v1.http_pb2 import OAuth2
+from spillway.contract.http.authentication import GRANTS, borrows_client
+from spillway.contract.http.fields import HIDDEN, given
+from spillway.contract.http.inheritance import effective
+from spillway.contract.http.secrets import used_in
+from spillway.v1.admin_service_pb2 import HttpTarget
+from spillway.v1.http_pb2 import Endpoint, OAuth2
 
 _OF_JWT = ("key_id", "issuer", "subject", "audience", "claims")
 _CLAIM_FIELDS = {"iss": "issuer", "sub": "subject", "aud": "audience"}
 _DISPATCHERS_CLAIMS = ("exp", "iat", "jti", "nbf")
+_OF_FLOW = ("client_id", "code_challenge", "code_challenge_method", "redirect_uri", "response_type", "state")
+_SCOPE = re.compile(r"[!#-\[\]-~]+")  # RFC 6749, 3.3
 
 
 def check_grant(field: str, login: OAuth2, key_is_readable: bool) -> None:
@@ -40,3 +49,53 @@ def check_grant(field: str, login: OAuth2, key_is_readable: bool) -> None:
             read_key(login.private_key)
         except ValueError as error:
             raise RequestError(f"{field}.private_key", str(error)) from None
+
+
+def check_authorization(field: str, login: OAuth2, of_tenant: bool) -> None:
+    """Checks the fields of the authorization code flow in a login that has a token URL. Raises RequestError."""
+    if login.code_grant:  # or a customer could have the code, and the tokens that follow it, sent to a token URL of its own
+        raise RequestError(f"{field}.code_grant", "is only for a tenant that uses its destination's client; replace the whole of oauth2")
+    if not login.authorization_url:
+        if login.scopes:
+            raise RequestError(f"{field}.scopes", "needs authorization_url; for other grants, give `scope` in parameters")
+        return
+    if of_tenant:
+        raise RequestError(f"{field}.authorization_url", "belongs to the destination; set it there")
+    if login.private_key:
+        raise RequestError(f"{field}.authorization_url", "cannot be combined with private_key; leave out one of them")
+    for name in ("authorization_url", "client_id"):
+        if used_in(getattr(login, name)):
+            raise RequestError(f"{field}.{name}", "goes to customers' browsers, so it cannot refer to a secret; give the text itself")
+    if "#" in login.authorization_url:
+        raise RequestError(f"{field}.authorization_url", "has a fragment; remove it")
+    for name in sorted(parse_qs(login.authorization_url.partition("?")[2]).keys() & {*_OF_FLOW, *["scope"] * bool(login.scopes)}):
+        raise RequestError(f"{field}.authorization_url", f"has the parameter {name}, which nodes add; remove it")
+    for i, scope in enumerate(login.scopes):
+        if not _SCOPE.fullmatch(scope):
+            raise RequestError(f"{field}.scopes[{i}]", "must be one word without quotes; give each scope as an entry of its own")
+
+
+def check_borrowed(field: str, login: OAuth2) -> None:
+    """Checks a tenant's login that has no token URL. Raises RequestError."""
+    names = list(given(login))
+    if not names or set(names).difference(GRANTS):
+        raise RequestError(f"{field}.token_url", "is missing; give it, or give only refresh_token to use the destination's client")
+    if len(names) > 1:
+        raise RequestError(f"{field}.refresh_token", "cannot be combined with code_grant; replace the whole of oauth2")
+    if getattr(login, names[0]) == HIDDEN:
+        raise RequestError(f"{field}.{names[0]}", "is hidden, as for a token that may not read it; leave it out of the change")
+
+
+def check_lender(field: str, old: Endpoint, new: Endpoint, target: HttpTarget, by_customer: bool) -> None:
+    """Checks a tenant's change of a grant for its destination's client. Raises RequestError, PermissionDenied."""
+    if not borrows_client(new):
+        if by_customer and borrows_client(old) and old.oauth2.refresh_token and old.oauth2.refresh_token == new.oauth2.refresh_token:
+            raise PermissionDenied(f"{field}.refresh_token: is only for the destination's token URL; replace the whole of oauth2")
+    elif (old.oauth2, old.url) != (new.oauth2, new.url):
+        if not target.HasField("oauth2"):
+            raise RequestError(f"{field}.token_url", "is missing, and the destination has no OAuth client to use; give the whole login")
+        if by_customer and not target.oauth2.authorization_url:
+            raise PermissionDenied(f"{field}: customers can use the destination's client only if it has an authorization_url")
+        if not effective(target, new).target.oauth2.token_url:
+            raise RequestError(field, "cannot use the destination's client with this URL or these headers of the tenant; remove them, or "
+                                      "give a whole login")

@@ -17,7 +17,17 @@ from spillway.broker.errors import RequestError
 from spillway.broker.services.admin.convert.aws_roles import AwsRoles
 from spillway.broker.services.admin.convert.http_target import http_proto, stored_http
 from spillway.broker.services.admin.convert.signing_ends import keep_ends
-from spillway.contract.http.guard import LEVEL, SEALED_SECRETS, WRAPPER_VALUES, add_guard, needs, remove_guard, says
+from spillway.contract.http.guard import (
+    BORROWED_CLIENT,
+    BORROWED_LEVEL,
+    LEVEL,
+    SEALED_SECRETS,
+    WRAPPER_VALUES,
+    add_guard,
+    needs,
+    remove_guard,
+    says,
+)
 from spillway.contract.http.sealed import Owner, has_sealed, listed_secrets, secrets_of, with_secrets
 from spillway.contract.http.secrets import SEALED
 from spillway.v1.admin_service_pb2 import HttpTarget, Tenant
@@ -91,6 +101,8 @@ class Sealer:
             self._require(features.SEALED, "secrets cannot be sealed yet: ")
         if WRAPPER_VALUES in needed:
             self._require(LEVEL, f"{field}.batch.wrapper: it cannot refer to secrets yet: ")
+        if BORROWED_CLIENT in needed:
+            self._require(BORROWED_LEVEL, f"{field}.oauth2: it cannot use the destination's client yet: ")
         add_guard(http, needed)
         return http
 
