@@ -14,4 +14,4 @@ MARKED: dict[str, Any] = {
     "values": {"key": MARKER},
     "batch": {"wrapper": f'{{"api_key": "{MARKER}", "events": ${{events}}}}'}}
 # With the fields that nodes refuse beside those above.
-ALL_MARKED: dict[str, Any] = {**MARKED, "oauth2": {**MARKED["oauth2"], "private_key": _KEY}}
+ALL_MARKED: dict[str, Any] = {**MARKED, "oauth2": {**MARKED["oauth2"], "private_key": _KEY, "code_grant": MARKER}}

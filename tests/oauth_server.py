@@ -11,7 +11,7 @@ from urllib.parse import parse_qsl, urlsplit
 from oauthlib.oauth2 import RequestValidator, WebApplicationServer
 
 CLIENT_ID, CLIENT_SECRET = "the-app", "secret-of-the-app"
-CONSENT = '<!doctype html><title>Log in</title><form method="post"><button name="allow" value="1">Allow</button><button>Deny</button></form>'
+CONSENT = '<!doctype html><title>Tool</title><form method="post"><button name="allow" value="1">Allow</button><button>Deny</button></form>'
 
 
 class OAuthServer(RequestValidator):

@@ -168,7 +168,7 @@ def targets(folder: Path) -> list[dict[str, Any]]:
         without(every, "url_per_tenant", "aws", "mapping") | {
             "url": "https://a.example/in", "headers": {"X-Key": SECRET}, "values": {"key": SECRET}, "content_type": "application/json",
             "signing_secrets": [signing_secret(1)], "secrets": {"name": "env:SPILLWAY_SECRET_NAME"}, "batch": without(batch, "lines"),
-            "oauth2": without(oauth2, "refresh_token") | {"private_key": jwt_key},
+            "oauth2": without(oauth2, "refresh_token", "authorization_url", "scopes", "code_grant") | {"private_key": jwt_key},
             "tls": {"certificate": certificate, "key": key, "ca": certificate}},
         {"url_per_tenant": True, "concurrency_max": "auto", "batch": {"lines": True}, "mapping": {"action": "{'index': {}}"},
          "aws": {"service": "sqs", "region": "eu-west-1", "role_arn": "arn:aws:iam::123456789012:role/events"}},
@@ -176,7 +176,8 @@ def targets(folder: Path) -> list[dict[str, Any]]:
          "oauth2": {"token_url_wo": f"https://a.example/token?key={SECRET}", "client_id": "id", "refresh_token": SECRET},
          "mapping": {"filter": "true", "body": "'text'", "format": "text", "path": "'/a'", "query": "{'a': 'b'}", "headers": "{'A': 'b'}",
                      "method": "'PUT'", "outcome": "''"}},
-        {"url": "https://a.example", "batch": {"wrapper_wo": f'{{"key": "{SECRET}", "all": ${{events}}}}'}}]
+        {"url": "https://a.example", "batch": {"wrapper_wo": f'{{"key": "{SECRET}", "all": ${{events}}}}'},
+         "oauth2": {"token_url": "https://a.example/token", "client_id": "id", "authorization_url": "https://a.example/", "scopes": ["a"]}}]
 
 
 def as_file(table: Any) -> Any:
@@ -204,7 +205,7 @@ async def test_every_field_goes_round_trip(tofu: Tofu, client: Client, tmp_path:
                for i, http in enumerate([https[0], without(https[1], "mapping"), https[2]])}
     covered = set().union(names_in(policy, "DeliveryPolicy"), *(names_in(as_file(one), "HttpTarget") for one in https),
                           *(names_in(one, "TenantPolicy") | names_in(as_file(one["http"]), "Endpoint") for one in tenants.values()))
-    outputs = load("terraform").OUTPUTS
+    outputs = {*load("terraform").OUTPUTS, "code_grant"}  # the portal writes that
     assert covered == {(kind, field.name) for kind, fields in TABLES.items() for field in fields if field.name not in outputs}
 
     await client.admin.update_destination(Destination("shared", http=HttpTarget("https://a.example")), create=True)

@@ -51,7 +51,7 @@ def logins_of(http: Any) -> list[Login]:
 
 def borrows_client(own: Any) -> bool:
     """Returns whether a tenant's endpoint has only a grant, and takes the rest of its OAuth login from its destination."""
-    return is_set(own, "oauth2") and not own.oauth2.token_url
+    return is_set(own, "oauth2") and not (own.oauth2.token_url or own.oauth2.client_id)
 
 
 def awaits_grant(login: Any) -> bool:

@@ -187,7 +187,8 @@ def _check_alone(field: str, http: Endpoint | HttpTarget, login: Login, has_cred
 def _check_oauth2(field: str, http: Endpoint | HttpTarget) -> None:
     check_size(field, clear_message_size(http.oauth2), OAUTH2_BYTES_MAX, "bytes")
     if isinstance(http, Endpoint) and borrows_client(http):
-        return check_borrowed(field, http.oauth2)
+        check_borrowed(field, http.oauth2)
+        return
     check_authorization(field, http.oauth2, isinstance(http, Endpoint))
     if http.oauth2.authorization_url and _check_url(f"{field}.authorization_url", http.oauth2.authorization_url):
         raise RequestError(f"{field}.authorization_url", "has credentials, which every customer would see; remove them")
