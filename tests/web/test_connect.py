@@ -54,7 +54,7 @@ def test_a_customer_connects_and_connects_again_and_its_browser_sees_no_secret(s
           subprocess.Popen(dispatch, stderr=subprocess.DEVNULL) as dispatcher):
         try:
             url, page, seen = link(server), browser.new_context().new_page(), []
-            server.call("CreateDestination", destination={"name": "crm", "policy": {"backoff_base": "10m", "backoff_cap": "10m"}, "http": {
+            server.call("CreateDestination", destination={"name": "crm", "policy": {"backoff": {"base": "10m", "cap": "10m"}}, "http": {
                 "url": f"{tool.url}/events", "allow_private_addresses": True, "oauth2": tool.client()}})
             server.call("CreateRoute", route={"source": "events", "targets": [{"destination": "crm", "by_subscription": True}]})
             page.context.on("request", lambda request: seen.append(f"{request.url} {request.post_data}"))

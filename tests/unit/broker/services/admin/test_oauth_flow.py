@@ -67,9 +67,9 @@ class Flow:
 
 
 @pytest.fixture
-async def flow(world, monkeypatch):
+async def flow(leader, monkeypatch):
     monkeypatch.setattr(oauth, "PACE_SECONDS", 0)
-    await (made := Flow(world)).offer()
+    await (made := Flow(leader)).offer()
     return made
 
 
