@@ -274,7 +274,7 @@ FOR_LINKS = {  # decide for a new call after you have read what it answers
     True: """DescribeTenant Explain GetCaller GetHistory GetTenant ListAttempts ListDeadLetters ListDeliveryCounts ListDestinations
         ListQueues ListRoutes ListStuckQueues ListTopTenants PatchTenants PeekMessages RedriveDeadLetters ReplayMessages RetryStuckQueues
         RotateSigningSecret SearchMessages SendTestEvent SummarizeDeadLetters
-        DeadLetterStuckQueues ListEventNames""",
+        DeadLetterStuckQueues ListEventNames BeginLogin FinishLogin""",
     False: """Ack Backup ColocateRoute
         CreateDestination CreatePortalLink CreateRoute CreateToken DeleteDestination DeleteRoute
         DeleteTenants DrainNode Erase FindMessage GetClusterStatus GetDestination GetDestinationStats GetErasures GetNodeStatus GetRoute

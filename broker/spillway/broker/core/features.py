@@ -67,6 +67,7 @@ FIRST_SECRETS = 6  # for customers' new URLs: older nodes would not tell them, a
 ERASURE = 5  # the operations and rows of `erasure`
 OVERVIEWS = 5  # DescribeTenant, SummarizeDeadLetters, and ListAttempts of all tenants: older leaders cannot answer them
 SKIPS = 5  # settlements with the outcome SKIP
+CODE_GRANTS = 6  # BeginLogin and FinishLogin
 LOGIN_STATES = 5  # SwapLoginState, its operation and its rows
 PARCELS = 5  # ForwardService
 REDRIVE_MARKS = 6  # in entries of shards

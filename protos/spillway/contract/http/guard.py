@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from spillway.contract.http.authentication import borrows_client
 from spillway.contract.http.fields import FIELDS, PATHS, levels
 from spillway.contract.http.sealed import has_sealed
 from spillway.contract.http.secrets import PLAIN, wrapper_names
@@ -24,11 +25,13 @@ GUARDS = tuple(_ENTRIES.values())
 # What needs the guard, beside fields. Older clients lose none of these; for the last, see `customers`.
 SEALED_SECRETS, WRAPPER_VALUES, CUSTOMER_PARTS = "sealed_secrets", "names_in_the_wrapper", "parts_of_a_customer"
 PLAIN_SECRETS, PLAIN_LEVEL = "plain_signing_secrets", 6  # an older dispatcher refuses a sealed one when it has opened it
+BORROWED_CLIENT, BORROWED_LEVEL = "the_client_of_the_destination", 6  # they lose nothing of this, either
 _PREFIX, _AND = "env:SPILLWAY_SECRET_UPGRADE_THE_DISPATCHER_FOR_", "_AND_"
 # Fields from that level on without which a dispatcher still sends what the receiver expects. The last is CUSTOMER_PARTS.
 _UNGUARDED = frozenset(("withhold_from_tenants", "compression", "signing_secret_ends", "batch.stores_rest", "set_by_customer"))
 _LEVELS = {field.name: field.level for field in FIELDS["HttpTarget"]} | {
     path.removeprefix("http."): field.level for path, field in PATHS.items()}
+_LEVELS_OF_NEEDS = _LEVELS | {PLAIN_SECRETS: PLAIN_LEVEL, BORROWED_CLIENT: BORROWED_LEVEL}
 
 
 def guarded_fields(http: Any) -> list[str]:
@@ -48,6 +51,8 @@ def needs(http: Any) -> list[str]:
         found.append(CUSTOMER_PARTS)
     if has_plain_secret(http):
         found.append(PLAIN_SECRETS)
+    if borrows_client(http):
+        found.append(BORROWED_CLIENT)
     return found
 
 
@@ -73,7 +78,7 @@ def remove_guard(http: Any) -> None:
 
 def guard_of(name: str) -> str:
     """Returns the entry that names a need."""
-    return _ENTRIES[PLAIN_LEVEL if name == PLAIN_SECRETS else max(_LEVELS.get(name, LEVEL), LEVEL)]
+    return _ENTRIES[max(_LEVELS_OF_NEEDS.get(name, LEVEL), LEVEL)]
 
 
 def guard_reference(names: Iterable[str]) -> str:

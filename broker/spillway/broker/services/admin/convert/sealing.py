@@ -18,6 +18,8 @@ from spillway.broker.services.admin.convert.aws_roles import AwsRoles
 from spillway.broker.services.admin.convert.http_target import http_proto, stored_http
 from spillway.broker.services.admin.convert.signing_ends import keep_ends
 from spillway.contract.http.guard import (
+    BORROWED_CLIENT,
+    BORROWED_LEVEL,
     LEVEL,
     PLAIN_LEVEL,
     SEALED_SECRETS,
@@ -107,6 +109,8 @@ class Sealer:
             self._require(features.SEALED, "secrets cannot be sealed yet: ")
         if WRAPPER_VALUES in needed:
             self._require(LEVEL, f"{field}.batch.wrapper: it cannot refer to secrets yet: ")
+        if BORROWED_CLIENT in needed:
+            self._require(BORROWED_LEVEL, f"{field}.oauth2: it cannot use the destination's client yet: ")
         add_guard(http, needed)
         return http
 
