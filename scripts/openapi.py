@@ -36,7 +36,7 @@ NEEDED = {
     "SearchMessagesRequest": "message_id",
     "CreatePortalLinkRequest": "tenant", "CreateTokenRequest": "scopes", "TokenScope": "action", "RevokeTokenRequest": "token_id",
     **{f"{call}Request": fields for fields, calls in {
-        "": "Erase GetErasures LiftSuppressions",  # a body, with one of two fields
+        "": "Erase GetErasures LiftSuppressions ListDeliveries",  # a body, with one of two fields
         "name": "DeleteDestination GetDestination GetDestinationStats",
         "source": "ColocateRoute DeleteRoute GetRoute",
         "route": "CreateRoute UpdateRoute",
@@ -51,7 +51,7 @@ ALWAYS_SET = {
     "DeadLetter": "message enqueue_time dead_time", "WaitingQueue": "enqueue_time", "StuckQueue": "since_time", "Failure": "fail_time",
     "CreateDestinationResponse": "destination", "GetDestinationStatsResponse": "stats", "DeliveryCount": "start_time",
     "GetHistoryResponse": "total", "HistoryPoint": "start_time",
-    "ListedErasure": "request_time", "DeadLetterGroup": "first_time last_time",
+    "Delivery": "time", "ListedErasure": "request_time", "DeadLetterGroup": "first_time last_time",
     "CreateRouteResponse": "route", "UpdateRouteResponse": "route", "GetRouteResponse": "route",
     "CreateTokenResponse": "token", "Token": "create_time", "GetTopologyResponse": "topology", "NodeReport": "node"}
 

@@ -22,6 +22,7 @@ from spillway.broker.core.entry import (
     REJECT,
     RETRY,
     VERSION,
+    VERSION_OF_ACCOUNTS,
     Attempted,
     Enqueue,
     Entry,
@@ -30,6 +31,7 @@ from spillway.broker.core.entry import (
     Grant,
     HeadsEntry,
     Keep,
+    Label,
     Notes,
     Option,
     PutSettings,
@@ -39,6 +41,7 @@ from spillway.broker.core.entry import (
     decode_entry,
     encode_entry,
 )
+from spillway.broker.core.entry import Log as Logs
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.features import LEVEL_MIN
 from spillway.broker.core.message import Message as Stored
@@ -54,7 +57,9 @@ from spillway.broker.core.policy import (
     dead_reason,
     park_ms,
 )
+from spillway.broker.core.row_values import RecordRow
 from spillway.broker.core.shard import Shard
+from spillway.broker.core.shard.deliveries.records import decode_record, encode_record
 from spillway.broker.core.tenant_settings import TenantSettings
 from spillway.broker.core.view import Checkpoint, MemoryView
 from spillway.broker.runtime.base.lease_frames import run_parts
@@ -97,6 +102,10 @@ def _told() -> Log:
     log.checkpoint()
     log.grant(1, b"d\0t2\0")
     log.enqueue(BODY, name=QUEUE)
+    log.version_of_notes = VERSION_OF_ACCOUNTS
+    sequence = log.enqueue(BODY, name=b"d\0t\0logged").base
+    log.apply(settles=[Settle(log.grant(1, b"d\0t\0logged"), 1, sequence, ACK, 0, "")], notes=Notes(
+        [], [], [], logs=[Logs(b"d", 3_600_000, 1 << 20)], labels={sequence: Label(b"m", b"Paid", 200)}))
     return log
 
 
@@ -136,15 +145,21 @@ def _entry(data: bytes) -> None:
 def _erasing() -> bytes:
     """Returns an entry that takes a user and a tenant through all steps."""
     steps: list[x.Step] = []
-    dead, kept = ([key for key in stored() if key.startswith(kind)] for kind in (rows.DEAD, rows.KEPT))
+    dead, kept, logged = ([key for key in stored() if key.startswith(kind)] for kind in (rows.DEAD, rows.KEPT, rows.LOG))
     for key in (b"k", x.WHOLE):
         order = x.Order(digest_of(b"t", key), INDEX, bool(key))
         steps += [x.File(b"t", [key], True), x.Block(b"t", [order]),
                   x.Remove(b"t", order, [QUEUE], dead, kept, [(b"d\0t", b"1")], [b"d\0t"], 0, [b"d\0t"], [b"d\0t"]),
-                  x.Redact(b"t", order, [(b"d\0t", b"2", b"3")]),
+                  x.Redact(b"t", order, [(b"d\0t", b"2", b"3")]), x.Unlog(b"t", order, logged),
                   x.Unblock(b"t", [order]), x.Finish(b"t", [(order, 5, x.no_counts())]), x.Lift(b"t", [order.digest])]
     dropped = Enqueue("", 0, [x.DROPPED + b"d"], [b""], None, {0: Option(0, 0, b"", 0)})
     return encode_entry(HeadsEntry(4, DUE, [dropped], notes=Notes([], [], [], erasures=[*steps, x.Forget(b"gone"), x.Lapse()])))
+
+
+def _logging(token: int, sequence: int) -> bytes:
+    """Returns an entry that writes a record to the log of deliveries."""
+    return encode_entry(HeadsEntry(VERSION_OF_ACCOUNTS, DUE, [], [Settle(token, 0, sequence, REJECT, 0, "no")], notes=Notes(
+        [], [], [], logs=[Logs(b"d", 3_600_000, 1 << 20)], labels={sequence: Label(b"m", b"Paid", 400)})))
 
 
 def _entry_samples() -> tuple[bytes, ...]:
@@ -160,7 +175,7 @@ def _entry_samples() -> tuple[bytes, ...]:
         [b"d\0t2\0"], [dead], [dead], [(b"e", 2)])
     old = [1, NOW, [["p", 7, [QUEUE, OTHER], [BODY, BODY], {1: DUE}]], [[token, 1, first, ACK, 0, ""]], [[token, True, 0, "x"]],
            [], [[OTHER, 1, DUE, 0]], ["c"]]
-    return (encode_entry(every), msgspec.msgpack.encode(old), _erasing(),
+    return (encode_entry(every), msgspec.msgpack.encode(old), _erasing(), _logging(token, first),
             encode_entry(Entry(VERSION, DUE, [], [Settle(token, 0, 0, REJECT, 0, "no")], [Expire(token, KEEP, DUE, "")])),
             encode_entry(Entry(VERSION, DUE, [], [Settle(token, 0, 0, EXTEND, DUE, "")], trims=[Trim(b"e\0t\0k", 1, 6 << 20, 1, "old")])),
             *(command for _, command in log.entries))
@@ -181,6 +196,11 @@ def _message_row(data: bytes) -> None:
     key, value = data[:12], data[12:]
     message = rows.decode_message(key, value)
     expect(rows.decode_message(key, rows.encode_message(message)) == message, message)
+
+
+def _record(data: bytes) -> None:
+    record = decode_record(data)
+    expect(decode_record(encode_record(record)) == record, record)
 
 
 def _dedup_row(data: bytes) -> None:
@@ -369,7 +389,7 @@ _ROWS: dict[type[Any], list[msgspec.Struct]] = {
 _CORE = ("spillway.broker.core.entry", "spillway.broker.core.rows")
 _DIRECTORY = tuple(f"spillway.broker.core.directory.{part}" for part in ("records", "commands", "directory"))
 _STATE = (*_CORE, *(f"spillway.broker.core.shard.{part}" for part in (
-    "shard", "chores", "dead_letters", "gates", "heads", "intake", "leases", "queues", "usage")))
+    "shard", "chores", "dead_letters", "gates", "heads", "intake", "leases", "queues", "usage", "deliveries.log")))
 
 
 def decoders() -> list[Decoder]:
@@ -378,6 +398,8 @@ def decoders() -> list[Decoder]:
     head = b"mq\0" + b"\0" * 9
     return [
         Decoder("entry", plain(_entry), corrupt, _entry_samples(), _STATE),
+        Decoder("delivery-record", plain(_record), corrupt, (encode_record(RecordRow(1, b"k", b"m", b"Paid", 3, 2, 503, "why")),),
+                ("spillway.broker.core.shard.deliveries.records",)),
         *(Decoder(f"row-{kind.__name__.removesuffix('Row').lower()}", plain(_row(kind)), corrupt,
                   tuple(rows.encode_row(sample) for sample in samples), _CORE) for kind, samples in _ROWS.items()),
         Decoder("row-message", plain(_message_row), corrupt,

@@ -147,6 +147,10 @@ def other_value(field: Field) -> Any:
         return {"a tenant": other_value(Field("", "TenantPolicy"))}
     if field.kind == kinds.NUMBER:
         return 0.3 if float(field.least) < 0.3 else float(field.least) + 0.3
+    if field.kind == kinds.BYTES and field.least == 1 << 20:
+        return "3.0 mib"
+    if field.kind == kinds.SECONDS and field.least == kinds.HOUR:
+        return "90.125m"
     return {kinds.COUNT: 3, kinds.COUNT_OR_AUTO: 3, kinds.BYTES: "3.0 kib", kinds.SECONDS: "0.125m", kinds.SWITCH: not field.default,
             kinds.NACK_POLICY: "block_until", kinds.CHOICE: "".join(field.choices[-1:]), kinds.CHOICES: list(field.choices[::-1]),
             kinds.STATUSES: {"4XX": "dead-letter"}, kinds.TABLE: {"name": "value"}, kinds.TEXT: "text", kinds.TEXTS: ["text"]}[field.kind]

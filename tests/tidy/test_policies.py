@@ -55,7 +55,7 @@ def test_the_protocol_and_what_is_stored_have_the_fields_of_the_table(kind: str)
         assert there.has_presence or not zero or field.kind == TENANTS, f"{field.name} must be optional in the protocol"
 
     names = {"discard" if name == "dead_letters_kept" else name for name in map(stored_name, FIELDS[kind])}
-    assert names == set(STORED[kind].__struct_fields__)
+    assert names == set(STORED[kind].__struct_fields__) - {"logs_by_default"}  # nodes set that, and no file or call has it
 
 
 @pytest.mark.parametrize("kind", HTTP_FIELDS)

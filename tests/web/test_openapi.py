@@ -23,7 +23,8 @@ ERASURES = [{"keys": ["k"]}, {"whole_tenant": True}]
 CHOICES = {
     "HttpTarget": [{"url": URL}, {"url_per_tenant": True}],
     "OAuth2": [{"token_url": URL, "client_id": "c"}],  # or nothing in a patch, which has its own test
-    "EraseRequest": ERASURES, "GetErasuresRequest": ERASURES, "LiftSuppressionsRequest": ERASURES}
+    "EraseRequest": ERASURES, "GetErasuresRequest": ERASURES, "LiftSuppressionsRequest": ERASURES,
+    "ListDeliveriesRequest": [{"tenant": "t"}, {"message_id": "evt"}]}
 # Complete requests that this cluster still refuses.
 IMPOSSIBLE = {"RedriveDeadLetters": "no such dead letter", "DrainNode": "is the last one", "RemoveNode": "is the last one"}
 # A schema has one list for all its places, and the call Settle needs handles.
@@ -131,6 +132,7 @@ def test_a_patch_needs_no_field_of_a_login(server):
 
 def test_the_entries_of_lists_have_what_is_required(server):
     """The other test gets the response of every call, but many of its lists are empty."""
+    server.call("CreateDestination", destination={"name": "lists", "policy": {"delivery_log": "on"}})
     for key, outcome in (("dead", "reject"), ("stuck", "retry")):
         server.call("send", records=[{"destination": "lists", "tenant": "t", "key": key, "message": {}}])
         got, = server.take("lists", 1, outcome, **({"delay": "1h"} if outcome == "retry" else {}))
@@ -143,6 +145,9 @@ def test_the_entries_of_lists_have_what_is_required(server):
         answer = server.call(call, destination="lists", **more)
         assert answer[entries], call
         check_against_openapi(f"/v1/admin/{call}", answer)
+    answer = server.call("ListDeliveries", tenant="t", destinations=["lists"], outcomes=["DELIVERY_OUTCOME_DEAD_LETTER"])
+    assert [one["key"] for one in answer["deliveries"]] == ["dead"]
+    check_against_openapi("/v1/admin/ListDeliveries", answer)
 
 
 def test_segments_calls_need_and_write_what_is_required(server):

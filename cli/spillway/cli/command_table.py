@@ -19,7 +19,8 @@ HEADINGS: dict[str, dict[str, str | Group]] = {  # heading -> command -> its mod
     "Send and receive": {"produce": "messages", "consume": "messages"},
     "Watch and diagnose": {
         "status": "status", "top": "top.command", "check": "check.command", "explain": "operations", "find": "find", "gates": "operations",
-        "stuck": "stuck", "queues": "queues", "peek": "queues", "attempts": "past_deliveries", "counts": "past_deliveries"},
+        "stuck": "stuck", "queues": "queues", "peek": "queues", "deliveries": "past_deliveries", "attempts": "past_deliveries",
+        "counts": "past_deliveries"},
     "Control deliveries": {
         "pause": "operations", "resume": "operations", "park": "operations", "unpark": "operations", "retry": "stuck",
         "replay": "past_deliveries", "purge": "operations", "dead-letter": Group("dead_letters", ("deadletter", "dlq"))},

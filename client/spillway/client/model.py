@@ -178,6 +178,35 @@ class DeliveryCount:
     discarded: int  # dropped by the tenant's filter or the policy, without a dead letter
 
 
+class DeliveryOutcome(enum.Enum):
+    """Tells what a record of the log of deliveries is about."""
+
+    UNKNOWN = 0  # the broker is newer than this client
+    DELIVERED = 1
+    SKIPPED = 2  # a filter left it out, or the event opted out of the destination
+    FAILED = 3  # an attempt; the message stayed in its queue
+    DEAD_LETTER = 4
+    DISCARDED = 5  # it was given up without a dead letter, or not stored as the destination was over its budget
+
+
+@dataclass(frozen=True, slots=True)
+class Delivery:
+    """Is a record of the log of deliveries. A copy of a message has one for each failed attempt, and one for its end."""
+
+    time: datetime  # when the outcome was stored
+    destination: str
+    tenant: str  # with the suffix of a further endpoint
+    key: str
+    message_id: str  # the producer's, or else the uid
+    event_name: str  # from the payload; may be empty
+    outcome: DeliveryOutcome
+    reason: str  # why, if there was no response
+    attempts: int  # so far, with this one
+    status: int  # of the HTTP response; 0: there was none
+    shard: int
+    sequence: int
+
+
 @dataclass(frozen=True, slots=True)
 class HistoryPoint:
     """Says what happened in one step of a `History`."""
@@ -425,7 +454,9 @@ class MessageFate(enum.Enum):
     REPETITION = 8  # the receipt belongs to a repetition; an earlier attempt had stored the message
     NO_QUORUM = 9  # its shard has no leader, so nobody can tell now; the message is safe
     NOT_FOUND_IN_TIME = 10  # there are too many queues to search; tenant and key shorten the search
-    DELIVERED = 11  # only `search_messages` says so: it is kept, or an attempt shows it
+    DELIVERED = 11  # only `search_messages` says so: it is kept, or the log or an attempt shows it
+    SKIPPED = 12  # likewise, from the log of deliveries
+    DISCARDED = 13  # likewise
 
 
 class WayOutKind(enum.Enum):
@@ -481,11 +512,11 @@ class MessageCopy:
     key: str
     shard: int
     sequence: int
-    fate: MessageFate  # GONE: only attempts that failed are left
+    fate: MessageFate  # GONE: only failures are on record
     sentence: str  # for people: one sentence or a few
     remedy: str  # what to do or where to look next, with commands to type; may be empty
     explanation: Explanation | None  # WAITING: why its queue does not move
-    enqueue_time: datetime | None  # None: only attempts are left
+    enqueue_time: datetime | None  # None: only attempts or records are left
     dead_time: datetime | None  # DEAD_LETTER: when it became one
     reason: str  # DEAD_LETTER: why it is one; LEASED: why the last attempt failed
     failed_attempts: int
@@ -496,6 +527,7 @@ class MessageCopy:
     attempts: tuple[Attempt, ...]  # those of its tenant's last attempts that name it, newest first
     headers: Mapping[str, str] | None = field(hash=False)  # None unless payloads were asked for, are still there, and may be seen
     payload: bytes | None  # likewise
+    delivery: Delivery | None = None  # its last record in the log of deliveries, once it has left its queue
 
 
 class MessageSearch(NamedTuple):

@@ -47,7 +47,7 @@ KINDS = {name: value for name, value in vars(rows).items() if name.isupper() and
 META_KINDS = {f"meta{name}": value for name, value in vars(records).items() if isinstance(value, bytes) and value.startswith(b"\1")}
 
 # What `plant` writes with marked bytes, or with the tenant's name.
-PLANTED = {"QUEUE", "MESSAGE", "BODY", "LEASE", "DEAD", "KEPT", "ATTEMPTS", "TENANT", "GATE", "SETTINGS", "LOGIN",
+PLANTED = {"QUEUE", "MESSAGE", "BODY", "LEASE", "DEAD", "KEPT", "ATTEMPTS", "TENANT", "GATE", "SETTINGS", "LOGIN", "LOG",
            "KEPT_TENANT_ORDER", "KEPT_TENANT", "KEPT_BY_SIZE", "KEPT_BY_AGE", "meta_HOLD"}
 # What may keep the name of an erased tenant, as docs/operate/erasure.md says.
 STAYING = {"COUNTS", "COUNTS_JOURNAL", "COUNTS_DAYS", "FINISHED", "MARK", "MARKED", "LAPSES"}
@@ -55,7 +55,7 @@ STAYING = {"COUNTS", "COUNTS_JOURNAL", "COUNTS_DAYS", "FINISHED", "MARK", "MARKE
 NAMELESS = {"BODY_USERS", "SHARING", "PLACED", "UID_TAG", "PRODUCER", "STATS", "CLOCK", "ACCOUNTS", "ACCOUNT", "ACCOUNT_TOTAL",
             "ACCOUNT_IDS", "ACCOUNTS_SINCE", "DEDUP", "DEDUP_DUE", "COPIER", "SETTINGS_REVISION", "KEPT_SPAN", "KEPT_SHARES", "FORGOTTEN",
             "ERASED_INDEX", "meta_KIND", "meta_ROUTE", "meta_MEMBER", "meta_HOME", "meta_TOKEN", "meta_LEVEL", "meta_IDENTITY",
-            "meta_COLOCATED", "meta_MOVING"}
+            "meta_COLOCATED", "meta_MOVING", "LOG_IDS"}
 # What has names, but is not certain to be there at the time of the backup.
 ELSEWHERE = {"PENDING": "lasts only as long as the erasure", "KEPT_ORDER": "is written below feature level 5, and has no key",
              "SKIPS": "test_accounts.py erases it", "HEALTH": "test_tenant_watch.py erases it",
@@ -108,7 +108,7 @@ async def configure(admin, url):
             Destination("batches", DeliveryPolicy(keep_delivered=3600),
                         HttpTarget(url, allow_private_addresses=True, batch=Batch(wait=0.2))),
             Destination("hooks", DeliveryPolicy(tenant_endpoints_max=2, **patient), HttpTarget(url, allow_private_addresses=True)),
-            Destination("workers", DeliveryPolicy(lease_seconds=4, dedup_window=3600)),
+            Destination("workers", DeliveryPolicy(lease_seconds=4, dedup_window=3600, delivery_log="on")),
             Destination("unordered", DeliveryPolicy(ordered=False)), Destination("archive", DeliveryPolicy(ordered=False)),
             Destination("kafka.overflow"), Destination("apart")):
         await admin.create_destination(destination)
@@ -194,7 +194,7 @@ async def test_nothing_of_an_erased_user_or_tenant_stays_anywhere(cluster, comma
             with suppress(StaleLease):
                 await held.reject(REASON)
             await check_gone("without the user", *OF_USER)
-            assert NEIGHBOUR in archived(archive) and {"MESSAGE", "KEPT"} <= kinds_with(tmp_path / "without the user", NEIGHBOUR)
+            assert NEIGHBOUR in archived(archive) and {"MESSAGE", "KEPT", "LOG"} <= kinds_with(tmp_path / "without the user", NEIGHBOUR)
 
             await run("erase", TENANT, "--whole-tenant", "--yes")
             await check_gone("without the tenant", *OF_USER, *OF_TENANT)

@@ -163,6 +163,9 @@ def request_of(name: str) -> Any:
             request.ClearField("key")
         case "ListAttempts" | "ListDeliveryCounts":
             request.tenant = "acme"
+        case "ListDeliveries":
+            request.tenant, request.page_size = "acme", 1
+            request.ClearField("key")
         case "GetHistory":
             request.destinations.append("crm")
         case "SearchMessages":
@@ -208,7 +211,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
     producer = bearer(node.make(token_pb2.TOKEN_ACTION_PRODUCE, "*"))
     for name, most in (("crm", 0), (BANK, 400), ("crm-free", 0)):
         node.admin.CreateDestination(admin.CreateDestinationRequest(destination=admin.Destination(
-            name=name, policy=admin.DeliveryPolicy(retention=admin.Retention(bytes_max=most)))), **everything)
+            name=name, policy=admin.DeliveryPolicy(retention=admin.Retention(bytes_max=most), delivery_log="on"))), **everything)
     for source, targets in (("crm-copies", ["crm"]), ("crm-and-more", ["crm", BANK]), (f"{BANK}-in", ["crm-copies", "crm-free"])):
         node.admin.CreateRoute(admin.CreateRouteRequest(route=admin.Route(
             source=source, targets=[admin.RouteTarget(destination=target) for target in targets])), **everything)
@@ -268,6 +271,7 @@ def test_the_audit_log_tells_who_made_changed_and_read_what(node: Node) -> None:
 
 FOR_LINKS = {  # decide for a new call after you have read what it answers
     True: """DescribeTenant Explain GetCaller GetHistory GetTenant ListAttempts ListDeadLetters ListDeliveryCounts ListDestinations
+        ListDeliveries
         ListQueues ListRoutes ListStuckQueues ListTopTenants PatchTenants PeekMessages RedriveDeadLetters ReplayMessages RetryStuckQueues
         RotateSigningSecret SearchMessages SendTestEvent SummarizeDeadLetters""",
     False: """Ack Backup ColocateRoute
@@ -295,7 +299,7 @@ def test_a_link_makes_only_the_calls_of_its_page_and_learns_nothing_else(node: N
         if allowed and hasattr(request := request_of(name), "tenant"):
             request.tenant = RIVAL
             assert not node.call(name, request, link)[0], name
-    assert "STALL_CAUSE_PAUSED" in said["DescribeTenant"] and "acme" in said["ListDeadLetters"]
+    assert "STALL_CAUSE_PAUSED" in said["DescribeTenant"] and "acme" in said["ListDeadLetters"] and "acme" in said["ListDeliveries"]
     assert "STALL_CAUSE_PAUSED" in node.call("Explain", admin.ExplainRequest(destination="crm", tenant="acme"), link)[1]
     node.admin.ResumeDelivery(admin.ResumeDeliveryRequest(destination="crm", tenant="acme"), **everything)
 

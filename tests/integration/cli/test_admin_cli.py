@@ -225,6 +225,41 @@ def test_a_message_is_found_by_its_id(run: Run, node: str) -> None:
     assert {copy.payload for copy in found.copies} == {b"x"} and searched[-1] == found.searched > 0
 
 
+def test_the_log_of_deliveries_is_listed(run: Run, node: str) -> None:
+    """`deliveries` filters the log, and `find` tells from it of a message that is gone."""
+    assert run("destination", "apply", "crm", "--delivery-log", "on")[0] == run("destination", "apply", "plain")[0] == 0
+    with sync.Client(node) as client, client.producer() as producer, client.consumer("crm") as consumer:
+        for number, (tenant, key, name) in enumerate((("acme", "ada", "Paid"), ("acme", "bob", "Left"), ("beta", "ada", "Paid"))):
+            producer.send("crm", json.dumps({"event": name}).encode(), tenant=tenant, key=key, id=f"evt-{number}")
+            message = consumer.next_message(60)
+            assert message is not None
+            message.reject("no address") if key == "bob" else message.ack()
+    with sync.Client(node) as client:
+        one, = client.admin.list_deliveries(message_id="evt-0")
+    assert (one.destination, one.tenant, one.key, one.event_name, one.outcome.name, one.attempts) == (
+        "crm", "acme", "ada", "Paid", "DELIVERED", 1)
+
+    def ids(*arguments: str) -> list[str]:
+        return sorted(one["message_id"] for one in done(run("deliveries", *arguments, "-o", "json")))
+
+    assert ids("crm", "acme") == ids("*", "acme", "--since", "1h", "--limit", "2") == ["evt-0", "evt-1"]
+    assert ids("crm", "acme", "ada") == ids("crm", "acme", "--event", "Paid") == ids("--id", "evt-0") == ["evt-0"]
+    assert ids("crm", "acme", "--outcome", "failed", "--outcome", "dead_letter") == ["evt-1"]
+    assert ids("crm", "acme", "--until", "1h") == ids("crm", "") == []
+    code, out, err = run("deliveries", "--id", "evt-1")
+    assert (code, err) == (0, "") and re.search(r"crm +acme +bob +evt-1 +Left +dead_letter +1 +no address", out)
+    code, out, err = run("deliveries", "crm", "acme", "--limit", "1")
+    assert (code, out.count("evt-")) == (0, 1) and "more than 1" in err
+    code, out, err = run("deliveries", "plain", "acme", "-o", "json")
+    assert (code, json.loads(out)) == (0, []) and "destination apply plain --delivery-log on" in err
+    assert run("deliveries", "none", "acme")[0] == 3
+    for wrong in (), ("crm",), ("--id", ""), ("crm", "acme", "--outcome", "lost"), ("crm", "acme", "--since", "1h", "--until", "2h"):
+        assert run("deliveries", *wrong)[0] == 2, wrong
+
+    copy, = done(run("find", "--id", "evt-0", "-o", "json"))["copies"]
+    assert (copy["fate"], copy["delivery"]["event_name"]) == ("delivered", "Paid") and "was delivered at " in copy["sentence"]
+
+
 def test_what_became_of_a_message(run: Run, node: str) -> None:
     """`find` says what became of a message from the receipt that `produce` prints: from waiting in its queue to its end, also if a route
     copied it."""

@@ -15,6 +15,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from spillway.client import Receipt
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1 import message_pb2 as m
+from spillway.v1.deliveries_pb2 import DELIVERY_OUTCOME_FAILED, Delivery
 
 from tests.golden import golden
 from tests.unit.client.fake_admin import AdminState
@@ -120,6 +121,19 @@ def test_stuck_queues_are_listed_retried_and_given_up(run: Run, state: AdminStat
     assert (code, out) == (0, "dead-lettered: 3 messages of 'd'\n") and "1 message stayed" in err
     last = asked(state, pb.DeadLetterStuckQueuesRequest)[-1]
     assert (last.stuck_min.seconds, last.attempts_min, last.reason, last.validate_only) == (3600, 5, "poison", False)
+
+
+def test_deliveries_says_what_its_list_lacks(run: Run, state: AdminState) -> None:
+    """Missing shards are told even if only the first page names them, or the list is cut off."""
+    state.deliveries = [Delivery(time=STAMP, message_id=f"evt-{i}", outcome=DELIVERY_OUTCOME_FAILED, status=503) for i in range(5)]
+    code, out, err = run("deliveries", "d", "acme", "-n", "0")
+    assert (code, out.count("503"), err.count("keeps no log")) == (0, 5, 1)
+    state.shards_missing = [4]
+    for limit in 1, 3, 5:
+        code, out, err = run("deliveries", "*", "acme", "-n", str(limit), "-o", "json")
+        assert (code, len(json.loads(out)), "more than" in err) == (4, limit, limit < 5) and "shards 4 did not respond" in err
+    state.deliveries = []
+    assert run("deliveries", "--id", "evt")[0] == 4
 
 
 def test_no_text_of_users_steers_the_terminal(run: Run, state: AdminState) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 import grpc
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1 import admin_service_pb2_grpc as rpc
+from spillway.v1 import deliveries_pb2
 from spillway.v1 import message_pb2 as m
 
 PAGE = 2  # lists are short here, and have pages nevertheless
@@ -29,6 +30,7 @@ class AdminState:
         self.purged = pb.PurgeMessagesResponse(messages=3, queues=2)
         self.stuck: list[pb.StuckQueue] = []
         self.queues: list[pb.WaitingQueue] = []
+        self.deliveries: list[deliveries_pb2.Delivery] = []
         self.shards_missing: list[int] = []
         self.old = False  # it does not know what came after version 0.3.0
         self.stats = pb.GetDestinationStatsResponse()
@@ -131,6 +133,12 @@ class FakeAdmin(rpc.AdminServiceServicer):
         self._note(request)
         page, token = _page(self.admin.queues, request.page_token)
         return pb.ListQueuesResponse(queues=page, next_page_token=token, shards_missing=self.admin.shards_missing)
+
+    async def ListDeliveries(self, request: deliveries_pb2.ListDeliveriesRequest, context: Any) -> deliveries_pb2.ListDeliveriesResponse:
+        self._note(request)
+        page, token = _page(self.admin.deliveries, request.page_token)
+        return deliveries_pb2.ListDeliveriesResponse(deliveries=page, next_page_token=token, destinations_without_log=request.destinations,
+                                                     shards_missing=[] if request.page_token else self.admin.shards_missing)
 
     async def ListStuckQueues(self, request: pb.ListStuckQueuesRequest, context: Any) -> pb.ListStuckQueuesResponse:
         self._note(request)

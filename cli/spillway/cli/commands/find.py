@@ -94,8 +94,8 @@ async def _by_id(admin: Admin, message_id: str, destination: str | None, tenant:
         remark(silent_shards(found.shards_missing))
         return EXIT_UNAVAILABLE
     if not found.copies:
-        remark(f"no message has the id {message_id!r}. One that was delivered is found only while it is kept (--keep-delivered), or among "
-               "its tenant's last attempts")
+        remark(f"no message has the id {message_id!r}. One that was delivered is found only while it is in the log of deliveries "
+               "(--delivery-log), is kept (--keep-delivered), or is among its tenant's last attempts")
     return 0 if found.copies else EXIT_NOT_FOUND
 
 

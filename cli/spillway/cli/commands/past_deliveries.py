@@ -1,6 +1,7 @@
-"""Shows past deliveries, and repeats them: attempts, counts, replay."""
+"""Shows past deliveries, and repeats them: deliveries, attempts, counts, replay."""
 from __future__ import annotations
 
+import enum
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -13,15 +14,81 @@ from spillway.cli.frame.selection import KeyOption, WholeDestination, WholeTenan
 from spillway.cli.options.shared import HERE, Connection, DestinationName, DryRun, Format, KeyName, Output, TenantName, Yes, moment_or_ago
 from spillway.cli.output.formatting import plural, subject, when
 from spillway.cli.output.json_values import plain
+from spillway.cli.output.long_lists import listed
 from spillway.cli.output.printing import print_done, print_list, remark
 from spillway.client.programs.exit_codes import EXIT_FAILED
 from spillway.contract.limits import ENDPOINT_SUFFIXES, TENANT_ENDPOINTS_MAX
+from spillway.contract.text import arguments
+from spillway.system.program import as_called
 
 if TYPE_CHECKING:
-    from spillway.client import Admin, Attempt
+    from spillway.client import Admin, Attempt, Delivery
 
 app = typer.Typer()
 OTHERS_SECONDS = 2.0  # for the attempts of all tenants, if nobody has asked for them
+LOG_HEAD = ("time", "destination", "tenant", "key", "id", "event", "outcome", "attempts", "status", "reason")
+
+
+class Outcome(enum.StrEnum):
+    """Names the members of DeliveryOutcome, which the help must not load."""
+
+    DELIVERED = "delivered"
+    SKIPPED = "skipped"
+    FAILED = "failed"
+    DEAD_LETTER = "dead_letter"
+    DISCARDED = "discarded"
+
+
+@command(app, examples=("spillway deliveries billing acme",
+                        "spillway deliveries '*' acme --outcome failed --outcome dead_letter --since 1h",
+                        "spillway deliveries billing acme user-1 --event 'Order Completed' -o json",
+                        "spillway deliveries --id evt-17"))
+async def deliveries(
+    destination: Annotated[str | None, typer.Argument(metavar="DESTINATION", help=(
+        "The destination, or the source of a route; '*' or none means all."))] = None,
+    tenant: TenantName = None,
+    key: KeyName = None,
+    message_id: Annotated[str | None, typer.Option("--id", metavar="ID", help=(
+        "Only the message with this id; then no tenant is needed."))] = None,
+    event: Annotated[str | None, typer.Option(metavar="NAME", help="Only events with exactly this name.")] = None,
+    outcome: Annotated[list[Outcome] | None, typer.Option(help="Only this outcome. Repeatable.")] = None,
+    since: Annotated[datetime | None, typer.Option(parser=moment_or_ago, metavar="TIME", help=(
+        "Only from this time on: 2030-01-31T08:00:00Z, @1896076800 (Unix time), or 2h (ago)."))] = None,
+    until: Annotated[datetime | None, typer.Option(parser=moment_or_ago, metavar="TIME", help="Only before this time.")] = None,
+    limit: Annotated[int, typer.Option("--limit", "-n", min=0, help="Show at most this many; 0 means all.")] = 100,
+    output: Format = Output.TABLE,
+    connection: Connection = HERE,
+) -> int:
+    """Lists what became of a tenant's messages, the newest first. A message has a row for each failed attempt, and one for its end.
+
+    Exit code 4 if shards did not respond, so that rows may be missing."""
+    from spillway.client import DeliveryOutcome
+
+    if message_id == "":
+        raise typer.BadParameter("it is empty; give an id, or leave the option out", param_hint="--id")
+    if tenant is None and message_id is None:
+        raise typer.BadParameter("give DESTINATION and TENANT, or --id; '*' is all destinations, and '' the tenant without a name")
+
+    async with admin_of(connection) as admin:
+        # The list is read to its end, where it tells of missing shards.
+        found, left_out = await listed(admin.list_deliveries(
+            tenant, destinations=[] if destination is None or destination == "*" else [destination], message_id=message_id or "", key=key,
+            event_name=event, outcomes=[DeliveryOutcome[one.name] for one in outcome or ()], since=since, until=until,
+            limit=limit and limit + 1, without_log=_tell_of_no_log), 0)
+    if 0 < limit < len(found):
+        found, left_out = found[:limit], left_out._replace(limit=limit)
+    print_list(found, output, LOG_HEAD, map(_log_row, found), "the log has no such deliveries")
+    return left_out.told()
+
+
+def _tell_of_no_log(destination: str) -> None:
+    remedy = as_called(f"spillway destination apply {arguments(destination, delivery_log='on')}")
+    remark(f"{destination!r} keeps no log of deliveries; to start one: {remedy}")
+
+
+def _log_row(one: Delivery) -> tuple[str, ...]:
+    return (when(one.time), one.destination, one.tenant or "''", one.key, one.message_id, one.event_name, one.outcome.name.lower(),
+            str(one.attempts), str(one.status or ""), one.reason)
 
 
 @command(app, examples=("spillway attempts billing acme", "spillway attempts billing acme --failed -o json",

@@ -26,6 +26,7 @@ from spillway.client.admin.convert import (
     token_from_pb,
     verdict_from_pb,
 )
+from spillway.client.admin.deliveries import DeliveryCalls
 from spillway.client.admin.erasure import ErasureCalls
 from spillway.client.admin.overview import OverviewCalls
 from spillway.client.admin.portal import PortalCalls
@@ -78,7 +79,7 @@ PAGE_SIZE, STATS_PAGE_SIZE = 100, 1000
 T = TypeVar("T")
 
 
-class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls, TenantCalls):
+class Admin(DeliveryCalls, ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls, TenantCalls):
     """Makes the calls of AdminService.
 
     All calls go to one node as long as it responds, so they see what this client has changed. That node may learn a moment later what was

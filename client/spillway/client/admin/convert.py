@@ -118,6 +118,17 @@ def moment(stamp: Timestamp) -> datetime:
         raise InternalError(f"the broker sent an invalid time: {stamp.seconds} s since 1970") from None
 
 
+def set_times(request: Any, since: datetime | None, until: datetime | None) -> None:
+    """Sets `start_time` and `end_time` of a request. Raises InvalidArgument."""
+    for field, time, stamp in (("since", since, request.start_time), ("until", until, request.end_time)):
+        if time is not None:
+            if not isinstance(time, datetime) or time.tzinfo is None:
+                raise wrong_type(field, time, "an aware datetime")
+            stamp.FromDatetime(time)
+    if since is not None and until is not None and until <= since:
+        raise InvalidArgument("until", "must be later than since")
+
+
 def _moment_of(message: Any, name: str) -> datetime | None:
     return moment(getattr(message, name)) if message.HasField(name) else None
 

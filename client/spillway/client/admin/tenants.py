@@ -15,11 +15,12 @@ from spillway.client.admin.convert import (
     from_pb,
     history_from_pb,
     replayed_from_pb,
+    set_times,
     tenant_from_pb,
     tenant_to_pb,
 )
 from spillway.client.endpoints import Endpoint
-from spillway.client.errors import Conflict, InvalidArgument, OutcomeUnknown, Unavailable, texts, wrong_type
+from spillway.client.errors import Conflict, InvalidArgument, OutcomeUnknown, Unavailable, texts
 from spillway.client.model import Attempt, DeliveryCount, History, Replayed, Subscription, Tenant, TenantChange
 from spillway.contract.http.sealed import listed_secrets
 from spillway.contract.ids import unique_id
@@ -156,7 +157,7 @@ class TenantCalls(Calls):
         Takes the hour that contains `since`, and those that begin before `until`. Counts are kept for 40 days."""
         request = counts_pb2.ListDeliveryCountsRequest(destination=destination, tenant=tenant, total=total,
                                                        page_size=TENANTS_PER_REQUEST_MAX)
-        _set_times(request, since, until)
+        set_times(request, since, until)
         async for page in self._pages(request, timeout, timeout):
             for one in page.counts:
                 yield from_pb(DeliveryCount, one)
@@ -198,7 +199,7 @@ class TenantCalls(Calls):
         request = history_pb2.ReplayMessagesRequest(destination=destination, tenant=tenant, key=key, message_id=message_id,
                                                     validate_only=dry_run or bool(to_endpoint), request_id=request_id or unique_id(),
                                                     to_endpoint=count("to_endpoint", to_endpoint), ignore_filter=ignore_filter)
-        _set_times(request, since, until)
+        set_times(request, since, until)
         await self.attempts(destination, tenant or "", timeout=min(timeout, TIMEOUT_SECONDS))  # fails soon if no node can serve it
         response = await self._call(request, timeout, timeout)
         if response.to_endpoint != to_endpoint:
@@ -207,17 +208,6 @@ class TenantCalls(Calls):
             request.validate_only = False
             response = await self._call(request, timeout, timeout)
         return replayed_from_pb(response)
-
-
-def _set_times(request: history_pb2.ReplayMessagesRequest | counts_pb2.ListDeliveryCountsRequest, since: datetime | None,
-               until: datetime | None) -> None:
-    for field, time, stamp in (("since", since, request.start_time), ("until", until, request.end_time)):
-        if time is not None:
-            if not isinstance(time, datetime) or time.tzinfo is None:
-                raise wrong_type(field, time, "an aware datetime")
-            stamp.FromDatetime(time)
-    if since is not None and until is not None and until <= since:
-        raise InvalidArgument("until", "must be later than since")
 
 
 def _attempt_seconds(timeout: float) -> float:

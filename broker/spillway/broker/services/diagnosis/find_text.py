@@ -11,6 +11,7 @@ from typing import NamedTuple
 from spillway.broker.services.diagnosis.explain_text import counted, in_brackets, moment
 from spillway.contract.text import arguments, printable
 from spillway.v1 import admin_service_pb2 as pb
+from spillway.v1 import deliveries_pb2
 from spillway.v1.queue_service_pb2 import OUTCOME_ACK
 
 NAMES_MAX = 5  # destinations that a sentence names; the answer has them all
@@ -22,6 +23,15 @@ _WAYS = {
     pb.WAY_OUT_KIND_DISCARDED: "given up and discarded, as the policy keeps no dead letters, or left out by its tenant's filter",
     pb.WAY_OUT_KIND_EXPIRED: "discarded at the end of its time to live",
     pb.WAY_OUT_KIND_DEDUPLICATED: "not stored, as its dedup_id was known",
+}
+_LOGGED = {  # by a copy's fate, and the outcome of its last record
+    (pb.MESSAGE_FATE_DELIVERED, deliveries_pb2.DELIVERY_OUTCOME_DELIVERED): "was delivered at {}",
+    (pb.MESSAGE_FATE_SKIPPED, deliveries_pb2.DELIVERY_OUTCOME_SKIPPED): "was skipped at {}",
+    (pb.MESSAGE_FATE_DISCARDED, deliveries_pb2.DELIVERY_OUTCOME_DISCARDED): "was discarded at {}",
+    (pb.MESSAGE_FATE_GONE, deliveries_pb2.DELIVERY_OUTCOME_DEAD_LETTER):
+        "is no longer there. It became a dead letter at {}, and was removed",
+    (pb.MESSAGE_FATE_GONE, deliveries_pb2.DELIVERY_OUTCOME_FAILED):
+        "is no longer there. Its last known attempt failed at {}. It was removed, or the log was turned off",
 }
 _PURGES = {pb.WAY_OUT_KIND_PURGED, pb.WAY_OUT_KIND_DEAD_LETTER_PURGED}
 _IF_IT_LASTS = "if that lasts, see what is wrong: spillway cluster status"
@@ -84,6 +94,11 @@ def words_of_copy(copy: pb.FoundMessage) -> Words:
         return (f"Message {receipt} is still being copied by a route. Its copy in {printable(copy.destination)} may get another "
                 "sequence.",
                 _IF_IT_LASTS)
+    again = f"to send it again: spillway replay {arguments(copy.destination, copy.tenant, id=f'{copy.shard}-{copy.sequence}')}"
+    if (fate := _LOGGED.get((copy.fate, copy.delivery.outcome))) is not None:
+        record = copy.delivery
+        how = moment(record.time.ToMilliseconds()) + in_brackets(f"HTTP {record.status}" if record.status else record.reason)
+        return f"Message {receipt} {fate.format(how)}.", again if copy.kept else ""
     if copy.fate == pb.MESSAGE_FATE_GONE:
         last = copy.attempts[0]
         return (f"Message {receipt} is no longer there. Its last known attempt, at {moment(last.start_unix_ms)}, failed"
@@ -94,7 +109,6 @@ def words_of_copy(copy: pb.FoundMessage) -> Words:
     success = next((one for one in copy.attempts if one.outcome == OUTCOME_ACK), None)
     how = (": a consumer has acknowledged it" if success is None else
            f" at {moment(success.start_unix_ms)}{in_brackets(f'HTTP {success.status}' if success.status else '')}")
-    again = f"to send it again: spillway replay {arguments(copy.destination, copy.tenant, id=f'{copy.shard}-{copy.sequence}')}"
     return f"Message {receipt} was delivered{how}.", again if copy.kept else ""
 
 

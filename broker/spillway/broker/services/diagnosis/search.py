@@ -1,8 +1,8 @@
 """Serves AdminService.SearchMessages: finds the copies of a message by its id.
 
 A page has two halves, and in both all leaders work at once (`search_leader`). First they sweep their shards for a short time, and name
-the copies that they meet. Then each copy is described as it is now: its state by the leader of its shard, and its attempts by the leader of
-its tenant's. So an entry is complete, wherever the copy was met.
+the copies that they meet. Then each copy is described as it is now: its state and its last record by the leader of its shard, and its
+attempts by the leader of its tenant's. So an entry is complete, wherever the copy was met.
 
 The copies of an event have the same tenant and key. If an unfinished sweep has found one, a sweep for that tenant and key finds the rest.
 """
@@ -31,12 +31,16 @@ from spillway.broker.services.rpc.redaction import tell_all
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders, copy_with
 from spillway.contract.hashing import shard_of_tenant
 from spillway.v1 import admin_service_pb2 as pb
+from spillway.v1 import deliveries_pb2
 from spillway.v1.queue_service_pb2 import OUTCOME_ACK
 
 SWEEP_SECONDS, DESCRIBE_SECONDS = 0.085, 0.015  # of a page
 COPIES_MAX = 64  # on a page
 ATTEMPTS_BYTES = 512 << 10  # on a page; its copies share that
 HALF_DONE_MAX = 16  # shards of a sweep. Each leader leaves one, so no more than this many work at once
+_ENDS = {deliveries_pb2.DELIVERY_OUTCOME_DELIVERED: pb.MESSAGE_FATE_DELIVERED,
+         deliveries_pb2.DELIVERY_OUTCOME_SKIPPED: pb.MESSAGE_FATE_SKIPPED,
+         deliveries_pb2.DELIVERY_OUTCOME_DISCARDED: pb.MESSAGE_FATE_DISCARDED}
 
 
 class Answer(NamedTuple):
@@ -222,7 +226,7 @@ class _Page:
         for copy, entry in entries.items():
             if copy in undescribed or size >= PAYLOAD_BYTES:
                 cursor.copies.append(copy)
-            elif entry.fate or entry.attempts:
+            elif entry.fate or entry.attempts or entry.HasField("delivery"):
                 self._response.messages.append(_finished(entry, copy.shard in silent))
                 size += entry.message.ByteSize()
         cursor.copies += later
@@ -230,12 +234,15 @@ class _Page:
 
 
 def _finished(entry: pb.FoundMessage, silent: bool) -> pb.FoundMessage:
-    """Concludes from the attempts what the shard of a copy does not say, and leaves out what the caller may not read."""
+    """Concludes from the log and the attempts what became of a copy that has left, and leaves out what the caller may not read."""
+    last = entry.delivery
+    entry.fate = _ENDS.get(last.outcome, entry.fate)
     if not entry.fate:
         delivered = any(one.outcome == OUTCOME_ACK for one in entry.attempts)
         entry.fate = pb.MESSAGE_FATE_DELIVERED if delivered else pb.MESSAGE_FATE_NO_QUORUM if silent else pb.MESSAGE_FATE_GONE
     if not entry.sentence:
-        entry.failed_attempts = sum(one.outcome != OUTCOME_ACK for one in entry.attempts)
+        logged = last.attempts - (last.outcome == deliveries_pb2.DELIVERY_OUTCOME_DELIVERED)
+        entry.failed_attempts = max(logged, sum(one.outcome != OUTCOME_ACK for one in entry.attempts))
         entry.sentence, entry.remedy = words_of_copy(entry)
     tell_all(entry)
     tell_all(entry.explanation)

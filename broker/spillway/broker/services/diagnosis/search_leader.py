@@ -39,7 +39,7 @@ class Part:
     def __init__(self, context: Context, directory: Directory, shards: ShardLeaders, explain: Explain, request: pb.SearchMessagesRequest,
                  order: Order, grants: Grants | None) -> None:
         self.response = pb.SearchMessagesResponse()
-        """Has an entry for each copy that still exists, and one for each that has attempts."""
+        """Has an entry for each copy that still exists, one for each that has attempts, and one for each that the log has."""
         self.report = Report(order.progress)
         self._context = context
         self._shards = shards
@@ -106,16 +106,23 @@ class Part:
 
         described: list[tuple[pb.FoundMessage, pb.FindMessageResponse]] = []
         counts: list[tuple[int, Generator[None]]] = []
+        ended: dict[tuple[int, str, str], list[Copy]] = {}  # by shard, tenant and id
         size = 0
         for i, copy in enumerate(self._order.copies):
             if self._late or size >= PAYLOAD_BYTES:
                 self.report.copies = self._order.copies[i:]
                 break
-            if (runtime := self._shown_in(copy.shard, copy)) is not None and (there := self._look_up(runtime, copy, counts)) is not None:
-                described.append((entry := self._add(copy, *there), there[0]))
-                size += entry.message.ByteSize()
+            if (runtime := self._shown_in(copy.shard, copy)) is not None:
+                if (there := self._look_up(runtime, copy, counts)) is not None:
+                    described.append((entry := self._add(copy, *there), there[0]))
+                    size += entry.message.ByteSize()
+                if runtime.state.log.periods and (there is None or there[0].fate == pb.MESSAGE_FATE_DELIVERED):
+                    message_id = self._request.message_id if there is None else Message.FromString(there[1]).id
+                    ended.setdefault((copy.shard, copy.tenant, message_id), []).append(copy)
             yield
 
+        for names, copies in ended.items():  # only now, or a copy could leave its queue after the log was read
+            yield from self._add_records(*names, copies)
         for number, steps in counts:  # last, as a copy is of more use than an exact count
             self._shards.led_here(number)
             with closing(steps):
@@ -183,6 +190,18 @@ class Part:
                 answer.consumer = ""
             request = pb.FindMessageRequest(destination=entry.destination, shard=entry.shard, sequence=entry.sequence)
             entry.sentence, entry.remedy = words(request, answer, AskedNode(self._shards.count))
+
+    def _add_records(self, number: int, tenant: str, message_id: str, copies: list[Copy]) -> Generator[None]:
+        state = self._shards.led_here(number).state
+        self._wanted.check_tag(number, state)
+        logged = self._wanted.logged(number, state, self._context.now_ms())
+        for _ in logged.steps(message_id, self._wanted.sequence_in(number), [tenant]):
+            yield
+            self._shards.led_here(number)
+        for copy in copies:
+            if copy in logged.last and self._shown_in(number, copy) is not None:
+                self._entry(copy).delivery.CopyFrom(logged.delivery_of(copy))
+        yield
 
     def _add_attempts(self, copy: Copy) -> None:
         if (runtime := self._shown_in(shard_of_tenant(copy.subject, self._shards.count), copy)) is None:

@@ -10,7 +10,8 @@ from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Generator, Iterable, Iterator
 from heapq import merge
-from operator import itemgetter
+from itertools import groupby
+from operator import attrgetter, itemgetter
 from typing import NamedTuple
 
 from spillway.broker.core import outbox, rows
@@ -22,6 +23,7 @@ from spillway.broker.core.search import names_of
 from spillway.broker.core.shard import Shard
 from spillway.broker.runtime.replica.id_index import IdIndex
 from spillway.broker.services.diagnosis import search_token as stages
+from spillway.broker.services.diagnosis.search_log import Logged
 from spillway.broker.services.diagnosis.search_token import Copy
 from spillway.contract.hashing import shard_of_tenant
 from spillway.contract.limits import NAME_BYTES_MAX
@@ -85,6 +87,14 @@ class Wanted:
         """Forgets the place if the id is the uid of another cluster's message. Call it before a shard is searched."""
         if self._tag and shard == self.place[0] and state.uid_tags.of(self.place[1]) != self._tag:
             self.place = 0, 0
+
+    def logged(self, shard: int, state: Shard, now_ms: int) -> Logged:
+        """Returns what reads the wanted records of a shard's log."""
+        return Logged(shard, state, self.covers, self._policy, now_ms)
+
+    def sequence_in(self, shard: int) -> int:
+        """Returns the sequence that the id may stand for in a shard, or 0."""
+        return self.place[1] if shard == self.place[0] else 0
 
     def is_it(self, shard: int, sequence: int, body: bytes) -> bool:
         """Returns whether a message has the id."""
@@ -193,6 +203,9 @@ class Sweep:
         that is not wanted; or b"" if there is no such row now. Close it if you give up: it may hold an iterator of the store."""
         shard, sequence = self._wanted.place
         self._kind = kind = _KINDS[stage]
+        if kind == rows.ATTEMPTS and start[:1] in (b"", rows.LOG_IDS):
+            yield from self._look_at_log(int.from_bytes(start[1:], "big"))
+            start = b""
         self._sequence = (sequence.to_bytes(8, "little") if shard and kind == rows.ATTEMPTS else
                           sequence.to_bytes(8, "big") if shard == self._number else b"")
         spans = self._spans(stage, anew=not start)
@@ -219,6 +232,18 @@ class Sweep:
                     yield from self._look_through(span, start)
                 yield self._end_of(span)
             yield self._end_of(some[-1])
+
+    def _look_at_log(self, first: int) -> Iterator[bytes]:
+        """Adds the copies from a sequence on. In place of a row, it yields the sequence after a wanted copy."""
+        wanted, number = self._wanted, self._number
+        logged = wanted.logged(number, self._state, self._now_ms)
+        for _ in logged.steps(wanted.message_id, wanted.sequence_in(number), wanted.tenants if wanted.owners() else ()):
+            yield b""
+        for sequence, copies in groupby(sorted(logged.last, key=attrgetter("sequence")), attrgetter("sequence")):
+            if sequence >= first:
+                self._found.update(dict.fromkeys(copies))
+                self.searched += 1
+                yield rows.LOG_IDS + (sequence + 1).to_bytes(8, "big")
 
     def _end_of(self, span: Span) -> bytes:
         return rows.prefix_end(self._kind + span.prefix)

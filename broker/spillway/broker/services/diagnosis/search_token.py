@@ -12,6 +12,7 @@ from spillway.broker.services.rpc.pages import no_token, token, token_bytes
 from spillway.contract.limits import NAME_BYTES_MAX
 
 # The stages of a shard. Likely hits come first. Dead letters and attempts come again, as a message may have moved there meanwhile.
+# The stages of attempts begin with the log of deliveries.
 OUTBOX, ATTEMPTS, DEAD, QUEUES, DEAD_AGAIN, KEPT, ATTEMPTS_AGAIN, DONE = range(8)
 
 USERS_MAX = 4  # tenants and keys that get a sweep of their own; an id that has more is not that of one event
