@@ -10,7 +10,7 @@ from typing import Any
 from spillway.broker.core import features, rows
 from spillway.broker.core.access import ANY, READ
 from spillway.broker.core.bounds import TIME_MS_MAX
-from spillway.broker.core.policy import LOG_MS, owner_of
+from spillway.broker.core.policy import ENDPOINT_SUFFIXES, LOG_MS, owner_of
 from spillway.broker.core.search import names_of
 from spillway.broker.core.shard.deliveries import records
 from spillway.broker.core.shard.deliveries.reading import Between, Reader, Row
@@ -75,7 +75,7 @@ class Deliveries:
             return response
 
         asked = deepcopy(request)
-        asked.destinations[:] = names or ()
+        asked.destinations[:] = [part for name in names or () for part in self._readable_parts(name, request.tenant)]
         parts, missing = await self._shards.ask_all(self.ListDeliveriesHere, asked, Need.PART)
         pager = Pager("deliveries", page_size(request.page_size), _position_of, _token_of, key_in=_position_in)
         response.next_page_token = pager.fill(response, (), parts) or response.next_page_token
@@ -98,8 +98,17 @@ class Deliveries:
             found.update(dict.fromkeys(names))
         return list(found)
 
+    def _readable_parts(self, name: str, tenant: str) -> list[str]:
+        """Returns a destination; or `destination NUL tenant` for each readable one, if a scope covers a tenant but not its endpoints."""
+        grants, known = current().grants, self._leader.meta.get(name)
+        if grants is None or known is None or not known.policy.tenant_endpoints_max or grants.allows(READ, name):
+            return [name]
+        tenants = [tenant + suffix for suffix in ("", *ENDPOINT_SUFFIXES)]
+        readable = [f"{name}\0{one}" for one in tenants if grants.allows(READ, name, one)]
+        return [name] if len(readable) == len(tenants) else readable
+
     async def ListDeliveriesHere(self, request: pb.ListDeliveriesRequest, local: LocalShards) -> pb.ListDeliveriesResponse:
-        """Returns a page of some shards. The request names destinations only, and the caller may read them."""
+        """Returns a page of some shards. The request names destinations, or tenants of them, and the caller may read those."""
         page = _Page(self._context, self._leader, request)
         steps = page.steps(local.part)
         while not await self._shards.look(steps, PAGE_SECONDS):
@@ -202,7 +211,9 @@ class _Page:
     def _is_wanted(self, subject: bytes, kind: bytes) -> bool:
         destination, tenant = subject.decode().split("\0")
         known, request = self._meta.get(destination), self._request
-        if known is None or (self._lists and kind not in self._lists) or (self._destinations and destination not in self._destinations):
+        if known is None or (self._lists and kind not in self._lists):
+            return False
+        if self._destinations and self._destinations.isdisjoint((destination, subject.decode())):
             return False
         return not request.HasField("tenant") or request.tenant in (tenant, owner_of(known.policy, tenant))
 
