@@ -284,7 +284,7 @@ class Admin:
         """Permanently revokes a token, and ends the streams that were opened with it. Raises NotFound."""
         self._loop.run(self._admin.revoke_token(token_id, timeout=timeout))
 
-    def list_deliveries(self, tenant: str | None = None, *, destinations: Iterable[str] = (), message_id: str = "", key: str | None = None,
+    def list_deliveries(self, tenant: str | None = None, *, destinations: Sequence[str] = (), message_id: str = "", key: str | None = None,
                         event_name: str | None = None, outcomes: Iterable[DeliveryOutcome] = (), since: datetime | None = None,
                         until: datetime | None = None, limit: int = 0, without_log: Callable[[str], None] | None = None,
                         timeout: float = TIMEOUT_SECONDS) -> list[Delivery]:
@@ -293,11 +293,9 @@ class Admin:
         The source of a route stands for its targets; without `destinations`, it takes all that the token covers. It stops after `limit`
         records, unless that is 0. `without_log` is called with each of `destinations` that keeps no log. `timeout` is for each page. Raises
         DestinationNotFound; and Unavailable after the last record if shards did not respond, as theirs are missing."""
-        return self._loop.collect(self._admin.list_deliveries(tenant,
-                                                              destinations=destinations if isinstance(destinations, str) else list(destinations),
-                                                              message_id=message_id, key=key, event_name=event_name,
-                                                              outcomes=list(outcomes), since=since, until=until, limit=limit,
-                                                              without_log=without_log, timeout=timeout))
+        return self._loop.collect(self._admin.list_deliveries(tenant, destinations=destinations, message_id=message_id, key=key,
+                                                              event_name=event_name, outcomes=list(outcomes), since=since, until=until,
+                                                              limit=limit, without_log=without_log, timeout=timeout))
 
     def erase_users(self, tenant: str, keys: str | Iterable[str], *, suppress: bool = False, dry_run: bool = False, wait: bool = True,
                     timeout: float = ERASE_TIMEOUT_SECONDS) -> list[Erasure]:

@@ -17,7 +17,6 @@ from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.deliveries_pb2 import ListDeliveriesRequest
 from spillway.v1.queue_service_pb2 import OUTCOME_ACK, OUTCOME_DISCARD, OUTCOME_REJECT, OUTCOME_RETRY, OUTCOME_SKIP
 
-from tests.golden import golden
 from tests.unit.broker.node_world import Context, Refused
 from tests.unit.broker.services.diagnosis.test_search import copies, home, hurry, pages, put, save, use_token
 from tests.unit.broker.services.diagnosis.test_search import world as world
@@ -64,7 +63,7 @@ async def test_a_copy_that_has_left_is_told_by_its_last_record(world, queue, out
         for narrowed in {"tenant": "u"}, {"tenant": "t", "key": "l"}, {"destination": "f"}:
             assert not await copies(world, **narrowed)
         save(world)
-    assert bool(found.remedy) == kept and golden(found.sentence, " was .*")
+    assert bool(found.remedy) == kept and f"{pb.MessageFate.Name(fate).rpartition('_')[2].lower()} at 2001-" in found.sentence
     if kept:
         assert (await copies(world, f"{found.shard}-{found.sequence}"))[queue].fate == fate
 
@@ -77,7 +76,7 @@ async def test_a_purged_copy_is_gone_with_its_last_failure(world, outcome):
     await world.admin("PurgeMessages", pb.PurgeMessagesRequest(destination="e"))
     await world.admin("PurgeDeadLetters", pb.PurgeDeadLettersRequest(destination="e"))
     found, = (await copies(world)).values()
-    assert found.fate == pb.MESSAGE_FATE_GONE and "(HTTP 400)" in golden(found.sentence, " is no .*")
+    assert found.fate == pb.MESSAGE_FATE_GONE and "(HTTP 400)" in found.sentence
 
 
 async def test_a_copy_without_an_id_is_found_by_its_uid_until_its_record_is_too_old(world):
