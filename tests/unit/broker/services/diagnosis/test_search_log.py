@@ -15,7 +15,7 @@ from spillway.broker.serving import admin_service
 from spillway.contract.hashing import digest_of
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.deliveries_pb2 import ListDeliveriesRequest
-from spillway.v1.queue_service_pb2 import OUTCOME_ACK, OUTCOME_DISCARD, OUTCOME_REJECT, OUTCOME_RETRY, OUTCOME_SKIP
+from spillway.v1.queue_service_pb2 import OUTCOME_ACK, OUTCOME_REJECT, OUTCOME_RETRY, OUTCOME_SKIP
 
 from tests.unit.broker.node_world import Context, Refused
 from tests.unit.broker.services.diagnosis.test_search import copies, home, hurry, pages, put, save, use_token
@@ -39,9 +39,11 @@ async def settle(world, outcome=OUTCOME_ACK, **fields):
 
 @pytest.mark.parametrize(("outcome", "fields", "fate", "failed"), [
     (OUTCOME_ACK, {"status": 202}, pb.MESSAGE_FATE_DELIVERED, 1), (OUTCOME_SKIP, {"reason": "no email"}, pb.MESSAGE_FATE_SKIPPED, 1),
-    (OUTCOME_DISCARD, {"status": 410}, pb.MESSAGE_FATE_DISCARDED, 2)], ids=["delivered", "skipped", "discarded"])
+    (OUTCOME_REJECT, {"status": 410}, pb.MESSAGE_FATE_DISCARDED, 2)], ids=["delivered", "skipped", "discarded"])
 @pytest.mark.parametrize("queue", ["d/t/k", "e/t/k"], ids=["kept", "not kept"])
 async def test_a_copy_that_has_left_is_told_by_its_last_record(world, queue, outcome, fields, fate, failed):
+    world.know("d", policy=Policy(delivery_log="on", discard=True, keep_delivered_ms=3_600_000))
+    world.know("e", policy=Policy(delivery_log="on", discard=True))
     await put(world, queue, payload=b'{"event": "Paid"}')
     await settle(world, OUTCOME_RETRY, status=503, delay={"seconds": 1})
     assert (await copies(world))[queue].fate == pb.MESSAGE_FATE_WAITING
@@ -53,7 +55,7 @@ async def test_a_copy_that_has_left_is_told_by_its_last_record(world, queue, out
         await put(world, queue, message_id=f"later-{i}")
         await settle(world)
 
-    kept = queue[0] == "d" and outcome != OUTCOME_DISCARD
+    kept = queue[0] == "d" and outcome != OUTCOME_REJECT
     for _ in "in memory", "in the store":
         for narrowed in {}, {"tenant": "t"}, {"tenant": "t", "key": "k", "destination": queue[0]}:
             found, = (await copies(world, payloads=True, **narrowed)).values()
