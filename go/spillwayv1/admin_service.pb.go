@@ -351,8 +351,13 @@ const (
 	MessageFate_MESSAGE_FATE_NO_QUORUM MessageFate = 9
 	// The search took too long. Give the tenant and key to make it shorter.
 	MessageFate_MESSAGE_FATE_NOT_FOUND_IN_TIME MessageFate = 10
-	// SearchMessages: it was delivered, as it is kept or an attempt says so.
+	// SearchMessages: it was delivered, as it is kept, or the log or an attempt says so.
 	MessageFate_MESSAGE_FATE_DELIVERED MessageFate = 11
+	// SearchMessages: the log says that a filter left it out, or that it opted out. Since 0.6.0.
+	MessageFate_MESSAGE_FATE_SKIPPED MessageFate = 12
+	// SearchMessages: the log says that it was given up without a dead letter, or not stored. Since
+	// 0.6.0.
+	MessageFate_MESSAGE_FATE_DISCARDED MessageFate = 13
 )
 
 // Enum value maps for MessageFate.
@@ -370,6 +375,8 @@ var (
 		9:  "MESSAGE_FATE_NO_QUORUM",
 		10: "MESSAGE_FATE_NOT_FOUND_IN_TIME",
 		11: "MESSAGE_FATE_DELIVERED",
+		12: "MESSAGE_FATE_SKIPPED",
+		13: "MESSAGE_FATE_DISCARDED",
 	}
 	MessageFate_value = map[string]int32{
 		"MESSAGE_FATE_UNSPECIFIED":       0,
@@ -384,6 +391,8 @@ var (
 		"MESSAGE_FATE_NO_QUORUM":         9,
 		"MESSAGE_FATE_NOT_FOUND_IN_TIME": 10,
 		"MESSAGE_FATE_DELIVERED":         11,
+		"MESSAGE_FATE_SKIPPED":           12,
+		"MESSAGE_FATE_DISCARDED":         13,
 	}
 )
 
@@ -826,8 +835,26 @@ type DeliveryPolicy struct {
 	// A Segment event with `context.consent.categoryPreferences` is stored here only if all of these
 	// are true there; up to 16. Since 0.6.0.
 	ConsentCategories []string `protobuf:"bytes,27,rep,name=consent_categories,json=consentCategories,proto3" json:"consent_categories,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// Whether ListDeliveries has records of this destination: "on" or "off". If unset, it has for a
+	// destination that got its HTTP target at feature level 6 or later. Since 0.6.0.
+	DeliveryLog string `protobuf:"bytes,28,opt,name=delivery_log,json=deliveryLog,proto3" json:"delivery_log,omitempty"`
+	// How long these records are kept; 1 h to 90 days. If unset, 7 days.
+	DeliveryLogAge *durationpb.Duration `protobuf:"bytes,29,opt,name=delivery_log_age,json=deliveryLogAge,proto3" json:"delivery_log_age,omitempty"`
+	// About how many bytes of them each tenant keeps; at least 1 MiB. Each shard has an equal part,
+	// half of it for failures. 0 means 64 MiB.
+	DeliveryLogBytesMax uint64 `protobuf:"varint,30,opt,name=delivery_log_bytes_max,json=deliveryLogBytesMax,proto3" json:"delivery_log_bytes_max,omitempty"`
+	// What customers see in place of the destination's name; up to 100 bytes. Since 0.6.0.
+	Title string `protobuf:"bytes,31,opt,name=title,proto3" json:"title,omitempty"`
+	// What it does, for customers; up to 500 bytes. Since 0.6.0.
+	Description string `protobuf:"bytes,32,opt,name=description,proto3" json:"description,omitempty"`
+	// The payload of test events; up to 4096 bytes. `${id}` stands for the message's id, and `${now}`
+	// for the time in RFC 3339. If empty, a track event in Segment's format. Since 0.6.0.
+	SampleEvent string `protobuf:"bytes,33,opt,name=sample_event,json=sampleEvent,proto3" json:"sample_event,omitempty"`
+	// What each tenant brings, unless the destination has it: "url", "oauth2", "aws", "headers.NAME"
+	// or "values.NAME"; up to 32. Needs an HTTP target. Since 0.6.0.
+	Needs         map[string]*Need `protobuf:"bytes,34,rep,name=needs,proto3" json:"needs,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DeliveryPolicy) Reset() {
@@ -1045,6 +1072,55 @@ func (x *DeliveryPolicy) GetSegmentAll() string {
 func (x *DeliveryPolicy) GetConsentCategories() []string {
 	if x != nil {
 		return x.ConsentCategories
+	}
+	return nil
+}
+
+func (x *DeliveryPolicy) GetDeliveryLog() string {
+	if x != nil {
+		return x.DeliveryLog
+	}
+	return ""
+}
+
+func (x *DeliveryPolicy) GetDeliveryLogAge() *durationpb.Duration {
+	if x != nil {
+		return x.DeliveryLogAge
+	}
+	return nil
+}
+
+func (x *DeliveryPolicy) GetDeliveryLogBytesMax() uint64 {
+	if x != nil {
+		return x.DeliveryLogBytesMax
+	}
+	return 0
+}
+
+func (x *DeliveryPolicy) GetTitle() string {
+	if x != nil {
+		return x.Title
+	}
+	return ""
+}
+
+func (x *DeliveryPolicy) GetDescription() string {
+	if x != nil {
+		return x.Description
+	}
+	return ""
+}
+
+func (x *DeliveryPolicy) GetSampleEvent() string {
+	if x != nil {
+		return x.SampleEvent
+	}
+	return ""
+}
+
+func (x *DeliveryPolicy) GetNeeds() map[string]*Need {
+	if x != nil {
+		return x.Needs
 	}
 	return nil
 }
@@ -1393,7 +1469,8 @@ type HttpTarget struct {
 	// Secrets that sign requests as Standard Webhooks specifies: "whsec_" and the base64 of 24 to 64
 	// bytes. Each request gets a signature for each secret; up to 4, so that a receiver can change
 	// from an old secret to a new one. ListDestinations leaves them out. "whsk_" and the base64 of an
-	// Ed25519 private key makes asymmetric signatures.
+	// Ed25519 private key makes asymmetric signatures. Since 0.6.0, "plain:" and a text of up to 256
+	// bytes has that text as its key.
 	SigningSecrets []string `protobuf:"bytes,5,rep,name=signing_secrets,json=signingSecrets,proto3" json:"signing_secrets,omitempty"`
 	// Allows loopback, private and link-local addresses, too. Otherwise only public ones are called,
 	// to prevent SSRF.
@@ -1450,7 +1527,10 @@ type HttpTarget struct {
 	// Up to 32, with 8 KiB in all. They are treated as secrets. Since 0.5.0.
 	Values map[string]string `protobuf:"bytes,21,rep,name=values,proto3" json:"values,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Signs requests for AWS, if set. Not together with other authentication. Since 0.5.0.
-	Aws           *AwsLogin `protobuf:"bytes,22,opt,name=aws,proto3" json:"aws,omitempty"`
+	Aws *AwsLogin `protobuf:"bytes,22,opt,name=aws,proto3" json:"aws,omitempty"`
+	// Adds a signature in a format of your own, if set. UNAVAILABLE while a node of the cluster is
+	// older than 0.6.0. Dispatchers before 0.6.0 send nothing for such a target.
+	Signature     *Signature `protobuf:"bytes,28,opt,name=signature,proto3" json:"signature,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1635,6 +1715,13 @@ func (x *HttpTarget) GetValues() map[string]string {
 func (x *HttpTarget) GetAws() *AwsLogin {
 	if x != nil {
 		return x.Aws
+	}
+	return nil
+}
+
+func (x *HttpTarget) GetSignature() *Signature {
+	if x != nil {
+		return x.Signature
 	}
 	return nil
 }
@@ -4642,7 +4729,10 @@ type DeadLetterStuckQueuesRequest struct {
 	// A human-readable reason; up to 1024 bytes. The dead letters show it before the last failure.
 	Reason string `protobuf:"bytes,6,opt,name=reason,proto3" json:"reason,omitempty"`
 	// Only counts, and changes nothing.
-	ValidateOnly  bool `protobuf:"varint,7,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
+	ValidateOnly bool `protobuf:"varint,7,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
+	// With a key: selects only the message that has this `sequence` in StuckQueue, so that a repeated
+	// call cannot take the next one. Since 0.6.0.
+	Sequence      *uint64 `protobuf:"fixed64,15,opt,name=sequence,proto3,oneof" json:"sequence,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4724,6 +4814,13 @@ func (x *DeadLetterStuckQueuesRequest) GetValidateOnly() bool {
 		return x.ValidateOnly
 	}
 	return false
+}
+
+func (x *DeadLetterStuckQueuesRequest) GetSequence() uint64 {
+	if x != nil && x.Sequence != nil {
+		return *x.Sequence
+	}
+	return 0
 }
 
 // Response of DeadLetterStuckQueues.
@@ -5510,8 +5607,8 @@ type FoundMessage struct {
 	Shard uint32 `protobuf:"varint,4,opt,name=shard,proto3" json:"shard,omitempty"`
 	// Its sequence in that shard.
 	Sequence uint64 `protobuf:"fixed64,5,opt,name=sequence,proto3" json:"sequence,omitempty"`
-	// WAITING, LEASED, DEAD_LETTER, COPYING or DELIVERED. If only failed attempts are left, GONE; or
-	// NO_QUORUM if its shard does not respond.
+	// WAITING, LEASED, DEAD_LETTER, COPYING, DELIVERED, SKIPPED or DISCARDED. If only failures are on
+	// record, GONE; or NO_QUORUM if its shard does not respond.
 	Fate MessageFate `protobuf:"varint,6,opt,name=fate,proto3,enum=spillway.v1.MessageFate" json:"fate,omitempty"`
 	// What became of it, as human-readable text. The token of a link gets neither this nor `remedy`.
 	Sentence string `protobuf:"bytes,7,opt,name=sentence,proto3" json:"sentence,omitempty"`
@@ -5519,13 +5616,13 @@ type FoundMessage struct {
 	Remedy string `protobuf:"bytes,8,opt,name=remedy,proto3" json:"remedy,omitempty"`
 	// WAITING: why its queue does not move, as Explain says.
 	Explanation *ExplainResponse `protobuf:"bytes,9,opt,name=explanation,proto3" json:"explanation,omitempty"`
-	// When the broker accepted it; unset if only attempts are left.
+	// When the broker accepted it; unset if only attempts or records are left.
 	EnqueueTime *timestamppb.Timestamp `protobuf:"bytes,10,opt,name=enqueue_time,json=enqueueTime,proto3" json:"enqueue_time,omitempty"`
 	// DEAD_LETTER: when it became one.
 	DeadTime *timestamppb.Timestamp `protobuf:"bytes,11,opt,name=dead_time,json=deadTime,proto3" json:"dead_time,omitempty"`
 	// DEAD_LETTER: why it became one. LEASED: why the last attempt failed, if one has.
 	Reason string `protobuf:"bytes,12,opt,name=reason,proto3" json:"reason,omitempty"`
-	// How many attempts have failed. With DELIVERED and GONE, how many of `attempts`.
+	// How many attempts have failed. With DELIVERED and GONE and no `delivery`, how many of `attempts`.
 	FailedAttempts uint32 `protobuf:"varint,13,opt,name=failed_attempts,json=failedAttempts,proto3" json:"failed_attempts,omitempty"`
 	// WAITING and LEASED: number of messages before it in its queue.
 	Ahead uint64 `protobuf:"varint,14,opt,name=ahead,proto3" json:"ahead,omitempty"`
@@ -5539,7 +5636,10 @@ type FoundMessage struct {
 	Message *Message `protobuf:"bytes,18,opt,name=message,proto3" json:"message,omitempty"`
 	// Those of its tenant's last attempts that name it, newest first. An attempt of a batch names only
 	// one message.
-	Attempts      []*Attempt `protobuf:"bytes,19,rep,name=attempts,proto3" json:"attempts,omitempty"`
+	Attempts []*Attempt `protobuf:"bytes,19,rep,name=attempts,proto3" json:"attempts,omitempty"`
+	// DELIVERED, SKIPPED, DISCARDED and GONE: its last record in the log of deliveries, if it has one.
+	// Since 0.6.0.
+	Delivery      *Delivery `protobuf:"bytes,20,opt,name=delivery,proto3" json:"delivery,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5703,6 +5803,13 @@ func (x *FoundMessage) GetMessage() *Message {
 func (x *FoundMessage) GetAttempts() []*Attempt {
 	if x != nil {
 		return x.Attempts
+	}
+	return nil
+}
+
+func (x *FoundMessage) GetDelivery() *Delivery {
+	if x != nil {
+		return x.Delivery
 	}
 	return nil
 }
@@ -6894,7 +7001,15 @@ type TenantDestination struct {
 	// The source of a route that offers the destination by subscription; empty if none does.
 	OfferedBy string `protobuf:"bytes,20,opt,name=offered_by,json=offeredBy,proto3" json:"offered_by,omitempty"`
 	// The destination's `tenant_endpoints_max`.
-	EndpointsMax  uint32 `protobuf:"varint,21,opt,name=endpoints_max,json=endpointsMax,proto3" json:"endpoints_max,omitempty"`
+	EndpointsMax uint32 `protobuf:"varint,21,opt,name=endpoints_max,json=endpointsMax,proto3" json:"endpoints_max,omitempty"`
+	// What the destination declares, and what the tenant has of it. Unset if it has no title,
+	// description or needs. Since 0.6.0.
+	Setup *Setup `protobuf:"bytes,22,opt,name=setup,proto3" json:"setup,omitempty"`
+	// The parts without which nothing can be delivered, and that the tenant lacks: required `needs`,
+	// and "url" with `url_per_tenant`. Since 0.6.0.
+	Missing []string `protobuf:"bytes,23,rep,name=missing,proto3" json:"missing,omitempty"`
+	// Whether the tenant has to authorize the destination's OAuth client. Since 0.6.0.
+	Login         LoginStatus `protobuf:"varint,24,opt,name=login,proto3,enum=spillway.v1.LoginStatus" json:"login,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -7074,6 +7189,27 @@ func (x *TenantDestination) GetEndpointsMax() uint32 {
 		return x.EndpointsMax
 	}
 	return 0
+}
+
+func (x *TenantDestination) GetSetup() *Setup {
+	if x != nil {
+		return x.Setup
+	}
+	return nil
+}
+
+func (x *TenantDestination) GetMissing() []string {
+	if x != nil {
+		return x.Missing
+	}
+	return nil
+}
+
+func (x *TenantDestination) GetLogin() LoginStatus {
+	if x != nil {
+		return x.Login
+	}
+	return LoginStatus_LOGIN_STATUS_UNSPECIFIED
 }
 
 // Request of ListTopTenants.
@@ -7285,8 +7421,11 @@ type Tenant struct {
 	DisabledTime *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=disabled_time,json=disabledTime,proto3" json:"disabled_time,omitempty"`
 	// Output only, with `disabled_time`: why, for people.
 	DisabledReason string `protobuf:"bytes,9,opt,name=disabled_reason,json=disabledReason,proto3" json:"disabled_reason,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Delivers only events with one of these names, and deletes the others; up to 200. They must pass
+	// `filter`, too. If empty, names do not matter. Since 0.6.0.
+	Events        []string `protobuf:"bytes,17,rep,name=events,proto3" json:"events,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Tenant) Reset() {
@@ -7382,6 +7521,13 @@ func (x *Tenant) GetDisabledReason() string {
 	return ""
 }
 
+func (x *Tenant) GetEvents() []string {
+	if x != nil {
+		return x.Events
+	}
+	return nil
+}
+
 // Switches a target of a route on for one tenant.
 type Subscription struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -7391,7 +7537,10 @@ type Subscription struct {
 	Disabled bool `protobuf:"varint,2,opt,name=disabled,proto3" json:"disabled,omitempty"`
 	// Input only: the tenant's URL or credentials for this target. The fields that are set are stored
 	// in its settings in that destination, before the subscription is. They have their etag there.
-	Http          *Endpoint `protobuf:"bytes,3,opt,name=http,proto3" json:"http,omitempty"`
+	Http *Endpoint `protobuf:"bytes,3,opt,name=http,proto3" json:"http,omitempty"`
+	// Copies only events with one of these names, as ListEventNames shows them; up to 200. They must
+	// pass `filter`, too. If empty, names do not matter. Since 0.6.0.
+	Events        []string `protobuf:"bytes,11,rep,name=events,proto3" json:"events,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -7443,6 +7592,13 @@ func (x *Subscription) GetDisabled() bool {
 func (x *Subscription) GetHttp() *Endpoint {
 	if x != nil {
 		return x.Http
+	}
+	return nil
+}
+
+func (x *Subscription) GetEvents() []string {
+	if x != nil {
+		return x.Events
 	}
 	return nil
 }
@@ -7803,9 +7959,13 @@ type TenantChange struct {
 	// text.
 	Warnings []string `protobuf:"bytes,3,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	// The tenant's etag after the call.
-	Etag          string `protobuf:"bytes,4,opt,name=etag,proto3" json:"etag,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Etag string `protobuf:"bytes,4,opt,name=etag,proto3" json:"etag,omitempty"`
+	// The signing secret that this call made for each new URL of a customer, by the name of the
+	// destination, or on a route by that of the subscription. The customer can never read it again.
+	// Empty with `validate_only`. Since 0.6.0.
+	SigningSecrets map[string]string `protobuf:"bytes,10,rep,name=signing_secrets,json=signingSecrets,proto3" json:"signing_secrets,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *TenantChange) Reset() {
@@ -7864,6 +8024,13 @@ func (x *TenantChange) GetEtag() string {
 		return x.Etag
 	}
 	return ""
+}
+
+func (x *TenantChange) GetSigningSecrets() map[string]string {
+	if x != nil {
+		return x.SigningSecrets
+	}
+	return nil
 }
 
 // Request of DeleteTenants.
@@ -9199,12 +9366,12 @@ var File_spillway_v1_admin_service_proto protoreflect.FileDescriptor
 
 const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1fspillway/v1/admin_service.proto\x12\vspillway.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a!spillway/v1/cluster_service.proto\x1a\x18spillway/v1/counts.proto\x1a\x19spillway/v1/erasure.proto\x1a\x19spillway/v1/history.proto\x1a\x16spillway/v1/http.proto\x1a\x18spillway/v1/logins.proto\x1a\x19spillway/v1/message.proto\x1a\x18spillway/v1/portal.proto\x1a\x1fspillway/v1/queue_service.proto\x1a\x19spillway/v1/signing.proto\x1a\x17spillway/v1/token.proto\"\x97\x01\n" +
+	"\x1fspillway/v1/admin_service.proto\x12\vspillway.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a!spillway/v1/cluster_service.proto\x1a\x18spillway/v1/counts.proto\x1a\x1dspillway/v1/declaration.proto\x1a\x1cspillway/v1/deliveries.proto\x1a\x19spillway/v1/erasure.proto\x1a\x19spillway/v1/history.proto\x1a\x16spillway/v1/http.proto\x1a\x18spillway/v1/logins.proto\x1a\x19spillway/v1/message.proto\x1a\x17spillway/v1/names.proto\x1a\x18spillway/v1/portal.proto\x1a\x1fspillway/v1/queue_service.proto\x1a\x19spillway/v1/signing.proto\x1a\x17spillway/v1/token.proto\"\x97\x01\n" +
 	"\vDestination\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x123\n" +
 	"\x06policy\x18\x02 \x01(\v2\x1b.spillway.v1.DeliveryPolicyR\x06policy\x12+\n" +
 	"\x04http\x18\x03 \x01(\v2\x17.spillway.v1.HttpTargetR\x04http\x12\x12\n" +
-	"\x04etag\x18\x04 \x01(\tR\x04etag\"\xfc\v\n" +
+	"\x04etag\x18\x04 \x01(\tR\x04etag\"\xff\x0e\n" +
 	"\x0eDeliveryPolicy\x12(\n" +
 	"\x10run_messages_max\x18\x01 \x01(\rR\x0erunMessagesMax\x12@\n" +
 	"\x0elease_duration\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\rleaseDuration\x12.\n" +
@@ -9235,10 +9402,21 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\rsegment_names\x18\x19 \x03(\tR\fsegmentNames\x12\x1f\n" +
 	"\vsegment_all\x18\x1a \x01(\tR\n" +
 	"segmentAll\x12-\n" +
-	"\x12consent_categories\x18\x1b \x03(\tR\x11consentCategories\x1aU\n" +
+	"\x12consent_categories\x18\x1b \x03(\tR\x11consentCategories\x12!\n" +
+	"\fdelivery_log\x18\x1c \x01(\tR\vdeliveryLog\x12C\n" +
+	"\x10delivery_log_age\x18\x1d \x01(\v2\x19.google.protobuf.DurationR\x0edeliveryLogAge\x123\n" +
+	"\x16delivery_log_bytes_max\x18\x1e \x01(\x04R\x13deliveryLogBytesMax\x12\x14\n" +
+	"\x05title\x18\x1f \x01(\tR\x05title\x12 \n" +
+	"\vdescription\x18  \x01(\tR\vdescription\x12!\n" +
+	"\fsample_event\x18! \x01(\tR\vsampleEvent\x12<\n" +
+	"\x05needs\x18\" \x03(\v2&.spillway.v1.DeliveryPolicy.NeedsEntryR\x05needs\x1aU\n" +
 	"\fTenantsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12/\n" +
-	"\x05value\x18\x02 \x01(\v2\x19.spillway.v1.TenantPolicyR\x05value:\x028\x01\"l\n" +
+	"\x05value\x18\x02 \x01(\v2\x19.spillway.v1.TenantPolicyR\x05value:\x028\x01\x1aK\n" +
+	"\n" +
+	"NeedsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12'\n" +
+	"\x05value\x18\x02 \x01(\v2\x11.spillway.v1.NeedR\x05value:\x028\x01\"l\n" +
 	"\x05Limit\x12.\n" +
 	"\x13messages_per_second\x18\x01 \x01(\x01R\x11messagesPerSecond\x12\x14\n" +
 	"\x05burst\x18\x02 \x01(\rR\x05burst\x12\x1d\n" +
@@ -9260,8 +9438,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x03cap\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x03cap\x12\x16\n" +
 	"\x06factor\x18\x03 \x01(\x01R\x06factor\x12\x1b\n" +
 	"\x06jitter\x18\x04 \x01(\x01H\x00R\x06jitter\x88\x01\x01B\t\n" +
-	"\a_jitter\"\xf7\n" +
-	"\n" +
+	"\a_jitter\"\xad\v\n" +
 	"\n" +
 	"HttpTarget\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x123\n" +
@@ -9286,7 +9463,8 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x13signing_secret_ends\x18\x13 \x03(\v2..spillway.v1.HttpTarget.SigningSecretEndsEntryR\x11signingSecretEnds\x122\n" +
 	"\amapping\x18\x14 \x01(\v2\x18.spillway.v1.HttpMappingR\amapping\x12;\n" +
 	"\x06values\x18\x15 \x03(\v2#.spillway.v1.HttpTarget.ValuesEntryR\x06values\x12'\n" +
-	"\x03aws\x18\x16 \x01(\v2\x15.spillway.v1.AwsLoginR\x03aws\x1a:\n" +
+	"\x03aws\x18\x16 \x01(\v2\x15.spillway.v1.AwsLoginR\x03aws\x124\n" +
+	"\tsignature\x18\x1c \x01(\v2\x16.spillway.v1.SignatureR\tsignature\x1a:\n" +
 	"\fHeadersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1aW\n" +
@@ -9534,7 +9712,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x04_key\"H\n" +
 	"\x18RetryStuckQueuesResponse\x12\x16\n" +
 	"\x06queues\x18\x01 \x01(\x04R\x06queues\x12\x14\n" +
-	"\x05gates\x18\x02 \x01(\x04R\x05gates\"\x9f\x02\n" +
+	"\x05gates\x18\x02 \x01(\x04R\x05gates\"\xcd\x02\n" +
 	"\x1cDeadLetterStuckQueuesRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x1b\n" +
 	"\x06tenant\x18\x02 \x01(\tH\x00R\x06tenant\x88\x01\x01\x12\x15\n" +
@@ -9542,9 +9720,11 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\tstuck_min\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\bstuckMin\x12!\n" +
 	"\fattempts_min\x18\x05 \x01(\rR\vattemptsMin\x12\x16\n" +
 	"\x06reason\x18\x06 \x01(\tR\x06reason\x12#\n" +
-	"\rvalidate_only\x18\a \x01(\bR\fvalidateOnlyB\t\n" +
+	"\rvalidate_only\x18\a \x01(\bR\fvalidateOnly\x12\x1f\n" +
+	"\bsequence\x18\x0f \x01(\x06H\x02R\bsequence\x88\x01\x01B\t\n" +
 	"\a_tenantB\x06\n" +
-	"\x04_key\"Z\n" +
+	"\x04_keyB\v\n" +
+	"\t_sequence\"Z\n" +
 	"\x1dDeadLetterStuckQueuesResponse\x12!\n" +
 	"\fdead_letters\x18\x01 \x01(\x04R\vdeadLetters\x12\x16\n" +
 	"\x06leased\x18\x02 \x01(\x04R\x06leased\"w\n" +
@@ -9615,7 +9795,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x1a\n" +
 	"\bsearched\x18\x03 \x01(\x04R\bsearched\x12%\n" +
 	"\x0eshards_missing\x18\x04 \x03(\rR\rshardsMissing\x12#\n" +
-	"\rcopies_follow\x18\x05 \x01(\bR\fcopiesFollow\"\xba\x05\n" +
+	"\rcopies_follow\x18\x05 \x01(\bR\fcopiesFollow\"\xed\x05\n" +
 	"\fFoundMessage\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x10\n" +
@@ -9636,7 +9816,8 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x04kept\x18\x10 \x01(\bR\x04kept\x12\x1a\n" +
 	"\breplayed\x18\x11 \x01(\bR\breplayed\x12.\n" +
 	"\amessage\x18\x12 \x01(\v2\x14.spillway.v1.MessageR\amessage\x120\n" +
-	"\battempts\x18\x13 \x03(\v2\x14.spillway.v1.AttemptR\battempts\"Q\n" +
+	"\battempts\x18\x13 \x03(\v2\x14.spillway.v1.AttemptR\battempts\x121\n" +
+	"\bdelivery\x18\x14 \x01(\v2\x15.spillway.v1.DeliveryR\bdelivery\"Q\n" +
 	"\x06WayOut\x12+\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x17.spillway.v1.WayOutKindR\x04kind\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\"\xa4\x01\n" +
@@ -9721,7 +9902,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\asimilar\x18\x02 \x03(\tR\asimilar\x12%\n" +
 	"\x0eshards_missing\x18\x03 \x03(\rR\rshardsMissing\x12\x1c\n" +
 	"\ttruncated\x18\x04 \x01(\bR\ttruncated\x12\x18\n" +
-	"\askipped\x18\x05 \x01(\rR\askipped\"\x8c\x06\n" +
+	"\askipped\x18\x05 \x01(\rR\askipped\"\x80\a\n" +
 	"\x11TenantDestination\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x1a\n" +
@@ -9748,7 +9929,10 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"valueNames\x12\x1d\n" +
 	"\n" +
 	"offered_by\x18\x14 \x01(\tR\tofferedBy\x12#\n" +
-	"\rendpoints_max\x18\x15 \x01(\rR\fendpointsMax\"w\n" +
+	"\rendpoints_max\x18\x15 \x01(\rR\fendpointsMax\x12(\n" +
+	"\x05setup\x18\x16 \x01(\v2\x12.spillway.v1.SetupR\x05setup\x12\x18\n" +
+	"\amissing\x18\x17 \x03(\tR\amissing\x12.\n" +
+	"\x05login\x18\x18 \x01(\x0e2\x18.spillway.v1.LoginStatusR\x05login\"w\n" +
 	"\x15ListTopTenantsRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\rR\x05limit\x12\x1b\n" +
@@ -9760,7 +9944,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\vTenantStats\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12#\n" +
-	"\rmessage_bytes\x18\x03 \x01(\x04R\fmessageBytes\"\xd7\x03\n" +
+	"\rmessage_bytes\x18\x03 \x01(\x04R\fmessageBytes\"\xef\x03\n" +
 	"\x06Tenant\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12)\n" +
 	"\x04http\x18\x02 \x01(\v2\x15.spillway.v1.EndpointR\x04http\x121\n" +
@@ -9770,14 +9954,16 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x04etag\x18\x06 \x01(\tR\x04etag\x12L\n" +
 	"\rsubscriptions\x18\a \x03(\v2&.spillway.v1.Tenant.SubscriptionsEntryR\rsubscriptions\x12?\n" +
 	"\rdisabled_time\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\fdisabledTime\x12'\n" +
-	"\x0fdisabled_reason\x18\t \x01(\tR\x0edisabledReason\x1a[\n" +
+	"\x0fdisabled_reason\x18\t \x01(\tR\x0edisabledReason\x12\x16\n" +
+	"\x06events\x18\x11 \x03(\tR\x06events\x1a[\n" +
 	"\x12SubscriptionsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12/\n" +
-	"\x05value\x18\x02 \x01(\v2\x19.spillway.v1.SubscriptionR\x05value:\x028\x01\"m\n" +
+	"\x05value\x18\x02 \x01(\v2\x19.spillway.v1.SubscriptionR\x05value:\x028\x01\"\x85\x01\n" +
 	"\fSubscription\x12\x16\n" +
 	"\x06filter\x18\x01 \x01(\tR\x06filter\x12\x1a\n" +
 	"\bdisabled\x18\x02 \x01(\bR\bdisabled\x12)\n" +
-	"\x04http\x18\x03 \x01(\v2\x15.spillway.v1.EndpointR\x04http\"\xcc\x02\n" +
+	"\x04http\x18\x03 \x01(\v2\x15.spillway.v1.EndpointR\x04http\x12\x16\n" +
+	"\x06events\x18\v \x03(\tR\x06events\"\xcc\x02\n" +
 	"\x13PatchTenantsRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12-\n" +
 	"\atenants\x18\x02 \x03(\v2\x13.spillway.v1.TenantR\atenants\x12\x1f\n" +
@@ -9805,12 +9991,17 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\atenants\x18\x02 \x03(\v2\x13.spillway.v1.TenantR\atenants\x12#\n" +
 	"\rvalidate_only\x18\x03 \x01(\bR\fvalidateOnly\"L\n" +
 	"\x15UpdateTenantsResponse\x123\n" +
-	"\achanges\x18\x01 \x03(\v2\x19.spillway.v1.TenantChangeR\achanges\"z\n" +
+	"\achanges\x18\x01 \x03(\v2\x19.spillway.v1.TenantChangeR\achanges\"\x95\x02\n" +
 	"\fTenantChange\x12\x18\n" +
 	"\acreated\x18\x01 \x01(\bR\acreated\x12 \n" +
 	"\vdifferences\x18\x02 \x03(\tR\vdifferences\x12\x1a\n" +
 	"\bwarnings\x18\x03 \x03(\tR\bwarnings\x12\x12\n" +
-	"\x04etag\x18\x04 \x01(\tR\x04etag\"R\n" +
+	"\x04etag\x18\x04 \x01(\tR\x04etag\x12V\n" +
+	"\x0fsigning_secrets\x18\n" +
+	" \x03(\v2-.spillway.v1.TenantChange.SigningSecretsEntryR\x0esigningSecrets\x1aA\n" +
+	"\x13SigningSecretsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"R\n" +
 	"\x14DeleteTenantsRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x18\n" +
 	"\atenants\x18\x02 \x03(\tR\atenants\"1\n" +
@@ -9915,7 +10106,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x15DESTINATION_ORDER_AGE\x10\x03\x12\x1a\n" +
 	"\x16DESTINATION_ORDER_RATE\x10\x04\x12\"\n" +
 	"\x1eDESTINATION_ORDER_DEAD_LETTERS\x10\x05\x12\x1d\n" +
-	"\x19DESTINATION_ORDER_TROUBLE\x10\x06*\xde\x02\n" +
+	"\x19DESTINATION_ORDER_TROUBLE\x10\x06*\x94\x03\n" +
 	"\vMessageFate\x12\x1c\n" +
 	"\x18MESSAGE_FATE_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14MESSAGE_FATE_WAITING\x10\x01\x12\x17\n" +
@@ -9929,7 +10120,9 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x16MESSAGE_FATE_NO_QUORUM\x10\t\x12\"\n" +
 	"\x1eMESSAGE_FATE_NOT_FOUND_IN_TIME\x10\n" +
 	"\x12\x1a\n" +
-	"\x16MESSAGE_FATE_DELIVERED\x10\v*\xdc\x01\n" +
+	"\x16MESSAGE_FATE_DELIVERED\x10\v\x12\x18\n" +
+	"\x14MESSAGE_FATE_SKIPPED\x10\f\x12\x1a\n" +
+	"\x16MESSAGE_FATE_DISCARDED\x10\r*\xdc\x01\n" +
 	"\n" +
 	"WayOutKind\x12\x1c\n" +
 	"\x18WAY_OUT_KIND_UNSPECIFIED\x10\x00\x12\x1d\n" +
@@ -9963,7 +10156,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"OverBudget\x12\x1b\n" +
 	"\x17OVER_BUDGET_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12OVER_BUDGET_REFUSE\x10\x01\x12\x14\n" +
-	"\x10OVER_BUDGET_SKIP\x10\x022\x85(\n" +
+	"\x10OVER_BUDGET_SKIP\x10\x022\xb4+\n" +
 	"\fAdminService\x12b\n" +
 	"\x11CreateDestination\x12%.spillway.v1.CreateDestinationRequest\x1a&.spillway.v1.CreateDestinationResponse\x12b\n" +
 	"\x11UpdateDestination\x12%.spillway.v1.UpdateDestinationRequest\x1a&.spillway.v1.UpdateDestinationResponse\x12e\n" +
@@ -9993,15 +10186,21 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\tListGates\x12\x1d.spillway.v1.ListGatesRequest\x1a\x1e.spillway.v1.ListGatesResponse\x12D\n" +
 	"\aExplain\x12\x1b.spillway.v1.ExplainRequest\x1a\x1c.spillway.v1.ExplainResponse\x12Y\n" +
 	"\x0eListTopTenants\x12\".spillway.v1.ListTopTenantsRequest\x1a#.spillway.v1.ListTopTenantsResponse\x12Y\n" +
-	"\x0eDescribeTenant\x12\".spillway.v1.DescribeTenantRequest\x1a#.spillway.v1.DescribeTenantResponse\x12S\n" +
+	"\x0eDescribeTenant\x12\".spillway.v1.DescribeTenantRequest\x1a#.spillway.v1.DescribeTenantResponse\x12V\n" +
+	"\rSearchTenants\x12!.spillway.v1.SearchTenantsRequest\x1a\".spillway.v1.SearchTenantsResponse\x12Y\n" +
+	"\x0eListEventNames\x12\".spillway.v1.ListEventNamesRequest\x1a#.spillway.v1.ListEventNamesResponse\x12S\n" +
 	"\fPatchTenants\x12 .spillway.v1.PatchTenantsRequest\x1a!.spillway.v1.PatchTenantsResponse\x12V\n" +
 	"\rUpdateTenants\x12!.spillway.v1.UpdateTenantsRequest\x1a\".spillway.v1.UpdateTenantsResponse\x12V\n" +
 	"\rDeleteTenants\x12!.spillway.v1.DeleteTenantsRequest\x1a\".spillway.v1.DeleteTenantsResponse\x12J\n" +
 	"\tGetTenant\x12\x1d.spillway.v1.GetTenantRequest\x1a\x1e.spillway.v1.GetTenantResponse\x12P\n" +
 	"\vListTenants\x12\x1f.spillway.v1.ListTenantsRequest\x1a .spillway.v1.ListTenantsResponse\x12Y\n" +
 	"\x0eRecordAttempts\x12\".spillway.v1.RecordAttemptsRequest\x1a#.spillway.v1.RecordAttemptsResponse\x12Y\n" +
-	"\x0eSwapLoginState\x12\".spillway.v1.SwapLoginStateRequest\x1a#.spillway.v1.SwapLoginStateResponse\x12S\n" +
-	"\fListAttempts\x12 .spillway.v1.ListAttemptsRequest\x1a!.spillway.v1.ListAttemptsResponse\x12e\n" +
+	"\x0eSwapLoginState\x12\".spillway.v1.SwapLoginStateRequest\x1a#.spillway.v1.SwapLoginStateResponse\x12M\n" +
+	"\n" +
+	"BeginLogin\x12\x1e.spillway.v1.BeginLoginRequest\x1a\x1f.spillway.v1.BeginLoginResponse\x12P\n" +
+	"\vFinishLogin\x12\x1f.spillway.v1.FinishLoginRequest\x1a .spillway.v1.FinishLoginResponse\x12S\n" +
+	"\fListAttempts\x12 .spillway.v1.ListAttemptsRequest\x1a!.spillway.v1.ListAttemptsResponse\x12Y\n" +
+	"\x0eListDeliveries\x12\".spillway.v1.ListDeliveriesRequest\x1a#.spillway.v1.ListDeliveriesResponse\x12e\n" +
 	"\x12ListDeliveryCounts\x12&.spillway.v1.ListDeliveryCountsRequest\x1a'.spillway.v1.ListDeliveryCountsResponse\x12M\n" +
 	"\n" +
 	"GetHistory\x12\x1e.spillway.v1.GetHistoryRequest\x1a\x1f.spillway.v1.GetHistoryResponse\x12Y\n" +
@@ -10040,7 +10239,7 @@ func file_spillway_v1_admin_service_proto_rawDescGZIP() []byte {
 }
 
 var file_spillway_v1_admin_service_proto_enumTypes = make([]protoimpl.EnumInfo, 10)
-var file_spillway_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 120)
+var file_spillway_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 122)
 var file_spillway_v1_admin_service_proto_goTypes = []any{
 	(Ordering)(0),                         // 0: spillway.v1.Ordering
 	(DeadLetterPolicy)(0),                 // 1: spillway.v1.DeadLetterPolicy
@@ -10165,320 +10364,355 @@ var file_spillway_v1_admin_service_proto_goTypes = []any{
 	(*ColocateRouteResponse)(nil),         // 120: spillway.v1.ColocateRouteResponse
 	(*Colocation)(nil),                    // 121: spillway.v1.Colocation
 	nil,                                   // 122: spillway.v1.DeliveryPolicy.TenantsEntry
-	nil,                                   // 123: spillway.v1.HttpTarget.HeadersEntry
-	nil,                                   // 124: spillway.v1.HttpTarget.StatusesEntry
-	nil,                                   // 125: spillway.v1.HttpTarget.SecretsEntry
-	nil,                                   // 126: spillway.v1.HttpTarget.SigningSecretEndsEntry
-	nil,                                   // 127: spillway.v1.HttpTarget.ValuesEntry
-	nil,                                   // 128: spillway.v1.Tenant.SubscriptionsEntry
-	nil,                                   // 129: spillway.v1.TenantPlace.RefusedEntry
-	(*durationpb.Duration)(nil),           // 130: google.protobuf.Duration
-	(*OAuth2)(nil),                        // 131: spillway.v1.OAuth2
-	(*Certificates)(nil),                  // 132: spillway.v1.Certificates
-	(*Batch)(nil),                         // 133: spillway.v1.Batch
-	(*HttpMapping)(nil),                   // 134: spillway.v1.HttpMapping
-	(*AwsLogin)(nil),                      // 135: spillway.v1.AwsLogin
-	(*timestamppb.Timestamp)(nil),         // 136: google.protobuf.Timestamp
-	(Outcome)(0),                          // 137: spillway.v1.Outcome
-	(*Message)(nil),                       // 138: spillway.v1.Message
-	(*Attempt)(nil),                       // 139: spillway.v1.Attempt
-	(*Problem)(nil),                       // 140: spillway.v1.Problem
-	(*Endpoint)(nil),                      // 141: spillway.v1.Endpoint
-	(*RecordAttemptsRequest)(nil),         // 142: spillway.v1.RecordAttemptsRequest
-	(*SwapLoginStateRequest)(nil),         // 143: spillway.v1.SwapLoginStateRequest
-	(*ListAttemptsRequest)(nil),           // 144: spillway.v1.ListAttemptsRequest
-	(*ListDeliveryCountsRequest)(nil),     // 145: spillway.v1.ListDeliveryCountsRequest
-	(*GetHistoryRequest)(nil),             // 146: spillway.v1.GetHistoryRequest
-	(*ReplayMessagesRequest)(nil),         // 147: spillway.v1.ReplayMessagesRequest
-	(*SendTestEventRequest)(nil),          // 148: spillway.v1.SendTestEventRequest
-	(*EraseRequest)(nil),                  // 149: spillway.v1.EraseRequest
-	(*GetErasuresRequest)(nil),            // 150: spillway.v1.GetErasuresRequest
-	(*ListErasuresRequest)(nil),           // 151: spillway.v1.ListErasuresRequest
-	(*LiftSuppressionsRequest)(nil),       // 152: spillway.v1.LiftSuppressionsRequest
-	(*RotateSigningSecretRequest)(nil),    // 153: spillway.v1.RotateSigningSecretRequest
-	(*CreateTokenRequest)(nil),            // 154: spillway.v1.CreateTokenRequest
-	(*CreatePortalLinkRequest)(nil),       // 155: spillway.v1.CreatePortalLinkRequest
-	(*ListTokensRequest)(nil),             // 156: spillway.v1.ListTokensRequest
-	(*RevokeTokenRequest)(nil),            // 157: spillway.v1.RevokeTokenRequest
-	(*GetCallerRequest)(nil),              // 158: spillway.v1.GetCallerRequest
-	(*RecordAttemptsResponse)(nil),        // 159: spillway.v1.RecordAttemptsResponse
-	(*SwapLoginStateResponse)(nil),        // 160: spillway.v1.SwapLoginStateResponse
-	(*ListAttemptsResponse)(nil),          // 161: spillway.v1.ListAttemptsResponse
-	(*ListDeliveryCountsResponse)(nil),    // 162: spillway.v1.ListDeliveryCountsResponse
-	(*GetHistoryResponse)(nil),            // 163: spillway.v1.GetHistoryResponse
-	(*ReplayMessagesResponse)(nil),        // 164: spillway.v1.ReplayMessagesResponse
-	(*SendTestEventResponse)(nil),         // 165: spillway.v1.SendTestEventResponse
-	(*EraseResponse)(nil),                 // 166: spillway.v1.EraseResponse
-	(*GetErasuresResponse)(nil),           // 167: spillway.v1.GetErasuresResponse
-	(*ListErasuresResponse)(nil),          // 168: spillway.v1.ListErasuresResponse
-	(*LiftSuppressionsResponse)(nil),      // 169: spillway.v1.LiftSuppressionsResponse
-	(*RotateSigningSecretResponse)(nil),   // 170: spillway.v1.RotateSigningSecretResponse
-	(*CreateTokenResponse)(nil),           // 171: spillway.v1.CreateTokenResponse
-	(*CreatePortalLinkResponse)(nil),      // 172: spillway.v1.CreatePortalLinkResponse
-	(*ListTokensResponse)(nil),            // 173: spillway.v1.ListTokensResponse
-	(*RevokeTokenResponse)(nil),           // 174: spillway.v1.RevokeTokenResponse
-	(*GetCallerResponse)(nil),             // 175: spillway.v1.GetCallerResponse
+	nil,                                   // 123: spillway.v1.DeliveryPolicy.NeedsEntry
+	nil,                                   // 124: spillway.v1.HttpTarget.HeadersEntry
+	nil,                                   // 125: spillway.v1.HttpTarget.StatusesEntry
+	nil,                                   // 126: spillway.v1.HttpTarget.SecretsEntry
+	nil,                                   // 127: spillway.v1.HttpTarget.SigningSecretEndsEntry
+	nil,                                   // 128: spillway.v1.HttpTarget.ValuesEntry
+	nil,                                   // 129: spillway.v1.Tenant.SubscriptionsEntry
+	nil,                                   // 130: spillway.v1.TenantPlace.RefusedEntry
+	nil,                                   // 131: spillway.v1.TenantChange.SigningSecretsEntry
+	(*durationpb.Duration)(nil),           // 132: google.protobuf.Duration
+	(*OAuth2)(nil),                        // 133: spillway.v1.OAuth2
+	(*Certificates)(nil),                  // 134: spillway.v1.Certificates
+	(*Batch)(nil),                         // 135: spillway.v1.Batch
+	(*HttpMapping)(nil),                   // 136: spillway.v1.HttpMapping
+	(*AwsLogin)(nil),                      // 137: spillway.v1.AwsLogin
+	(*Signature)(nil),                     // 138: spillway.v1.Signature
+	(*timestamppb.Timestamp)(nil),         // 139: google.protobuf.Timestamp
+	(Outcome)(0),                          // 140: spillway.v1.Outcome
+	(*Message)(nil),                       // 141: spillway.v1.Message
+	(*Attempt)(nil),                       // 142: spillway.v1.Attempt
+	(*Delivery)(nil),                      // 143: spillway.v1.Delivery
+	(*Problem)(nil),                       // 144: spillway.v1.Problem
+	(*Setup)(nil),                         // 145: spillway.v1.Setup
+	(LoginStatus)(0),                      // 146: spillway.v1.LoginStatus
+	(*Endpoint)(nil),                      // 147: spillway.v1.Endpoint
+	(*Need)(nil),                          // 148: spillway.v1.Need
+	(*SearchTenantsRequest)(nil),          // 149: spillway.v1.SearchTenantsRequest
+	(*ListEventNamesRequest)(nil),         // 150: spillway.v1.ListEventNamesRequest
+	(*RecordAttemptsRequest)(nil),         // 151: spillway.v1.RecordAttemptsRequest
+	(*SwapLoginStateRequest)(nil),         // 152: spillway.v1.SwapLoginStateRequest
+	(*BeginLoginRequest)(nil),             // 153: spillway.v1.BeginLoginRequest
+	(*FinishLoginRequest)(nil),            // 154: spillway.v1.FinishLoginRequest
+	(*ListAttemptsRequest)(nil),           // 155: spillway.v1.ListAttemptsRequest
+	(*ListDeliveriesRequest)(nil),         // 156: spillway.v1.ListDeliveriesRequest
+	(*ListDeliveryCountsRequest)(nil),     // 157: spillway.v1.ListDeliveryCountsRequest
+	(*GetHistoryRequest)(nil),             // 158: spillway.v1.GetHistoryRequest
+	(*ReplayMessagesRequest)(nil),         // 159: spillway.v1.ReplayMessagesRequest
+	(*SendTestEventRequest)(nil),          // 160: spillway.v1.SendTestEventRequest
+	(*EraseRequest)(nil),                  // 161: spillway.v1.EraseRequest
+	(*GetErasuresRequest)(nil),            // 162: spillway.v1.GetErasuresRequest
+	(*ListErasuresRequest)(nil),           // 163: spillway.v1.ListErasuresRequest
+	(*LiftSuppressionsRequest)(nil),       // 164: spillway.v1.LiftSuppressionsRequest
+	(*RotateSigningSecretRequest)(nil),    // 165: spillway.v1.RotateSigningSecretRequest
+	(*CreateTokenRequest)(nil),            // 166: spillway.v1.CreateTokenRequest
+	(*CreatePortalLinkRequest)(nil),       // 167: spillway.v1.CreatePortalLinkRequest
+	(*ListTokensRequest)(nil),             // 168: spillway.v1.ListTokensRequest
+	(*RevokeTokenRequest)(nil),            // 169: spillway.v1.RevokeTokenRequest
+	(*GetCallerRequest)(nil),              // 170: spillway.v1.GetCallerRequest
+	(*SearchTenantsResponse)(nil),         // 171: spillway.v1.SearchTenantsResponse
+	(*ListEventNamesResponse)(nil),        // 172: spillway.v1.ListEventNamesResponse
+	(*RecordAttemptsResponse)(nil),        // 173: spillway.v1.RecordAttemptsResponse
+	(*SwapLoginStateResponse)(nil),        // 174: spillway.v1.SwapLoginStateResponse
+	(*BeginLoginResponse)(nil),            // 175: spillway.v1.BeginLoginResponse
+	(*FinishLoginResponse)(nil),           // 176: spillway.v1.FinishLoginResponse
+	(*ListAttemptsResponse)(nil),          // 177: spillway.v1.ListAttemptsResponse
+	(*ListDeliveriesResponse)(nil),        // 178: spillway.v1.ListDeliveriesResponse
+	(*ListDeliveryCountsResponse)(nil),    // 179: spillway.v1.ListDeliveryCountsResponse
+	(*GetHistoryResponse)(nil),            // 180: spillway.v1.GetHistoryResponse
+	(*ReplayMessagesResponse)(nil),        // 181: spillway.v1.ReplayMessagesResponse
+	(*SendTestEventResponse)(nil),         // 182: spillway.v1.SendTestEventResponse
+	(*EraseResponse)(nil),                 // 183: spillway.v1.EraseResponse
+	(*GetErasuresResponse)(nil),           // 184: spillway.v1.GetErasuresResponse
+	(*ListErasuresResponse)(nil),          // 185: spillway.v1.ListErasuresResponse
+	(*LiftSuppressionsResponse)(nil),      // 186: spillway.v1.LiftSuppressionsResponse
+	(*RotateSigningSecretResponse)(nil),   // 187: spillway.v1.RotateSigningSecretResponse
+	(*CreateTokenResponse)(nil),           // 188: spillway.v1.CreateTokenResponse
+	(*CreatePortalLinkResponse)(nil),      // 189: spillway.v1.CreatePortalLinkResponse
+	(*ListTokensResponse)(nil),            // 190: spillway.v1.ListTokensResponse
+	(*RevokeTokenResponse)(nil),           // 191: spillway.v1.RevokeTokenResponse
+	(*GetCallerResponse)(nil),             // 192: spillway.v1.GetCallerResponse
 }
 var file_spillway_v1_admin_service_proto_depIdxs = []int32{
 	11,  // 0: spillway.v1.Destination.policy:type_name -> spillway.v1.DeliveryPolicy
 	17,  // 1: spillway.v1.Destination.http:type_name -> spillway.v1.HttpTarget
-	130, // 2: spillway.v1.DeliveryPolicy.lease_duration:type_name -> google.protobuf.Duration
+	132, // 2: spillway.v1.DeliveryPolicy.lease_duration:type_name -> google.protobuf.Duration
 	16,  // 3: spillway.v1.DeliveryPolicy.backoff:type_name -> spillway.v1.Backoff
 	2,   // 4: spillway.v1.DeliveryPolicy.nack_policy:type_name -> spillway.v1.NackPolicy
-	130, // 5: spillway.v1.DeliveryPolicy.age_max:type_name -> google.protobuf.Duration
+	132, // 5: spillway.v1.DeliveryPolicy.age_max:type_name -> google.protobuf.Duration
 	0,   // 6: spillway.v1.DeliveryPolicy.ordering:type_name -> spillway.v1.Ordering
-	130, // 7: spillway.v1.DeliveryPolicy.lease_duration_max:type_name -> google.protobuf.Duration
+	132, // 7: spillway.v1.DeliveryPolicy.lease_duration_max:type_name -> google.protobuf.Duration
 	1,   // 8: spillway.v1.DeliveryPolicy.dead_letter_policy:type_name -> spillway.v1.DeadLetterPolicy
-	130, // 9: spillway.v1.DeliveryPolicy.ttl:type_name -> google.protobuf.Duration
+	132, // 9: spillway.v1.DeliveryPolicy.ttl:type_name -> google.protobuf.Duration
 	12,  // 10: spillway.v1.DeliveryPolicy.limit:type_name -> spillway.v1.Limit
 	12,  // 11: spillway.v1.DeliveryPolicy.tenant_limit:type_name -> spillway.v1.Limit
 	13,  // 12: spillway.v1.DeliveryPolicy.retention:type_name -> spillway.v1.Retention
 	13,  // 13: spillway.v1.DeliveryPolicy.tenant_retention:type_name -> spillway.v1.Retention
 	122, // 14: spillway.v1.DeliveryPolicy.tenants:type_name -> spillway.v1.DeliveryPolicy.TenantsEntry
 	15,  // 15: spillway.v1.DeliveryPolicy.adaptive_limit:type_name -> spillway.v1.AdaptiveLimit
-	130, // 16: spillway.v1.DeliveryPolicy.dedup_window:type_name -> google.protobuf.Duration
-	130, // 17: spillway.v1.DeliveryPolicy.keep_delivered:type_name -> google.protobuf.Duration
-	130, // 18: spillway.v1.DeliveryPolicy.disable_after:type_name -> google.protobuf.Duration
-	130, // 19: spillway.v1.Retention.age_max:type_name -> google.protobuf.Duration
-	12,  // 20: spillway.v1.TenantPolicy.limit:type_name -> spillway.v1.Limit
-	13,  // 21: spillway.v1.TenantPolicy.retention:type_name -> spillway.v1.Retention
-	130, // 22: spillway.v1.Backoff.base:type_name -> google.protobuf.Duration
-	130, // 23: spillway.v1.Backoff.cap:type_name -> google.protobuf.Duration
-	130, // 24: spillway.v1.HttpTarget.timeout:type_name -> google.protobuf.Duration
-	123, // 25: spillway.v1.HttpTarget.headers:type_name -> spillway.v1.HttpTarget.HeadersEntry
-	124, // 26: spillway.v1.HttpTarget.statuses:type_name -> spillway.v1.HttpTarget.StatusesEntry
-	131, // 27: spillway.v1.HttpTarget.oauth2:type_name -> spillway.v1.OAuth2
-	132, // 28: spillway.v1.HttpTarget.tls:type_name -> spillway.v1.Certificates
-	125, // 29: spillway.v1.HttpTarget.secrets:type_name -> spillway.v1.HttpTarget.SecretsEntry
-	133, // 30: spillway.v1.HttpTarget.batch:type_name -> spillway.v1.Batch
-	126, // 31: spillway.v1.HttpTarget.signing_secret_ends:type_name -> spillway.v1.HttpTarget.SigningSecretEndsEntry
-	134, // 32: spillway.v1.HttpTarget.mapping:type_name -> spillway.v1.HttpMapping
-	127, // 33: spillway.v1.HttpTarget.values:type_name -> spillway.v1.HttpTarget.ValuesEntry
-	135, // 34: spillway.v1.HttpTarget.aws:type_name -> spillway.v1.AwsLogin
-	10,  // 35: spillway.v1.CreateDestinationRequest.destination:type_name -> spillway.v1.Destination
-	10,  // 36: spillway.v1.CreateDestinationResponse.destination:type_name -> spillway.v1.Destination
-	10,  // 37: spillway.v1.UpdateDestinationRequest.destination:type_name -> spillway.v1.Destination
-	10,  // 38: spillway.v1.UpdateDestinationResponse.destination:type_name -> spillway.v1.Destination
-	20,  // 39: spillway.v1.UpdateDestinationsRequest.requests:type_name -> spillway.v1.UpdateDestinationRequest
-	21,  // 40: spillway.v1.UpdateDestinationsResponse.responses:type_name -> spillway.v1.UpdateDestinationResponse
-	24,  // 41: spillway.v1.UpdateDestinationsResponse.refused:type_name -> spillway.v1.RefusedDestination
-	10,  // 42: spillway.v1.GetDestinationResponse.destination:type_name -> spillway.v1.Destination
-	10,  // 43: spillway.v1.GetDestinationResponse.others:type_name -> spillway.v1.Destination
-	10,  // 44: spillway.v1.ListDestinationsResponse.destinations:type_name -> spillway.v1.Destination
-	33,  // 45: spillway.v1.GetDestinationStatsResponse.stats:type_name -> spillway.v1.DestinationStats
-	136, // 46: spillway.v1.DestinationStats.oldest_enqueue_time:type_name -> google.protobuf.Timestamp
-	136, // 47: spillway.v1.DestinationStats.parked_until_time:type_name -> google.protobuf.Timestamp
-	34,  // 48: spillway.v1.DestinationStats.last_failure:type_name -> spillway.v1.Failure
-	136, // 49: spillway.v1.DestinationStats.stuck_since_time:type_name -> google.protobuf.Timestamp
-	136, // 50: spillway.v1.DestinationStats.enqueue_floor_time:type_name -> google.protobuf.Timestamp
-	136, // 51: spillway.v1.DestinationStats.last_overflow_time:type_name -> google.protobuf.Timestamp
-	136, // 52: spillway.v1.Failure.fail_time:type_name -> google.protobuf.Timestamp
-	137, // 53: spillway.v1.Failure.outcome:type_name -> spillway.v1.Outcome
-	4,   // 54: spillway.v1.ListDestinationStatsRequest.order:type_name -> spillway.v1.DestinationOrder
-	37,  // 55: spillway.v1.ListDestinationStatsResponse.destinations:type_name -> spillway.v1.DestinationReport
-	38,  // 56: spillway.v1.ListDestinationStatsResponse.totals:type_name -> spillway.v1.DestinationTotals
-	33,  // 57: spillway.v1.DestinationReport.stats:type_name -> spillway.v1.DestinationStats
-	41,  // 58: spillway.v1.ListDeadLettersResponse.dead_letters:type_name -> spillway.v1.DeadLetter
-	136, // 59: spillway.v1.DeadLetter.enqueue_time:type_name -> google.protobuf.Timestamp
-	136, // 60: spillway.v1.DeadLetter.dead_time:type_name -> google.protobuf.Timestamp
-	138, // 61: spillway.v1.DeadLetter.message:type_name -> spillway.v1.Message
-	44,  // 62: spillway.v1.SummarizeDeadLettersResponse.groups:type_name -> spillway.v1.DeadLetterGroup
-	41,  // 63: spillway.v1.SummarizeDeadLettersResponse.newest:type_name -> spillway.v1.DeadLetter
-	136, // 64: spillway.v1.DeadLetterGroup.first_time:type_name -> google.protobuf.Timestamp
-	136, // 65: spillway.v1.DeadLetterGroup.last_time:type_name -> google.protobuf.Timestamp
-	46,  // 66: spillway.v1.PurgeDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
-	46,  // 67: spillway.v1.RedriveDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
-	52,  // 68: spillway.v1.ListQueuesResponse.queues:type_name -> spillway.v1.WaitingQueue
-	136, // 69: spillway.v1.WaitingQueue.enqueue_time:type_name -> google.protobuf.Timestamp
-	55,  // 70: spillway.v1.ListStuckQueuesResponse.queues:type_name -> spillway.v1.StuckQueue
-	136, // 71: spillway.v1.StuckQueue.since_time:type_name -> google.protobuf.Timestamp
-	136, // 72: spillway.v1.StuckQueue.retry_time:type_name -> google.protobuf.Timestamp
-	34,  // 73: spillway.v1.StuckQueue.last_failure:type_name -> spillway.v1.Failure
-	130, // 74: spillway.v1.DeadLetterStuckQueuesRequest.stuck_min:type_name -> google.protobuf.Duration
-	62,  // 75: spillway.v1.PeekMessagesResponse.messages:type_name -> spillway.v1.PeekedMessage
-	136, // 76: spillway.v1.PeekedMessage.enqueue_time:type_name -> google.protobuf.Timestamp
-	136, // 77: spillway.v1.PeekedMessage.deliver_time:type_name -> google.protobuf.Timestamp
-	136, // 78: spillway.v1.PeekedMessage.expire_time:type_name -> google.protobuf.Timestamp
-	138, // 79: spillway.v1.PeekedMessage.message:type_name -> spillway.v1.Message
-	34,  // 80: spillway.v1.PeekedMessage.last_failure:type_name -> spillway.v1.Failure
-	5,   // 81: spillway.v1.FindMessageResponse.fate:type_name -> spillway.v1.MessageFate
-	136, // 82: spillway.v1.FindMessageResponse.enqueue_time:type_name -> google.protobuf.Timestamp
-	83,  // 83: spillway.v1.FindMessageResponse.explanation:type_name -> spillway.v1.ExplainResponse
-	136, // 84: spillway.v1.FindMessageResponse.lease_end_time:type_name -> google.protobuf.Timestamp
-	136, // 85: spillway.v1.FindMessageResponse.dead_time:type_name -> google.protobuf.Timestamp
-	68,  // 86: spillway.v1.FindMessageResponse.ways_out:type_name -> spillway.v1.WayOut
-	136, // 87: spillway.v1.FindMessageResponse.deliver_time:type_name -> google.protobuf.Timestamp
-	67,  // 88: spillway.v1.SearchMessagesResponse.messages:type_name -> spillway.v1.FoundMessage
-	5,   // 89: spillway.v1.FoundMessage.fate:type_name -> spillway.v1.MessageFate
-	83,  // 90: spillway.v1.FoundMessage.explanation:type_name -> spillway.v1.ExplainResponse
-	136, // 91: spillway.v1.FoundMessage.enqueue_time:type_name -> google.protobuf.Timestamp
-	136, // 92: spillway.v1.FoundMessage.dead_time:type_name -> google.protobuf.Timestamp
-	138, // 93: spillway.v1.FoundMessage.message:type_name -> spillway.v1.Message
-	139, // 94: spillway.v1.FoundMessage.attempts:type_name -> spillway.v1.Attempt
-	6,   // 95: spillway.v1.WayOut.kind:type_name -> spillway.v1.WayOutKind
-	130, // 96: spillway.v1.ParkDeliveryRequest.duration:type_name -> google.protobuf.Duration
-	81,  // 97: spillway.v1.ListGatesResponse.gates:type_name -> spillway.v1.Gate
-	7,   // 98: spillway.v1.Gate.cause:type_name -> spillway.v1.GateCause
-	136, // 99: spillway.v1.Gate.until_time:type_name -> google.protobuf.Timestamp
-	34,  // 100: spillway.v1.Gate.last_failure:type_name -> spillway.v1.Failure
-	8,   // 101: spillway.v1.ExplainResponse.cause:type_name -> spillway.v1.StallCause
-	136, // 102: spillway.v1.ExplainResponse.until_time:type_name -> google.protobuf.Timestamp
-	136, // 103: spillway.v1.ExplainResponse.drain_time:type_name -> google.protobuf.Timestamp
-	34,  // 104: spillway.v1.ExplainResponse.last_failure:type_name -> spillway.v1.Failure
-	140, // 105: spillway.v1.ExplainResponse.problems:type_name -> spillway.v1.Problem
-	86,  // 106: spillway.v1.DescribeTenantResponse.destinations:type_name -> spillway.v1.TenantDestination
-	83,  // 107: spillway.v1.TenantDestination.explanation:type_name -> spillway.v1.ExplainResponse
-	139, // 108: spillway.v1.TenantDestination.last_attempt:type_name -> spillway.v1.Attempt
-	89,  // 109: spillway.v1.ListTopTenantsResponse.tenants:type_name -> spillway.v1.TenantStats
-	141, // 110: spillway.v1.Tenant.http:type_name -> spillway.v1.Endpoint
-	14,  // 111: spillway.v1.Tenant.policy:type_name -> spillway.v1.TenantPolicy
-	128, // 112: spillway.v1.Tenant.subscriptions:type_name -> spillway.v1.Tenant.SubscriptionsEntry
-	136, // 113: spillway.v1.Tenant.disabled_time:type_name -> google.protobuf.Timestamp
-	141, // 114: spillway.v1.Subscription.http:type_name -> spillway.v1.Endpoint
-	90,  // 115: spillway.v1.PatchTenantsRequest.tenants:type_name -> spillway.v1.Tenant
-	93,  // 116: spillway.v1.PatchTenantsRequest.places:type_name -> spillway.v1.TenantPlace
-	129, // 117: spillway.v1.TenantPlace.refused:type_name -> spillway.v1.TenantPlace.RefusedEntry
-	97,  // 118: spillway.v1.PatchTenantsResponse.changes:type_name -> spillway.v1.TenantChange
-	90,  // 119: spillway.v1.UpdateTenantsRequest.tenants:type_name -> spillway.v1.Tenant
-	97,  // 120: spillway.v1.UpdateTenantsResponse.changes:type_name -> spillway.v1.TenantChange
-	90,  // 121: spillway.v1.GetTenantResponse.tenant:type_name -> spillway.v1.Tenant
-	90,  // 122: spillway.v1.ListTenantsResponse.tenants:type_name -> spillway.v1.Tenant
-	105, // 123: spillway.v1.Route.targets:type_name -> spillway.v1.RouteTarget
-	130, // 124: spillway.v1.Route.dedup_window:type_name -> google.protobuf.Duration
-	9,   // 125: spillway.v1.RouteTarget.over_budget:type_name -> spillway.v1.OverBudget
-	104, // 126: spillway.v1.CreateRouteRequest.route:type_name -> spillway.v1.Route
-	104, // 127: spillway.v1.CreateRouteResponse.route:type_name -> spillway.v1.Route
-	104, // 128: spillway.v1.UpdateRouteRequest.route:type_name -> spillway.v1.Route
-	104, // 129: spillway.v1.UpdateRouteResponse.route:type_name -> spillway.v1.Route
-	10,  // 130: spillway.v1.ValidateDefinitionsRequest.destinations:type_name -> spillway.v1.Destination
-	104, // 131: spillway.v1.ValidateDefinitionsRequest.routes:type_name -> spillway.v1.Route
-	112, // 132: spillway.v1.ValidateDefinitionsResponse.verdicts:type_name -> spillway.v1.DefinitionVerdict
-	17,  // 133: spillway.v1.DefinitionVerdict.http:type_name -> spillway.v1.HttpTarget
-	104, // 134: spillway.v1.GetRouteResponse.route:type_name -> spillway.v1.Route
-	104, // 135: spillway.v1.ListRoutesResponse.routes:type_name -> spillway.v1.Route
-	121, // 136: spillway.v1.ColocateRouteResponse.colocations:type_name -> spillway.v1.Colocation
-	14,  // 137: spillway.v1.DeliveryPolicy.TenantsEntry.value:type_name -> spillway.v1.TenantPolicy
-	3,   // 138: spillway.v1.HttpTarget.StatusesEntry.value:type_name -> spillway.v1.StatusOutcome
-	91,  // 139: spillway.v1.Tenant.SubscriptionsEntry.value:type_name -> spillway.v1.Subscription
-	18,  // 140: spillway.v1.AdminService.CreateDestination:input_type -> spillway.v1.CreateDestinationRequest
-	20,  // 141: spillway.v1.AdminService.UpdateDestination:input_type -> spillway.v1.UpdateDestinationRequest
-	22,  // 142: spillway.v1.AdminService.UpdateDestinations:input_type -> spillway.v1.UpdateDestinationsRequest
-	25,  // 143: spillway.v1.AdminService.DeleteDestination:input_type -> spillway.v1.DeleteDestinationRequest
-	27,  // 144: spillway.v1.AdminService.GetDestination:input_type -> spillway.v1.GetDestinationRequest
-	29,  // 145: spillway.v1.AdminService.ListDestinations:input_type -> spillway.v1.ListDestinationsRequest
-	31,  // 146: spillway.v1.AdminService.GetDestinationStats:input_type -> spillway.v1.GetDestinationStatsRequest
-	35,  // 147: spillway.v1.AdminService.ListDestinationStats:input_type -> spillway.v1.ListDestinationStatsRequest
-	39,  // 148: spillway.v1.AdminService.ListDeadLetters:input_type -> spillway.v1.ListDeadLettersRequest
-	42,  // 149: spillway.v1.AdminService.SummarizeDeadLetters:input_type -> spillway.v1.SummarizeDeadLettersRequest
-	45,  // 150: spillway.v1.AdminService.PurgeDeadLetters:input_type -> spillway.v1.PurgeDeadLettersRequest
-	48,  // 151: spillway.v1.AdminService.RedriveDeadLetters:input_type -> spillway.v1.RedriveDeadLettersRequest
-	50,  // 152: spillway.v1.AdminService.ListQueues:input_type -> spillway.v1.ListQueuesRequest
-	53,  // 153: spillway.v1.AdminService.ListStuckQueues:input_type -> spillway.v1.ListStuckQueuesRequest
-	56,  // 154: spillway.v1.AdminService.RetryStuckQueues:input_type -> spillway.v1.RetryStuckQueuesRequest
-	58,  // 155: spillway.v1.AdminService.DeadLetterStuckQueues:input_type -> spillway.v1.DeadLetterStuckQueuesRequest
-	60,  // 156: spillway.v1.AdminService.PeekMessages:input_type -> spillway.v1.PeekMessagesRequest
-	63,  // 157: spillway.v1.AdminService.FindMessage:input_type -> spillway.v1.FindMessageRequest
-	65,  // 158: spillway.v1.AdminService.SearchMessages:input_type -> spillway.v1.SearchMessagesRequest
-	69,  // 159: spillway.v1.AdminService.PurgeMessages:input_type -> spillway.v1.PurgeMessagesRequest
-	71,  // 160: spillway.v1.AdminService.PauseDelivery:input_type -> spillway.v1.PauseDeliveryRequest
-	73,  // 161: spillway.v1.AdminService.ResumeDelivery:input_type -> spillway.v1.ResumeDeliveryRequest
-	75,  // 162: spillway.v1.AdminService.ParkDelivery:input_type -> spillway.v1.ParkDeliveryRequest
-	77,  // 163: spillway.v1.AdminService.UnparkDelivery:input_type -> spillway.v1.UnparkDeliveryRequest
-	79,  // 164: spillway.v1.AdminService.ListGates:input_type -> spillway.v1.ListGatesRequest
-	82,  // 165: spillway.v1.AdminService.Explain:input_type -> spillway.v1.ExplainRequest
-	87,  // 166: spillway.v1.AdminService.ListTopTenants:input_type -> spillway.v1.ListTopTenantsRequest
-	84,  // 167: spillway.v1.AdminService.DescribeTenant:input_type -> spillway.v1.DescribeTenantRequest
-	92,  // 168: spillway.v1.AdminService.PatchTenants:input_type -> spillway.v1.PatchTenantsRequest
-	95,  // 169: spillway.v1.AdminService.UpdateTenants:input_type -> spillway.v1.UpdateTenantsRequest
-	98,  // 170: spillway.v1.AdminService.DeleteTenants:input_type -> spillway.v1.DeleteTenantsRequest
-	100, // 171: spillway.v1.AdminService.GetTenant:input_type -> spillway.v1.GetTenantRequest
-	102, // 172: spillway.v1.AdminService.ListTenants:input_type -> spillway.v1.ListTenantsRequest
-	142, // 173: spillway.v1.AdminService.RecordAttempts:input_type -> spillway.v1.RecordAttemptsRequest
-	143, // 174: spillway.v1.AdminService.SwapLoginState:input_type -> spillway.v1.SwapLoginStateRequest
-	144, // 175: spillway.v1.AdminService.ListAttempts:input_type -> spillway.v1.ListAttemptsRequest
-	145, // 176: spillway.v1.AdminService.ListDeliveryCounts:input_type -> spillway.v1.ListDeliveryCountsRequest
-	146, // 177: spillway.v1.AdminService.GetHistory:input_type -> spillway.v1.GetHistoryRequest
-	147, // 178: spillway.v1.AdminService.ReplayMessages:input_type -> spillway.v1.ReplayMessagesRequest
-	148, // 179: spillway.v1.AdminService.SendTestEvent:input_type -> spillway.v1.SendTestEventRequest
-	149, // 180: spillway.v1.AdminService.Erase:input_type -> spillway.v1.EraseRequest
-	150, // 181: spillway.v1.AdminService.GetErasures:input_type -> spillway.v1.GetErasuresRequest
-	151, // 182: spillway.v1.AdminService.ListErasures:input_type -> spillway.v1.ListErasuresRequest
-	152, // 183: spillway.v1.AdminService.LiftSuppressions:input_type -> spillway.v1.LiftSuppressionsRequest
-	106, // 184: spillway.v1.AdminService.CreateRoute:input_type -> spillway.v1.CreateRouteRequest
-	108, // 185: spillway.v1.AdminService.UpdateRoute:input_type -> spillway.v1.UpdateRouteRequest
-	113, // 186: spillway.v1.AdminService.GetRoute:input_type -> spillway.v1.GetRouteRequest
-	115, // 187: spillway.v1.AdminService.ListRoutes:input_type -> spillway.v1.ListRoutesRequest
-	117, // 188: spillway.v1.AdminService.DeleteRoute:input_type -> spillway.v1.DeleteRouteRequest
-	119, // 189: spillway.v1.AdminService.ColocateRoute:input_type -> spillway.v1.ColocateRouteRequest
-	110, // 190: spillway.v1.AdminService.ValidateDefinitions:input_type -> spillway.v1.ValidateDefinitionsRequest
-	153, // 191: spillway.v1.AdminService.RotateSigningSecret:input_type -> spillway.v1.RotateSigningSecretRequest
-	154, // 192: spillway.v1.AdminService.CreateToken:input_type -> spillway.v1.CreateTokenRequest
-	155, // 193: spillway.v1.AdminService.CreatePortalLink:input_type -> spillway.v1.CreatePortalLinkRequest
-	156, // 194: spillway.v1.AdminService.ListTokens:input_type -> spillway.v1.ListTokensRequest
-	157, // 195: spillway.v1.AdminService.RevokeToken:input_type -> spillway.v1.RevokeTokenRequest
-	158, // 196: spillway.v1.AdminService.GetCaller:input_type -> spillway.v1.GetCallerRequest
-	19,  // 197: spillway.v1.AdminService.CreateDestination:output_type -> spillway.v1.CreateDestinationResponse
-	21,  // 198: spillway.v1.AdminService.UpdateDestination:output_type -> spillway.v1.UpdateDestinationResponse
-	23,  // 199: spillway.v1.AdminService.UpdateDestinations:output_type -> spillway.v1.UpdateDestinationsResponse
-	26,  // 200: spillway.v1.AdminService.DeleteDestination:output_type -> spillway.v1.DeleteDestinationResponse
-	28,  // 201: spillway.v1.AdminService.GetDestination:output_type -> spillway.v1.GetDestinationResponse
-	30,  // 202: spillway.v1.AdminService.ListDestinations:output_type -> spillway.v1.ListDestinationsResponse
-	32,  // 203: spillway.v1.AdminService.GetDestinationStats:output_type -> spillway.v1.GetDestinationStatsResponse
-	36,  // 204: spillway.v1.AdminService.ListDestinationStats:output_type -> spillway.v1.ListDestinationStatsResponse
-	40,  // 205: spillway.v1.AdminService.ListDeadLetters:output_type -> spillway.v1.ListDeadLettersResponse
-	43,  // 206: spillway.v1.AdminService.SummarizeDeadLetters:output_type -> spillway.v1.SummarizeDeadLettersResponse
-	47,  // 207: spillway.v1.AdminService.PurgeDeadLetters:output_type -> spillway.v1.PurgeDeadLettersResponse
-	49,  // 208: spillway.v1.AdminService.RedriveDeadLetters:output_type -> spillway.v1.RedriveDeadLettersResponse
-	51,  // 209: spillway.v1.AdminService.ListQueues:output_type -> spillway.v1.ListQueuesResponse
-	54,  // 210: spillway.v1.AdminService.ListStuckQueues:output_type -> spillway.v1.ListStuckQueuesResponse
-	57,  // 211: spillway.v1.AdminService.RetryStuckQueues:output_type -> spillway.v1.RetryStuckQueuesResponse
-	59,  // 212: spillway.v1.AdminService.DeadLetterStuckQueues:output_type -> spillway.v1.DeadLetterStuckQueuesResponse
-	61,  // 213: spillway.v1.AdminService.PeekMessages:output_type -> spillway.v1.PeekMessagesResponse
-	64,  // 214: spillway.v1.AdminService.FindMessage:output_type -> spillway.v1.FindMessageResponse
-	66,  // 215: spillway.v1.AdminService.SearchMessages:output_type -> spillway.v1.SearchMessagesResponse
-	70,  // 216: spillway.v1.AdminService.PurgeMessages:output_type -> spillway.v1.PurgeMessagesResponse
-	72,  // 217: spillway.v1.AdminService.PauseDelivery:output_type -> spillway.v1.PauseDeliveryResponse
-	74,  // 218: spillway.v1.AdminService.ResumeDelivery:output_type -> spillway.v1.ResumeDeliveryResponse
-	76,  // 219: spillway.v1.AdminService.ParkDelivery:output_type -> spillway.v1.ParkDeliveryResponse
-	78,  // 220: spillway.v1.AdminService.UnparkDelivery:output_type -> spillway.v1.UnparkDeliveryResponse
-	80,  // 221: spillway.v1.AdminService.ListGates:output_type -> spillway.v1.ListGatesResponse
-	83,  // 222: spillway.v1.AdminService.Explain:output_type -> spillway.v1.ExplainResponse
-	88,  // 223: spillway.v1.AdminService.ListTopTenants:output_type -> spillway.v1.ListTopTenantsResponse
-	85,  // 224: spillway.v1.AdminService.DescribeTenant:output_type -> spillway.v1.DescribeTenantResponse
-	94,  // 225: spillway.v1.AdminService.PatchTenants:output_type -> spillway.v1.PatchTenantsResponse
-	96,  // 226: spillway.v1.AdminService.UpdateTenants:output_type -> spillway.v1.UpdateTenantsResponse
-	99,  // 227: spillway.v1.AdminService.DeleteTenants:output_type -> spillway.v1.DeleteTenantsResponse
-	101, // 228: spillway.v1.AdminService.GetTenant:output_type -> spillway.v1.GetTenantResponse
-	103, // 229: spillway.v1.AdminService.ListTenants:output_type -> spillway.v1.ListTenantsResponse
-	159, // 230: spillway.v1.AdminService.RecordAttempts:output_type -> spillway.v1.RecordAttemptsResponse
-	160, // 231: spillway.v1.AdminService.SwapLoginState:output_type -> spillway.v1.SwapLoginStateResponse
-	161, // 232: spillway.v1.AdminService.ListAttempts:output_type -> spillway.v1.ListAttemptsResponse
-	162, // 233: spillway.v1.AdminService.ListDeliveryCounts:output_type -> spillway.v1.ListDeliveryCountsResponse
-	163, // 234: spillway.v1.AdminService.GetHistory:output_type -> spillway.v1.GetHistoryResponse
-	164, // 235: spillway.v1.AdminService.ReplayMessages:output_type -> spillway.v1.ReplayMessagesResponse
-	165, // 236: spillway.v1.AdminService.SendTestEvent:output_type -> spillway.v1.SendTestEventResponse
-	166, // 237: spillway.v1.AdminService.Erase:output_type -> spillway.v1.EraseResponse
-	167, // 238: spillway.v1.AdminService.GetErasures:output_type -> spillway.v1.GetErasuresResponse
-	168, // 239: spillway.v1.AdminService.ListErasures:output_type -> spillway.v1.ListErasuresResponse
-	169, // 240: spillway.v1.AdminService.LiftSuppressions:output_type -> spillway.v1.LiftSuppressionsResponse
-	107, // 241: spillway.v1.AdminService.CreateRoute:output_type -> spillway.v1.CreateRouteResponse
-	109, // 242: spillway.v1.AdminService.UpdateRoute:output_type -> spillway.v1.UpdateRouteResponse
-	114, // 243: spillway.v1.AdminService.GetRoute:output_type -> spillway.v1.GetRouteResponse
-	116, // 244: spillway.v1.AdminService.ListRoutes:output_type -> spillway.v1.ListRoutesResponse
-	118, // 245: spillway.v1.AdminService.DeleteRoute:output_type -> spillway.v1.DeleteRouteResponse
-	120, // 246: spillway.v1.AdminService.ColocateRoute:output_type -> spillway.v1.ColocateRouteResponse
-	111, // 247: spillway.v1.AdminService.ValidateDefinitions:output_type -> spillway.v1.ValidateDefinitionsResponse
-	170, // 248: spillway.v1.AdminService.RotateSigningSecret:output_type -> spillway.v1.RotateSigningSecretResponse
-	171, // 249: spillway.v1.AdminService.CreateToken:output_type -> spillway.v1.CreateTokenResponse
-	172, // 250: spillway.v1.AdminService.CreatePortalLink:output_type -> spillway.v1.CreatePortalLinkResponse
-	173, // 251: spillway.v1.AdminService.ListTokens:output_type -> spillway.v1.ListTokensResponse
-	174, // 252: spillway.v1.AdminService.RevokeToken:output_type -> spillway.v1.RevokeTokenResponse
-	175, // 253: spillway.v1.AdminService.GetCaller:output_type -> spillway.v1.GetCallerResponse
-	197, // [197:254] is the sub-list for method output_type
-	140, // [140:197] is the sub-list for method input_type
-	140, // [140:140] is the sub-list for extension type_name
-	140, // [140:140] is the sub-list for extension extendee
-	0,   // [0:140] is the sub-list for field type_name
+	132, // 16: spillway.v1.DeliveryPolicy.dedup_window:type_name -> google.protobuf.Duration
+	132, // 17: spillway.v1.DeliveryPolicy.keep_delivered:type_name -> google.protobuf.Duration
+	132, // 18: spillway.v1.DeliveryPolicy.disable_after:type_name -> google.protobuf.Duration
+	132, // 19: spillway.v1.DeliveryPolicy.delivery_log_age:type_name -> google.protobuf.Duration
+	123, // 20: spillway.v1.DeliveryPolicy.needs:type_name -> spillway.v1.DeliveryPolicy.NeedsEntry
+	132, // 21: spillway.v1.Retention.age_max:type_name -> google.protobuf.Duration
+	12,  // 22: spillway.v1.TenantPolicy.limit:type_name -> spillway.v1.Limit
+	13,  // 23: spillway.v1.TenantPolicy.retention:type_name -> spillway.v1.Retention
+	132, // 24: spillway.v1.Backoff.base:type_name -> google.protobuf.Duration
+	132, // 25: spillway.v1.Backoff.cap:type_name -> google.protobuf.Duration
+	132, // 26: spillway.v1.HttpTarget.timeout:type_name -> google.protobuf.Duration
+	124, // 27: spillway.v1.HttpTarget.headers:type_name -> spillway.v1.HttpTarget.HeadersEntry
+	125, // 28: spillway.v1.HttpTarget.statuses:type_name -> spillway.v1.HttpTarget.StatusesEntry
+	133, // 29: spillway.v1.HttpTarget.oauth2:type_name -> spillway.v1.OAuth2
+	134, // 30: spillway.v1.HttpTarget.tls:type_name -> spillway.v1.Certificates
+	126, // 31: spillway.v1.HttpTarget.secrets:type_name -> spillway.v1.HttpTarget.SecretsEntry
+	135, // 32: spillway.v1.HttpTarget.batch:type_name -> spillway.v1.Batch
+	127, // 33: spillway.v1.HttpTarget.signing_secret_ends:type_name -> spillway.v1.HttpTarget.SigningSecretEndsEntry
+	136, // 34: spillway.v1.HttpTarget.mapping:type_name -> spillway.v1.HttpMapping
+	128, // 35: spillway.v1.HttpTarget.values:type_name -> spillway.v1.HttpTarget.ValuesEntry
+	137, // 36: spillway.v1.HttpTarget.aws:type_name -> spillway.v1.AwsLogin
+	138, // 37: spillway.v1.HttpTarget.signature:type_name -> spillway.v1.Signature
+	10,  // 38: spillway.v1.CreateDestinationRequest.destination:type_name -> spillway.v1.Destination
+	10,  // 39: spillway.v1.CreateDestinationResponse.destination:type_name -> spillway.v1.Destination
+	10,  // 40: spillway.v1.UpdateDestinationRequest.destination:type_name -> spillway.v1.Destination
+	10,  // 41: spillway.v1.UpdateDestinationResponse.destination:type_name -> spillway.v1.Destination
+	20,  // 42: spillway.v1.UpdateDestinationsRequest.requests:type_name -> spillway.v1.UpdateDestinationRequest
+	21,  // 43: spillway.v1.UpdateDestinationsResponse.responses:type_name -> spillway.v1.UpdateDestinationResponse
+	24,  // 44: spillway.v1.UpdateDestinationsResponse.refused:type_name -> spillway.v1.RefusedDestination
+	10,  // 45: spillway.v1.GetDestinationResponse.destination:type_name -> spillway.v1.Destination
+	10,  // 46: spillway.v1.GetDestinationResponse.others:type_name -> spillway.v1.Destination
+	10,  // 47: spillway.v1.ListDestinationsResponse.destinations:type_name -> spillway.v1.Destination
+	33,  // 48: spillway.v1.GetDestinationStatsResponse.stats:type_name -> spillway.v1.DestinationStats
+	139, // 49: spillway.v1.DestinationStats.oldest_enqueue_time:type_name -> google.protobuf.Timestamp
+	139, // 50: spillway.v1.DestinationStats.parked_until_time:type_name -> google.protobuf.Timestamp
+	34,  // 51: spillway.v1.DestinationStats.last_failure:type_name -> spillway.v1.Failure
+	139, // 52: spillway.v1.DestinationStats.stuck_since_time:type_name -> google.protobuf.Timestamp
+	139, // 53: spillway.v1.DestinationStats.enqueue_floor_time:type_name -> google.protobuf.Timestamp
+	139, // 54: spillway.v1.DestinationStats.last_overflow_time:type_name -> google.protobuf.Timestamp
+	139, // 55: spillway.v1.Failure.fail_time:type_name -> google.protobuf.Timestamp
+	140, // 56: spillway.v1.Failure.outcome:type_name -> spillway.v1.Outcome
+	4,   // 57: spillway.v1.ListDestinationStatsRequest.order:type_name -> spillway.v1.DestinationOrder
+	37,  // 58: spillway.v1.ListDestinationStatsResponse.destinations:type_name -> spillway.v1.DestinationReport
+	38,  // 59: spillway.v1.ListDestinationStatsResponse.totals:type_name -> spillway.v1.DestinationTotals
+	33,  // 60: spillway.v1.DestinationReport.stats:type_name -> spillway.v1.DestinationStats
+	41,  // 61: spillway.v1.ListDeadLettersResponse.dead_letters:type_name -> spillway.v1.DeadLetter
+	139, // 62: spillway.v1.DeadLetter.enqueue_time:type_name -> google.protobuf.Timestamp
+	139, // 63: spillway.v1.DeadLetter.dead_time:type_name -> google.protobuf.Timestamp
+	141, // 64: spillway.v1.DeadLetter.message:type_name -> spillway.v1.Message
+	44,  // 65: spillway.v1.SummarizeDeadLettersResponse.groups:type_name -> spillway.v1.DeadLetterGroup
+	41,  // 66: spillway.v1.SummarizeDeadLettersResponse.newest:type_name -> spillway.v1.DeadLetter
+	139, // 67: spillway.v1.DeadLetterGroup.first_time:type_name -> google.protobuf.Timestamp
+	139, // 68: spillway.v1.DeadLetterGroup.last_time:type_name -> google.protobuf.Timestamp
+	46,  // 69: spillway.v1.PurgeDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
+	46,  // 70: spillway.v1.RedriveDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
+	52,  // 71: spillway.v1.ListQueuesResponse.queues:type_name -> spillway.v1.WaitingQueue
+	139, // 72: spillway.v1.WaitingQueue.enqueue_time:type_name -> google.protobuf.Timestamp
+	55,  // 73: spillway.v1.ListStuckQueuesResponse.queues:type_name -> spillway.v1.StuckQueue
+	139, // 74: spillway.v1.StuckQueue.since_time:type_name -> google.protobuf.Timestamp
+	139, // 75: spillway.v1.StuckQueue.retry_time:type_name -> google.protobuf.Timestamp
+	34,  // 76: spillway.v1.StuckQueue.last_failure:type_name -> spillway.v1.Failure
+	132, // 77: spillway.v1.DeadLetterStuckQueuesRequest.stuck_min:type_name -> google.protobuf.Duration
+	62,  // 78: spillway.v1.PeekMessagesResponse.messages:type_name -> spillway.v1.PeekedMessage
+	139, // 79: spillway.v1.PeekedMessage.enqueue_time:type_name -> google.protobuf.Timestamp
+	139, // 80: spillway.v1.PeekedMessage.deliver_time:type_name -> google.protobuf.Timestamp
+	139, // 81: spillway.v1.PeekedMessage.expire_time:type_name -> google.protobuf.Timestamp
+	141, // 82: spillway.v1.PeekedMessage.message:type_name -> spillway.v1.Message
+	34,  // 83: spillway.v1.PeekedMessage.last_failure:type_name -> spillway.v1.Failure
+	5,   // 84: spillway.v1.FindMessageResponse.fate:type_name -> spillway.v1.MessageFate
+	139, // 85: spillway.v1.FindMessageResponse.enqueue_time:type_name -> google.protobuf.Timestamp
+	83,  // 86: spillway.v1.FindMessageResponse.explanation:type_name -> spillway.v1.ExplainResponse
+	139, // 87: spillway.v1.FindMessageResponse.lease_end_time:type_name -> google.protobuf.Timestamp
+	139, // 88: spillway.v1.FindMessageResponse.dead_time:type_name -> google.protobuf.Timestamp
+	68,  // 89: spillway.v1.FindMessageResponse.ways_out:type_name -> spillway.v1.WayOut
+	139, // 90: spillway.v1.FindMessageResponse.deliver_time:type_name -> google.protobuf.Timestamp
+	67,  // 91: spillway.v1.SearchMessagesResponse.messages:type_name -> spillway.v1.FoundMessage
+	5,   // 92: spillway.v1.FoundMessage.fate:type_name -> spillway.v1.MessageFate
+	83,  // 93: spillway.v1.FoundMessage.explanation:type_name -> spillway.v1.ExplainResponse
+	139, // 94: spillway.v1.FoundMessage.enqueue_time:type_name -> google.protobuf.Timestamp
+	139, // 95: spillway.v1.FoundMessage.dead_time:type_name -> google.protobuf.Timestamp
+	141, // 96: spillway.v1.FoundMessage.message:type_name -> spillway.v1.Message
+	142, // 97: spillway.v1.FoundMessage.attempts:type_name -> spillway.v1.Attempt
+	143, // 98: spillway.v1.FoundMessage.delivery:type_name -> spillway.v1.Delivery
+	6,   // 99: spillway.v1.WayOut.kind:type_name -> spillway.v1.WayOutKind
+	132, // 100: spillway.v1.ParkDeliveryRequest.duration:type_name -> google.protobuf.Duration
+	81,  // 101: spillway.v1.ListGatesResponse.gates:type_name -> spillway.v1.Gate
+	7,   // 102: spillway.v1.Gate.cause:type_name -> spillway.v1.GateCause
+	139, // 103: spillway.v1.Gate.until_time:type_name -> google.protobuf.Timestamp
+	34,  // 104: spillway.v1.Gate.last_failure:type_name -> spillway.v1.Failure
+	8,   // 105: spillway.v1.ExplainResponse.cause:type_name -> spillway.v1.StallCause
+	139, // 106: spillway.v1.ExplainResponse.until_time:type_name -> google.protobuf.Timestamp
+	139, // 107: spillway.v1.ExplainResponse.drain_time:type_name -> google.protobuf.Timestamp
+	34,  // 108: spillway.v1.ExplainResponse.last_failure:type_name -> spillway.v1.Failure
+	144, // 109: spillway.v1.ExplainResponse.problems:type_name -> spillway.v1.Problem
+	86,  // 110: spillway.v1.DescribeTenantResponse.destinations:type_name -> spillway.v1.TenantDestination
+	83,  // 111: spillway.v1.TenantDestination.explanation:type_name -> spillway.v1.ExplainResponse
+	142, // 112: spillway.v1.TenantDestination.last_attempt:type_name -> spillway.v1.Attempt
+	145, // 113: spillway.v1.TenantDestination.setup:type_name -> spillway.v1.Setup
+	146, // 114: spillway.v1.TenantDestination.login:type_name -> spillway.v1.LoginStatus
+	89,  // 115: spillway.v1.ListTopTenantsResponse.tenants:type_name -> spillway.v1.TenantStats
+	147, // 116: spillway.v1.Tenant.http:type_name -> spillway.v1.Endpoint
+	14,  // 117: spillway.v1.Tenant.policy:type_name -> spillway.v1.TenantPolicy
+	129, // 118: spillway.v1.Tenant.subscriptions:type_name -> spillway.v1.Tenant.SubscriptionsEntry
+	139, // 119: spillway.v1.Tenant.disabled_time:type_name -> google.protobuf.Timestamp
+	147, // 120: spillway.v1.Subscription.http:type_name -> spillway.v1.Endpoint
+	90,  // 121: spillway.v1.PatchTenantsRequest.tenants:type_name -> spillway.v1.Tenant
+	93,  // 122: spillway.v1.PatchTenantsRequest.places:type_name -> spillway.v1.TenantPlace
+	130, // 123: spillway.v1.TenantPlace.refused:type_name -> spillway.v1.TenantPlace.RefusedEntry
+	97,  // 124: spillway.v1.PatchTenantsResponse.changes:type_name -> spillway.v1.TenantChange
+	90,  // 125: spillway.v1.UpdateTenantsRequest.tenants:type_name -> spillway.v1.Tenant
+	97,  // 126: spillway.v1.UpdateTenantsResponse.changes:type_name -> spillway.v1.TenantChange
+	131, // 127: spillway.v1.TenantChange.signing_secrets:type_name -> spillway.v1.TenantChange.SigningSecretsEntry
+	90,  // 128: spillway.v1.GetTenantResponse.tenant:type_name -> spillway.v1.Tenant
+	90,  // 129: spillway.v1.ListTenantsResponse.tenants:type_name -> spillway.v1.Tenant
+	105, // 130: spillway.v1.Route.targets:type_name -> spillway.v1.RouteTarget
+	132, // 131: spillway.v1.Route.dedup_window:type_name -> google.protobuf.Duration
+	9,   // 132: spillway.v1.RouteTarget.over_budget:type_name -> spillway.v1.OverBudget
+	104, // 133: spillway.v1.CreateRouteRequest.route:type_name -> spillway.v1.Route
+	104, // 134: spillway.v1.CreateRouteResponse.route:type_name -> spillway.v1.Route
+	104, // 135: spillway.v1.UpdateRouteRequest.route:type_name -> spillway.v1.Route
+	104, // 136: spillway.v1.UpdateRouteResponse.route:type_name -> spillway.v1.Route
+	10,  // 137: spillway.v1.ValidateDefinitionsRequest.destinations:type_name -> spillway.v1.Destination
+	104, // 138: spillway.v1.ValidateDefinitionsRequest.routes:type_name -> spillway.v1.Route
+	112, // 139: spillway.v1.ValidateDefinitionsResponse.verdicts:type_name -> spillway.v1.DefinitionVerdict
+	17,  // 140: spillway.v1.DefinitionVerdict.http:type_name -> spillway.v1.HttpTarget
+	104, // 141: spillway.v1.GetRouteResponse.route:type_name -> spillway.v1.Route
+	104, // 142: spillway.v1.ListRoutesResponse.routes:type_name -> spillway.v1.Route
+	121, // 143: spillway.v1.ColocateRouteResponse.colocations:type_name -> spillway.v1.Colocation
+	14,  // 144: spillway.v1.DeliveryPolicy.TenantsEntry.value:type_name -> spillway.v1.TenantPolicy
+	148, // 145: spillway.v1.DeliveryPolicy.NeedsEntry.value:type_name -> spillway.v1.Need
+	3,   // 146: spillway.v1.HttpTarget.StatusesEntry.value:type_name -> spillway.v1.StatusOutcome
+	91,  // 147: spillway.v1.Tenant.SubscriptionsEntry.value:type_name -> spillway.v1.Subscription
+	18,  // 148: spillway.v1.AdminService.CreateDestination:input_type -> spillway.v1.CreateDestinationRequest
+	20,  // 149: spillway.v1.AdminService.UpdateDestination:input_type -> spillway.v1.UpdateDestinationRequest
+	22,  // 150: spillway.v1.AdminService.UpdateDestinations:input_type -> spillway.v1.UpdateDestinationsRequest
+	25,  // 151: spillway.v1.AdminService.DeleteDestination:input_type -> spillway.v1.DeleteDestinationRequest
+	27,  // 152: spillway.v1.AdminService.GetDestination:input_type -> spillway.v1.GetDestinationRequest
+	29,  // 153: spillway.v1.AdminService.ListDestinations:input_type -> spillway.v1.ListDestinationsRequest
+	31,  // 154: spillway.v1.AdminService.GetDestinationStats:input_type -> spillway.v1.GetDestinationStatsRequest
+	35,  // 155: spillway.v1.AdminService.ListDestinationStats:input_type -> spillway.v1.ListDestinationStatsRequest
+	39,  // 156: spillway.v1.AdminService.ListDeadLetters:input_type -> spillway.v1.ListDeadLettersRequest
+	42,  // 157: spillway.v1.AdminService.SummarizeDeadLetters:input_type -> spillway.v1.SummarizeDeadLettersRequest
+	45,  // 158: spillway.v1.AdminService.PurgeDeadLetters:input_type -> spillway.v1.PurgeDeadLettersRequest
+	48,  // 159: spillway.v1.AdminService.RedriveDeadLetters:input_type -> spillway.v1.RedriveDeadLettersRequest
+	50,  // 160: spillway.v1.AdminService.ListQueues:input_type -> spillway.v1.ListQueuesRequest
+	53,  // 161: spillway.v1.AdminService.ListStuckQueues:input_type -> spillway.v1.ListStuckQueuesRequest
+	56,  // 162: spillway.v1.AdminService.RetryStuckQueues:input_type -> spillway.v1.RetryStuckQueuesRequest
+	58,  // 163: spillway.v1.AdminService.DeadLetterStuckQueues:input_type -> spillway.v1.DeadLetterStuckQueuesRequest
+	60,  // 164: spillway.v1.AdminService.PeekMessages:input_type -> spillway.v1.PeekMessagesRequest
+	63,  // 165: spillway.v1.AdminService.FindMessage:input_type -> spillway.v1.FindMessageRequest
+	65,  // 166: spillway.v1.AdminService.SearchMessages:input_type -> spillway.v1.SearchMessagesRequest
+	69,  // 167: spillway.v1.AdminService.PurgeMessages:input_type -> spillway.v1.PurgeMessagesRequest
+	71,  // 168: spillway.v1.AdminService.PauseDelivery:input_type -> spillway.v1.PauseDeliveryRequest
+	73,  // 169: spillway.v1.AdminService.ResumeDelivery:input_type -> spillway.v1.ResumeDeliveryRequest
+	75,  // 170: spillway.v1.AdminService.ParkDelivery:input_type -> spillway.v1.ParkDeliveryRequest
+	77,  // 171: spillway.v1.AdminService.UnparkDelivery:input_type -> spillway.v1.UnparkDeliveryRequest
+	79,  // 172: spillway.v1.AdminService.ListGates:input_type -> spillway.v1.ListGatesRequest
+	82,  // 173: spillway.v1.AdminService.Explain:input_type -> spillway.v1.ExplainRequest
+	87,  // 174: spillway.v1.AdminService.ListTopTenants:input_type -> spillway.v1.ListTopTenantsRequest
+	84,  // 175: spillway.v1.AdminService.DescribeTenant:input_type -> spillway.v1.DescribeTenantRequest
+	149, // 176: spillway.v1.AdminService.SearchTenants:input_type -> spillway.v1.SearchTenantsRequest
+	150, // 177: spillway.v1.AdminService.ListEventNames:input_type -> spillway.v1.ListEventNamesRequest
+	92,  // 178: spillway.v1.AdminService.PatchTenants:input_type -> spillway.v1.PatchTenantsRequest
+	95,  // 179: spillway.v1.AdminService.UpdateTenants:input_type -> spillway.v1.UpdateTenantsRequest
+	98,  // 180: spillway.v1.AdminService.DeleteTenants:input_type -> spillway.v1.DeleteTenantsRequest
+	100, // 181: spillway.v1.AdminService.GetTenant:input_type -> spillway.v1.GetTenantRequest
+	102, // 182: spillway.v1.AdminService.ListTenants:input_type -> spillway.v1.ListTenantsRequest
+	151, // 183: spillway.v1.AdminService.RecordAttempts:input_type -> spillway.v1.RecordAttemptsRequest
+	152, // 184: spillway.v1.AdminService.SwapLoginState:input_type -> spillway.v1.SwapLoginStateRequest
+	153, // 185: spillway.v1.AdminService.BeginLogin:input_type -> spillway.v1.BeginLoginRequest
+	154, // 186: spillway.v1.AdminService.FinishLogin:input_type -> spillway.v1.FinishLoginRequest
+	155, // 187: spillway.v1.AdminService.ListAttempts:input_type -> spillway.v1.ListAttemptsRequest
+	156, // 188: spillway.v1.AdminService.ListDeliveries:input_type -> spillway.v1.ListDeliveriesRequest
+	157, // 189: spillway.v1.AdminService.ListDeliveryCounts:input_type -> spillway.v1.ListDeliveryCountsRequest
+	158, // 190: spillway.v1.AdminService.GetHistory:input_type -> spillway.v1.GetHistoryRequest
+	159, // 191: spillway.v1.AdminService.ReplayMessages:input_type -> spillway.v1.ReplayMessagesRequest
+	160, // 192: spillway.v1.AdminService.SendTestEvent:input_type -> spillway.v1.SendTestEventRequest
+	161, // 193: spillway.v1.AdminService.Erase:input_type -> spillway.v1.EraseRequest
+	162, // 194: spillway.v1.AdminService.GetErasures:input_type -> spillway.v1.GetErasuresRequest
+	163, // 195: spillway.v1.AdminService.ListErasures:input_type -> spillway.v1.ListErasuresRequest
+	164, // 196: spillway.v1.AdminService.LiftSuppressions:input_type -> spillway.v1.LiftSuppressionsRequest
+	106, // 197: spillway.v1.AdminService.CreateRoute:input_type -> spillway.v1.CreateRouteRequest
+	108, // 198: spillway.v1.AdminService.UpdateRoute:input_type -> spillway.v1.UpdateRouteRequest
+	113, // 199: spillway.v1.AdminService.GetRoute:input_type -> spillway.v1.GetRouteRequest
+	115, // 200: spillway.v1.AdminService.ListRoutes:input_type -> spillway.v1.ListRoutesRequest
+	117, // 201: spillway.v1.AdminService.DeleteRoute:input_type -> spillway.v1.DeleteRouteRequest
+	119, // 202: spillway.v1.AdminService.ColocateRoute:input_type -> spillway.v1.ColocateRouteRequest
+	110, // 203: spillway.v1.AdminService.ValidateDefinitions:input_type -> spillway.v1.ValidateDefinitionsRequest
+	165, // 204: spillway.v1.AdminService.RotateSigningSecret:input_type -> spillway.v1.RotateSigningSecretRequest
+	166, // 205: spillway.v1.AdminService.CreateToken:input_type -> spillway.v1.CreateTokenRequest
+	167, // 206: spillway.v1.AdminService.CreatePortalLink:input_type -> spillway.v1.CreatePortalLinkRequest
+	168, // 207: spillway.v1.AdminService.ListTokens:input_type -> spillway.v1.ListTokensRequest
+	169, // 208: spillway.v1.AdminService.RevokeToken:input_type -> spillway.v1.RevokeTokenRequest
+	170, // 209: spillway.v1.AdminService.GetCaller:input_type -> spillway.v1.GetCallerRequest
+	19,  // 210: spillway.v1.AdminService.CreateDestination:output_type -> spillway.v1.CreateDestinationResponse
+	21,  // 211: spillway.v1.AdminService.UpdateDestination:output_type -> spillway.v1.UpdateDestinationResponse
+	23,  // 212: spillway.v1.AdminService.UpdateDestinations:output_type -> spillway.v1.UpdateDestinationsResponse
+	26,  // 213: spillway.v1.AdminService.DeleteDestination:output_type -> spillway.v1.DeleteDestinationResponse
+	28,  // 214: spillway.v1.AdminService.GetDestination:output_type -> spillway.v1.GetDestinationResponse
+	30,  // 215: spillway.v1.AdminService.ListDestinations:output_type -> spillway.v1.ListDestinationsResponse
+	32,  // 216: spillway.v1.AdminService.GetDestinationStats:output_type -> spillway.v1.GetDestinationStatsResponse
+	36,  // 217: spillway.v1.AdminService.ListDestinationStats:output_type -> spillway.v1.ListDestinationStatsResponse
+	40,  // 218: spillway.v1.AdminService.ListDeadLetters:output_type -> spillway.v1.ListDeadLettersResponse
+	43,  // 219: spillway.v1.AdminService.SummarizeDeadLetters:output_type -> spillway.v1.SummarizeDeadLettersResponse
+	47,  // 220: spillway.v1.AdminService.PurgeDeadLetters:output_type -> spillway.v1.PurgeDeadLettersResponse
+	49,  // 221: spillway.v1.AdminService.RedriveDeadLetters:output_type -> spillway.v1.RedriveDeadLettersResponse
+	51,  // 222: spillway.v1.AdminService.ListQueues:output_type -> spillway.v1.ListQueuesResponse
+	54,  // 223: spillway.v1.AdminService.ListStuckQueues:output_type -> spillway.v1.ListStuckQueuesResponse
+	57,  // 224: spillway.v1.AdminService.RetryStuckQueues:output_type -> spillway.v1.RetryStuckQueuesResponse
+	59,  // 225: spillway.v1.AdminService.DeadLetterStuckQueues:output_type -> spillway.v1.DeadLetterStuckQueuesResponse
+	61,  // 226: spillway.v1.AdminService.PeekMessages:output_type -> spillway.v1.PeekMessagesResponse
+	64,  // 227: spillway.v1.AdminService.FindMessage:output_type -> spillway.v1.FindMessageResponse
+	66,  // 228: spillway.v1.AdminService.SearchMessages:output_type -> spillway.v1.SearchMessagesResponse
+	70,  // 229: spillway.v1.AdminService.PurgeMessages:output_type -> spillway.v1.PurgeMessagesResponse
+	72,  // 230: spillway.v1.AdminService.PauseDelivery:output_type -> spillway.v1.PauseDeliveryResponse
+	74,  // 231: spillway.v1.AdminService.ResumeDelivery:output_type -> spillway.v1.ResumeDeliveryResponse
+	76,  // 232: spillway.v1.AdminService.ParkDelivery:output_type -> spillway.v1.ParkDeliveryResponse
+	78,  // 233: spillway.v1.AdminService.UnparkDelivery:output_type -> spillway.v1.UnparkDeliveryResponse
+	80,  // 234: spillway.v1.AdminService.ListGates:output_type -> spillway.v1.ListGatesResponse
+	83,  // 235: spillway.v1.AdminService.Explain:output_type -> spillway.v1.ExplainResponse
+	88,  // 236: spillway.v1.AdminService.ListTopTenants:output_type -> spillway.v1.ListTopTenantsResponse
+	85,  // 237: spillway.v1.AdminService.DescribeTenant:output_type -> spillway.v1.DescribeTenantResponse
+	171, // 238: spillway.v1.AdminService.SearchTenants:output_type -> spillway.v1.SearchTenantsResponse
+	172, // 239: spillway.v1.AdminService.ListEventNames:output_type -> spillway.v1.ListEventNamesResponse
+	94,  // 240: spillway.v1.AdminService.PatchTenants:output_type -> spillway.v1.PatchTenantsResponse
+	96,  // 241: spillway.v1.AdminService.UpdateTenants:output_type -> spillway.v1.UpdateTenantsResponse
+	99,  // 242: spillway.v1.AdminService.DeleteTenants:output_type -> spillway.v1.DeleteTenantsResponse
+	101, // 243: spillway.v1.AdminService.GetTenant:output_type -> spillway.v1.GetTenantResponse
+	103, // 244: spillway.v1.AdminService.ListTenants:output_type -> spillway.v1.ListTenantsResponse
+	173, // 245: spillway.v1.AdminService.RecordAttempts:output_type -> spillway.v1.RecordAttemptsResponse
+	174, // 246: spillway.v1.AdminService.SwapLoginState:output_type -> spillway.v1.SwapLoginStateResponse
+	175, // 247: spillway.v1.AdminService.BeginLogin:output_type -> spillway.v1.BeginLoginResponse
+	176, // 248: spillway.v1.AdminService.FinishLogin:output_type -> spillway.v1.FinishLoginResponse
+	177, // 249: spillway.v1.AdminService.ListAttempts:output_type -> spillway.v1.ListAttemptsResponse
+	178, // 250: spillway.v1.AdminService.ListDeliveries:output_type -> spillway.v1.ListDeliveriesResponse
+	179, // 251: spillway.v1.AdminService.ListDeliveryCounts:output_type -> spillway.v1.ListDeliveryCountsResponse
+	180, // 252: spillway.v1.AdminService.GetHistory:output_type -> spillway.v1.GetHistoryResponse
+	181, // 253: spillway.v1.AdminService.ReplayMessages:output_type -> spillway.v1.ReplayMessagesResponse
+	182, // 254: spillway.v1.AdminService.SendTestEvent:output_type -> spillway.v1.SendTestEventResponse
+	183, // 255: spillway.v1.AdminService.Erase:output_type -> spillway.v1.EraseResponse
+	184, // 256: spillway.v1.AdminService.GetErasures:output_type -> spillway.v1.GetErasuresResponse
+	185, // 257: spillway.v1.AdminService.ListErasures:output_type -> spillway.v1.ListErasuresResponse
+	186, // 258: spillway.v1.AdminService.LiftSuppressions:output_type -> spillway.v1.LiftSuppressionsResponse
+	107, // 259: spillway.v1.AdminService.CreateRoute:output_type -> spillway.v1.CreateRouteResponse
+	109, // 260: spillway.v1.AdminService.UpdateRoute:output_type -> spillway.v1.UpdateRouteResponse
+	114, // 261: spillway.v1.AdminService.GetRoute:output_type -> spillway.v1.GetRouteResponse
+	116, // 262: spillway.v1.AdminService.ListRoutes:output_type -> spillway.v1.ListRoutesResponse
+	118, // 263: spillway.v1.AdminService.DeleteRoute:output_type -> spillway.v1.DeleteRouteResponse
+	120, // 264: spillway.v1.AdminService.ColocateRoute:output_type -> spillway.v1.ColocateRouteResponse
+	111, // 265: spillway.v1.AdminService.ValidateDefinitions:output_type -> spillway.v1.ValidateDefinitionsResponse
+	187, // 266: spillway.v1.AdminService.RotateSigningSecret:output_type -> spillway.v1.RotateSigningSecretResponse
+	188, // 267: spillway.v1.AdminService.CreateToken:output_type -> spillway.v1.CreateTokenResponse
+	189, // 268: spillway.v1.AdminService.CreatePortalLink:output_type -> spillway.v1.CreatePortalLinkResponse
+	190, // 269: spillway.v1.AdminService.ListTokens:output_type -> spillway.v1.ListTokensResponse
+	191, // 270: spillway.v1.AdminService.RevokeToken:output_type -> spillway.v1.RevokeTokenResponse
+	192, // 271: spillway.v1.AdminService.GetCaller:output_type -> spillway.v1.GetCallerResponse
+	210, // [210:272] is the sub-list for method output_type
+	148, // [148:210] is the sub-list for method input_type
+	148, // [148:148] is the sub-list for extension type_name
+	148, // [148:148] is the sub-list for extension extendee
+	0,   // [0:148] is the sub-list for field type_name
 }
 
 func init() { file_spillway_v1_admin_service_proto_init() }
@@ -10488,11 +10722,14 @@ func file_spillway_v1_admin_service_proto_init() {
 	}
 	file_spillway_v1_cluster_service_proto_init()
 	file_spillway_v1_counts_proto_init()
+	file_spillway_v1_declaration_proto_init()
+	file_spillway_v1_deliveries_proto_init()
 	file_spillway_v1_erasure_proto_init()
 	file_spillway_v1_history_proto_init()
 	file_spillway_v1_http_proto_init()
 	file_spillway_v1_logins_proto_init()
 	file_spillway_v1_message_proto_init()
+	file_spillway_v1_names_proto_init()
 	file_spillway_v1_portal_proto_init()
 	file_spillway_v1_queue_service_proto_init()
 	file_spillway_v1_signing_proto_init()
@@ -10523,7 +10760,7 @@ func file_spillway_v1_admin_service_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_spillway_v1_admin_service_proto_rawDesc), len(file_spillway_v1_admin_service_proto_rawDesc)),
 			NumEnums:      10,
-			NumMessages:   120,
+			NumMessages:   122,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

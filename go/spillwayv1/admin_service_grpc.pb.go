@@ -47,6 +47,8 @@ const (
 	AdminService_Explain_FullMethodName               = "/spillway.v1.AdminService/Explain"
 	AdminService_ListTopTenants_FullMethodName        = "/spillway.v1.AdminService/ListTopTenants"
 	AdminService_DescribeTenant_FullMethodName        = "/spillway.v1.AdminService/DescribeTenant"
+	AdminService_SearchTenants_FullMethodName         = "/spillway.v1.AdminService/SearchTenants"
+	AdminService_ListEventNames_FullMethodName        = "/spillway.v1.AdminService/ListEventNames"
 	AdminService_PatchTenants_FullMethodName          = "/spillway.v1.AdminService/PatchTenants"
 	AdminService_UpdateTenants_FullMethodName         = "/spillway.v1.AdminService/UpdateTenants"
 	AdminService_DeleteTenants_FullMethodName         = "/spillway.v1.AdminService/DeleteTenants"
@@ -54,7 +56,10 @@ const (
 	AdminService_ListTenants_FullMethodName           = "/spillway.v1.AdminService/ListTenants"
 	AdminService_RecordAttempts_FullMethodName        = "/spillway.v1.AdminService/RecordAttempts"
 	AdminService_SwapLoginState_FullMethodName        = "/spillway.v1.AdminService/SwapLoginState"
+	AdminService_BeginLogin_FullMethodName            = "/spillway.v1.AdminService/BeginLogin"
+	AdminService_FinishLogin_FullMethodName           = "/spillway.v1.AdminService/FinishLogin"
 	AdminService_ListAttempts_FullMethodName          = "/spillway.v1.AdminService/ListAttempts"
+	AdminService_ListDeliveries_FullMethodName        = "/spillway.v1.AdminService/ListDeliveries"
 	AdminService_ListDeliveryCounts_FullMethodName    = "/spillway.v1.AdminService/ListDeliveryCounts"
 	AdminService_GetHistory_FullMethodName            = "/spillway.v1.AdminService/GetHistory"
 	AdminService_ReplayMessages_FullMethodName        = "/spillway.v1.AdminService/ReplayMessages"
@@ -134,7 +139,8 @@ type AdminServiceClient interface {
 	// THROTTLED or DOWN closed. What operators paused or parked stays so.
 	RetryStuckQueues(ctx context.Context, in *RetryStuckQueuesRequest, opts ...grpc.CallOption) (*RetryStuckQueuesResponse, error)
 	// Makes the first message of each stuck queue a dead letter, whatever the policy says. The
-	// messages behind it are delivered, and their consumer is told of the gap.
+	// messages behind it are delivered, and their consumer is told of the gap. With only a scope to
+	// resend, it needs `tenant`, `key` and `sequence`.
 	DeadLetterStuckQueues(ctx context.Context, in *DeadLetterStuckQueuesRequest, opts ...grpc.CallOption) (*DeadLetterStuckQueuesResponse, error)
 	// Returns messages of one queue, oldest first, without leasing them. An empty queue has none.
 	// NOT_FOUND if the destination does not exist.
@@ -170,6 +176,13 @@ type AdminServiceClient interface {
 	// Shows how one tenant stands in all destinations that know it and that the caller may read.
 	// Since 0.5.0.
 	DescribeTenant(ctx context.Context, in *DescribeTenantRequest, opts ...grpc.CallOption) (*DescribeTenantResponse, error)
+	// Lists tenants across destinations and routes, by name: those with settings, subscriptions or
+	// hourly counts, and those that have lately sent named events to a route. Since 0.6.0.
+	SearchTenants(ctx context.Context, in *SearchTenantsRequest, opts ...grpc.CallOption) (*SearchTenantsResponse, error)
+	// Lists the names of the events that a tenant has sent lately, also of those that no target of
+	// their route got. A restart or a change of leaders leaves only the names in the newest records of
+	// the log of deliveries, until the others are sent again. Since 0.6.0.
+	ListEventNames(ctx context.Context, in *ListEventNamesRequest, opts ...grpc.CallOption) (*ListEventNamesResponse, error)
 	// Creates tenants' settings, or changes some of their fields and keeps the others. Otherwise like
 	// UpdateTenants. ABORTED if a tenant's `etag` is given and differs. Nothing is changed then,
 	// unless the other change came during this call. Since 0.5.0.
@@ -192,9 +205,18 @@ type AdminServiceClient interface {
 	// to share refresh tokens. The state is removed with the destination, or the tenant's settings.
 	// Since 0.5.0.
 	SwapLoginState(ctx context.Context, in *SwapLoginStateRequest, opts ...grpc.CallOption) (*SwapLoginStateResponse, error)
+	// Begins OAuth's authorization code flow with PKCE for a tenant. Stores nothing. Since 0.6.0.
+	BeginLogin(ctx context.Context, in *BeginLoginRequest, opts ...grpc.CallOption) (*BeginLoginResponse, error)
+	// Makes the code of that flow the tenant's login. A dispatcher redeems it with the tenant's next
+	// request, and codes expire soon, so follow it with RetryStuckQueues and SendTestEvent. Since
+	// 0.6.0.
+	FinishLogin(ctx context.Context, in *FinishLoginRequest, opts ...grpc.CallOption) (*FinishLoginResponse, error)
 	// Lists the last attempts of a tenant, as long as it had one in the last seven days, or those of
 	// all tenants of a destination.
 	ListAttempts(ctx context.Context, in *ListAttemptsRequest, opts ...grpc.CallOption) (*ListAttemptsResponse, error)
+	// Lists what became of a tenant's messages, or of the message with an id, the newest first.
+	// Since 0.6.0.
+	ListDeliveries(ctx context.Context, in *ListDeliveriesRequest, opts ...grpc.CallOption) (*ListDeliveriesResponse, error)
 	// Lists by the hour how many messages of a tenant, or of each tenant of a destination, were
 	// delivered, failed or given up in the last 40 days. The counts are exact, so it is UNAVAILABLE
 	// while a shard has no leader. Since 0.5.0.
@@ -561,6 +583,26 @@ func (c *adminServiceClient) DescribeTenant(ctx context.Context, in *DescribeTen
 	return out, nil
 }
 
+func (c *adminServiceClient) SearchTenants(ctx context.Context, in *SearchTenantsRequest, opts ...grpc.CallOption) (*SearchTenantsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SearchTenantsResponse)
+	err := c.cc.Invoke(ctx, AdminService_SearchTenants_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) ListEventNames(ctx context.Context, in *ListEventNamesRequest, opts ...grpc.CallOption) (*ListEventNamesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListEventNamesResponse)
+	err := c.cc.Invoke(ctx, AdminService_ListEventNames_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminServiceClient) PatchTenants(ctx context.Context, in *PatchTenantsRequest, opts ...grpc.CallOption) (*PatchTenantsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(PatchTenantsResponse)
@@ -631,10 +673,40 @@ func (c *adminServiceClient) SwapLoginState(ctx context.Context, in *SwapLoginSt
 	return out, nil
 }
 
+func (c *adminServiceClient) BeginLogin(ctx context.Context, in *BeginLoginRequest, opts ...grpc.CallOption) (*BeginLoginResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(BeginLoginResponse)
+	err := c.cc.Invoke(ctx, AdminService_BeginLogin_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) FinishLogin(ctx context.Context, in *FinishLoginRequest, opts ...grpc.CallOption) (*FinishLoginResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(FinishLoginResponse)
+	err := c.cc.Invoke(ctx, AdminService_FinishLogin_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminServiceClient) ListAttempts(ctx context.Context, in *ListAttemptsRequest, opts ...grpc.CallOption) (*ListAttemptsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListAttemptsResponse)
 	err := c.cc.Invoke(ctx, AdminService_ListAttempts_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) ListDeliveries(ctx context.Context, in *ListDeliveriesRequest, opts ...grpc.CallOption) (*ListDeliveriesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListDeliveriesResponse)
+	err := c.cc.Invoke(ctx, AdminService_ListDeliveries_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -907,7 +979,8 @@ type AdminServiceServer interface {
 	// THROTTLED or DOWN closed. What operators paused or parked stays so.
 	RetryStuckQueues(context.Context, *RetryStuckQueuesRequest) (*RetryStuckQueuesResponse, error)
 	// Makes the first message of each stuck queue a dead letter, whatever the policy says. The
-	// messages behind it are delivered, and their consumer is told of the gap.
+	// messages behind it are delivered, and their consumer is told of the gap. With only a scope to
+	// resend, it needs `tenant`, `key` and `sequence`.
 	DeadLetterStuckQueues(context.Context, *DeadLetterStuckQueuesRequest) (*DeadLetterStuckQueuesResponse, error)
 	// Returns messages of one queue, oldest first, without leasing them. An empty queue has none.
 	// NOT_FOUND if the destination does not exist.
@@ -943,6 +1016,13 @@ type AdminServiceServer interface {
 	// Shows how one tenant stands in all destinations that know it and that the caller may read.
 	// Since 0.5.0.
 	DescribeTenant(context.Context, *DescribeTenantRequest) (*DescribeTenantResponse, error)
+	// Lists tenants across destinations and routes, by name: those with settings, subscriptions or
+	// hourly counts, and those that have lately sent named events to a route. Since 0.6.0.
+	SearchTenants(context.Context, *SearchTenantsRequest) (*SearchTenantsResponse, error)
+	// Lists the names of the events that a tenant has sent lately, also of those that no target of
+	// their route got. A restart or a change of leaders leaves only the names in the newest records of
+	// the log of deliveries, until the others are sent again. Since 0.6.0.
+	ListEventNames(context.Context, *ListEventNamesRequest) (*ListEventNamesResponse, error)
 	// Creates tenants' settings, or changes some of their fields and keeps the others. Otherwise like
 	// UpdateTenants. ABORTED if a tenant's `etag` is given and differs. Nothing is changed then,
 	// unless the other change came during this call. Since 0.5.0.
@@ -965,9 +1045,18 @@ type AdminServiceServer interface {
 	// to share refresh tokens. The state is removed with the destination, or the tenant's settings.
 	// Since 0.5.0.
 	SwapLoginState(context.Context, *SwapLoginStateRequest) (*SwapLoginStateResponse, error)
+	// Begins OAuth's authorization code flow with PKCE for a tenant. Stores nothing. Since 0.6.0.
+	BeginLogin(context.Context, *BeginLoginRequest) (*BeginLoginResponse, error)
+	// Makes the code of that flow the tenant's login. A dispatcher redeems it with the tenant's next
+	// request, and codes expire soon, so follow it with RetryStuckQueues and SendTestEvent. Since
+	// 0.6.0.
+	FinishLogin(context.Context, *FinishLoginRequest) (*FinishLoginResponse, error)
 	// Lists the last attempts of a tenant, as long as it had one in the last seven days, or those of
 	// all tenants of a destination.
 	ListAttempts(context.Context, *ListAttemptsRequest) (*ListAttemptsResponse, error)
+	// Lists what became of a tenant's messages, or of the message with an id, the newest first.
+	// Since 0.6.0.
+	ListDeliveries(context.Context, *ListDeliveriesRequest) (*ListDeliveriesResponse, error)
 	// Lists by the hour how many messages of a tenant, or of each tenant of a destination, were
 	// delivered, failed or given up in the last 40 days. The counts are exact, so it is UNAVAILABLE
 	// while a shard has no leader. Since 0.5.0.
@@ -1129,6 +1218,12 @@ func (UnimplementedAdminServiceServer) ListTopTenants(context.Context, *ListTopT
 func (UnimplementedAdminServiceServer) DescribeTenant(context.Context, *DescribeTenantRequest) (*DescribeTenantResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DescribeTenant not implemented")
 }
+func (UnimplementedAdminServiceServer) SearchTenants(context.Context, *SearchTenantsRequest) (*SearchTenantsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SearchTenants not implemented")
+}
+func (UnimplementedAdminServiceServer) ListEventNames(context.Context, *ListEventNamesRequest) (*ListEventNamesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListEventNames not implemented")
+}
 func (UnimplementedAdminServiceServer) PatchTenants(context.Context, *PatchTenantsRequest) (*PatchTenantsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method PatchTenants not implemented")
 }
@@ -1150,8 +1245,17 @@ func (UnimplementedAdminServiceServer) RecordAttempts(context.Context, *RecordAt
 func (UnimplementedAdminServiceServer) SwapLoginState(context.Context, *SwapLoginStateRequest) (*SwapLoginStateResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SwapLoginState not implemented")
 }
+func (UnimplementedAdminServiceServer) BeginLogin(context.Context, *BeginLoginRequest) (*BeginLoginResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method BeginLogin not implemented")
+}
+func (UnimplementedAdminServiceServer) FinishLogin(context.Context, *FinishLoginRequest) (*FinishLoginResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method FinishLogin not implemented")
+}
 func (UnimplementedAdminServiceServer) ListAttempts(context.Context, *ListAttemptsRequest) (*ListAttemptsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListAttempts not implemented")
+}
+func (UnimplementedAdminServiceServer) ListDeliveries(context.Context, *ListDeliveriesRequest) (*ListDeliveriesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListDeliveries not implemented")
 }
 func (UnimplementedAdminServiceServer) ListDeliveryCounts(context.Context, *ListDeliveryCountsRequest) (*ListDeliveryCountsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListDeliveryCounts not implemented")
@@ -1734,6 +1838,42 @@ func _AdminService_DescribeTenant_Handler(srv interface{}, ctx context.Context, 
 	return interceptor(ctx, in, info, handler)
 }
 
+func _AdminService_SearchTenants_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SearchTenantsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).SearchTenants(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_SearchTenants_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).SearchTenants(ctx, req.(*SearchTenantsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_ListEventNames_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListEventNamesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).ListEventNames(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_ListEventNames_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).ListEventNames(ctx, req.(*ListEventNamesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _AdminService_PatchTenants_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(PatchTenantsRequest)
 	if err := dec(in); err != nil {
@@ -1860,6 +2000,42 @@ func _AdminService_SwapLoginState_Handler(srv interface{}, ctx context.Context, 
 	return interceptor(ctx, in, info, handler)
 }
 
+func _AdminService_BeginLogin_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(BeginLoginRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).BeginLogin(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_BeginLogin_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).BeginLogin(ctx, req.(*BeginLoginRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_FinishLogin_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(FinishLoginRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).FinishLogin(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_FinishLogin_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).FinishLogin(ctx, req.(*FinishLoginRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _AdminService_ListAttempts_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ListAttemptsRequest)
 	if err := dec(in); err != nil {
@@ -1874,6 +2050,24 @@ func _AdminService_ListAttempts_Handler(srv interface{}, ctx context.Context, de
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AdminServiceServer).ListAttempts(ctx, req.(*ListAttemptsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_ListDeliveries_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListDeliveriesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).ListDeliveries(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_ListDeliveries_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).ListDeliveries(ctx, req.(*ListDeliveriesRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -2372,6 +2566,14 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _AdminService_DescribeTenant_Handler,
 		},
 		{
+			MethodName: "SearchTenants",
+			Handler:    _AdminService_SearchTenants_Handler,
+		},
+		{
+			MethodName: "ListEventNames",
+			Handler:    _AdminService_ListEventNames_Handler,
+		},
+		{
 			MethodName: "PatchTenants",
 			Handler:    _AdminService_PatchTenants_Handler,
 		},
@@ -2400,8 +2602,20 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _AdminService_SwapLoginState_Handler,
 		},
 		{
+			MethodName: "BeginLogin",
+			Handler:    _AdminService_BeginLogin_Handler,
+		},
+		{
+			MethodName: "FinishLogin",
+			Handler:    _AdminService_FinishLogin_Handler,
+		},
+		{
 			MethodName: "ListAttempts",
 			Handler:    _AdminService_ListAttempts_Handler,
+		},
+		{
+			MethodName: "ListDeliveries",
+			Handler:    _AdminService_ListDeliveries_Handler,
 		},
 		{
 			MethodName: "ListDeliveryCounts",

@@ -172,7 +172,8 @@ func (x *Endpoint) GetAws() *AwsLogin {
 // else with client credentials (RFC 6749, 4.4).
 type OAuth2 struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Where tokens are fetched, under the same rules about addresses as the target's URL.
+	// Where tokens are fetched, under the same rules about addresses as the target's URL. Since 0.6.0,
+	// a tenant may give only `refresh_token`, and then uses its destination's client.
 	TokenUrl string `protobuf:"bytes,1,opt,name=token_url,json=tokenUrl,proto3" json:"token_url,omitempty"`
 	// The client's id. May be empty if `issuer` is set.
 	ClientId string `protobuf:"bytes,2,opt,name=client_id,json=clientId,proto3" json:"client_id,omitempty"`
@@ -205,7 +206,14 @@ type OAuth2 struct {
 	// The header that carries the access token; if empty, Authorization.
 	TokenHeader string `protobuf:"bytes,14,opt,name=token_header,json=tokenHeader,proto3" json:"token_header,omitempty"`
 	// The word before the access token. If this and `token_header` are empty, "Bearer".
-	TokenPrefix   string `protobuf:"bytes,15,opt,name=token_prefix,json=tokenPrefix,proto3" json:"token_prefix,omitempty"`
+	TokenPrefix string `protobuf:"bytes,15,opt,name=token_prefix,json=tokenPrefix,proto3" json:"token_prefix,omitempty"`
+	// In a destination: where customers authorize the client; see BeginLogin. Its query is kept.
+	AuthorizationUrl string `protobuf:"bytes,18,opt,name=authorization_url,json=authorizationUrl,proto3" json:"authorization_url,omitempty"`
+	// The scopes that they are asked for.
+	Scopes []string `protobuf:"bytes,19,rep,name=scopes,proto3" json:"scopes,omitempty"`
+	// In a tenant: the authorization code with its verifier, as FinishLogin stores it. A dispatcher
+	// exchanges it for the first tokens. Lists leave it out.
+	CodeGrant     string `protobuf:"bytes,20,opt,name=code_grant,json=codeGrant,proto3" json:"code_grant,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -341,6 +349,27 @@ func (x *OAuth2) GetTokenHeader() string {
 func (x *OAuth2) GetTokenPrefix() string {
 	if x != nil {
 		return x.TokenPrefix
+	}
+	return ""
+}
+
+func (x *OAuth2) GetAuthorizationUrl() string {
+	if x != nil {
+		return x.AuthorizationUrl
+	}
+	return ""
+}
+
+func (x *OAuth2) GetScopes() []string {
+	if x != nil {
+		return x.Scopes
+	}
+	return nil
+}
+
+func (x *OAuth2) GetCodeGrant() string {
+	if x != nil {
+		return x.CodeGrant
 	}
 	return ""
 }
@@ -663,6 +692,128 @@ func (x *HttpMapping) GetOutcome() string {
 	return ""
 }
 
+// Signs requests with an HMAC in a format of your own; see docs/deliver/webhooks.md. The key is the
+// text of a signing secret, without "plain:". Since 0.6.0.
+type Signature struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The header that carries the signature.
+	Header string `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
+	// The hash function: "sha256" (the default), "sha1", "sha384" or "sha512".
+	Algorithm string `protobuf:"bytes,2,opt,name=algorithm,proto3" json:"algorithm,omitempty"`
+	// How the HMAC is written: "hex" (the default), "base64", or "base64url" without padding.
+	Encoding string `protobuf:"bytes,3,opt,name=encoding,proto3" json:"encoding,omitempty"`
+	// What is signed: a text with {body}, and any of {timestamp}, {id}, {method} and {url}. If empty,
+	// the body.
+	Content string `protobuf:"bytes,4,opt,name=content,proto3" json:"content,omitempty"`
+	// The header's value: a text with {signature}, and any of {timestamp} and {id}. If empty, the
+	// signature.
+	Value string `protobuf:"bytes,5,opt,name=value,proto3" json:"value,omitempty"`
+	// What stands between the signatures of several secrets in {signature}. If empty, only the last
+	// secret signs, which is the oldest.
+	Separator string `protobuf:"bytes,6,opt,name=separator,proto3" json:"separator,omitempty"`
+	// How the time is written: "seconds" (the default) or "milliseconds" since 1970, or "rfc3339".
+	TimestampFormat string `protobuf:"bytes,7,opt,name=timestamp_format,json=timestampFormat,proto3" json:"timestamp_format,omitempty"`
+	// A header that carries the time, if set.
+	TimestampHeader string `protobuf:"bytes,8,opt,name=timestamp_header,json=timestampHeader,proto3" json:"timestamp_header,omitempty"`
+	// Leaves out the headers of Standard Webhooks.
+	Alone         bool `protobuf:"varint,9,opt,name=alone,proto3" json:"alone,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Signature) Reset() {
+	*x = Signature{}
+	mi := &file_spillway_v1_http_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Signature) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Signature) ProtoMessage() {}
+
+func (x *Signature) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_http_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Signature.ProtoReflect.Descriptor instead.
+func (*Signature) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_http_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *Signature) GetHeader() string {
+	if x != nil {
+		return x.Header
+	}
+	return ""
+}
+
+func (x *Signature) GetAlgorithm() string {
+	if x != nil {
+		return x.Algorithm
+	}
+	return ""
+}
+
+func (x *Signature) GetEncoding() string {
+	if x != nil {
+		return x.Encoding
+	}
+	return ""
+}
+
+func (x *Signature) GetContent() string {
+	if x != nil {
+		return x.Content
+	}
+	return ""
+}
+
+func (x *Signature) GetValue() string {
+	if x != nil {
+		return x.Value
+	}
+	return ""
+}
+
+func (x *Signature) GetSeparator() string {
+	if x != nil {
+		return x.Separator
+	}
+	return ""
+}
+
+func (x *Signature) GetTimestampFormat() string {
+	if x != nil {
+		return x.TimestampFormat
+	}
+	return ""
+}
+
+func (x *Signature) GetTimestampHeader() string {
+	if x != nil {
+		return x.TimestampHeader
+	}
+	return ""
+}
+
+func (x *Signature) GetAlone() bool {
+	if x != nil {
+		return x.Alone
+	}
+	return false
+}
+
 // Signs requests with AWS Signature Version 4. Dispatchers need `--aws-access`. Since 0.5.0.
 type AwsLogin struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -681,7 +832,7 @@ type AwsLogin struct {
 
 func (x *AwsLogin) Reset() {
 	*x = AwsLogin{}
-	mi := &file_spillway_v1_http_proto_msgTypes[5]
+	mi := &file_spillway_v1_http_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -693,7 +844,7 @@ func (x *AwsLogin) String() string {
 func (*AwsLogin) ProtoMessage() {}
 
 func (x *AwsLogin) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_http_proto_msgTypes[5]
+	mi := &file_spillway_v1_http_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -706,7 +857,7 @@ func (x *AwsLogin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwsLogin.ProtoReflect.Descriptor instead.
 func (*AwsLogin) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_http_proto_rawDescGZIP(), []int{5}
+	return file_spillway_v1_http_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *AwsLogin) GetService() string {
@@ -766,7 +917,7 @@ const file_spillway_v1_http_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a9\n" +
 	"\vValuesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xa7\x05\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x8b\x06\n" +
 	"\x06OAuth2\x12\x1b\n" +
 	"\ttoken_url\x18\x01 \x01(\tR\btokenUrl\x12\x1b\n" +
 	"\tclient_id\x18\x02 \x01(\tR\bclientId\x12#\n" +
@@ -786,7 +937,11 @@ const file_spillway_v1_http_proto_rawDesc = "" +
 	"\x06claims\x18\f \x03(\v2\x1f.spillway.v1.OAuth2.ClaimsEntryR\x06claims\x12%\n" +
 	"\x0erequest_format\x18\r \x01(\tR\rrequestFormat\x12!\n" +
 	"\ftoken_header\x18\x0e \x01(\tR\vtokenHeader\x12!\n" +
-	"\ftoken_prefix\x18\x0f \x01(\tR\vtokenPrefix\x1a=\n" +
+	"\ftoken_prefix\x18\x0f \x01(\tR\vtokenPrefix\x12+\n" +
+	"\x11authorization_url\x18\x12 \x01(\tR\x10authorizationUrl\x12\x16\n" +
+	"\x06scopes\x18\x13 \x03(\tR\x06scopes\x12\x1d\n" +
+	"\n" +
+	"code_grant\x18\x14 \x01(\tR\tcodeGrant\x1a=\n" +
 	"\x0fParametersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a9\n" +
@@ -820,7 +975,17 @@ const file_spillway_v1_http_proto_rawDesc = "" +
 	"\aheaders\x18\x06 \x01(\tR\aheaders\x12\x16\n" +
 	"\x06method\x18\a \x01(\tR\x06method\x12\x16\n" +
 	"\x06action\x18\b \x01(\tR\x06action\x12\x18\n" +
-	"\aoutcome\x18\t \x01(\tR\aoutcome\"x\n" +
+	"\aoutcome\x18\t \x01(\tR\aoutcome\"\x97\x02\n" +
+	"\tSignature\x12\x16\n" +
+	"\x06header\x18\x01 \x01(\tR\x06header\x12\x1c\n" +
+	"\talgorithm\x18\x02 \x01(\tR\talgorithm\x12\x1a\n" +
+	"\bencoding\x18\x03 \x01(\tR\bencoding\x12\x18\n" +
+	"\acontent\x18\x04 \x01(\tR\acontent\x12\x14\n" +
+	"\x05value\x18\x05 \x01(\tR\x05value\x12\x1c\n" +
+	"\tseparator\x18\x06 \x01(\tR\tseparator\x12)\n" +
+	"\x10timestamp_format\x18\a \x01(\tR\x0ftimestampFormat\x12)\n" +
+	"\x10timestamp_header\x18\b \x01(\tR\x0ftimestampHeader\x12\x14\n" +
+	"\x05alone\x18\t \x01(\bR\x05alone\"x\n" +
 	"\bAwsLogin\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x16\n" +
 	"\x06region\x18\x02 \x01(\tR\x06region\x12\x19\n" +
@@ -840,34 +1005,35 @@ func file_spillway_v1_http_proto_rawDescGZIP() []byte {
 	return file_spillway_v1_http_proto_rawDescData
 }
 
-var file_spillway_v1_http_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
+var file_spillway_v1_http_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
 var file_spillway_v1_http_proto_goTypes = []any{
 	(*Endpoint)(nil),            // 0: spillway.v1.Endpoint
 	(*OAuth2)(nil),              // 1: spillway.v1.OAuth2
 	(*Certificates)(nil),        // 2: spillway.v1.Certificates
 	(*Batch)(nil),               // 3: spillway.v1.Batch
 	(*HttpMapping)(nil),         // 4: spillway.v1.HttpMapping
-	(*AwsLogin)(nil),            // 5: spillway.v1.AwsLogin
-	nil,                         // 6: spillway.v1.Endpoint.HeadersEntry
-	nil,                         // 7: spillway.v1.Endpoint.SecretsEntry
-	nil,                         // 8: spillway.v1.Endpoint.SigningSecretEndsEntry
-	nil,                         // 9: spillway.v1.Endpoint.ValuesEntry
-	nil,                         // 10: spillway.v1.OAuth2.ParametersEntry
-	nil,                         // 11: spillway.v1.OAuth2.ClaimsEntry
-	(*durationpb.Duration)(nil), // 12: google.protobuf.Duration
+	(*Signature)(nil),           // 5: spillway.v1.Signature
+	(*AwsLogin)(nil),            // 6: spillway.v1.AwsLogin
+	nil,                         // 7: spillway.v1.Endpoint.HeadersEntry
+	nil,                         // 8: spillway.v1.Endpoint.SecretsEntry
+	nil,                         // 9: spillway.v1.Endpoint.SigningSecretEndsEntry
+	nil,                         // 10: spillway.v1.Endpoint.ValuesEntry
+	nil,                         // 11: spillway.v1.OAuth2.ParametersEntry
+	nil,                         // 12: spillway.v1.OAuth2.ClaimsEntry
+	(*durationpb.Duration)(nil), // 13: google.protobuf.Duration
 }
 var file_spillway_v1_http_proto_depIdxs = []int32{
-	6,  // 0: spillway.v1.Endpoint.headers:type_name -> spillway.v1.Endpoint.HeadersEntry
+	7,  // 0: spillway.v1.Endpoint.headers:type_name -> spillway.v1.Endpoint.HeadersEntry
 	1,  // 1: spillway.v1.Endpoint.oauth2:type_name -> spillway.v1.OAuth2
 	2,  // 2: spillway.v1.Endpoint.tls:type_name -> spillway.v1.Certificates
-	7,  // 3: spillway.v1.Endpoint.secrets:type_name -> spillway.v1.Endpoint.SecretsEntry
-	8,  // 4: spillway.v1.Endpoint.signing_secret_ends:type_name -> spillway.v1.Endpoint.SigningSecretEndsEntry
+	8,  // 3: spillway.v1.Endpoint.secrets:type_name -> spillway.v1.Endpoint.SecretsEntry
+	9,  // 4: spillway.v1.Endpoint.signing_secret_ends:type_name -> spillway.v1.Endpoint.SigningSecretEndsEntry
 	4,  // 5: spillway.v1.Endpoint.mapping:type_name -> spillway.v1.HttpMapping
-	9,  // 6: spillway.v1.Endpoint.values:type_name -> spillway.v1.Endpoint.ValuesEntry
-	5,  // 7: spillway.v1.Endpoint.aws:type_name -> spillway.v1.AwsLogin
-	10, // 8: spillway.v1.OAuth2.parameters:type_name -> spillway.v1.OAuth2.ParametersEntry
-	11, // 9: spillway.v1.OAuth2.claims:type_name -> spillway.v1.OAuth2.ClaimsEntry
-	12, // 10: spillway.v1.Batch.wait:type_name -> google.protobuf.Duration
+	10, // 6: spillway.v1.Endpoint.values:type_name -> spillway.v1.Endpoint.ValuesEntry
+	6,  // 7: spillway.v1.Endpoint.aws:type_name -> spillway.v1.AwsLogin
+	11, // 8: spillway.v1.OAuth2.parameters:type_name -> spillway.v1.OAuth2.ParametersEntry
+	12, // 9: spillway.v1.OAuth2.claims:type_name -> spillway.v1.OAuth2.ClaimsEntry
+	13, // 10: spillway.v1.Batch.wait:type_name -> google.protobuf.Duration
 	11, // [11:11] is the sub-list for method output_type
 	11, // [11:11] is the sub-list for method input_type
 	11, // [11:11] is the sub-list for extension type_name
@@ -886,7 +1052,7 @@ func file_spillway_v1_http_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_spillway_v1_http_proto_rawDesc), len(file_spillway_v1_http_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   12,
+			NumMessages:   13,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -4,8 +4,8 @@
 // 	protoc        v7.35.1
 // source: spillway/v1/logins.proto
 
-// Defines how dispatchers share the state of a login, such as a refresh token that rotates. Since
-// 0.5.0.
+// Defines how customers authorize a login, and how dispatchers share its state, such as a refresh
+// token that rotates. Since 0.5.0.
 
 package spillwayv1
 
@@ -23,6 +23,67 @@ const (
 	// Verify that runtime/protoimpl is sufficiently up-to-date.
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
+
+// Says whether a tenant has to authorize a destination's OAuth client. Since 0.6.0.
+type LoginStatus int32
+
+const (
+	// The destination has no `authorization_url`.
+	LoginStatus_LOGIN_STATUS_UNSPECIFIED LoginStatus = 0
+	// The tenant has no login, so its messages wait.
+	LoginStatus_LOGIN_STATUS_MISSING LoginStatus = 1
+	// It has none of its own, and uses the destination's.
+	LoginStatus_LOGIN_STATUS_SHARED LoginStatus = 2
+	// It has its own. Its attempts show whether that works.
+	LoginStatus_LOGIN_STATUS_GIVEN LoginStatus = 3
+	// At its last attempt, its own was revoked or had expired. It must authorize again.
+	LoginStatus_LOGIN_STATUS_ENDED LoginStatus = 4
+)
+
+// Enum value maps for LoginStatus.
+var (
+	LoginStatus_name = map[int32]string{
+		0: "LOGIN_STATUS_UNSPECIFIED",
+		1: "LOGIN_STATUS_MISSING",
+		2: "LOGIN_STATUS_SHARED",
+		3: "LOGIN_STATUS_GIVEN",
+		4: "LOGIN_STATUS_ENDED",
+	}
+	LoginStatus_value = map[string]int32{
+		"LOGIN_STATUS_UNSPECIFIED": 0,
+		"LOGIN_STATUS_MISSING":     1,
+		"LOGIN_STATUS_SHARED":      2,
+		"LOGIN_STATUS_GIVEN":       3,
+		"LOGIN_STATUS_ENDED":       4,
+	}
+)
+
+func (x LoginStatus) Enum() *LoginStatus {
+	p := new(LoginStatus)
+	*p = x
+	return p
+}
+
+func (x LoginStatus) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (LoginStatus) Descriptor() protoreflect.EnumDescriptor {
+	return file_spillway_v1_logins_proto_enumTypes[0].Descriptor()
+}
+
+func (LoginStatus) Type() protoreflect.EnumType {
+	return &file_spillway_v1_logins_proto_enumTypes[0]
+}
+
+func (x LoginStatus) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use LoginStatus.Descriptor instead.
+func (LoginStatus) EnumDescriptor() ([]byte, []int) {
+	return file_spillway_v1_logins_proto_rawDescGZIP(), []int{0}
+}
 
 // Request of SwapLoginState.
 type SwapLoginStateRequest struct {
@@ -153,6 +214,254 @@ func (x *SwapLoginStateResponse) GetUnsupported() bool {
 	return false
 }
 
+// Request of BeginLogin.
+type BeginLoginRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The destination. It needs `http.oauth2.authorization_url`.
+	Destination string `protobuf:"bytes,1,opt,name=destination,proto3" json:"destination,omitempty"`
+	// The tenant that gets the login.
+	Tenant string `protobuf:"bytes,2,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// Where the OAuth server sends the browser back to, as it is registered there: https, or http on
+	// loopback.
+	RedirectUri   string `protobuf:"bytes,3,opt,name=redirect_uri,json=redirectUri,proto3" json:"redirect_uri,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BeginLoginRequest) Reset() {
+	*x = BeginLoginRequest{}
+	mi := &file_spillway_v1_logins_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BeginLoginRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BeginLoginRequest) ProtoMessage() {}
+
+func (x *BeginLoginRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_logins_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BeginLoginRequest.ProtoReflect.Descriptor instead.
+func (*BeginLoginRequest) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_logins_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *BeginLoginRequest) GetDestination() string {
+	if x != nil {
+		return x.Destination
+	}
+	return ""
+}
+
+func (x *BeginLoginRequest) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *BeginLoginRequest) GetRedirectUri() string {
+	if x != nil {
+		return x.RedirectUri
+	}
+	return ""
+}
+
+// Response of BeginLogin.
+type BeginLoginResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Where to send the browser.
+	Url string `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
+	// Binds the flow to this browser, for 30 min. Keep it there for FinishLogin, and out of URLs.
+	Ticket        string `protobuf:"bytes,2,opt,name=ticket,proto3" json:"ticket,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BeginLoginResponse) Reset() {
+	*x = BeginLoginResponse{}
+	mi := &file_spillway_v1_logins_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BeginLoginResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BeginLoginResponse) ProtoMessage() {}
+
+func (x *BeginLoginResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_logins_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BeginLoginResponse.ProtoReflect.Descriptor instead.
+func (*BeginLoginResponse) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_logins_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *BeginLoginResponse) GetUrl() string {
+	if x != nil {
+		return x.Url
+	}
+	return ""
+}
+
+func (x *BeginLoginResponse) GetTicket() string {
+	if x != nil {
+		return x.Ticket
+	}
+	return ""
+}
+
+// Request of FinishLogin.
+type FinishLoginRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// As in BeginLogin.
+	Destination string `protobuf:"bytes,1,opt,name=destination,proto3" json:"destination,omitempty"`
+	// As in BeginLogin.
+	Tenant string `protobuf:"bytes,2,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// As in BeginLogin.
+	RedirectUri string `protobuf:"bytes,3,opt,name=redirect_uri,json=redirectUri,proto3" json:"redirect_uri,omitempty"`
+	// From the response of BeginLogin.
+	Ticket string `protobuf:"bytes,4,opt,name=ticket,proto3" json:"ticket,omitempty"`
+	// The parameter `state` with which the browser came back.
+	State string `protobuf:"bytes,5,opt,name=state,proto3" json:"state,omitempty"`
+	// The parameter `code` with which it came back.
+	Code          string `protobuf:"bytes,6,opt,name=code,proto3" json:"code,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FinishLoginRequest) Reset() {
+	*x = FinishLoginRequest{}
+	mi := &file_spillway_v1_logins_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FinishLoginRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FinishLoginRequest) ProtoMessage() {}
+
+func (x *FinishLoginRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_logins_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FinishLoginRequest.ProtoReflect.Descriptor instead.
+func (*FinishLoginRequest) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_logins_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *FinishLoginRequest) GetDestination() string {
+	if x != nil {
+		return x.Destination
+	}
+	return ""
+}
+
+func (x *FinishLoginRequest) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *FinishLoginRequest) GetRedirectUri() string {
+	if x != nil {
+		return x.RedirectUri
+	}
+	return ""
+}
+
+func (x *FinishLoginRequest) GetTicket() string {
+	if x != nil {
+		return x.Ticket
+	}
+	return ""
+}
+
+func (x *FinishLoginRequest) GetState() string {
+	if x != nil {
+		return x.State
+	}
+	return ""
+}
+
+func (x *FinishLoginRequest) GetCode() string {
+	if x != nil {
+		return x.Code
+	}
+	return ""
+}
+
+// Response of FinishLogin.
+type FinishLoginResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FinishLoginResponse) Reset() {
+	*x = FinishLoginResponse{}
+	mi := &file_spillway_v1_logins_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FinishLoginResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FinishLoginResponse) ProtoMessage() {}
+
+func (x *FinishLoginResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_logins_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FinishLoginResponse.ProtoReflect.Descriptor instead.
+func (*FinishLoginResponse) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_logins_proto_rawDescGZIP(), []int{5}
+}
+
 var File_spillway_v1_logins_proto protoreflect.FileDescriptor
 
 const file_spillway_v1_logins_proto_rawDesc = "" +
@@ -166,7 +475,28 @@ const file_spillway_v1_logins_proto_rawDesc = "" +
 	"\a_tenant\"P\n" +
 	"\x16SwapLoginStateResponse\x12\x14\n" +
 	"\x05state\x18\x01 \x01(\fR\x05state\x12 \n" +
-	"\vunsupported\x18\x02 \x01(\bR\vunsupportedB\x18Z\x16spillway/v1;spillwayv1b\x06proto3"
+	"\vunsupported\x18\x02 \x01(\bR\vunsupported\"p\n" +
+	"\x11BeginLoginRequest\x12 \n" +
+	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x16\n" +
+	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12!\n" +
+	"\fredirect_uri\x18\x03 \x01(\tR\vredirectUri\">\n" +
+	"\x12BeginLoginResponse\x12\x10\n" +
+	"\x03url\x18\x01 \x01(\tR\x03url\x12\x16\n" +
+	"\x06ticket\x18\x02 \x01(\tR\x06ticket\"\xb3\x01\n" +
+	"\x12FinishLoginRequest\x12 \n" +
+	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x16\n" +
+	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12!\n" +
+	"\fredirect_uri\x18\x03 \x01(\tR\vredirectUri\x12\x16\n" +
+	"\x06ticket\x18\x04 \x01(\tR\x06ticket\x12\x14\n" +
+	"\x05state\x18\x05 \x01(\tR\x05state\x12\x12\n" +
+	"\x04code\x18\x06 \x01(\tR\x04code\"\x15\n" +
+	"\x13FinishLoginResponse*\x8e\x01\n" +
+	"\vLoginStatus\x12\x1c\n" +
+	"\x18LOGIN_STATUS_UNSPECIFIED\x10\x00\x12\x18\n" +
+	"\x14LOGIN_STATUS_MISSING\x10\x01\x12\x17\n" +
+	"\x13LOGIN_STATUS_SHARED\x10\x02\x12\x16\n" +
+	"\x12LOGIN_STATUS_GIVEN\x10\x03\x12\x16\n" +
+	"\x12LOGIN_STATUS_ENDED\x10\x04B\x18Z\x16spillway/v1;spillwayv1b\x06proto3"
 
 var (
 	file_spillway_v1_logins_proto_rawDescOnce sync.Once
@@ -180,10 +510,16 @@ func file_spillway_v1_logins_proto_rawDescGZIP() []byte {
 	return file_spillway_v1_logins_proto_rawDescData
 }
 
-var file_spillway_v1_logins_proto_msgTypes = make([]protoimpl.MessageInfo, 2)
+var file_spillway_v1_logins_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
+var file_spillway_v1_logins_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
 var file_spillway_v1_logins_proto_goTypes = []any{
-	(*SwapLoginStateRequest)(nil),  // 0: spillway.v1.SwapLoginStateRequest
-	(*SwapLoginStateResponse)(nil), // 1: spillway.v1.SwapLoginStateResponse
+	(LoginStatus)(0),               // 0: spillway.v1.LoginStatus
+	(*SwapLoginStateRequest)(nil),  // 1: spillway.v1.SwapLoginStateRequest
+	(*SwapLoginStateResponse)(nil), // 2: spillway.v1.SwapLoginStateResponse
+	(*BeginLoginRequest)(nil),      // 3: spillway.v1.BeginLoginRequest
+	(*BeginLoginResponse)(nil),     // 4: spillway.v1.BeginLoginResponse
+	(*FinishLoginRequest)(nil),     // 5: spillway.v1.FinishLoginRequest
+	(*FinishLoginResponse)(nil),    // 6: spillway.v1.FinishLoginResponse
 }
 var file_spillway_v1_logins_proto_depIdxs = []int32{
 	0, // [0:0] is the sub-list for method output_type
@@ -204,13 +540,14 @@ func file_spillway_v1_logins_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_spillway_v1_logins_proto_rawDesc), len(file_spillway_v1_logins_proto_rawDesc)),
-			NumEnums:      0,
-			NumMessages:   2,
+			NumEnums:      1,
+			NumMessages:   6,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
 		GoTypes:           file_spillway_v1_logins_proto_goTypes,
 		DependencyIndexes: file_spillway_v1_logins_proto_depIdxs,
+		EnumInfos:         file_spillway_v1_logins_proto_enumTypes,
 		MessageInfos:      file_spillway_v1_logins_proto_msgTypes,
 	}.Build()
 	File_spillway_v1_logins_proto = out.File

@@ -191,7 +191,7 @@ type SendTestEventRequest struct {
 	Destination string `protobuf:"bytes,1,opt,name=destination,proto3" json:"destination,omitempty"`
 	// The tenant's name.
 	Tenant string `protobuf:"bytes,2,opt,name=tenant,proto3" json:"tenant,omitempty"`
-	// The payload. If empty, a sample: a track event in Segment's format. To set it, the caller must
+	// The payload. If empty, the destination's `sample_event`. To set it, the caller must
 	// be allowed to produce for the tenant, or to administer the whole destination.
 	Text          string `protobuf:"bytes,3,opt,name=text,proto3" json:"text,omitempty"`
 	unknownFields protoimpl.UnknownFields

@@ -1653,9 +1653,12 @@ type Settlement struct {
 	// destination's backoff). THROTTLED, DOWN: park for this long (unset: the destination's backoff).
 	// EXTEND: the time that the lease gets from now on (unset: the lease's duration).
 	Delay *durationpb.Duration `protobuf:"bytes,5,opt,name=delay,proto3" json:"delay,omitempty"`
-	// RETRY, THROTTLED, DOWN, REJECT: a human-readable reason. Up to 1024 bytes; the rest is cut off.
-	// Control characters become spaces.
-	Reason        string `protobuf:"bytes,6,opt,name=reason,proto3" json:"reason,omitempty"`
+	// RETRY, THROTTLED, DOWN, REJECT, SKIP: a human-readable reason. Up to 1024 bytes; the rest is cut
+	// off. Control characters become spaces.
+	Reason string `protobuf:"bytes,6,opt,name=reason,proto3" json:"reason,omitempty"`
+	// For the log of deliveries: the HTTP status of the response, up to 999; 0 if there was none.
+	// Since 0.6.0.
+	Status        uint32 `protobuf:"fixed32,7,opt,name=status,proto3" json:"status,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1730,6 +1733,13 @@ func (x *Settlement) GetReason() string {
 		return x.Reason
 	}
 	return ""
+}
+
+func (x *Settlement) GetStatus() uint32 {
+	if x != nil {
+		return x.Status
+	}
+	return 0
 }
 
 // The response to one AckRequest.
@@ -1900,7 +1910,7 @@ const file_spillway_v1_queue_service_proto_rawDesc = "" +
 	"\rlast_sequence\x18\x03 \x01(\x06R\flastSequence\"G\n" +
 	"\n" +
 	"AckRequest\x129\n" +
-	"\vsettlements\x18\x01 \x03(\v2\x17.spillway.v1.SettlementR\vsettlements\"\xdc\x01\n" +
+	"\vsettlements\x18\x01 \x03(\v2\x17.spillway.v1.SettlementR\vsettlements\"\xf4\x01\n" +
 	"\n" +
 	"Settlement\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\aR\x05shard\x12#\n" +
@@ -1908,7 +1918,8 @@ const file_spillway_v1_queue_service_proto_rawDesc = "" +
 	"\bsequence\x18\x03 \x01(\x06R\bsequence\x12.\n" +
 	"\aoutcome\x18\x04 \x01(\x0e2\x14.spillway.v1.OutcomeR\aoutcome\x12/\n" +
 	"\x05delay\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\x05delay\x12\x16\n" +
-	"\x06reason\x18\x06 \x01(\tR\x06reason\"v\n" +
+	"\x06reason\x18\x06 \x01(\tR\x06reason\x12\x16\n" +
+	"\x06status\x18\a \x01(\aR\x06status\"v\n" +
 	"\vAckResponse\x127\n" +
 	"\aresults\x18\x01 \x03(\x0e2\x1d.spillway.v1.SettlementResultR\aresults\x12.\n" +
 	"\x06errors\x18\x02 \x03(\v2\x16.spillway.v1.ItemErrorR\x06errors*:\n" +

@@ -518,11 +518,14 @@ type SettleRequest struct {
 	// RETRY, THROTTLED, DOWN: how long to wait, instead of the policy's backoff. EXTEND: how long the
 	// lease lasts from now.
 	Delay *durationpb.Duration `protobuf:"bytes,3,opt,name=delay,proto3" json:"delay,omitempty"`
-	// Why the messages failed, as human-readable text; up to 1024 bytes.
+	// Why the messages failed or were skipped, as human-readable text; up to 1024 bytes.
 	Reason string `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
 	// Lists refused handles in the response. Otherwise the call fails with one of their errors.
 	// Either way, the others are settled.
-	ListErrors    bool `protobuf:"varint,5,opt,name=list_errors,json=listErrors,proto3" json:"list_errors,omitempty"`
+	ListErrors bool `protobuf:"varint,5,opt,name=list_errors,json=listErrors,proto3" json:"list_errors,omitempty"`
+	// The HTTP status that a receiver responded with, up to 999. The log of deliveries shows it in
+	// place of the reason. Since 0.6.0.
+	Status        uint32 `protobuf:"varint,6,opt,name=status,proto3" json:"status,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -590,6 +593,13 @@ func (x *SettleRequest) GetListErrors() bool {
 		return x.ListErrors
 	}
 	return false
+}
+
+func (x *SettleRequest) GetStatus() uint32 {
+	if x != nil {
+		return x.Status
+	}
+	return 0
 }
 
 // Response of Settle.
@@ -790,14 +800,15 @@ const file_spillway_v1_simple_service_proto_rawDesc = "" +
 	"\fenqueue_time\x18\n" +
 	" \x01(\v2\x1a.google.protobuf.TimestampR\venqueueTime\x12@\n" +
 	"\x0elease_end_time\x18\v \x01(\v2\x1a.google.protobuf.TimestampR\fleaseEndTime\x12\"\n" +
-	"\x03gap\x18\f \x01(\v2\x10.spillway.v1.GapR\x03gap\"\xc3\x01\n" +
+	"\x03gap\x18\f \x01(\v2\x10.spillway.v1.GapR\x03gap\"\xdb\x01\n" +
 	"\rSettleRequest\x12\x18\n" +
 	"\ahandles\x18\x01 \x03(\tR\ahandles\x12.\n" +
 	"\aoutcome\x18\x02 \x01(\x0e2\x14.spillway.v1.OutcomeR\aoutcome\x12/\n" +
 	"\x05delay\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x05delay\x12\x16\n" +
 	"\x06reason\x18\x04 \x01(\tR\x06reason\x12\x1f\n" +
 	"\vlist_errors\x18\x05 \x01(\bR\n" +
-	"listErrors\"@\n" +
+	"listErrors\x12\x16\n" +
+	"\x06status\x18\x06 \x01(\rR\x06status\"@\n" +
 	"\x0eSettleResponse\x12.\n" +
 	"\x06errors\x18\x01 \x03(\v2\x16.spillway.v1.ItemErrorR\x06errors\"\x84\x01\n" +
 	"\x17SettleAndReceiveRequest\x122\n" +

@@ -691,9 +691,12 @@ type GetCallerResponse struct {
 	LinkTenant string `protobuf:"bytes,5,opt,name=link_tenant,json=linkTenant,proto3" json:"link_tenant,omitempty"`
 	// Whether the scopes cover only those of their destinations that are offered to customers; see
 	// CreatePortalLinkRequest. Since 0.5.0.
-	OfferedOnly   bool `protobuf:"varint,6,opt,name=offered_only,json=offeredOnly,proto3" json:"offered_only,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	OfferedOnly bool `protobuf:"varint,6,opt,name=offered_only,json=offeredOnly,proto3" json:"offered_only,omitempty"`
+	// If the cluster has no authentication, and the caller sends one of its tokens anyway: that
+	// token's scopes, which limit nothing. Since 0.6.0.
+	UnenforcedScopes []*TokenScope `protobuf:"bytes,9,rep,name=unenforced_scopes,json=unenforcedScopes,proto3" json:"unenforced_scopes,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *GetCallerResponse) Reset() {
@@ -768,6 +771,13 @@ func (x *GetCallerResponse) GetOfferedOnly() bool {
 	return false
 }
 
+func (x *GetCallerResponse) GetUnenforcedScopes() []*TokenScope {
+	if x != nil {
+		return x.UnenforcedScopes
+	}
+	return nil
+}
+
 var File_spillway_v1_token_proto protoreflect.FileDescriptor
 
 const file_spillway_v1_token_proto_rawDesc = "" +
@@ -812,7 +822,7 @@ const file_spillway_v1_token_proto_rawDesc = "" +
 	"\x12RevokeTokenRequest\x12\x19\n" +
 	"\btoken_id\x18\x01 \x01(\tR\atokenId\"\x15\n" +
 	"\x13RevokeTokenResponse\"\x12\n" +
-	"\x10GetCallerRequest\"\xa6\x02\n" +
+	"\x10GetCallerRequest\"\xec\x02\n" +
 	"\x11GetCallerResponse\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12/\n" +
 	"\x06scopes\x18\x02 \x03(\v2\x17.spillway.v1.TokenScopeR\x06scopes\x123\n" +
@@ -821,7 +831,8 @@ const file_spillway_v1_token_proto_rawDesc = "" +
 	"expireTime\x12\x1f\n" +
 	"\vlink_tenant\x18\x05 \x01(\tR\n" +
 	"linkTenant\x12!\n" +
-	"\foffered_only\x18\x06 \x01(\bR\vofferedOnlyB\x16\n" +
+	"\foffered_only\x18\x06 \x01(\bR\vofferedOnly\x12D\n" +
+	"\x11unenforced_scopes\x18\t \x03(\v2\x17.spillway.v1.TokenScopeR\x10unenforcedScopesB\x16\n" +
 	"\x14_messages_per_second*\xbe\x01\n" +
 	"\vTokenAction\x12\x1c\n" +
 	"\x18TOKEN_ACTION_UNSPECIFIED\x10\x00\x12\x18\n" +
@@ -875,11 +886,12 @@ var file_spillway_v1_token_proto_depIdxs = []int32{
 	2,  // 9: spillway.v1.ListTokensResponse.tokens:type_name -> spillway.v1.Token
 	1,  // 10: spillway.v1.GetCallerResponse.scopes:type_name -> spillway.v1.TokenScope
 	12, // 11: spillway.v1.GetCallerResponse.expire_time:type_name -> google.protobuf.Timestamp
-	12, // [12:12] is the sub-list for method output_type
-	12, // [12:12] is the sub-list for method input_type
-	12, // [12:12] is the sub-list for extension type_name
-	12, // [12:12] is the sub-list for extension extendee
-	0,  // [0:12] is the sub-list for field type_name
+	1,  // 12: spillway.v1.GetCallerResponse.unenforced_scopes:type_name -> spillway.v1.TokenScope
+	13, // [13:13] is the sub-list for method output_type
+	13, // [13:13] is the sub-list for method input_type
+	13, // [13:13] is the sub-list for extension type_name
+	13, // [13:13] is the sub-list for extension extendee
+	0,  // [0:13] is the sub-list for field type_name
 }
 
 func init() { file_spillway_v1_token_proto_init() }

@@ -12,8 +12,10 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from spillway.v1 import cluster_service_pb2 as _cluster_service_pb2
 from spillway.v1 import declaration_pb2 as _declaration_pb2
+from spillway.v1 import deliveries_pb2 as _deliveries_pb2
 from spillway.v1 import history_pb2 as _history_pb2
 from spillway.v1 import http_pb2 as _http_pb2
+from spillway.v1 import logins_pb2 as _logins_pb2
 from spillway.v1 import message_pb2 as _message_pb2
 from spillway.v1 import queue_service_pb2 as _queue_service_pb2
 import builtins as _builtins
@@ -226,7 +228,13 @@ class _MessageFateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_MessageFa
     MESSAGE_FATE_NOT_FOUND_IN_TIME: _MessageFate.ValueType  # 10
     """The search took too long. Give the tenant and key to make it shorter."""
     MESSAGE_FATE_DELIVERED: _MessageFate.ValueType  # 11
-    """SearchMessages: it was delivered, as it is kept or an attempt says so."""
+    """SearchMessages: it was delivered, as it is kept, or the log or an attempt says so."""
+    MESSAGE_FATE_SKIPPED: _MessageFate.ValueType  # 12
+    """SearchMessages: the log says that a filter left it out, or that it opted out. Since 0.6.0."""
+    MESSAGE_FATE_DISCARDED: _MessageFate.ValueType  # 13
+    """SearchMessages: the log says that it was given up without a dead letter, or not stored. Since
+    0.6.0.
+    """
 
 class MessageFate(_MessageFate, metaclass=_MessageFateEnumTypeWrapper):
     """Says what became of a message."""
@@ -256,7 +264,13 @@ MESSAGE_FATE_NO_QUORUM: MessageFate.ValueType  # 9
 MESSAGE_FATE_NOT_FOUND_IN_TIME: MessageFate.ValueType  # 10
 """The search took too long. Give the tenant and key to make it shorter."""
 MESSAGE_FATE_DELIVERED: MessageFate.ValueType  # 11
-"""SearchMessages: it was delivered, as it is kept or an attempt says so."""
+"""SearchMessages: it was delivered, as it is kept, or the log or an attempt says so."""
+MESSAGE_FATE_SKIPPED: MessageFate.ValueType  # 12
+"""SearchMessages: the log says that a filter left it out, or that it opted out. Since 0.6.0."""
+MESSAGE_FATE_DISCARDED: MessageFate.ValueType  # 13
+"""SearchMessages: the log says that it was given up without a dead letter, or not stored. Since
+0.6.0.
+"""
 Global___MessageFate: _TypeAlias = MessageFate  # noqa: Y015
 
 class _WayOutKind:
@@ -3216,6 +3230,7 @@ class FoundMessage(_message.Message):
     REPLAYED_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     ATTEMPTS_FIELD_NUMBER: _builtins.int
+    DELIVERY_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The destination of its queue."""
     tenant: _builtins.str
@@ -3227,8 +3242,8 @@ class FoundMessage(_message.Message):
     sequence: _builtins.int
     """Its sequence in that shard."""
     fate: Global___MessageFate.ValueType
-    """WAITING, LEASED, DEAD_LETTER, COPYING or DELIVERED. If only failed attempts are left, GONE; or
-    NO_QUORUM if its shard does not respond.
+    """WAITING, LEASED, DEAD_LETTER, COPYING, DELIVERED, SKIPPED or DISCARDED. If only failures are on
+    record, GONE; or NO_QUORUM if its shard does not respond.
     """
     sentence: _builtins.str
     """What became of it, as human-readable text. The token of a link gets neither this nor `remedy`."""
@@ -3237,7 +3252,7 @@ class FoundMessage(_message.Message):
     reason: _builtins.str
     """DEAD_LETTER: why it became one. LEASED: why the last attempt failed, if one has."""
     failed_attempts: _builtins.int
-    """How many attempts have failed. With DELIVERED and GONE, how many of `attempts`."""
+    """How many attempts have failed. With DELIVERED and GONE and no `delivery`, how many of `attempts`."""
     ahead: _builtins.int
     """WAITING and LEASED: number of messages before it in its queue."""
     ahead_incomplete: _builtins.bool
@@ -3252,7 +3267,7 @@ class FoundMessage(_message.Message):
 
     @_builtins.property
     def enqueue_time(self) -> _timestamp_pb2.Timestamp:
-        """When the broker accepted it; unset if only attempts are left."""
+        """When the broker accepted it; unset if only attempts or records are left."""
 
     @_builtins.property
     def dead_time(self) -> _timestamp_pb2.Timestamp:
@@ -3266,6 +3281,12 @@ class FoundMessage(_message.Message):
     def attempts(self) -> _containers.RepeatedCompositeFieldContainer[_history_pb2.Attempt]:
         """Those of its tenant's last attempts that name it, newest first. An attempt of a batch names only
         one message.
+        """
+
+    @_builtins.property
+    def delivery(self) -> _deliveries_pb2.Delivery:
+        """DELIVERED, SKIPPED, DISCARDED and GONE: its last record in the log of deliveries, if it has one.
+        Since 0.6.0.
         """
 
     def __init__(
@@ -3290,10 +3311,11 @@ class FoundMessage(_message.Message):
         replayed: _builtins.bool = ...,
         message: _message_pb2.Message | None = ...,
         attempts: _abc.Iterable[_history_pb2.Attempt] | None = ...,
+        delivery: _deliveries_pb2.Delivery | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["dead_time", b"dead_time", "enqueue_time", b"enqueue_time", "explanation", b"explanation", "message", b"message"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["dead_time", b"dead_time", "delivery", b"delivery", "enqueue_time", b"enqueue_time", "explanation", b"explanation", "message", b"message"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ahead", b"ahead", "ahead_incomplete", b"ahead_incomplete", "attempts", b"attempts", "dead_time", b"dead_time", "destination", b"destination", "enqueue_time", b"enqueue_time", "explanation", b"explanation", "failed_attempts", b"failed_attempts", "fate", b"fate", "kept", b"kept", "key", b"key", "message", b"message", "reason", b"reason", "remedy", b"remedy", "replayed", b"replayed", "sentence", b"sentence", "sequence", b"sequence", "shard", b"shard", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ahead", b"ahead", "ahead_incomplete", b"ahead_incomplete", "attempts", b"attempts", "dead_time", b"dead_time", "delivery", b"delivery", "destination", b"destination", "enqueue_time", b"enqueue_time", "explanation", b"explanation", "failed_attempts", b"failed_attempts", "fate", b"fate", "kept", b"kept", "key", b"key", "message", b"message", "reason", b"reason", "remedy", b"remedy", "replayed", b"replayed", "sentence", b"sentence", "sequence", b"sequence", "shard", b"shard", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3919,6 +3941,7 @@ class TenantDestination(_message.Message):
     ENDPOINTS_MAX_FIELD_NUMBER: _builtins.int
     SETUP_FIELD_NUMBER: _builtins.int
     MISSING_FIELD_NUMBER: _builtins.int
+    LOGIN_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The destination's name."""
     tenant: _builtins.str
@@ -3955,6 +3978,8 @@ class TenantDestination(_message.Message):
     """The source of a route that offers the destination by subscription; empty if none does."""
     endpoints_max: _builtins.int
     """The destination's `tenant_endpoints_max`."""
+    login: _logins_pb2.LoginStatus.ValueType
+    """Whether the tenant has to authorize the destination's OAuth client. Since 0.6.0."""
     @_builtins.property
     def explanation(self) -> Global___ExplainResponse:
         """What Explain says, without the problems of nodes. Set if there are messages."""
@@ -4007,10 +4032,11 @@ class TenantDestination(_message.Message):
         endpoints_max: _builtins.int = ...,
         setup: _declaration_pb2.Setup | None = ...,
         missing: _abc.Iterable[_builtins.str] | None = ...,
+        login: _logins_pb2.LoginStatus.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["explanation", b"explanation", "last_attempt", b"last_attempt", "setup", b"setup"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dead_letters", b"dead_letters", "dead_letters_incomplete", b"dead_letters_incomplete", "destination", b"destination", "destination_paused", b"destination_paused", "disabled", b"disabled", "disabled_reason", b"disabled_reason", "endpoints_max", b"endpoints_max", "explanation", b"explanation", "has_own_url", b"has_own_url", "has_settings", b"has_settings", "http", b"http", "keeps_delivered", b"keeps_delivered", "last_attempt", b"last_attempt", "messages", b"messages", "missing", b"missing", "offered_by", b"offered_by", "paused", b"paused", "setup", b"setup", "source", b"source", "subscribed", b"subscribed", "tenant", b"tenant", "url_per_tenant", b"url_per_tenant", "value_names", b"value_names"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dead_letters", b"dead_letters", "dead_letters_incomplete", b"dead_letters_incomplete", "destination", b"destination", "destination_paused", b"destination_paused", "disabled", b"disabled", "disabled_reason", b"disabled_reason", "endpoints_max", b"endpoints_max", "explanation", b"explanation", "has_own_url", b"has_own_url", "has_settings", b"has_settings", "http", b"http", "keeps_delivered", b"keeps_delivered", "last_attempt", b"last_attempt", "login", b"login", "messages", b"messages", "missing", b"missing", "offered_by", b"offered_by", "paused", b"paused", "setup", b"setup", "source", b"source", "subscribed", b"subscribed", "tenant", b"tenant", "url_per_tenant", b"url_per_tenant", "value_names", b"value_names"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
