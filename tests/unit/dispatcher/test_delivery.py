@@ -209,8 +209,8 @@ async def test_partial_run(receiver: Receiver, answer: web.Response, settlement:
     broker.run_messages = 5
     broker.put("a", *numbers(5))
     async with dispatching(broker):
-        await broker.until(lambda: len(broker.settlements) >= 2)
-        assert broker.settlements[:2] == [("t", "ack", 2), ("t", *settlement)]
+        await broker.until(lambda: len(broker.settlements) >= 3)
+        assert broker.settlements[:3] == [("t", "ack", 1), ("t", "ack", 2), ("t", *settlement)]  # one for each status
         broker.unpark()
         await broker.until(lambda: not broker.left("a"))
     again = [] if settlement[0] == "reject" else [b"2"]

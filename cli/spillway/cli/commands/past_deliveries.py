@@ -40,7 +40,7 @@ class Outcome(enum.StrEnum):
 
 
 @command(app, examples=("spillway deliveries billing acme",
-                        "spillway deliveries '*' acme --outcome failed --outcome dead_letter --since 1h",
+                        "spillway deliveries '*' acme --outcome failed --since 1h",
                         "spillway deliveries billing acme user-1 --event 'Order Completed' -o json",
                         "spillway deliveries --id evt-17"))
 async def deliveries(

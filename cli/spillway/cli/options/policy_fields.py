@@ -49,7 +49,7 @@ def _parameter(field: Field) -> inspect.Parameter:
     kind, options = _KINDS[field.kind]
     facts = field.range or ("10MiB, 1GB, or bytes" if field.kind == kinds.BYTES else "")
     if field.kind == kinds.CHOICE:
-        options, facts = {"metavar": "|".join(field.choices)}, "" if field.default else "'' turns it off"
+        options, facts = {"metavar": "|".join(field.choices)}, "" if field.default else "'' unsets it"
     elif field.kind == kinds.STATUSES:
         facts += " or default; repeatable"
     elif field.kind == kinds.TEXTS:

@@ -10,8 +10,7 @@ from typing import Any
 from spillway.broker.core import features, rows
 from spillway.broker.core.access import ANY, READ
 from spillway.broker.core.bounds import TIME_MS_MAX
-from spillway.broker.core.policy import ENDPOINT_SUFFIXES, LOG_MS, owner_of
-from spillway.broker.core.search import names_of
+from spillway.broker.core.policy import ENDPOINT_SUFFIXES, owner_of
 from spillway.broker.core.shard.deliveries import records
 from spillway.broker.core.shard.deliveries.reading import Between, Reader, Row
 from spillway.broker.errors import RequestError
@@ -20,6 +19,7 @@ from spillway.broker.runtime.peers.all_leaders import Need
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.auth.access import denied
 from spillway.broker.services.diagnosis.search_leader import destinations_of
+from spillway.broker.services.diagnosis.search_log import delivery_proto, is_past, names_in
 from spillway.broker.services.rpc.fields import check_destination, check_name, check_size
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
@@ -27,7 +27,7 @@ from spillway.broker.services.rpc.pages import Pager, page_size, place_token, to
 from spillway.broker.services.rpc.principal import current
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.contract.event_names import shown_name
-from spillway.contract.text import printable
+from spillway.contract.hashing import queue_key
 from spillway.contract.uids import UID, uid
 from spillway.v1 import deliveries_pb2 as pb
 
@@ -70,7 +70,7 @@ class Deliveries:
         names, meta = await self._readable(request), self._leader.meta
         meta.require(features.DELIVERY_LOG)
         response = pb.ListDeliveriesResponse(destinations_without_log=[
-            name for name in request.destinations if (known := meta.get(name)) is not None and not known.policy.logs])
+            name for name in names or () if request.destinations and (known := meta.get(name)) is not None and not known.policy.logs])
         if names == []:
             return response
 
@@ -221,20 +221,10 @@ class _Page:
         record, request = records.decode_record(value), self._request
         if (request.outcomes and record.outcome not in request.outcomes) or self._name not in (None, record.name):
             return
-        subject, state = records.subject_of(key[:-records.PLACE_BYTES]), runtime.state
-        destination, tenant, user = names_of(queue := subject + b"\0" + record.key)
-        if self._key not in (None, user):
+        names = names_in(key, record)
+        if (self._key not in (None, names[2]) or is_past(key, runtime.state, self._context.policy, self._context.now_ms())
+                or runtime.erasing.blocks(queue_key(*names))):
             return
-        time_ms, sequence, name = records.time_of(key), rows.sequence_of(key), destination.encode()
-        message_id = record.message_id.decode(errors="replace") or uid(runtime.number, sequence, state.uid_tags.of(sequence))
-        if request.message_id not in ("", message_id) and (record.message_id or request.message_id != uid(runtime.number, sequence, "")):
-            return
-        forgotten = state.erasures.forgotten.get(name)
-        if (time_ms + (self._context.policy(name).delivery_log_age_ms or LOG_MS) <= self._context.now_ms()
-                or (forgotten is not None and sequence < forgotten.sequence) or runtime.erasing.blocks(queue)):
-            return
-        one = self.response.deliveries.add(
-            destination=destination, tenant=tenant, key=user, message_id=printable(message_id),
-            event_name=record.name.decode(errors="replace"), outcome=pb.DeliveryOutcome.ValueType(record.outcome), reason=record.reason,
-            attempts=record.attempt, status=record.status, shard=runtime.number, sequence=sequence)
-        one.time.FromMilliseconds(time_ms)
+        one = delivery_proto(runtime.number, runtime.state, key, record)
+        if request.message_id in ("", one.message_id) or (not record.message_id and request.message_id == uid(one.shard, one.sequence, "")):
+            self.response.deliveries.append(one)

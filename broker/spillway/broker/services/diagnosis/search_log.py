@@ -5,10 +5,12 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 
 from spillway.broker.core import rows
 from spillway.broker.core.policy import LOG_MS, Policy
+from spillway.broker.core.row_values import RecordRow
 from spillway.broker.core.search import names_of
 from spillway.broker.core.shard import Shard
 from spillway.broker.core.shard.deliveries import records
 from spillway.broker.core.shard.deliveries.reading import ALWAYS, Reader, Row
+from spillway.broker.core.subjects import destination_of
 from spillway.broker.services.diagnosis.search_token import Copy
 from spillway.contract.text import printable
 from spillway.contract.uids import uid
@@ -54,26 +56,40 @@ class Logged:
             yield
 
     def _copy_of(self, row: Row, message_id: bytes) -> Copy | None:
-        """Returns None if a record has another id, is not wanted, is too old, or is of a destination that was deleted since."""
-        key, record = row[0], records.decode_record(row[1])
-        names = names_of(records.subject_of(key[:-records.PLACE_BYTES]) + b"\0" + record.key)
-        destination, sequence = names[0].encode(), rows.sequence_of(key)
-        forgotten = self._state.erasures.forgotten.get(destination)
-        if (record.message_id != message_id or not self._covers(*names) or (forgotten is not None and sequence < forgotten.sequence)
-                or records.time_of(key) + (self._policy(destination).delivery_log_age_ms or LOG_MS) <= self._now_ms):
+        """Returns None if a record has another id, is not wanted, or is past."""
+        names = names_in(row[0], record := records.decode_record(row[1]))
+        if record.message_id != message_id or not self._covers(*names) or is_past(row[0], self._state, self._policy, self._now_ms):
             return None
-        return Copy(*names, self._number, sequence)
+        return Copy(*names, self._number, rows.sequence_of(row[0]))
 
     def delivery_of(self, copy: Copy) -> pb.Delivery:
         """Returns the last record of a copy in `last`."""
         key, value = self.last[copy]
-        record = records.decode_record(value)
-        message_id = record.message_id.decode(errors="replace") or uid(copy.shard, copy.sequence, self._state.uid_tags.of(copy.sequence))
-        one = pb.Delivery(destination=copy.destination, tenant=copy.tenant, key=copy.key, message_id=printable(message_id),
-                          event_name=record.name.decode(errors="replace"), outcome=pb.DeliveryOutcome.ValueType(record.outcome),
-                          reason=record.reason, attempts=record.attempt, status=record.status, shard=copy.shard, sequence=copy.sequence)
-        one.time.FromMilliseconds(records.time_of(key))
-        return one
+        return delivery_proto(self._number, self._state, key, records.decode_record(value))
+
+
+def names_in(key: bytes, record: RecordRow) -> tuple[str, str, str]:
+    """Returns the destination, tenant and key of a record."""
+    return names_of(records.subject_of(key[:-records.PLACE_BYTES]) + b"\0" + record.key)
+
+
+def is_past(key: bytes, state: Shard, policy: Callable[[bytes], Policy], now_ms: int) -> bool:
+    """Returns whether a record is too old, or of a destination that was deleted since. Its row stays until its period ends."""
+    destination = destination_of(records.subject_of(key[:-records.PLACE_BYTES]))
+    forgotten = state.erasures.forgotten.get(destination)
+    return (records.time_of(key) + (policy(destination).delivery_log_age_ms or LOG_MS) <= now_ms
+            or (forgotten is not None and rows.sequence_of(key) < forgotten.sequence))
+
+
+def delivery_proto(shard: int, state: Shard, key: bytes, record: RecordRow) -> pb.Delivery:
+    """Returns a record as responses have it."""
+    (destination, tenant, user), sequence = names_in(key, record), rows.sequence_of(key)
+    message_id = record.message_id.decode(errors="replace") or uid(shard, sequence, state.uid_tags.of(sequence))
+    one = pb.Delivery(destination=destination, tenant=tenant, key=user, message_id=printable(message_id),
+                      event_name=record.name.decode(errors="replace"), outcome=pb.DeliveryOutcome.ValueType(record.outcome),
+                      reason=record.reason, attempts=record.attempt, status=record.status, shard=shard, sequence=sequence)
+    one.time.FromMilliseconds(records.time_of(key))
+    return one
 
 
 def _age_order(row: Row) -> tuple[int, bool]:
