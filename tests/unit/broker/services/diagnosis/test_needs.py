@@ -28,6 +28,7 @@ from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.http_pb2 import Endpoint
 from spillway.v1.portal_pb2 import SendTestEventRequest
 
+from tests.golden import golden
 from tests.unit.broker.node_world import Refused
 from tests.unit.broker.services.diagnosis.test_tenant_overview import described, token
 from tests.unit.contract.test_sealed import KEY
@@ -72,10 +73,8 @@ def stored(destination):
 
 async def test_a_misspelt_name_is_warned_of_with_the_right_one(world):
     said = await subscribe(world, http={"values": {"apikey": "hush", "channel": "C1", "colour": "red"}, "headers": {"X-Trace": "1"}})
-    assert [one.removeprefix("subscriptions.d.") for one in said] == [
-        "http.values.apikey: the destination does not know it; did you mean http.values.api_key?",
-        "http.values.colour: nothing reads it; the destination asks for api_key, channel",
-        "http.values.api_key: nothing will be delivered until the tenant has it (API key)"]
+    assert [golden(one).partition(":")[0] for one in said] == [
+        f"subscriptions.d.http.values.{name}" for name in ("apikey", "colour", "api_key")]
     change = await world.set_tenant("acme", http={"values": {"API_KEY": "hush", "channel": "C1"}})
     assert "did you mean http.values.api_key?" in change.warnings[0] and (await entry(world)).missing == ["values.api_key"]
 
@@ -171,8 +170,7 @@ def test_a_customers_url_does_not_count_on_the_operators_credentials():
 def test_values_count_as_read_if_the_mapping_computes_their_names():
     known = parse_destination(pb.Destination(name="d", policy={"needs": {"values.track": {}}},
                                              http={"url": URL, "mapping": {"body": "values[event.type]"}}))
-    assert list(Needs(known, Endpoint(values={"page": "x"})).warnings()) == [
-        "http.values.track: nothing will be delivered until the tenant has it (track)"]
+    assert [golden(one).partition(":")[0] for one in Needs(known, Endpoint(values={"page": "x"})).warnings()] == ["http.values.track"]
 
 
 async def test_resealing_leaves_a_value_that_is_not_secret():
