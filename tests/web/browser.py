@@ -29,9 +29,9 @@ def chromium():
 
 
 @contextmanager
-def tab(browser, server):
+def tab(browser, server, **context):
     """Provides a tab, in which no script may fail, no policy be violated, and nothing be fetched from elsewhere."""
-    made, wrong = browser.new_page(viewport={"width": 1280, "height": 800}), []
+    made, wrong = browser.new_page(viewport={"width": 1280, "height": 800}, **context), []
     made.on("pageerror", lambda error: wrong.append(error))
     made.on("console", lambda said: said.text.startswith("Failed to load resource") or said.type != "error" or wrong.append(said.text))
     made.on("request", lambda request: request.url.startswith(("http://127.0.0.1:", "data:")) or wrong.append(request.url))

@@ -82,7 +82,7 @@ def company(directory, *web_flags):
         tools.requests = server.requests = []
         threading.Thread(target=tools.serve_forever, daemon=True).start()
         server.tools = f"http://127.0.0.1:{tools.server_port}"
-        block_until(lambda: server.call("GetClusterStatus")["feature_level"] >= 5)
+        block_until(lambda: server.call("GetClusterStatus")["feature_level"] >= 6)
         for name, policy, http in (("crm", {}, {"url": f"{server.tools}/crm"}),
                                    ("analytics", {"keep_delivered": "1h"}, {"url": f"{server.tools}/analytics", "mapping": MAPPING}),
                                    ("hooks", {"keep_delivered": "1h", "tenant_endpoints_max": 3}, {"url_per_tenant": True})):

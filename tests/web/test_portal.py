@@ -74,7 +74,7 @@ def test_a_customer_sees_its_own_in_its_words_and_in_the_companys_colours(page, 
     expect(page.locator("header")).to_have_text(NAME)
     expect(page.locator("header")).to_have_css("background-color", "rgb(255, 204, 0)")
     expect(page.locator("header img")).not_to_have_js_property("naturalWidth", 0)
-    expect(page.locator('[data-head="State"]')).to_have_text(
+    expect(page.locator(".card .state")).to_have_text(
         [re.compile("failed"), re.compile("failing.*this API key was revoked"), re.compile("paused")])
     in_its_words(page)
     inspect(page, "portal")
@@ -82,7 +82,7 @@ def test_a_customer_sees_its_own_in_its_words_and_in_the_companys_colours(page, 
     for name in ("crm", "hooks", "analytics"):
         follow(page, name)
         in_its_words(page)
-        for one in page.locator("main").get_by_role("button", name=re.compile("^(?!Last |HTTP)")).all():
+        for one in page.locator("main").get_by_role("button", name=re.compile("^(?!Last |HTTP|Filter|Next|Previous)")).all():
             one.click()
             settled(page)
             in_its_words(page)
@@ -146,8 +146,11 @@ def test_a_customer_sets_up_and_mends_its_integrations(page, server):
     dialog.get_by_label("URL").fill("https://hooks.example/in")
     button(dialog, "Connect").click()
     expect(dialog).to_contain_text("It is connected")
+    secret = dialog.get_by_label("Signing secret").input_value()
+    assert settings("hooks")["http"]["signing_secrets"] == [secret]
     page.keyboard.press("Escape")
     follow(page, "hooks")
+    assert secret not in page.content()
     change(page, "New signing secret", "signed with a new secret", "Copy it now", verb="Make the secret")
     change(page, "Edit", "sets URL, sets the header X-Note", "Saved", verb="Save", URL="https://hooks.example/moved",
            Headers=f"X-Note={MARKUP}")
@@ -183,6 +186,7 @@ def test_a_customer_sets_up_and_mends_its_integrations(page, server):
     change(page, "Send a test event", "one sample event", "this API key was revoked", verb="Send")
     change(page, "Edit", "applies to waiting events", "Saved", verb="Save", Headers="X-Api-Key=valid")
     server.call("RetryStuckQueues", destination="crm", tenant=MARKUP)
+    page.get_by_text("Last requests and responses").click()
     shows(page, "200, delivered")
     stays_text(page, "Up to date")
 
@@ -202,7 +206,7 @@ def test_a_customer_sends_failed_and_delivered_events_again(page, server):
 
     enter(page, server, "hooli", read_only=True)
     follow(page, "analytics")
-    assert all(re.match("Last |HTTP", text) for text in page.locator("main").get_by_role("button").all_inner_texts())
+    assert all(re.match("Last |HTTP|Filter", text) for text in page.locator("main").get_by_role("button").all_inner_texts())
     follow(page, "hooli-3")
     shows(page, "user is missing")
     assert "Order Completed" not in page.content()

@@ -1,9 +1,10 @@
 // Draws series over time. The caption has their names, and their values under the pointer.
+import { viewer } from "./access.js";
 import { html, useEffect, useRef, useState } from "./ui.js";
 
 const HEIGHT = 150;
 
-const clock = (at) => new Date(at * 1000).toISOString().slice(11, 16);
+const clock = (at) => (viewer.customer ? new Date(at * 1000).toTimeString().slice(0, 5) : new Date(at * 1000).toISOString().slice(11, 16));
 
 /** Returns the places of the values that no line reaches. */
 const alone = ({ data }, series) =>
@@ -22,7 +23,7 @@ function options(series, format, point, width) {
     padding: [8, 22, 0, 0],
     legend: { show: false },
     cursor: { y: false, points: { show: false }, drag: { x: false } },
-    tzDate: (at) => uPlot.tzDate(new Date(at * 1000), "Etc/UTC"),
+    tzDate: (at) => (viewer.customer ? new Date(at * 1000) : uPlot.tzDate(new Date(at * 1000), "Etc/UTC")),
     hooks: { setCursor: [(plot) => point(plot.cursor.idx)] },
     scales: {
       x: { range: ({ data: [times] }) => [times[0] - (times[1] - times[0]), 2 * times.at(-1) - times.at(-2)] },
@@ -64,7 +65,7 @@ export function Plot({ title, times, series, format, summary }) {
     </span>`;
   return html`
     <figure>
-      <figcaption>${times[at] ? `${clock(times[at])} UTC` : title} ${[...series].reverse().map(legend)}</figcaption>
+      <figcaption>${times[at] ? `${clock(times[at])}${viewer.customer ? "" : " UTC"}` : title} ${[...series].reverse().map(legend)}</figcaption>
       <div ref=${box} role="img" aria-label="${title}: ${summary}"></div>
     </figure>`;
 }

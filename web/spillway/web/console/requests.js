@@ -4,7 +4,7 @@ import { badge, eventLink, link, table } from "./parts.js";
 import { html } from "./ui.js";
 import { lastWord, number, time, visible } from "./words.js";
 
-const FOR_CUSTOMERS = { reject: "refused", throttled: "slowed down" };
+const FOR_CUSTOMERS = { reject: "refused", throttled: "held back" };
 const OF_THE_ATTEMPT = /^Spillway-(Shard|Fencing-Token|Sequence|Attempt)$/; // a preview makes these up
 
 export const idOf = (one) => one.message_id || `${one.shard}-${one.sequence}`;

@@ -1,4 +1,5 @@
 // Writes numbers, times and names for people.
+import { viewer } from "./access.js";
 
 const [WHOLE, TENTHS] = [0, 1].map((digits) => new Intl.NumberFormat("en-US", { maximumFractionDigits: digits }));
 
@@ -8,8 +9,9 @@ export const plural = (count, what) => `${number(count)} ${what}${Number(count) 
 /** Begins a text with a capital, unless it begins with the name of a field. */
 export const sentence = (text) => (/^\w+[._]\w/.test(text) ? text : text.charAt(0).toUpperCase() + text.slice(1));
 
-/** Returns "2030-01-31 08:00:00 UTC". Nodes write UTC in their sentences, and a page must not mix zones. */
-export const time = (stamp) => (stamp ? `${new Date(stamp).toISOString().slice(0, 19).replace("T", " ")} UTC` : "");
+/** Returns "2030-01-31 08:00:00 UTC". Nodes write UTC in their sentences, and a page must not mix zones. Customers see none of those. */
+export const time = (stamp) =>
+  (viewer.customer ? localTime(stamp) : stamp ? `${new Date(stamp).toISOString().slice(0, 19).replace("T", " ")} UTC` : "");
 
 /** Returns a time in the viewer's own zone and language. */
 export const localTime = (stamp) => (stamp ? new Date(stamp).toLocaleString([], { dateStyle: "medium", timeStyle: "medium" }) : "");

@@ -1,6 +1,6 @@
 // Shows the fields of a form, and reads them. A field is an entry of `fields.js`, or like one. It may also have a `label`, an `initial`
 // text, `required`, `lines` if its text is long, `folded` for the title of the section that hides it, and `off` for what a switch then
-// says. All values are texts.
+// says. All values are texts. A `control` draws it in its own way.
 import { Folded } from "../parts.js";
 import { html } from "../ui.js";
 import { failure, name } from "../words.js";
@@ -54,6 +54,7 @@ export function blame(fields, error) {
 }
 
 function control(field, text, set, more) {
+  if (field.control) return field.control(text, (next) => set(field.key, next), { ...more, name: field.key, "aria-required": field.required });
   const onInput = ({ currentTarget: box }) => set(field.key, field.kind === "switch" ? String(box.checked) : box.value);
   const all = { ...more, name: field.key, onInput, "aria-required": field.required };
   if (field.kind === "switch") return html`<input type="checkbox" checked=${text === "true"} ...${all} />`;

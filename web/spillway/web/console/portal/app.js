@@ -33,7 +33,7 @@ function App({ name, query }) {
       <${Troubles} />
       ${loaded(caller, ({ expire_time: end }) => html`
         <${PAGES.get(name) ?? Overview} key=${`${name}?${query}`} customer=${own} query=${query} />
-        <p class="muted">Times are UTC. ${end && `This link ends at ${time(end)}.`}</p>`)}
+        <p class="muted">Times are in your time zone, ${Intl.DateTimeFormat().resolvedOptions().timeZone}. ${end && `This link ends at ${time(end)}.`}</p>`)}
     </main>
     <${Dialogs} />`;
 }

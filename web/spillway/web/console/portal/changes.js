@@ -1,40 +1,16 @@
 // Gives the changes that customers may make their own words, and shorter forms; see ../changes/dialog.js.
+import { viewer } from "../access.js";
 import * as deliveries from "../changes/deliveries.js";
-import { differences } from "../changes/settings.js";
-import { lacking, subscribe, unsubscribe } from "../changes/subscriptions.js";
+import { unsubscribe } from "../changes/subscriptions.js";
 import * as tenants from "../changes/tenants.js";
 import { sendTest } from "../changes/trial.js";
+import { html } from "../ui.js";
 import { name, plural, visible } from "../words.js";
+import { ExternalId, signingSecrets } from "./connecting.js";
+import { LABELS, customersFields, needsOf } from "./forms.js";
 import { waiting } from "./words.js";
 
-const LABELS = {
-  target: "Integration", source: "Events of", "http.url": "URL", "http.headers": "Headers", "http.oauth2.token_url": "Token URL",
-  "http.oauth2.client_id": "Client id", "http.oauth2.client_secret": "Client secret", "http.oauth2.parameters": "Parameters",
-  filter: "Filter",
-};
 const SENT_AGAIN = (count) => `${plural(count, "event")} will be sent again.`;
-
-function plain(fields, use) {
-  const wanted = ({ key, label, required }) =>
-    (key === "http.url" ? required || use?.url_per_tenant || use?.has_own_url : key in LABELS || label);
-  return fields.filter(wanted).map((field) => ({
-    ...field, label: LABELS[field.key] ?? field.label, range: undefined,
-    help: field.key === "filter" ? 'Send only the events for which this CEL expression is true, such as `headers.type == "track"`'
-      : field.key === "target" ? "" : field.help?.replace(/; required, unless.*/, ""),
-  }));
-}
-
-function withPlainForm(change, words) {
-  return { ...change, wide: false, fields: (typed, known) => plain(change.fields(typed, known), known.use), ...words };
-}
-
-export const connect = (customer, use) => withPlainForm(subscribe(customer, use), {
-  label: "Connect",
-  verb: "Connect",
-  says: (form) =>
-    differences(`From now on, your events also go to “${name(form.values.target)}”.`, { warnings: lacking(form) }),
-  did: () => "It is connected.",
-});
 
 export const disconnect = (customer, use) => ({
   ...unsubscribe(customer, use), label: "Disconnect",
@@ -42,13 +18,29 @@ export const disconnect = (customer, use) => ({
   did: () => "It is disconnected.",
 });
 
-export const edit = (subject) => withPlainForm(tenants.edit(subject), {
+function labelOf(key, use) {
+  const need = needsOf(use).find((one) => key === `http.${one.part}` || (one.part === "aws" && key === "http.aws.role_arn"));
+  return need?.label ?? LABELS[key] ?? key.replace(/^http\.(header|value)s\./, "the $1 ").replace(/^http\.aws\./, "the AWS ");
+}
+
+export const edit = (subject) => ({
+  ...tenants.edit(subject), wide: false,
+  fields: (typed, known) => customersFields(tenants.edit(subject).fields(typed, known), known.use, known.values),
   says(form) {
-    const part = ([key, text]) => `${text ? "sets" : "removes"} ${LABELS[key] ?? key.replace(/^http\.(header|value)s\./, "the $1 ")}`;
-    const parts = Object.entries(form.changed()).map(part);
+    const parts = Object.entries(form.changed()).map(([key, text]) => `${text ? "sets" : "removes"} ${labelOf(key, form.known.use)}`);
     return parts.length ? `This ${visible(parts.join(", "))}. It applies to waiting events, too.` : "Nothing is changed yet.";
   },
-  did: () => "Saved.",
+  did: (answer, form) =>
+    html`<p>Saved.</p>${signingSecrets(answer)}${form.changed()["http.aws.role_arn"] && html`<${ExternalId} subject=${subject} />`}`,
+});
+
+/** `queue` is an entry of ListStuckQueues. */
+export const skip = (subject, { key, sequence }) => ({
+  label: "Skip the event", allowed: viewer.access.may("resend", subject), method: "DeadLetterStuckQueues",
+  request: () => ({ ...subject, key, sequence }),
+  says: () => `The event that holds up “${name(key)}” is no longer tried, and counts as failed. The user's later events go ahead.`,
+  did: ({ dead_letters: skipped, leased }) => (skipped > 0 ? "It is skipped."
+    : leased > 0 ? "It is being sent right now. Try again in a moment." : "It no longer holds up this user."),
 });
 
 export const turn = (subject, on) => ({
@@ -83,4 +75,16 @@ const replaying = {
 };
 
 export const sendAgain = (subject, id) => ({ ...deliveries.sendAgain(subject, id), ...replaying });
-export const replay = (subject) => ({ ...deliveries.replay(subject), ...replaying });
+
+/** The operators' form is in UTC, and a customer's in its own time. */
+export function replay(subject) {
+  const change = deliveries.replay(subject);
+  const shifted = (stamp) => new Date(stamp - 60_000 * new Date(stamp).getTimezoneOffset()).toISOString().slice(0, 16);
+  const utc = (text) => text && new Date(text).toISOString().slice(0, 19);
+  return {
+    ...change, ...replaying,
+    load: async () => ({ start: shifted(Date.parse(`${(await change.load()).start}Z`)) }),
+    fields: (typed, known) => change.fields(typed, known).map((one) => ({ ...one, label: one.label.replace(" (UTC)", "") })),
+    request: ({ values }) => change.request({ values: { start_time: utc(values.start_time), end_time: utc(values.end_time) } }),
+  };
+}

@@ -5,20 +5,40 @@ import { Finding, copyId, fateOf, messagesOf } from "../finding.js";
 import { Heading, Message, Section, badge, facts, href } from "../parts.js";
 import { attemptsTable } from "../requests.js";
 import { html } from "../ui.js";
-import { name, time } from "../words.js";
+import { name, number, time, visible } from "../words.js";
 import { putBack, sendAgain } from "./changes.js";
 import { HOME } from "./integration.js";
+import { titlesOf, useCatalogue } from "./tools.js";
 import { reasonOf, titleOf, waiting } from "./words.js";
 
 const FATES = {
   waiting: ["warn", "waiting"], leased: ["", "being delivered"], dead_letter: ["bad", "failed"], copying: ["", "received"],
   delivered: ["good", "delivered"], gone: ["", "no longer kept"], no_quorum: ["warn", "not known right now"],
+  skipped: ["", "skipped"], discarded: ["bad", "discarded"],
 };
+const DEPTH_MAX = 20; // of indentation, or a deeply nested payload would grow with the square of its size
+const TOKENS = /"[^"\\]*(?:\\.[^"\\]*)*"|\{\s*\}|\[\s*\]|[{}[\],:]|\s+/g;
 
-function Copy({ customer, id, copy }) {
-  const { destination, tenant, key, shard, sequence } = copy;
+/** Indents JSON. To parse and write it again would round large numbers, and reorder keys. */
+function formatted(text) {
+  try {
+    JSON.parse(text);
+  } catch {
+    return text;
+  }
+  let depth = 0;
+  const line = (step) => `\n${"  ".repeat(Math.min(DEPTH_MAX, (depth += step)))}`;
+  return text.replace(TOKENS, (token) => (["{", "["].includes(token) ? token + line(1) : ["}", "]"].includes(token) ? line(-1) + token
+    : token === "," ? token + line(0) : token === ":" ? ": " : token.trim()));
+}
+
+function Copy({ customer, id, copy, tool }) {
+  const { destination, tenant, key, shard, sequence, delivery } = copy;
   const [fate, owner] = [fateOf(copy), { destination, tenant }];
-  const title = fate === "copying" ? name(destination) : html`<a href=${href("show", owner)}>${titleOf(customer, copy)}</a>`;
+  const title = fate === "copying" ? name(destination)
+    : html`<a href=${href("show", owner)}>${titleOf(customer, { ...owner, setup: { title: tool } })}</a>`;
+  const reason = copy.reason || delivery?.reason;
+  const onlyFailures = fate === "delivered" && copy.attempts.every((one) => one.failed); // few successes are kept
   return html`
     <section>
       <div class="heading">
@@ -26,20 +46,31 @@ function Copy({ customer, id, copy }) {
         ${changeButton(fate === "dead_letter" ? putBack(owner, { shard, sequence }) : copy.kept && sendAgain({ ...owner, key }, id))}
       </div>
       ${facts({
-        Why: copy.explanation ? waiting(copy.explanation)[2] : copy.reason && reasonOf(copy.reason),
+        Why: copy.explanation ? waiting(copy.explanation)[2] : reason && reasonOf(reason),
+        Name: delivery && visible(delivery.event_name),
+        User: visible(key),
         Received: time(copy.enqueue_time),
         "Given up": time(copy.dead_time),
+        ...(delivery && {
+          [fate === "delivered" ? "Delivered" : "Ended"]: time(delivery.time),
+          Status: delivery.status > 0 && delivery.status,
+          Attempts: delivery.attempts > 1 && number(delivery.attempts),
+        }),
       })}
-      ${attemptsTable(copy.attempts, "No request for it is on record.")}
+      ${onlyFailures && copy.attempts.length > 0 && html`<p class="muted">Before it was delivered, these requests failed:</p>`}
+      ${(copy.attempts.length > 0 || !delivery) && attemptsTable(copy.attempts, "No request for it is on record.")}
     </section>`;
 }
 
 export function Event({ customer, query }) {
   const id = query.get("id") ?? "";
+  const titles = new Map(Object.entries(titlesOf(useCatalogue().data)));
   const show = (copies) => html`
-    ${messagesOf(copies).map((message) => html`<${Section} title="Content"><${Message} message=${message} /><//>`)}
-    ${copies.map((copy) => html`<${Copy} key=${copyId(copy)} customer=${customer} id=${id} copy=${copy} />`)}`;
-  const nothing = html`<section>No event with this id waits or has failed. If we received it, it has been delivered or removed.</section>`;
+    ${messagesOf(copies).map((message) => html`
+      <${Section} title="Content"><${Message} message=${{ ...message, text: message.text && formatted(message.text) }} /><//>`)}
+    ${copies.map((copy) => html`
+      <${Copy} key=${copyId(copy)} customer=${customer} id=${id} copy=${copy} tool=${titles.get(copy.destination)} />`)}`;
+  const nothing = html`<section>No event with this id is on record. It may be too old, or no integration was to get it.</section>`;
   return html`
     <${Heading} kind="Event" title=${name(id)} above=${[HOME]}><button onClick=${refresh}>Refresh</button><//>
     <${Finding} request=${{ message_id: id, tenant: customer, key: query.get("key") ?? undefined, payloads: true }} show=${show}

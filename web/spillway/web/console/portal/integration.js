@@ -1,64 +1,120 @@
-// Shows a customer one of its integrations: its state, its settings, and what went wrong.
+// Shows a customer one of its integrations: its state, its settings, what went wrong, and its deliveries.
 import { useCall } from "../api.js";
 import { changeButton } from "../changes/dialog.js";
 import { textsOf } from "../changes/settings.js";
-import { useSubscriptionFilter } from "../changes/subscriptions.js";
+import { Deliveries } from "../deliveries.js";
 import { History } from "../history.js";
 import { Letters } from "../letters.js";
-import { Heading, Section, facts, loaded } from "../parts.js";
+import { Folded, Heading, Section, facts, href, loaded, table } from "../parts.js";
 import { attemptsTable } from "../requests.js";
 import { html } from "../ui.js";
-import { plural, sentence, visible } from "../words.js";
+import { name, number, plural, sentence, time, visible } from "../words.js";
 import * as changes from "./changes.js";
+import { choose } from "./choosing.js";
+import { authorize, connect } from "./connecting.js";
+import { lacksLogin, logsIn, needsOf } from "./forms.js";
+import { isTest, useLately } from "./tools.js";
 import { reasonOf, stateOf, titleOf } from "./words.js";
 
 const WORDS = { noun: "failed event", reason: reasonOf, actions: (subject, only) => changeButton(changes.putBack(subject, only)) };
+const FAILURES = 200; // in which the events that hold up users are looked for
 
 export const HOME = html`<a href="#/">Your integrations</a>`;
 
-const Requests = ({ subject }) => html`
-  <${Section} title="Last requests">
-    ${loaded(useCall("ListAttempts", subject), ({ attempts }) => attemptsTable(attempts, "There was no request lately.", subject))}
-  <//>`;
+const eventPage = (one) => href("event", { id: one.message_id, key: one.key });
 
-function State({ customer, subject, use }) {
-  const { "http.url": url, filter } = textsOf(useCall("GetTenant", subject, { live: false }).data?.tenant ?? {});
-  const filters = [useSubscriptionFilter(use), filter].filter(Boolean);
-  const [tone, word, more] = stateOf(use);
-  const connecting = use.subscribed ? changes.disconnect(customer, use) : use.offered_by && changes.connect(customer, use);
-  const turning = (use.disabled || (!use.offered_by && use.has_settings)) && changes.turn(subject, use.disabled);
+export const Log = ({ children, ...scope }) => html`
+  <section>
+    <div class="heading"><h2>Deliveries</h2>${children}</div>
+    <${Deliveries} ...${scope} reasons=${reasonOf} linkOf=${eventPage} />
+  </section>`;
+
+/** Returns the change without which an entry of DescribeTenant cannot deliver, if there is one. */
+export function nextStep(customer, use) {
+  if (use.offered_by && !use.subscribed) return connect(customer, use);
+  if (lacksLogin(use)) return authorize(customer, use);
+  return use.missing.length > 0 && { ...changes.edit({ destination: use.destination, tenant: use.tenant }), label: "Set up" };
+}
+
+const Requests = ({ subject }) =>
+  loaded(useCall("ListAttempts", subject), ({ attempts }) => attemptsTable(attempts, "There was no request lately.", subject));
+
+function HeldUp({ subject, stuck, more }) {
+  const request = { tenant: subject.tenant, destinations: [subject.destination], outcomes: ["DELIVERY_OUTCOME_FAILED"], page_size: FAILURES };
+  const failures = useCall("ListDeliveries", request, { live: false, after: stuck.map((one) => one.sequence).join() }).data?.deliveries;
+  const eventOf = (queue) => failures?.find((one) => one.key === queue.key && one.sequence === queue.sequence);
   return html`
-    <div class="notice ${tone}">
+    <${Section} title="Held up">
+      <p class="muted">Each user's events arrive in order, so they wait behind one that fails.${more && " These are the first users."}</p>
+      ${table(stuck, (one) => one.key, "", {
+        User: (one) => (isTest(one.key) ? "Test event" : html`<strong>${name(one.key)}</strong>`),
+        Event: (one) => eventOf(one) && html`<a href=${eventPage(eventOf(one))}>${name(eventOf(one).event_name || eventOf(one).message_id)}</a>`,
+        Since: (one) => html`<time>${time(one.since_time)}</time>`,
+        Reason: (one) => reasonOf(one.last_failure?.reason ?? ""),
+        "Waiting#": (one) => number(one.messages),
+        Action: (one) => changeButton(changes.skip(subject, one)),
+      })}
+    <//>`;
+}
+
+function Settings({ subject, use, choice }) {
+  const { tenant } = useCall("GetTenant", subject, { live: false }).data ?? {};
+  const { "http.url": url, filter } = textsOf(tenant ?? {});
+  const filters = [...new Set([choice?.filter, filter])].filter(Boolean);
+  const shown = (need) => (need.value ? visible(need.value) : need.given ? "Saved, and hidden" : need.required && "Missing");
+  const needs = needsOf(use).filter((one) => !["url", "oauth2"].includes(one.part));
+  const names = (events) => events?.length > 0 && visible(events.join(", "));
+  return facts([
+    ["URL", url && visible(url)],
+    ...needs.map((one) => [visible(one.label), shown(one)]),
+    ["External id", tenant?.http?.aws?.external_id && html`<code>${tenant.http.aws.external_id}</code>`],
+    ["Events", choice && (names(choice.events) || "All that the tool takes")],
+    ["Of those, only", use.source && names(tenant?.events)],
+    ["Filter", filters.length > 0 && html`<code>${visible(filters.join("; "))}</code>`],
+  ]);
+}
+
+function Details({ customer, subject, use }) {
+  const lately = useLately(customer, use);
+  const [tone, word, more] = stateOf(use, lately);
+  const step = nextStep(customer, use);
+  const turning = (use.disabled || (!use.offered_by && use.has_settings)) && changes.turn(subject, use.disabled);
+  const active = use.subscribed || !use.offered_by;
+  return html`
+    ${use.setup?.description && html`<p class="muted">${visible(use.setup.description)}</p>`}
+    <div class="notice ${tone}" aria-busy=${!lately.data && !lately.error}>
       <strong>${sentence(word)}.</strong> ${more}
       ${facts({
-        URL: url && visible(url),
-        "Only events with": filters.length > 0 && html`<code>${visible(filters.join("; "))}</code>`,
-        Waiting: use.messages > 0 && plural(use.messages, "event"),
-        Failed: use.dead_letters > 0 && plural(use.dead_letters, "event"),
-      })}
+        Waiting: use.messages > 0 && plural(use.messages, "event"), Failed: use.dead_letters > 0 && plural(use.dead_letters, "event") })}
+      <div class="row">${[step, !step && tone === "bad" && changes.retry(subject)].map(changeButton)}</div>
     </div>
-    <div class="row">
-      ${[tone === "bad" && changes.retry(subject), use.keeps_delivered && changes.replay(subject), turning, connecting].map(changeButton)}
-    </div>`;
+    ${lately.data?.stuck.length > 0 && !step && html`<${HeldUp} subject=${subject} stuck=${lately.data.stuck} more=${lately.data.moreStuck} />`}
+    ${(active || use.has_settings) && html`
+      <${Section} title="Settings">
+        <${Settings} subject=${subject} use=${use} choice=${lately.data?.choice} />
+        <div class="row">
+          ${[use.http && changes.edit(subject), active && choose(customer, use), use.has_own_url && changes.rotate(subject),
+            logsIn(use) && !step && authorize(customer, use), turning, use.subscribed && changes.disconnect(customer, use)].map(changeButton)}
+        </div>
+      <//>`}
+    ${use.dead_letters > 0 && html`
+      <section>
+        <div class="heading"><h2>Failed events</h2>${changeButton(changes.putBack(subject))}</div>
+        <${Letters} subject=${subject} words=${WORDS} />
+      </section>`}
+    <${Log} ...${subject} titles=${{ [use.destination]: use.setup?.title }}>${changeButton(use.keeps_delivered && changes.replay(subject))}<//>
+    ${use.http && html`<${Folded} title="Last requests and responses"><${Requests} subject=${subject} /><//>`}
+    <${History} request=${{ destinations: [subject.destination], tenant: subject.tenant }} />`;
 }
 
 export function Integration({ customer, query }) {
   const subject = { destination: query.get("destination") ?? "", tenant: query.get("tenant") ?? customer };
   const described = useCall("DescribeTenant", { tenant: customer, destinations: [subject.destination] });
   const use = described.data?.destinations.find((one) => one.tenant === subject.tenant);
-  const show = () => (!use ? html`<p>There is no such integration.</p>` : html`
-    <${State} customer=${customer} subject=${subject} use=${use} />
-    ${use.dead_letters > 0 && html`
-      <section>
-        <div class="heading"><h2>Failed events</h2>${changeButton(changes.putBack(subject))}</div>
-        <${Letters} subject=${subject} words=${WORDS} />
-      </section>`}
-    ${use.http && html`<${Requests} subject=${subject} />`}
-    <${History} request=${{ destinations: [subject.destination], tenant: subject.tenant }} />`);
   return html`
-    <${Heading} title=${titleOf(customer, subject)} above=${[HOME]}>
-      ${use?.http && (use.url_per_tenant && !use.has_own_url ? changeButton({ ...changes.edit(subject), label: "Set up" })
-        : [changes.edit, changes.test, ...(use.has_own_url ? [changes.rotate] : [])].map((one) => changeButton(one(subject))))}
+    <${Heading} title=${titleOf(customer, use ?? subject)} above=${[HOME]}>
+      ${use?.http && !use.missing.length && !lacksLogin(use) && changeButton(changes.test(subject))}
     <//>
-    ${loaded(described, show)}`;
+    ${loaded(described, () => (use ? html`<${Details} customer=${customer} subject=${subject} use=${use} />`
+      : html`<p>There is no such integration.</p>`))}`;
 }

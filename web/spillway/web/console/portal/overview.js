@@ -1,54 +1,66 @@
-// Shows a customer all its integrations: the first page of the portal.
-import { call, useCall } from "../api.js";
+// Shows a customer all its integrations, the tools that it can add, and its deliveries: the first page of the portal.
 import { changeButton } from "../changes/dialog.js";
-import { offers } from "../changes/subscriptions.js";
 import { History, historyOf } from "../history.js";
-import { Ask, Heading, Section, href, loaded, table } from "../parts.js";
-import { statusOf } from "../requests.js";
+import { Ask, Heading, badge, href, loaded } from "../parts.js";
 import { html } from "../ui.js";
 import { useCustomer } from "../uses.js";
-import { age, name, number } from "../words.js";
-import { connect } from "./changes.js";
-import { state, stateOf, titleOf } from "./words.js";
+import { name, number, visible } from "../words.js";
+import { connect } from "./connecting.js";
+import { Log, nextStep } from "./integration.js";
+import { titlesOf, useCatalogue, useLately } from "./tools.js";
+import { stateOf, titleOf } from "./words.js";
 
-const OFFERED = 1000;
+const Card = ({ subject: { destination, tenant }, title, description, children }) => html`
+  <li class="card">
+    <div class="tool">
+      <span class="monogram" aria-hidden="true">${[...title][0].toUpperCase()}</span>
+      <h3><a href=${href("show", { destination, tenant })}>${title}</a></h3>
+    </div>
+    ${description && html`<p class="muted">${visible(description)}</p>`}
+    ${children}
+  </li>`;
 
-const pageOf = ({ destination, tenant }) => href("show", { destination, tenant });
-
-/** Works as `call`. Returns the `targets` that can be connected, and the `others` that need only settings. */
-async function catalogue(_, request, options) {
-  const [{ destinations }, targets] = await Promise.all([call("ListDestinations", request, options), offers(options)]);
-  return { targets, others: destinations.map((one) => one.name).filter((one) => !targets.some(([target]) => target === one)) };
+function Used({ customer, use }) {
+  const lately = useLately(customer, use);
+  const [tone, word, more] = stateOf(use, lately);
+  const counts = [use.messages > 0 && `${number(use.messages)} waiting`,
+    use.dead_letters > 0 && `${number(use.dead_letters)}${use.dead_letters_incomplete ? "+" : ""} failed`].filter(Boolean);
+  return html`
+    <${Card} subject=${use} title=${titleOf(customer, use)} description=${use.setup?.description}>
+      <div class="state" aria-busy=${!lately.data && !lately.error}>
+        ${badge(tone, word)} <span class="muted small">${counts.join(", ")}</span>${more && html`<p class="small">${more}</p>`}
+      </div>
+      ${changeButton(nextStep(customer, use))}
+    <//>`;
 }
 
 export function Overview({ customer }) {
-  const offered = useCall("ListDestinations", { page_size: OFFERED }, { live: false, fetcher: catalogue }).data;
-  function show({ destinations: uses, at }) {
-    const unused = offered?.others.filter((one) => !uses.some((use) => use.destination === one)) ?? [];
+  const catalogue = useCatalogue();
+  const tools = catalogue.data ?? [];
+  function unusedCard({ name: destination, title, description, source }) {
+    const use = { destination, tenant: customer, offered_by: source, setup: { title } };
     return html`
-      <section>
-        ${table(uses, pageOf, "You have no integration yet.", {
-          Integration: (use) => html`<a href=${pageOf(use)}>${titleOf(customer, use)}</a>`,
-          State: (use) => state(stateOf(use)),
-          "Last request": ({ last_attempt: one }) =>
-            one && html`${statusOf(one)} <time class="muted">${age(Number(one.start_unix_ms), at)} ago</time>`,
-          "Waiting#": (use) => number(use.messages),
-          "Failed#": (use) => number(use.dead_letters) + (use.dead_letters_incomplete ? "+" : ""),
-        })}
-        ${uses.length > 0 && html`
-          <${Ask} label="Event id" button="Find" then=${(id) => id.trim() && (location.hash = href("event", { id: id.trim() }))} />`}
-      </section>
-      ${unused.length > 0 && html`
-        <${Section} title="Not in use yet">
-          <div class="row">
-            ${unused.map((destination) => html`<a href=${pageOf({ destination, tenant: customer })}>${name(destination)}</a>`)}
-          </div>
-        <//>`}
-      ${uses.length > 0 && html`<${History} request=${historyOf(customer, uses)} />`}`;
+      <${Card} key=${destination} subject=${use} title=${name(title)} description=${description}>
+        ${source && changeButton(connect(customer, use))}
+      <//>`;
   }
+  function show({ destinations: uses }) {
+    const unused = tools.filter((one) => !uses.some((use) => use.destination === one.name));
+    return html`
+      <h2 class=${uses.length > 0 ? "unseen" : "muted"}>${uses.length > 0 ? "In use" : "You have no integration yet."}</h2>
+      ${uses.length > 0 && html`
+        <ul class="cards">${uses.map((use) => html`<${Used} key=${`${use.destination} ${use.tenant}`} customer=${customer} use=${use} />`)}</ul>`}
+      ${unused.length > 0 && html`<h2>Available</h2><ul class="cards">${unused.map(unusedCard)}</ul>`}
+      ${uses.length > 0 && html`
+        <${Log} tenant=${customer} titles=${titlesOf(tools.filter((one) => !unused.includes(one)))}>
+          <${Ask} label="Event id" button="Find" then=${(id) => id.trim() && (location.hash = href("event", { id: id.trim() }))} />
+        <//>
+        <${History} request=${historyOf(customer, uses)} />`}`;
+  }
+  const described = useCustomer(customer);
   return html`
     <${Heading} title="Your integrations">
-      ${offered?.targets.length > 0 && changeButton({ ...connect(customer), label: "Add an integration" })}
+      ${tools.some((one) => one.source) && changeButton({ ...connect(customer), label: "Add an integration" })}
     <//>
-    ${loaded(useCustomer(customer), show)}`;
+    ${loaded(catalogue, () => loaded(described, show))}`;
 }

@@ -1,23 +1,29 @@
 // Words states and reasons for customers. The sentences of nodes speak of things that only operators know.
-import { badge } from "../parts.js";
-import { html } from "../ui.js";
 import { lastWord, name, time, visible } from "../words.js";
+import { needsOf } from "./forms.js";
+import { isTest } from "./tools.js";
 
 const REASONS = [
   [/^nack policy is skip/, "It is not retried"], [/^older than [\d…]+ ms/, "It failed for too long"],
-  [/^its time to live has passed/, "It could not be delivered in time"], [/^given up by an operator/, "We skipped it"],
+  [/^its time to live has passed/, "It could not be delivered in time"], [/^given up by an operator/, "It was skipped by hand"],
   [/mapping\.\w+: line \d+, column \d+: there is no field (\w+).*/, "“$1” is missing in the event, or in the integration's settings"],
   [/\bthe tenant was\b/i, "The integration was"], [/\blease (has )?expired\b/i, "no response in time"],
 ];
 
 export const reasonOf = (text) => visible(REASONS.reduce((words, [from, to]) => words.replace(from, to), text)) || "No reason is known";
 
-/** Names an entry of DescribeTenant. */
-export const titleOf = (customer, use) => name(use.destination + use.tenant.slice(customer.length));
+/** Names the tool of an entry of DescribeTenant. */
+export const toolOf = (use) => name(use.setup?.title || use.destination);
+
+/** Names the entry itself, which may be a further endpoint. */
+export const titleOf = (customer, use) => toolOf(use) + visible(use.tenant.slice(customer.length));
+
+export const lackingIn = (use) =>
+  visible(use.missing.map((part) => needsOf(use).find((one) => one.part === part)?.label ?? part.toUpperCase()).join(", "));
 
 /** Returns [tone, word, sentence] for an answer of Explain about events that wait. */
 export function waiting({ cause, last_failure: last, until_time: until }) {
-  const failure = last?.reason ? `The last request failed: ${reasonOf(last.reason).replace(/\.$/, "")}.` : "";
+  const failure = last?.reason ? `An attempt failed: ${reasonOf(last.reason).replace(/\.$/, "")}.` : "";
   const next = until ? `The next try is at ${time(until)}.` : "We keep trying.";
   switch (lastWord(cause)) {
     case "parked":
@@ -38,15 +44,37 @@ export function waiting({ cause, last_failure: last, until_time: until }) {
   }
 }
 
-/** Returns the same for an entry of DescribeTenant. */
-export function stateOf(use) {
-  if (use.paused || use.destination_paused) return ["warn", "paused", "We have paused these deliveries. Your events are kept."];
-  if (use.disabled) return ["warn", "turned off", use.disabled_reason ? "It was turned off because its requests kept failing." : ""];
-  if (use.url_per_tenant && !use.has_own_url) return ["warn", "needs a URL", "Events wait until you give one."];
-  if (use.messages > 0 && use.explanation) return waiting(use.explanation);
-  if (use.offered_by && !use.subscribed) return ["", "not connected", ""];
-  if (use.last_attempt?.failed) return ["warn", "last request failed", ""];
-  return use.dead_letters > 0 ? ["warn", "some events failed", ""] : ["good", "up to date", ""];
+function heldUp({ stuck, moreStuck }, { last_failure: last }) {
+  const [first, ...others] = stuck.filter((one) => !isTest(one.key));
+  const more = others.length ? ` and ${moreStuck ? "over " : ""}${others.length} more are` : " is";
+  const reason = (first?.last_failure ?? last)?.reason ?? "";
+  return first && ["bad", "held up", `The user “${name(first.key)}”${more} held up by an event that fails: ${reasonOf(reason)}`];
 }
 
-export const state = ([tone, word, more]) => html`${badge(tone, word)} <span class="muted">${more}</span>`;
+/** Nothing waits. That is good only if events arrive. */
+function idle(use, { skipped, arrived, tested, recovered, unmatched, choice }) {
+  if (unmatched) return ["warn", "all events skipped", "None of the events that you sent lately has a name that you chose."];
+  const last = skipped === 1 ? "The last event was" : `The last ${skipped} events were`;
+  if (skipped && !arrived) return ["warn", "all events skipped", `${last} skipped. Check the settings, and which events it takes.`];
+  if (use.dead_letters > 0) return ["warn", "some events failed", ""];
+  if (use.last_attempt?.failed && !recovered) return ["warn", "last request failed", ""];
+  if (skipped) return ["", "some events skipped", `${last} skipped.`];
+  if (arrived || !(use.setup || choice.filter)) return ["good", "up to date", ""];
+  if (choice.filter) return ["", "no events yet", "No event has passed your filter lately."];
+  return tested ? ["good", "connected", "The test event has arrived."] : ["", "no events yet", "Send a test event to check the settings."];
+}
+
+/** Returns the same for an entry of DescribeTenant. `lately` is the result of `useLately`. */
+export function stateOf(use, { data: lately, error }) {
+  if (use.paused || use.destination_paused) return ["warn", "paused", "We have paused these deliveries. Your events are kept."];
+  if (use.disabled) return ["warn", "turned off", use.disabled_reason ? "It was turned off because its requests kept failing." : ""];
+  if (use.offered_by && !use.subscribed && !(use.messages > 0)) return ["", "not connected", ""];
+  if (use.login === "LOGIN_STATUS_ENDED") return ["bad", "login ended", `${toolOf(use)} no longer accepts your login. Your events are kept.`];
+  if (use.login === "LOGIN_STATUS_MISSING") return ["warn", "needs a login", `Events wait until you log in to ${toolOf(use)}.`];
+  if (use.missing.includes("url") && use.missing.length === 1) return ["warn", "needs a URL", "Events wait until you give one."];
+  if (use.missing.length) return ["warn", "needs settings", `Nothing is delivered without: ${lackingIn(use)}.`];
+  if (use.messages > 0 && use.explanation) {
+    return (lastWord(use.explanation.cause) === "backoff" && lately && heldUp(lately, use.explanation)) || waiting(use.explanation);
+  }
+  return lately ? idle(use, lately) : ["", error ? "not known right now" : "checking", ""];
+}

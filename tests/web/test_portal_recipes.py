@@ -1,0 +1,281 @@
+"""Connects each recipe in Chromium, from a customer's link under /customers, and follows its events."""
+from __future__ import annotations
+
+import json
+import re
+from contextlib import ExitStack
+from types import SimpleNamespace
+
+import pytest
+from playwright.sync_api import expect
+from spillway.cli import main
+from spillway.client.files.recipes import recipe, recipes
+
+from tests.integration.dispatcher.aws_server import PRINCIPAL, REGION, aws_server, role_arn
+from tests.integration.recipes import real_servers, stand_ins
+from tests.integration.recipes.test_recipes import AWS, STAND_INS, program
+from tests.integration.recipes.tool_server import Response, Tool
+from tests.oauth_server import CLIENT_ID, CLIENT_SECRET, oauth_server
+from tests.waiting import block_until
+from tests.web.browser import NEEDS_CHROMIUM, button, change, chromium, inspect, settled, shows, tab
+from tests.web.server import running
+from tests.web.test_portal import follow, in_its_words
+
+pytestmark = [pytest.mark.xdist_group("web-portal-recipes"), NEEDS_CHROMIUM]
+
+# A customer's own URL must be public, so the operator gives the stand-ins' URLs. Each label has the blank that the customer brings.
+BRINGS = {
+    "slack": {"Bot token": "token", "Channel": "channel", "Events to post": "event_names"}, "amplitude": {"API key": "api_key"},
+    "mixpanel": {"Project token": "token"}, "meta-conversions": {"Pixel id": "pixel_id", "Access token": "access_token"},
+    "elasticsearch": {"Authorization": "authorization"}, "clickhouse": {"User": "user", "Password": "password"}, "hubspot": {},
+    "sqs-fifo": {"Queue URL": "queue_url"}, "kinesis": {"Stream": "stream"}, "firehose": {"Stream": "stream"}}
+SECRETS = {"Bot token", "API key", "Project token", "Access token", "Authorization", "Password"}
+
+
+class HubSpot(stand_ins.HubSpot):
+    """Takes the access tokens of a real OAuth server."""
+
+    def __init__(self, login):
+        super().__init__()
+        self.login, self.blanks = login, {"client_id": CLIENT_ID, "client_secret": CLIENT_SECRET, "refresh_token": ""}
+
+    def respond(self, request):
+        if self.login.handle("POST", request.path, "", dict(request.headers))[2] == 401:
+            return Response(401, {"status": "error", "category": "EXPIRED_AUTHENTICATION"})
+        inputs = request.json()["inputs"]
+        self.taken |= {one["id"]: one for one in inputs}
+        return Response(200, {"status": "COMPLETE", "results": [{"id": "1"}] * len(inputs)})
+
+
+class Crm(Tool):
+    """Fails on one event."""
+
+    def respond(self, request):
+        if b"poison" in request.body:
+            return Response(500, b"cannot read it")
+        self.taken[request.json()["messageId"]] = request
+        return Response(200, {})
+
+
+def offer(server, name, tool, login):
+    own = {blank: f"${{{blank}}}" if name in AWS else "" for blank in BRINGS[name].values()}
+    blanks = tool.blanks | own | ({"url": tool.origin} if "url" in recipe(name).blanks else {})
+    more = ["http.aws="] if name in AWS else [f"http.oauth2.{key}={login.client()[key]}" for key in ("token_url", "authorization_url")
+                                              if name == "hubspot"]
+    assert main.main(["destination", "apply", "--recipe", name, "--url", tool.origin + tool.path, "--allow-private", "--backoff-cap", "500ms",
+                      *(f"--set={blank}={value}" for blank, value in blanks.items()), *(f"--with={one}" for one in more),
+                      "-a", server.nodes.addresses[0], "--token", server.token]) == 0
+
+
+@pytest.fixture(scope="module")
+def world(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("portal-recipes")
+    with ExitStack() as stack:
+        stack.enter_context(pytest.MonkeyPatch.context()).setenv("XDG_CONFIG_HOME", str(directory))
+        server = stack.enter_context(running(directory, 1, "--shards", "2", tokens=True, web=("--portal-name", "Northwind Data")))
+        block_until(lambda: server.call("GetClusterStatus")["feature_level"] >= 6)
+        aws = stack.enter_context(aws_server(directory))
+        login = stack.enter_context(oauth_server(f"http://{server.address}/customers/portal-callback"))
+        tools = {name: kind() for name, kind in STAND_INS.items()} | {name: kind(aws) for name, kind in AWS.items()}
+        tools |= {"hubspot": HubSpot(login), "crm": Crm()}
+        if real_servers.CLICKHOUSE:
+            tools["clickhouse"] = real_servers.ClickHouse()
+            stack.enter_context(tools["clickhouse"].running(tmp_path_factory.mktemp("clickhouse")))
+        for name, tool in tools.items():
+            tool.waiting, tool._loses = [], False
+            stack.enter_context(tool.serving())
+            if name != "crm":
+                offer(server, name, tool, login)
+        server.call("CreateDestination", destination={
+            "name": "crm", "policy": {"title": "Acme CRM", "description": "Keeps your contacts current.", "keep_delivered": "1h"},
+            "http": {"url": tools["crm"].origin, "allow_private_addresses": True}})
+        server.call("CreateRoute", route={"source": "events", "targets": [{"destination": one, "by_subscription": True} for one in tools]})
+        stack.enter_context(program(directory / "dispatcher.log", "-m", "spillway.cli.main", "dispatch", "-a", server.nodes.addresses[0],
+                                    "--token", server.token, "--aws-access", "roles", env=aws.environment))
+        yield SimpleNamespace(server=server, tools=tools, aws=aws, login=login, browser=stack.enter_context(chromium()))
+
+
+@pytest.fixture
+def page(world):
+    with tab(world.browser, world.server, timezone_id="Asia/Tokyo", locale="en-GB") as made:
+        yield made
+
+
+def enter(page, world, tenant, **more):
+    page.goto(world.server.call("CreatePortalLink", tenant=tenant, base_url=f"http://{world.server.address}/customers", **more)["url"])
+    expect(page).not_to_have_url(re.compile("token"))
+    settled(page)
+
+
+def card(page, title):
+    return page.locator(".card").filter(has=page.get_by_role("link", name=title, exact=True))
+
+
+def send(world, tenant, *events):
+    """Takes the id, the user and the name of each."""
+    world.server.call("send", records=[{"destination": "events", "tenant": tenant, "key": user, "message": {"id": id_, "text": json.dumps(
+        {"type": "track", "event": name, "userId": user, "messageId": id_, "properties": {"order": 2**63 + 1, "tags": []}})}}
+        for id_, user, name in events])
+
+
+def subscribe(world, tenant, **subscriptions):
+    world.server.call("PatchTenants", destination="events", tenants=[{"name": tenant, "subscriptions": subscriptions}])
+
+
+def allow(page, dialog):
+    expect(dialog).to_contain_text("A window opens")
+    with page.context.expect_page() as opened:
+        button(dialog, "Connect with HubSpot").click()
+    button(opened.value, "Allow").click(no_wait_after=True)
+
+
+@pytest.mark.parametrize("name", [one.name for one in recipes()])
+def test_a_recipe_is_connected_and_its_test_event_arrives(page, world, name):
+    if name not in world.tools:
+        pytest.skip("clickhouse-server is not installed")
+    tool, dialog = world.tools[name], page.get_by_role("dialog")
+    declared = world.server.call("DescribeTenant", tenant=name, destinations=[name])["destinations"][0]["setup"]
+    before = len(tool.taken)
+    enter(page, world, f"user-of-{name}")
+    expect(card(page, declared["title"])).to_contain_text(declared["description"])
+    button(card(page, declared["title"]), "Connect").click()
+    for label, blank in BRINGS[name].items():
+        expect(dialog).to_contain_text(re.compile(f"Fill in:.*{label}"))
+        expect(box := dialog.get_by_label(label, exact=True)).to_have_attribute("type", "password" if label in SECRETS else "text")
+        box.fill(tool.blanks[blank])
+    if name in AWS:
+        dialog.get_by_label("IAM role").fill(role_arn(name))
+        dialog.get_by_text("More options").click()  # a stand-in's host names neither
+        dialog.get_by_label("AWS region").fill(REGION)
+        dialog.get_by_label("AWS service").fill(tool.service)
+    if name == "slack":
+        expect(dialog).to_contain_text("From now on")
+        inspect(page, "portal-form")
+    allow(page, dialog) if name == "hubspot" else button(dialog, "Connect").click()
+    if name in AWS:
+        condition = {"StringEquals": {"sts:ExternalId": dialog.get_by_label("External id").input_value()}}
+        expect(dialog).not_to_contain_text("It is connected")
+        world.aws.create_role(name, json.dumps({"Version": "2012-10-17", "Statement": [
+            {"Effect": "Allow", "Principal": {"AWS": PRINCIPAL}, "Action": "sts:AssumeRole", "Condition": condition}]}))
+        button(dialog, "Send a test event").click()
+    expect(dialog).to_contain_text("It is connected")
+    assert (len(tool.taken), tool.forbidden) == (before + 1, [])
+    page.keyboard.press("Escape")
+    expect(card(page, declared["title"]).locator(".badge")).to_have_text("connected")
+
+
+def test_a_wrong_key_is_not_called_connected_and_is_mended_without_showing_secrets(page, world):
+    dialog = page.get_by_role("dialog")
+    enter(page, world, "initech")
+    button(page, "Add an integration").click()
+    dialog.get_by_label("Integration").select_option(label="Meta Conversions")
+    expect(dialog).to_contain_text("Fill in: ")
+    dialog.get_by_label("Integration").select_option(label="Amplitude")
+    dialog.get_by_label("API key").fill("a-wrong-key")
+    button(dialog, "Connect").click()
+    expect(dialog).to_contain_text("The test event has not arrived")
+    page.keyboard.press("Escape")
+    expect(card(page, "Amplitude").locator(".badge")).to_have_text("failing")
+    follow(page, "Amplitude")
+    shows(page, "Saved, and hidden")
+    change(page, "Edit", "sets API key", "Saved", verb="Save", **{"API key": "key-of-acme"})
+    world.server.call("RetryStuckQueues", destination="amplitude", tenant="initech")
+    shows(page, "The test event has arrived")
+    assert "key-of-acme" not in page.content()
+
+
+def test_a_revoked_login_is_given_again_and_the_backlog_flows(page, world):
+    dialog = page.get_by_role("dialog")
+    subscribe(world, "umbrella", hubspot={})
+    enter(page, world, "umbrella")
+    expect(card(page, "HubSpot").locator(".badge")).to_have_text("needs a login")
+    button(card(page, "HubSpot"), "Connect with HubSpot").click()
+    allow(page, dialog)
+    expect(dialog).to_contain_text("It is connected")
+    page.keyboard.press("Escape")
+    world.login.revoke()
+    world.server.send("events", json.dumps({"type": "identify", "userId": "ada", "traits": {"email": "ada@example.com"}}), tenant="umbrella")
+    button(card(page, "HubSpot"), "Connect again").click()
+    allow(page, dialog)
+    expect(dialog).to_contain_text("It is connected")
+    block_until(lambda: "ada@example.com" in world.tools["hubspot"].taken)
+
+
+def test_nothing_is_up_to_date_while_it_lacks_settings_or_skips_all_events(page, world):
+    slack = {"http": {"values": world.tools["slack"].blanks | {"event_names": "order completed"}}}
+    subscribe(world, "hooli", slack=slack, mixpanel={}, crm={"events": ["order completed"]})
+    send(world, "hooli", *((f"hooli-{n}", "ada", "Order Completed") for n in range(3)))
+    block_until(lambda: len(world.server.call("ListDeliveries", tenant="hooli", destinations=["slack"])["deliveries"]) == 3)
+    enter(page, world, "hooli")
+    expect(page.locator(".card .badge")).to_have_text(["all events skipped", "needs settings", "all events skipped"])
+    expect(card(page, "Mixpanel")).to_contain_text("without: Project token")
+    follow(page, "Slack")
+    shows(page, "The last 3 events were skipped")
+    button(page, "Edit").click()
+    expect(page.get_by_label("Events to post")).to_have_value("order completed")
+    expect(page.get_by_label("Bot token")).to_have_value("")
+    page.keyboard.press("Escape")
+    page.get_by_role("link", name="Order Completed").first.click()
+    expect(page.locator("section h2").filter(has_text="Slack")).to_have_text("Slack skipped")
+    in_its_words(page)
+
+    follow(page, "Your integrations")
+    follow(page, "Acme CRM")
+    button(page, "Choose events").click()
+    dialog = page.get_by_role("dialog")
+    dialog.get_by_label("order completed (not sent lately)").uncheck()
+    dialog.get_by_label("Order Completed", exact=True).check()
+    expect(dialog.get_by_label("Filter")).to_have_count(0)
+    expect(dialog).to_contain_text("only events with this name")
+    inspect(page, "portal-ticks")
+    button(dialog, "Save").click()
+    expect(dialog).to_contain_text("Saved")
+    send(world, "hooli", ("hooli-viewed", "ada", "Product Viewed"), ("hooli-bought", "ada", "Order Completed"))
+    block_until(lambda: "hooli-bought" in world.tools["crm"].taken)
+    assert "hooli-viewed" not in world.tools["crm"].taken
+
+
+def test_a_customer_reads_its_log_and_skips_the_event_that_holds_up_a_user(page, world):
+    rows, taken = page.locator(".log tbody tr"), world.tools["crm"].taken
+    subscribe(world, "acme", crm={}, amplitude={"http": {"values": {"api_key": "key-of-acme"}}}, hubspot={"disabled": True})
+    send(world, "acme", *((f"acme-{n}", f"user-{n % 7}", "Order Completed" if n % 5 else "Signed Up") for n in range(25)))
+    block_until(lambda: len(world.server.call("ListDeliveries", tenant="acme")["deliveries"]) == 50)
+    enter(page, world, "acme")
+    page.get_by_label("Tool").select_option(label="Acme CRM")
+    expect(rows.locator('[data-head="Tool"]')).to_have_text(["Acme CRM"] * 20)
+    button(page, "Next").click()
+    expect(rows).to_have_count(5)
+    page.get_by_label("Time").select_option("Last hour")
+    page.get_by_label("Event name").fill("Signed Up")
+    page.get_by_label("User").fill("user-3")
+    page.keyboard.press("Enter")
+    expect(rows).to_have_text([re.compile("acme-10.*delivered")])
+    stamp = rows.locator("time").get_attribute("datetime")
+    expect(rows.locator("time")).to_contain_text(f"{(int(stamp[11:13]) + 9) % 24:02}:{stamp[14:19]}")
+    page.get_by_label("Outcome").select_option(label="skipped")
+    shows(page, "No delivery matches")
+    page.get_by_label("Outcome").select_option(label="delivered")
+    rows.get_by_role("link").click()
+    shows(page, '"order": 9223372036854775809')
+    assert '\n  "properties": {\n    "order": 9223372036854775809,\n    "tags": []\n  }\n}' in page.locator("pre").inner_text()
+
+    send(world, "acme", ("acme-poison", "grace", "Order Completed"), ("acme-behind", "grace", "Signed Up"))
+    block_until(lambda: world.server.call("ListStuckQueues", destination="crm", tenant="acme")["queues"])
+    send(world, "acme", ("acme-other", "ada", "Signed Up"))
+    block_until(lambda: "acme-other" in taken)
+    enter(page, world, "acme", read_only=True)
+    expect(card(page, "Acme CRM")).to_contain_text("The user “grace” is held up")
+    expect(page.locator(".card button")).to_have_count(0)
+    enter(page, world, "acme")
+    expect(card(page, "Acme CRM")).to_contain_text("held up")
+    inspect(page, "portal-cards")
+    follow(page, "Acme CRM")
+    expect(page.locator("section").filter(has_text="Held up").locator("tbody tr")).to_have_text([re.compile("graceOrder Completed.*500")])
+    assert "last request failed" not in page.locator("main").inner_text()
+    in_its_words(page)
+    inspect(page, "portal-held-up")
+    assert "acme-behind" not in taken
+    change(page, "Skip the event", "holds up “grace”", "It is skipped")
+    block_until(lambda: "acme-behind" in taken)
+    shows(page, "1 failed event")
+    in_its_words(page)

@@ -1,0 +1,60 @@
+// Lets a customer tick the events that a tool gets; see ../changes/dialog.js.
+import { viewer } from "../access.js";
+import { dryRun } from "../changes/dialog.js";
+import { html } from "../ui.js";
+import { plural, visible } from "../words.js";
+import { choiceOf, sentNames } from "./tools.js";
+
+const linesOf = (text = "") => text.split("\n").filter(Boolean);
+
+/** Returns the fields for the names that were `sent` lately, and those that are `chosen` already. */
+export function tickFields(sent, chosen, folded) {
+  const names = [...new Set([...sent, ...chosen])];
+  function control(text, set, { id, "aria-describedby": help }) {
+    const ticked = linesOf(text);
+    const toggle = (name, on) => set(names.filter((one) => (one === name ? on : ticked.includes(one))).join("\n"));
+    return html`
+      <div id=${id} class="ticks" role="group" aria-label="Events" aria-describedby=${help}>
+        ${names.map((name) => html`
+          <label key=${name}>
+            <input type="checkbox" checked=${ticked.includes(name)} onInput=${(event) => toggle(name, event.currentTarget.checked)} />
+            <span>${visible(name)} ${!sent.includes(name) && html`<span class="muted">(not sent lately)</span>`}</span>
+          </label>`)}
+      </div>`;
+  }
+  return [
+    { key: "events", label: "Events", lines: 1, initial: names.filter((one) => chosen.includes(one)).join("\n"), control, folded,
+      help: names.length ? "If none is ticked, it gets all events" : "The names of your events appear here once you have sent some" },
+    { key: "further", label: "Further names", lines: 2, folded: folded ?? "More options",
+      help: "Of events that you have not sent yet, one on each line. Upper and lower case matter" }];
+}
+
+export const tickedIn = ({ events, further }) =>
+  [...new Set([...linesOf(events), ...linesOf(further).map((one) => one.trim()).filter(Boolean)])];
+
+export function choose(customer, use) {
+  const target = use.destination + use.tenant.slice(customer.length);
+  return {
+    label: "Choose events", verb: "Save", allowed: viewer.access.may("manage", use), method: "PatchTenants", check: dryRun,
+    async load(_, options) {
+      const [sent, choice] = await Promise.all([sentNames(customer, use, options), choiceOf(customer, use, options)]);
+      return { sent, ...choice };
+    },
+    fields: (_, { sent, events, filter }) => [...tickFields(sent, events), {
+      key: "filter", label: "Filter", initial: filter, folded: "More options",
+      help: 'Events must also make this CEL expression true, such as `headers.type == "track"`' }],
+    request({ values }) {
+      const choice = { events: tickedIn(values), filter: values.filter.trim() };
+      return use.source
+        ? { destination: use.source, tenants: [{ name: customer, subscriptions: { [target]: { ...choice, disabled: !use.subscribed } } }],
+          update_mask: Object.keys(choice).map((one) => `subscriptions.\`${target}\`.${one}`) }
+        : { destination: use.destination, tenants: [{ name: use.tenant, ...choice }], update_mask: Object.keys(choice) };
+    },
+    says({ values }) {
+      const count = tickedIn(values).length;
+      return `It gets ${count ? `only events with ${count === 1 ? "this name" : `these ${plural(count, "name")}`}` : "all your events"}`
+        + `${values.filter.trim() ? ", if they pass the filter" : ""}.`;
+    },
+    did: () => "Saved.",
+  };
+}

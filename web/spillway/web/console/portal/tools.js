@@ -1,0 +1,69 @@
+// Finds the tools that a link covers, and what has lately become of a customer's events in one of them.
+import { call, useCall } from "../api.js";
+import { offers } from "../changes/subscriptions.js";
+
+const OFFERED = 1000;
+const RECENT = 50; // records of the log that a state is judged by
+const DAY_MS = 86_400_000;
+const POLL_MS = 10_000;
+
+export const isTest = (key) => key.startsWith("spillway-test-");
+
+/** Returns `{name, title, description, source}` of each tool, by title. Only those that a route offers have a source. */
+export async function catalogue(options) {
+  const [{ destinations }, targets] = await Promise.all([call("ListDestinations", { page_size: OFFERED }, options), offers(options)]);
+  return destinations.map(({ name, policy }) => ({
+    name, title: policy?.title || name, description: policy?.description, source: targets.find(([target]) => target === name)?.[1],
+  })).sort((a, b) => a.title.localeCompare(b.title));
+}
+
+export const useCatalogue = () => useCall("ListDestinations", {}, { live: false, fetcher: (_, __, options) => catalogue(options) });
+
+export const titlesOf = (tools = []) => Object.fromEntries(tools.map((one) => [one.name, one.title]));
+
+/** Returns the names of the events that a customer has lately sent towards a tool. `use` is an entry of DescribeTenant. */
+export async function sentNames(customer, use, options) {
+  const request = { tenant: customer, destinations: [use.source || use.offered_by || use.destination] };
+  return (await call("ListEventNames", request, options)).names.map((one) => one.name);
+}
+
+/** Returns the `events` and the `filter` that choose a tool's events: those of its subscription, or without one those of its tenant. */
+export async function choiceOf(customer, use, options) {
+  const subject = use.source ? { destination: use.source, tenant: customer } : { destination: use.destination, tenant: use.tenant };
+  const { tenant } = await call("GetTenant", subject, options);
+  const { events = [], filter = "" } = (use.source ? tenant?.subscriptions[use.destination + use.tenant.slice(customer.length)] : tenant) ?? {};
+  return { events, filter };
+}
+
+/** Returns how many of the newest events were `skipped` in a row, and whether any event, or a test, has `arrived`. */
+async function outcomes({ destination, tenant }, options) {
+  const log = await call("ListDeliveries", { tenant, destinations: [destination], page_size: RECENT }, options);
+  if (log.destinations_without_log.length) {
+    const since = new Date(Math.floor(Date.now() / 3_600_000) * 3_600_000 - DAY_MS).toISOString();
+    const { counts: [day] } = await call("ListDeliveryCounts", { destination, tenant, start_time: since, total: true }, options);
+    return { skipped: day?.delivered > 0 ? 0 : Number(day?.discarded ?? 0), arrived: day?.delivered > 0 };
+  }
+  const is = (outcome) => (one) => one?.outcome === `DELIVERY_OUTCOME_${outcome}`;
+  const own = log.deliveries.filter((one) => one.tenant === tenant);
+  const real = own.filter((one) => !isTest(one.key));
+  const other = real.findIndex((one) => !is("SKIPPED")(one));
+  return {
+    skipped: other < 0 ? real.length : other, arrived: real.some(is("DELIVERED")), tested: own.some(is("DELIVERED")),
+    recovered: is("DELIVERED")(own[0]),
+  };
+}
+
+/** Works as `useCall`. Adds to `outcomes` the `choice`, whether it is `unmatched` by all that was sent, and the `stuck` queues. */
+export function useLately(customer, use) {
+  const { destination, tenant } = use;
+  async function fetcher(_, __, options) {
+    const [found, choice, stuck] = await Promise.all([
+      outcomes(use, options), choiceOf(customer, use, options),
+      use.messages > 0 ? call("ListStuckQueues", { destination, tenant, page_size: RECENT }, options) : { queues: [] }]);
+    const names = choice.events.length ? await sentNames(customer, use, options) : [];
+    const unmatched = names.length > 0 && !names.some((one) => choice.events.includes(one));
+    return { ...found, choice, unmatched, stuck: stuck.queues, moreStuck: Boolean(stuck.next_page_token) };
+  }
+  const after = [use.source, use.messages > 0, use.last_attempt?.failed, use.explanation?.cause].join();
+  return useCall("lately", { destination, tenant }, { fetcher, after, ms: POLL_MS });
+}
