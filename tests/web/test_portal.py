@@ -209,7 +209,7 @@ def test_a_customer_sends_failed_and_delivered_events_again(page, server):
     assert all(re.match("Last |HTTP|Filter", text) for text in page.locator("main").get_by_role("button").all_inner_texts())
     follow(page, "hooli-3")
     shows(page, "user is missing")
-    assert "Order Completed" not in page.content()
+    assert '"order"' not in page.content()  # the log has the event's name, but not its payload
 
 
 def test_a_link_ends_when_it_expires_or_is_revoked(page, server):

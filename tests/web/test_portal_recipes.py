@@ -62,7 +62,7 @@ def offer(server, name, tool, login):
     blanks = tool.blanks | own | ({"url": tool.origin} if "url" in recipe(name).blanks else {})
     more = ["http.aws="] if name in AWS else [f"http.oauth2.{key}={login.client()[key]}" for key in ("token_url", "authorization_url")
                                               if name == "hubspot"]
-    assert main.main(["destination", "apply", "--recipe", name, "--url", tool.origin + tool.path, "--allow-private", "--backoff-cap", "500ms",
+    assert main.main(["destination", "apply", "--recipe", name, "--url", tool.origin + tool.path, "--allow-private", "--backoff-cap=500ms",
                       *(f"--set={blank}={value}" for blank, value in blanks.items()), *(f"--with={one}" for one in more),
                       "-a", server.nodes.addresses[0], "--token", server.token]) == 0
 
@@ -72,7 +72,8 @@ def world(tmp_path_factory):
     directory = tmp_path_factory.mktemp("portal-recipes")
     with ExitStack() as stack:
         stack.enter_context(pytest.MonkeyPatch.context()).setenv("XDG_CONFIG_HOME", str(directory))
-        server = stack.enter_context(running(directory, 1, "--shards", "2", tokens=True, web=("--portal-name", "Northwind Data")))
+        brand = "--portal-name", "Northwind Data", "--portal-color", "#4b2e83"
+        server = stack.enter_context(running(directory, 1, "--shards", "2", tokens=True, web=brand))
         block_until(lambda: server.call("GetClusterStatus")["feature_level"] >= 6)
         aws = stack.enter_context(aws_server(directory))
         login = stack.enter_context(oauth_server(f"http://{server.address}/customers/portal-callback"))
@@ -194,7 +195,8 @@ def test_a_revoked_login_is_given_again_and_the_backlog_flows(page, world):
     expect(dialog).to_contain_text("It is connected")
     page.keyboard.press("Escape")
     world.login.revoke()
-    world.server.send("events", json.dumps({"type": "identify", "userId": "ada", "traits": {"email": "ada@example.com"}}), tenant="umbrella")
+    identify = {"type": "identify", "userId": "ada", "traits": {"email": "ada@example.com"}}
+    world.server.send("events", json.dumps(identify), tenant="umbrella")
     button(card(page, "HubSpot"), "Connect again").click()
     allow(page, dialog)
     expect(dialog).to_contain_text("It is connected")

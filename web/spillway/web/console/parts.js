@@ -56,7 +56,7 @@ export function loaded({ data, error }, show) {
   const lacking = viewer.customer ? "Some events cannot be counted right now."
     : `These shards did not respond, and are not counted: ${missing}.`;
   return html`
-    ${error && (tooOld(error) ? html`<p class="muted">This needs all nodes at version 0.5.</p>`
+    ${error && (tooOld(error) ? html`<p class="muted">${viewer.customer ? "Not available yet." : "This needs all nodes at version 0.5."}</p>`
       : html`<${Trouble} error=${error} stale=${Boolean(data)} />`)}
     ${missing && html`<p class="notice warn">${lacking}</p>`}
     ${data ? show(data) : !error && html`<p class="muted loading">Loading …</p>`}

@@ -65,7 +65,7 @@ export function Plot({ title, times, series, format, summary }) {
     </span>`;
   return html`
     <figure>
-      <figcaption>${times[at] ? `${clock(times[at])}${viewer.customer ? "" : " UTC"}` : title} ${[...series].reverse().map(legend)}</figcaption>
+      <figcaption>${times[at] ? clock(times[at]) + (viewer.customer ? "" : " UTC") : title} ${[...series].reverse().map(legend)}</figcaption>
       <div ref=${box} role="img" aria-label="${title}: ${summary}"></div>
     </figure>`;
 }

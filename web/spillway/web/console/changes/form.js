@@ -54,7 +54,7 @@ export function blame(fields, error) {
 }
 
 function control(field, text, set, more) {
-  if (field.control) return field.control(text, (next) => set(field.key, next), { ...more, name: field.key, "aria-required": field.required });
+  if (field.control) return field.control(text, (next) => set(field.key, next), { ...more, "aria-required": field.required });
   const onInput = ({ currentTarget: box }) => set(field.key, field.kind === "switch" ? String(box.checked) : box.value);
   const all = { ...more, name: field.key, onInput, "aria-required": field.required };
   if (field.kind === "switch") return html`<input type="checkbox" checked=${text === "true"} ...${all} />`;

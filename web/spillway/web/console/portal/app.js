@@ -11,6 +11,7 @@ import { Integration } from "./integration.js";
 import { Overview } from "./overview.js";
 
 const PAGES = new Map([["show", Integration], ["event", Event]]);
+const ZONE = Intl.DateTimeFormat().resolvedOptions().timeZone;
 const CHECK_MS = 5000; // a page that makes no other call must end, too
 
 const customer = remembered("customer");
@@ -33,7 +34,7 @@ function App({ name, query }) {
       <${Troubles} />
       ${loaded(caller, ({ expire_time: end }) => html`
         <${PAGES.get(name) ?? Overview} key=${`${name}?${query}`} customer=${own} query=${query} />
-        <p class="muted">Times are in your time zone, ${Intl.DateTimeFormat().resolvedOptions().timeZone}. ${end && `This link ends at ${time(end)}.`}</p>`)}
+        <p class="muted">Times are in your time zone, ${ZONE}. ${end && `This link ends at ${time(end)}.`}</p>`)}
     </main>
     <${Dialogs} />`;
 }

@@ -1,6 +1,7 @@
 // Connects a tool, and calls it connected only once a test event has arrived; see ../changes/dialog.js.
 import { viewer } from "../access.js";
 import { call, refresh, useCall } from "../api.js";
+import { tenantOf } from "../changes/settings.js";
 import { subscribe } from "../changes/subscriptions.js";
 import { fateOf } from "../finding.js";
 import { Copyable, loaded } from "../parts.js";
@@ -28,7 +29,8 @@ function Arrival({ request }) {
   if (fate === "delivered") return html`<p class="notice good"><strong>It is connected.</strong> The test event has arrived.</p>`;
   if (fate === "skipped") return html`<p class="notice warn">It is saved, but a filter left the test event out, so nothing was tried.</p>`;
   const failed = copy?.attempts.find((one) => one.failed);
-  const why = failed ? visible(`${failed.status ? `HTTP ${failed.status}` : "No response"}: ${failed.answer}`) : copy?.reason && reasonOf(copy.reason);
+  const why = failed ? visible(`${failed.status ? `HTTP ${failed.status}` : "No response"}: ${failed.answer}`)
+    : copy?.reason && reasonOf(copy.reason);
   if (!why && !end) return html`<p>Waiting for the test event … ${copy?.explanation && waiting(copy.explanation)[2]}</p>`;
   return html`
     <p class="notice bad"><strong>The test event has not arrived.</strong> Your settings are saved; check them under Edit.</p>
@@ -82,14 +84,14 @@ const toolField = (tools) => ({
   key: "target", label: "Integration", required: true,
   control: (text, set, more) => html`
     <select value=${text} onInput=${(event) => set(event.currentTarget.value)} ...${more}>
-      <option value="">–</option>${tools.filter((one) => one.source).map((one) => html`<option value=${one.name}>${name(one.title)}</option>`)}
+      <option value="">–</option>
+      ${tools.filter((one) => one.source).map((one) => html`<option value=${one.name}>${name(one.title)}</option>`)}
     </select>`,
 });
 
 /** With `given`, an entry of DescribeTenant, the tool is fixed. */
 export function connect(customer, given) {
   const base = subscribe(customer, given);
-  const whole = (form) => (given ? { ...form, values: { target: given.destination, ...form.values } } : form);
   const tenantIn = ({ endpoint }) => (endpoint > 1 ? `${customer}#${endpoint}` : customer);
   const useIn = ({ uses: [first] = [] }, values) => first && (first.tenant === tenantIn(values) ? first
     : { ...first, tenant: tenantIn(values), source: "", subscribed: false, // a further endpoint has nothing of the first
@@ -113,11 +115,14 @@ export function connect(customer, given) {
         ...(use.source ? [] : tickFields(known.sent, [], "Choose events"))];
     },
     request(form) {
-      const [request, use] = [base.request(whole(form)), chosen(form.known, form.values)];
+      const use = chosen(form.known, form.values);
       // The login's window switches the subscription on, so that no event waits for a login that never comes.
-      Object.assign(Object.values(request.tenants[0].subscriptions)[0], {
-        events: tickedIn(form.values), disabled: lacksLogin(use) && !use.subscribed });
-      return request;
+      const disabled = lacksLogin(use) && !use.subscribed;
+      const subscription = { ...tenantOf(form.changed("http.")), events: tickedIn(form.values), disabled };
+      return {
+        destination: form.values.source ?? form.known.tools.find((one) => one.name === use.destination).source,
+        tenants: [{ name: customer, subscriptions: { [use.destination + use.tenant.slice(customer.length)]: subscription } }],
+      };
     },
     async make(form, options) {
       const [request, use] = [this.request(form), chosen(form.known, form.values)];

@@ -26,7 +26,7 @@ function fieldsOfNeed({ part, label, help, required, secret, given, value }, sto
   const field = { key, label, help: required ? help : `Optional. ${help}`, initial: value, required: required && !hidden,
     control: secret || hidden ? password(given) : undefined };
   const signing = (name, title) =>
-    ({ key: `http.aws.${name}`, label: title, initial: stored(`http.aws.${name}`), folded: MORE, help: "Only if the URL does not name it" });
+    ({ key: `http.aws.${name}`, label: title, initial: stored(`http.aws.${name}`), folded: MORE, help: "Usually not needed" });
   return part === "aws" ? [field, signing("region", "AWS region"), signing("service", "AWS service")] : [field];
 }
 
@@ -41,7 +41,7 @@ export function customersFields(fields, use, stored = {}) {
     if (key.startsWith("http.oauth2.")) return key in LABELS && !logsIn(use) && (!needs.length || asks("oauth2"));
     if (key === "http.headers") return !(needs.length || logsIn(use)) || (use.url_per_tenant && !asks("headers."));
     if (key === "filter") return !needs.length || initial;
-    return key in LABELS || label;
+    return key in LABELS || key === "endpoint" || (label && key.startsWith("http.values."));
   }
   const plain = fields.filter(wanted).map((field) => ({
     ...field, label: LABELS[field.key] ?? field.label, range: undefined,

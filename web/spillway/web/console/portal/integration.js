@@ -40,15 +40,17 @@ const Requests = ({ subject }) =>
   loaded(useCall("ListAttempts", subject), ({ attempts }) => attemptsTable(attempts, "There was no request lately.", subject));
 
 function HeldUp({ subject, stuck, more }) {
-  const request = { tenant: subject.tenant, destinations: [subject.destination], outcomes: ["DELIVERY_OUTCOME_FAILED"], page_size: FAILURES };
+  const { destination, tenant } = subject;
+  const request = { tenant, destinations: [destination], outcomes: ["DELIVERY_OUTCOME_FAILED"], page_size: FAILURES };
   const failures = useCall("ListDeliveries", request, { live: false, after: stuck.map((one) => one.sequence).join() }).data?.deliveries;
   const eventOf = (queue) => failures?.find((one) => one.key === queue.key && one.sequence === queue.sequence);
+  const linkTo = (event) => event && html`<a href=${eventPage(event)}>${name(event.event_name || event.message_id)}</a>`;
   return html`
     <${Section} title="Held up">
       <p class="muted">Each user's events arrive in order, so they wait behind one that fails.${more && " These are the first users."}</p>
       ${table(stuck, (one) => one.key, "", {
         User: (one) => (isTest(one.key) ? "Test event" : html`<strong>${name(one.key)}</strong>`),
-        Event: (one) => eventOf(one) && html`<a href=${eventPage(eventOf(one))}>${name(eventOf(one).event_name || eventOf(one).message_id)}</a>`,
+        Event: (one) => linkTo(eventOf(one)),
         Since: (one) => html`<time>${time(one.since_time)}</time>`,
         Reason: (one) => reasonOf(one.last_failure?.reason ?? ""),
         "Waiting#": (one) => number(one.messages),
@@ -88,13 +90,15 @@ function Details({ customer, subject, use }) {
         Waiting: use.messages > 0 && plural(use.messages, "event"), Failed: use.dead_letters > 0 && plural(use.dead_letters, "event") })}
       <div class="row">${[step, !step && tone === "bad" && changes.retry(subject)].map(changeButton)}</div>
     </div>
-    ${lately.data?.stuck.length > 0 && !step && html`<${HeldUp} subject=${subject} stuck=${lately.data.stuck} more=${lately.data.moreStuck} />`}
+    ${lately.data?.stuck.length > 0 && !step && html`
+      <${HeldUp} subject=${subject} stuck=${lately.data.stuck} more=${lately.data.moreStuck} />`}
     ${(active || use.has_settings) && html`
       <${Section} title="Settings">
         <${Settings} subject=${subject} use=${use} choice=${lately.data?.choice} />
         <div class="row">
           ${[use.http && changes.edit(subject), active && choose(customer, use), use.has_own_url && changes.rotate(subject),
-            logsIn(use) && !step && authorize(customer, use), turning, use.subscribed && changes.disconnect(customer, use)].map(changeButton)}
+            logsIn(use) && !step && authorize(customer, use), turning,
+            use.subscribed && changes.disconnect(customer, use)].map(changeButton)}
         </div>
       <//>`}
     ${use.dead_letters > 0 && html`
@@ -102,7 +106,9 @@ function Details({ customer, subject, use }) {
         <div class="heading"><h2>Failed events</h2>${changeButton(changes.putBack(subject))}</div>
         <${Letters} subject=${subject} words=${WORDS} />
       </section>`}
-    <${Log} ...${subject} titles=${{ [use.destination]: use.setup?.title }}>${changeButton(use.keeps_delivered && changes.replay(subject))}<//>
+    <${Log} ...${subject} titles=${{ [use.destination]: use.setup?.title }}>
+      ${changeButton(use.keeps_delivered && changes.replay(subject))}
+    <//>
     ${use.http && html`<${Folded} title="Last requests and responses"><${Requests} subject=${subject} /><//>`}
     <${History} request=${{ destinations: [subject.destination], tenant: subject.tenant }} />`;
 }

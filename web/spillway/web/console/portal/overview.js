@@ -37,6 +37,8 @@ function Used({ customer, use }) {
 export function Overview({ customer }) {
   const catalogue = useCatalogue();
   const tools = catalogue.data ?? [];
+  const byTitle = (a, b) => titleOf(customer, a).localeCompare(titleOf(customer, b));
+  const usedCard = (use) => html`<${Used} key=${`${use.destination} ${use.tenant}`} customer=${customer} use=${use} />`;
   function unusedCard({ name: destination, title, description, source }) {
     const use = { destination, tenant: customer, offered_by: source, setup: { title } };
     return html`
@@ -48,8 +50,7 @@ export function Overview({ customer }) {
     const unused = tools.filter((one) => !uses.some((use) => use.destination === one.name));
     return html`
       <h2 class=${uses.length > 0 ? "unseen" : "muted"}>${uses.length > 0 ? "In use" : "You have no integration yet."}</h2>
-      ${uses.length > 0 && html`
-        <ul class="cards">${uses.map((use) => html`<${Used} key=${`${use.destination} ${use.tenant}`} customer=${customer} use=${use} />`)}</ul>`}
+      ${uses.length > 0 && html`<ul class="cards">${[...uses].sort(byTitle).map(usedCard)}</ul>`}
       ${unused.length > 0 && html`<h2>Available</h2><ul class="cards">${unused.map(unusedCard)}</ul>`}
       ${uses.length > 0 && html`
         <${Log} tenant=${customer} titles=${titlesOf(tools.filter((one) => !unused.includes(one)))}>
@@ -62,5 +63,6 @@ export function Overview({ customer }) {
     <${Heading} title="Your integrations">
       ${tools.some((one) => one.source) && changeButton({ ...connect(customer), label: "Add an integration" })}
     <//>
-    ${loaded(catalogue, () => loaded(described, show))}`;
+    ${loaded(catalogue, () => null)}
+    ${(catalogue.data || catalogue.error) && loaded(described, show)}`;
 }

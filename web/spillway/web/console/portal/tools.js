@@ -1,11 +1,14 @@
 // Finds the tools that a link covers, and what has lately become of a customer's events in one of them.
-import { call, useCall } from "../api.js";
+import { call, tooOld, useCall } from "../api.js";
 import { offers } from "../changes/subscriptions.js";
 
 const OFFERED = 1000;
 const RECENT = 50; // records of the log that a state is judged by
 const DAY_MS = 86_400_000;
 const POLL_MS = 10_000;
+
+/** Nodes that are not yet upgraded have neither names nor a log, and the rest must work without them. */
+const orElse = (answer) => (error) => (tooOld(error) ? answer : Promise.reject(error));
 
 export const isTest = (key) => key.startsWith("spillway-test-");
 
@@ -24,20 +27,22 @@ export const titlesOf = (tools = []) => Object.fromEntries(tools.map((one) => [o
 /** Returns the names of the events that a customer has lately sent towards a tool. `use` is an entry of DescribeTenant. */
 export async function sentNames(customer, use, options) {
   const request = { tenant: customer, destinations: [use.source || use.offered_by || use.destination] };
-  return (await call("ListEventNames", request, options)).names.map((one) => one.name);
+  return (await call("ListEventNames", request, options).catch(orElse({ names: [] }))).names.map((one) => one.name);
 }
 
 /** Returns the `events` and the `filter` that choose a tool's events: those of its subscription, or without one those of its tenant. */
 export async function choiceOf(customer, use, options) {
   const subject = use.source ? { destination: use.source, tenant: customer } : { destination: use.destination, tenant: use.tenant };
   const { tenant } = await call("GetTenant", subject, options);
-  const { events = [], filter = "" } = (use.source ? tenant?.subscriptions[use.destination + use.tenant.slice(customer.length)] : tenant) ?? {};
+  const holder = use.source ? tenant?.subscriptions[use.destination + use.tenant.slice(customer.length)] : tenant;
+  const { events = [], filter = "" } = holder ?? {};
   return { events, filter };
 }
 
 /** Returns how many of the newest events were `skipped` in a row, and whether any event, or a test, has `arrived`. */
 async function outcomes({ destination, tenant }, options) {
-  const log = await call("ListDeliveries", { tenant, destinations: [destination], page_size: RECENT }, options);
+  const log = await call("ListDeliveries", { tenant, destinations: [destination], page_size: RECENT }, options)
+    .catch(orElse({ destinations_without_log: [destination] }));
   if (log.destinations_without_log.length) {
     const since = new Date(Math.floor(Date.now() / 3_600_000) * 3_600_000 - DAY_MS).toISOString();
     const { counts: [day] } = await call("ListDeliveryCounts", { destination, tenant, start_time: since, total: true }, options);

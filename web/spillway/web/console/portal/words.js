@@ -69,9 +69,9 @@ export function stateOf(use, { data: lately, error }) {
   if (use.paused || use.destination_paused) return ["warn", "paused", "We have paused these deliveries. Your events are kept."];
   if (use.disabled) return ["warn", "turned off", use.disabled_reason ? "It was turned off because its requests kept failing." : ""];
   if (use.offered_by && !use.subscribed && !(use.messages > 0)) return ["", "not connected", ""];
-  if (use.login === "LOGIN_STATUS_ENDED") return ["bad", "login ended", `${toolOf(use)} no longer accepts your login. Your events are kept.`];
+  if (use.login === "LOGIN_STATUS_ENDED") return ["bad", "login ended", `${toolOf(use)} refuses your login. Your events are kept.`];
   if (use.login === "LOGIN_STATUS_MISSING") return ["warn", "needs a login", `Events wait until you log in to ${toolOf(use)}.`];
-  if (use.missing.includes("url") && use.missing.length === 1) return ["warn", "needs a URL", "Events wait until you give one."];
+  if (use.url_per_tenant && !use.has_own_url && use.missing.length < 2) return ["warn", "needs a URL", "Events wait until you give one."];
   if (use.missing.length) return ["warn", "needs settings", `Nothing is delivered without: ${lackingIn(use)}.`];
   if (use.messages > 0 && use.explanation) {
     return (lastWord(use.explanation.cause) === "backoff" && lately && heldUp(lately, use.explanation)) || waiting(use.explanation);
