@@ -23,7 +23,7 @@ export const lackingIn = (use) =>
 
 /** Returns [tone, word, sentence] for an answer of Explain about events that wait. */
 export function waiting({ cause, last_failure: last, until_time: until }) {
-  const failure = last?.reason ? `An attempt failed: ${reasonOf(last.reason).replace(/\.$/, "")}.` : "";
+  const failure = last?.reason ? `An earlier request failed: ${reasonOf(last.reason).replace(/\.$/, "")}.` : "";
   const next = until ? `The next try is at ${time(until)}.` : "We keep trying.";
   switch (lastWord(cause)) {
     case "parked":
