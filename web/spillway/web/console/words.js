@@ -11,6 +11,9 @@ export const sentence = (text) => (/^\w+[._]\w/.test(text) ? text : text.charAt(
 /** Returns "2030-01-31 08:00:00 UTC". Nodes write UTC in their sentences, and a page must not mix zones. */
 export const time = (stamp) => (stamp ? `${new Date(stamp).toISOString().slice(0, 19).replace("T", " ")} UTC` : "");
 
+/** Returns a time in the viewer's own zone and language. */
+export const localTime = (stamp) => (stamp ? new Date(stamp).toLocaleString([], { dateStyle: "medium", timeStyle: "medium" }) : "");
+
 /** Returns "retry" for "OUTCOME_RETRY". */
 export const lastWord = (value) => value.split("_").at(-1).toLowerCase();
 
