@@ -32,7 +32,7 @@ _TABLES, _LISTS = (kinds.TABLE, kinds.STATUSES), (kinds.TEXTS, kinds.CHOICES)
 # Other parts go with their last field.
 _MEANT_WHEN_EMPTY = ("Batch", "HttpTarget", *(field.kind for field in FIELDS["HttpTarget"]
                                               if field.name in AUTHENTICATION and not AUTHENTICATION[field.name].server))
-_NOT_SHOWN = ("name", "tenants", "needs", "subscriptions", "http.signing_secret_ends", "http.set_by_customer")
+_NOT_SHOWN = ("name", "tenants", "needs", "subscriptions", "events", "http.signing_secret_ends", "http.set_by_customer")
 _SWITCH = Field("", kinds.SWITCH)
 
 

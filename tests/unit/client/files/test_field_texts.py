@@ -98,6 +98,11 @@ def test_a_tenant_has_its_own_keys():
         with_texts(found, {"http.timeout": "1s"})
 
 
+def test_a_tenant_keeps_the_events_that_it_has_chosen():
+    """`tenant apply` may have both --event and --with."""
+    assert with_texts(Tenant("acme", events=("Paid",)), {"filter": "true"}) == Tenant("acme", events=("Paid",), filter="true")
+
+
 def test_fields_of_the_protocol_become_keys():
     assert [key_of(f"destination.{field}") for field in (
         "name", "policy.lease_duration", "policy.backoff.cap", "policy.limit.burst", 'http.headers["a.\\"b"]', "http.signing_secrets[1]")
