@@ -53,7 +53,8 @@ class TenantSearch:
         """By `destination NUL tenant`."""
 
     def steps(self, names: Sequence[str], past: bool) -> Iterator[None]:
-        """Searches destinations and the sources of routes. With `past`, also finds those in which the tenant only had deliveries."""
+        """Searches destinations and the sources of routes. With `past`, also finds those in which the tenant only had deliveries, or
+        skips, which leave no attempt."""
         unrecorded: set[bytes] = set()  # their consumers report no attempts
         few = sum(self._meta.policy(name.encode()).tenant_endpoints_max > 0 for name in names) <= WITH_ENDPOINTS_MAX
         for name in sorted(names, key=str.encode):
@@ -85,7 +86,7 @@ class TenantSearch:
                     yield from self._count_dead(runtime, subject)
                 yield
         for runtime in self._led.values() if past else ():
-            for some in self._where(runtime, lambda c: c.acked > 0 and c.name in unrecorded, 2 * STEP):
+            for some in self._where(runtime, lambda c: c.discarded > 0 or (c.acked > 0 and c.name in unrecorded), 2 * STEP):
                 for subject in runtime.state.counts.among(some, self._tenant.encode()):
                     self._entry(subject)
                 yield
