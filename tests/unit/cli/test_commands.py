@@ -273,6 +273,24 @@ def test_redrive_says_how_many_are_back(run: Run, state: AdminState) -> None:
     assert code == 2 and "messages_per_second" in err
 
 
+def test_targets_are_added_to_a_route_and_removed(run: Run, state: AdminState) -> None:
+    """The first makes the route. Repeating a command changes nothing, and forgetting an option does not drop a filter."""
+    def targets() -> list[str]:
+        return [one["destination"] for one in json.loads(run("route", "show", "track", "-o", "json")[1])["targets"]]
+
+    assert run("route", "add", "track", "a", "--dry-run")[1] == "track: would be created\n  + a\n" and "track" not in state.routes
+    assert run("route", "add", "track", "a")[:2] == (0, "track: created\n  + a\n")
+    assert run("route", "add", "track", "b", "--filter", 'key == "x"')[:2] == (0, 'track: changed\n  + b where key == "x"\n')
+    assert run("route", "add", "track", "a")[:2] == (0, "track: unchanged\n")
+    for words, said in ((("add", "track", "b"), "with other options"), (("remove", "track", "c"), "has no target 'c'"),
+                        (("remove", "track", "a", "b"), "route delete track")):
+        code, _, err = run("route", *words)
+        assert code == 2 and said in err
+    assert targets() == ["a", "b"]
+    assert run("route", "remove", "track", "a")[:2] == (0, "track: changed\n  - a\n")
+    assert targets() == ["b"]
+
+
 def test_routes_on_the_command_line(run: Run, state: AdminState, tmp_path: Path) -> None:
     """Routes can be created by hand or from a file, shown, and deleted."""
     order = 'headers["kind"] == "order"'

@@ -1,4 +1,4 @@
-"""Manages routes, which copy messages to several destinations: route list, show, create, apply, colocate, delete."""
+"""Manages routes, which copy messages to several destinations: route list, show, create, add, remove, apply, colocate, delete."""
 from __future__ import annotations
 
 import dataclasses
@@ -25,6 +25,10 @@ if TYPE_CHECKING:
 
 app = typer.Typer(no_args_is_help=True, help="Manages routes, which copy messages to destinations.")
 LISTED_MAX = 10  # targets by subscription that a list names for one route
+BySubscription = Annotated[bool, typer.Option("--by-subscription", help=(
+    "Copy to a target only the messages of tenants that subscribe to it."))]
+SkipOverBudget = Annotated[bool | None, typer.Option("--skip-over-budget/--refuse-over-budget", help=(
+    "Skip a target that is over its budget, or refuse the message for all. Default: refuse, but skip with --by-subscription."))]
 
 
 @command(app, "list", aliases=("ls",), examples=("spillway route list",))
@@ -55,10 +59,8 @@ async def create(
     target: Annotated[list[str], typer.Argument(help="Destinations that get a copy, or sources of other routes.", metavar="TARGET")],
     filter_: Annotated[str, typer.Option("--filter", metavar="CEL", help=(
         "Copy only messages that match, such as headers[\"kind\"] == \"order\". To filter each target differently, use apply."))] = "",
-    by_subscription: Annotated[bool, typer.Option("--by-subscription", help=(
-        "Copy to a target only the messages of tenants that subscribe to it."))] = False,
-    skip_over_budget: Annotated[bool | None, typer.Option("--skip-over-budget/--refuse-over-budget", help=(
-        "Skip a target that is over its budget, or refuse the message for all. Default: refuse, but skip with --by-subscription."))] = None,
+    by_subscription: BySubscription = False,
+    skip_over_budget: SkipOverBudget = None,
     dedup_window: Annotated[float | None, typer.Option(parser=seconds, metavar="DURATION", help=(
         "Recognise a record's dedup id for this long. Default: the longest window of the targets."))] = None,
     output: Format = Output.TABLE,
@@ -69,6 +71,76 @@ async def create(
     skip = by_subscription if skip_over_budget is None else skip_over_budget
     route = Route(source, tuple(RouteTarget(name, filter_, skip, by_subscription) for name in target), dedup_window=dedup_window)
     _print_one(await admin.create_route(route), output)
+
+
+@command(app, "add", examples=("spillway route add signups crm --by-subscription", "spillway route add signups billing"))
+async def add(
+    admin: Admin,
+    source: SourceName,
+    target: Annotated[list[str], typer.Argument(help="Destinations that get a copy, or sources of other routes.", metavar="TARGET")],
+    filter_: Annotated[str, typer.Option("--filter", metavar="CEL", help="Copy only messages that match.")] = "",
+    by_subscription: BySubscription = False,
+    skip_over_budget: SkipOverBudget = None,
+    dry_run: DryRun = False,
+    output: Format = Output.TABLE,
+) -> None:
+    """Adds targets to a route, and creates the route if there is none. Its other targets stay.
+
+    Fails if the route has one of them with other options."""
+    from spillway.client import InvalidArgument, Route, RouteNotFound, RouteTarget
+
+    try:
+        old = await admin.get_route(source)
+    except RouteNotFound:
+        old = Route(source, ())
+    skip = by_subscription if skip_over_budget is None else skip_over_budget
+    targets = {one.destination: one for one in old.targets}
+    for name in target:
+        wanted = RouteTarget(name, filter_, skip, by_subscription)
+        if (present := targets.setdefault(name, wanted)) != wanted:  # a forgotten option must not give it every tenant's messages
+            raise InvalidArgument("target", f"the route has it with other options ({_told(present)}); remove it first, or use route apply")
+    await _replace_targets(admin, old, tuple(targets.values()), dry_run, output)
+
+
+@command(app, "remove", examples=("spillway route remove signups crm",))
+async def remove(
+    admin: Admin,
+    source: SourceName,
+    target: Annotated[list[str], typer.Argument(help="Targets of the route.", metavar="TARGET")],
+    dry_run: DryRun = False,
+    output: Format = Output.TABLE,
+) -> None:
+    """Takes targets off a route. Copies that wait are still delivered."""
+    from spillway.client import InvalidArgument
+
+    old = await admin.get_route(source)
+    for name in target:
+        if all(one.destination != name for one in old.targets):
+            raise InvalidArgument("target", f"the route has no target {name!r}; see: {program()} route show {quoted(source)}")
+    if not (left := tuple(one for one in old.targets if one.destination not in target)):
+        raise InvalidArgument("target", f"a route needs a target; to delete it: {program()} route delete {quoted(source)}")
+    await _replace_targets(admin, old, left, dry_run, output)
+
+
+async def _replace_targets(admin: Admin, old: Route, targets: tuple[RouteTarget, ...], dry_run: bool, output: Output) -> None:
+    """Stores a route with other targets, unless somebody has changed it since. One that had no targets is created."""
+    from spillway.client import SpillwayError
+
+    wanted = dataclasses.replace(old, targets=targets)
+    result = "unchanged" if wanted == old else "changed" if old.targets else "created"
+    if wanted != old:
+        for verdict in await Trial(admin, dry_run).of([], [wanted]):
+            if isinstance(verdict, SpillwayError):
+                raise verdict
+            for warning in verdict.warnings:
+                remark(f"spillway: warning: {warning}")
+        if not dry_run:
+            await (admin.update_route(wanted) if old.targets else admin.create_route(wanted))
+    if output is Output.JSON:
+        print_json({"source": old.source, "result": result, "dry_run": dry_run})
+    else:
+        say(f"{old.source}: {'would be ' if dry_run and wanted != old else ''}{result}")
+        _print_changes(old.targets, targets)
 
 
 @command(app, "apply", examples=(
