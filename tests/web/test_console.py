@@ -262,6 +262,7 @@ def test_a_token_for_several_tenants_chooses_among_its_own(page, server):
     shows(page, "no read or admin scope")
 
 
+LOOKING = ("Open", "Last hour", "Last day", "Filter")
 OWN = {"read": (), "manage": ("Edit",)}
 
 
@@ -277,7 +278,7 @@ def test_a_token_that_only_reads_is_offered_no_change_and_no_payload(page, serve
         shows(page, text)
         shows(page, "Waiting")
         expect(page.locator(".loading")).to_have_count(0)
-        assert set(page.locator("main").get_by_role("button").all_inner_texts()) <= {"Open", "Last hour", "Last day", *OWN[action]}
+        assert set(page.locator("main").get_by_role("button").all_inner_texts()) <= {*LOOKING, *OWN[action]}
     for name, subject, text in (("dead-letters", tenant, "database is locked"), ("event", {**tenant, "id": "user-1-0"}, "dead letter")):
         page.visit(name, token, destination="billing", **subject)
         shows(page, text)

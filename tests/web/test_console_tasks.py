@@ -355,7 +355,7 @@ def test_a_new_customer_gets_a_tool_by_keyboard_and_is_erased(page, server):
     button(page, "Erase").click()
     expect(button(dialog, "Erase")).to_be_disabled()
     page.keyboard.type("u")
-    command = command_in(dialog, "2 waiting messages, 0 dead letters, 2 kept messages and 2 attempts")
+    command = command_in(dialog, "2 waiting messages, 0 dead letters, 2 kept messages and 4 records of attempts and deliveries")
     assert "--key" in command and "key 'u' of" in shell(server, command + " --dry-run")
     page.keyboard.type("\ntypo")
     expect(dialog).to_contain_text("Nothing in the cluster has the key “typo”.")
@@ -385,3 +385,194 @@ def test_batches_with_their_defaults_are_switched_on_and_off(page, server):
         expect(dialog).to_contain_text("Saved")
         page.keyboard.press("Escape")
         assert ("batch" in server.call("GetDestination", name="batched")["destination"]["http"]) == wanted
+
+
+def send(server, source, tenant, *names, key="user-1"):
+    server.call("send", records=[{"destination": source, "tenant": tenant, "key": key, "message": {
+        "id": f"{tenant}-{name}", "text": json.dumps({"type": "track", "event": name, "userId": key})}} for name in names])
+
+
+def test_customers_are_listed_by_prefix_in_pages_also_one_without_subscriptions(page, server):
+    server.call("PatchTenants", destination="events", tenants=[{"name": f"shop-{n:02}", "subscriptions": {"crm": {}}} for n in range(22)])
+    server.call("CreateRoute", route={"source": "optional", "targets": [{"destination": "crm", "by_subscription": True}]})
+    send(server, "optional", "shopless", "Signed Up")
+    page.visit()
+    page.get_by_role("link", name="Customers").click()
+    expect(row(page, "acme")).to_contain_text(re.compile("analytics, crm, hooks, warehouse.*3 dead letters"))
+    inspect(page, "customers")
+    page.get_by_label("Name begins with").fill("shop")
+    button(page, "List").click()
+    expect(page.locator('[data-head="Customer"]')).to_have_text([f"shop-{n:02}" for n in range(20)])
+    button(page, "Next").click()
+    expect(page.locator('[data-head="Customer"]')).to_have_text(["shop-20", "shop-21", "shopless"])
+    search(page, "shopless")
+    shows(page, "It sends events, but no tool gets them")
+    follow(page, "shopless")
+    expect(page.locator('[data-head="Event"]')).to_have_text(["Signed Up"])
+    server.call("DeleteRoute", source="optional")
+
+
+def test_a_destination_is_offered_on_a_new_route_and_taken_back(page, server):
+    def targets():
+        routes = server.call("ListRoutes")["routes"]
+        return [(one["destination"], one["by_subscription"]) for route in routes if route["source"] == "new" for one in route["targets"]]
+
+    def take_back(destination, says):
+        button(page, "Take one back").click()
+        dialog.get_by_label("Route").select_option("new")
+        dialog.get_by_label("Destination").select_option(destination)
+        command = command_in(dialog, says)
+        button(dialog, "Take it back").click()
+        expect(dialog).to_contain_text("It is off the route")
+        page.keyboard.press("Escape")
+        return command
+
+    with task(page) as dialog:
+        page.get_by_role("link", name="Routes").click()
+        button(page, "Offer a destination").click()
+        dialog.get_by_label("Route").fill("new")
+        dialog.get_by_label("Destination").fill("nowhere")
+        expect(dialog.get_by_label("Destination")).to_have_attribute("aria-invalid", "true")
+        dialog.get_by_label("Destination").fill("hooks")
+        offering = command_in(dialog, "This makes the route “new”. Customers can then switch on “hooks”")
+        inspect(page, "offer")
+        button(dialog, "Offer it").click()
+        expect(dialog).to_contain_text("It is on the route")
+    page.visit("show", destination="warehouse")
+    button(page, "Offer on a route").click()
+    dialog.get_by_label("Route").fill("new")
+    dialog.get_by_label("Only for customers").uncheck()
+    assert command_in(dialog, "what all customers send") == "spillway route add new warehouse"
+    button(dialog, "Offer it").click()
+    block_until(lambda: targets() == [("hooks", True), ("warehouse", False)])
+
+    page.visit("routes")
+    assert take_back("hooks", "gets no new events") == "spillway route remove new hooks"
+    assert targets() == [("warehouse", False)]
+    shell(server, offering)
+    assert targets() == [("warehouse", False), ("hooks", True)]
+    shell(server, "spillway route remove new hooks")
+    assert take_back("warehouse", "this deletes the route") == "spillway route delete new"
+    assert targets() == []
+
+
+def test_the_log_is_on_the_pages_of_a_customer_and_its_tool_and_a_stuck_user_is_named(page, server):
+    page.visit("customer", tenant="globex")
+    log = page.locator(".log")
+    log.get_by_label("Outcome").select_option("dead letter")
+    expect(log.locator("tbody tr")).to_have_text([re.compile("Order Completed.*globex-5.*analytics.*user-2.*400")])
+    page.visit("show", destination="hooks", tenant="globex")
+    expect(log.locator('[data-head="Outcome"]')).to_have_text(["delivered"] * 6)
+
+    server.call("send", records=[{"destination": "stuck", "tenant": "umbrella", "key": key, "message": {}} for key in ("alice", "alice")])
+    server.take("stuck", 1, "retry", reason="HTTP 500", delay="1h")
+    for name, scope, where in (("customer", {}, "tbody"), ("show", {"destination": "stuck"}, ".notice")):
+        page.visit(name, tenant="umbrella", **scope)
+        expect(page.locator(where).first).to_contain_text(re.compile("Stuck:? ?alice"))
+
+
+def test_an_event_is_delivered_or_skipped_or_discarded_by_the_log(page, server):
+    http = {"url": f"{server.tools}/fates", "allow_private_addresses": True}
+    for name, more in (("took", http), ("sieve", {**http, "mapping": {"filter": 'event.event != "Paid"'}})):
+        server.call("CreateDestination", destination={"name": name, "http": more})
+    server.call("apply-destination", name="lossy", fields={"delivery_log": "on", "dead_letters_kept": "false"})
+    for name in ("took", "sieve", "lossy"):
+        send(server, name, "fated", "Paid")
+    server.take("lossy", 1, "reject")
+    block_until(lambda: len(server.call("ListDeliveries", tenant="fated")["deliveries"]) == 3)
+    page.visit("event", id="fated-Paid", tenant="fated")
+    expect(page.locator("section h2")).to_have_text(["Payload", "lossy discarded", "sieve skipped", "took delivered"])
+    expect(page.locator("section").filter(has_text="took")).to_contain_text(re.compile("NamePaid.*Delivered.*UTC.*Last status200"))
+    expect(page.locator("section").filter(has_text="sieve")).to_contain_text(re.compile("Why.*filter"))
+    inspect(page, "event-by-the-log")
+
+    page.visit("customer", tenant="fated")
+    expect(row(page, "took")).to_contain_text("up to date")
+    expect(row(page, "sieve")).to_contain_text("all skipped 1 event in the last day")
+    server.call("SendTestEvent", destination="sieve", tenant="fated")  # it does not count
+    block_until(lambda: server.call("ListDeliveryCounts", destination="sieve", total=True)["counts"][0]["delivered"] == "1")
+    follow(page, "sieve")
+    shows(page, "All its events are skipped")
+
+
+def test_forms_ask_for_what_a_destination_declares_and_for_the_names_of_events(page, server):
+    def stored():
+        return (server.call("GetTenant", destination="pager", tenant="wayne")["tenant"]["http"]["values"],
+                server.call("GetTenant", destination="alerts", tenant="wayne")["tenant"]["subscriptions"]["pager"]["events"])
+
+    needs = {"values.token": {"label": "Bot token", "help": "From the app's page"}, "values.room": {"label": "Room", "secret": False}}
+    server.call("CreateDestination", destination={"name": "pager", "policy": {"title": "Pager", "needs": needs}, "http": {
+        "url": f"{server.tools}/pager", "allow_private_addresses": True, "mapping": {"body": "[values.token, values.room]"}}})
+    server.call("CreateRoute", route={"source": "alerts", "targets": [{"destination": "pager", "by_subscription": True}]})
+    declared = server.call("GetDestination", name="pager")["destination"]["policy"]["needs"]
+    page.visit("show", destination="pager")
+    change(page, "Edit", "This changes", "Saved", verb="Save", keep_delivered="1h")
+    assert server.call("GetDestination", name="pager")["destination"]["policy"]["needs"] == declared != {}
+
+    send(server, "alerts", "wayne", "Order Completed", "Signed Up")
+    page.visit("customer", tenant="wayne")
+    dialog = page.get_by_role("dialog")
+    button(page, "Switch on a tool").click()
+    dialog.get_by_label("Tool").select_option("pager")
+    expect(dialog.get_by_role("status")).to_have_text("Fill in: Room, Bot token.")
+    expect(dialog.get_by_label("Bot token")).to_have_accessible_description("From the app's page")
+    expect(dialog.get_by_label("Bot token")).to_have_attribute("type", "password")
+    dialog.get_by_label("Bot token").fill("hush")
+    dialog.get_by_label("Room").fill("ops")
+    dialog.get_by_label("Names that are not listed").fill("order completed")
+    command = command_in(dialog, "Did you mean “Order Completed”?")
+    assert "hush" not in dialog.inner_text()
+    inspect(page, "declared")
+    button(dialog, "Switch on").click()
+    expect(dialog).to_contain_text("It is switched on")
+    page.keyboard.press("Escape")
+    assert stored() == ({"room": "ops", "token": "hush"}, ["order completed"])
+    assert "already subscribes" in shell(server, f"TOOL_TOKEN=hush; {command}")
+    expect(row(page, "pager")).to_contain_text("all skipped it has lately sent none of the chosen events: order completed")
+
+    for names, chosen in ((["order completed", "Signed Up"], ["Signed Up"]), (["Signed Up"], [])):
+        button(page, "Choose events").click()
+        for name in names:
+            dialog.get_by_label(name, exact=True).click()
+        command = command_in(dialog, "This changes which")
+        button(dialog, "Save").click()
+        expect(dialog).to_contain_text("Saved")
+        page.keyboard.press("Escape")
+        assert stored()[1] == chosen
+        expect(row(page, "pager")).to_contain_text("up to date")
+    assert command == "spillway subscribe alerts wayne pager --event ''"
+
+    follow(page, "pager")
+    button(page, "Edit").click()
+    expect(dialog.get_by_label("Room")).to_have_value("ops")
+    dialog.get_by_text("OAuth 2", exact=True).click()
+    expect(dialog.get_by_label("http.oauth2.refresh_token")).to_be_visible()
+    assert "code_grant" not in page.content() and "hush" not in dialog.get_by_label("Bot token").input_value()
+    dialog.get_by_label("Bot token").fill("")
+    command_in(dialog, "nothing will be delivered until the tenant has it (Bot token)")
+    button(dialog, "Save").click()
+    expect(dialog).to_contain_text("Saved")
+    page.keyboard.press("Escape")
+    shows(page, "Not set up: it lacks Bot token")
+    page.visit("customer", tenant="wayne")
+    expect(row(page, "pager")).to_contain_text("not set up missing: Bot token")
+    shell(server, "spillway route add alerts crm && spillway route remove alerts pager")  # its subscriber does not keep it there
+    expect(row(page, "pager")).not_to_contain_text("Switch off")
+
+
+def test_a_tenant_without_a_route_has_ticks_too_and_its_new_signing_secret_is_shown_once(page, server):
+    server.call("CreateDestination", destination={"name": "own", "http": {"url_per_tenant": True, "allow_private_addresses": True}})
+    server.call("PatchTenants", destination="own", tenants=[{"name": "stark", "events": ["Paid", "Left"]}])
+    page.visit("show", server.make_token("manage", destinations="own", tenants="stark"), destination="own", tenant="stark")
+    dialog = page.get_by_role("dialog")
+    button(page, "Edit").click()
+    dialog.get_by_label("http.url").fill("https://stark.example/events")
+    dialog.get_by_label("Left").uncheck()
+    shell(server, command_in(dialog, re.compile("This changes.*events")) + " --dry-run")
+    button(dialog, "Save").click()
+    secret = dialog.get_by_label("The signing secret").input_value()
+    stored = server.call("GetTenant", destination="own", tenant="stark")["tenant"]
+    assert (stored["http"]["signing_secrets"], stored["events"]) == ([secret], ["Paid"])
+    page.keyboard.press("Escape")
+    change(page, "Edit", "This changes", "Saved", verb="Save", **{"http.headers": "X-Team: a"})
+    assert secret not in page.content()

@@ -4,6 +4,7 @@ import { news, token, useCall } from "./api.js";
 import { Dialogs } from "./changes/dialog.js";
 import { Cluster } from "./pages/cluster.js";
 import { Customer } from "./pages/customer.js";
+import { Customers } from "./pages/customers.js";
 import { DeadLetters } from "./pages/dead_letters.js";
 import { Destinations } from "./pages/destinations.js";
 import { Event } from "./pages/event.js";
@@ -15,9 +16,10 @@ import { Troubles } from "./trouble.js";
 import { html, render } from "./ui.js";
 import { sentence, visible } from "./words.js";
 
-const TABS = new Map([["", "Destinations"], ["routes", "Routes"], ["cluster", "Cluster"]]);
+const TABS = new Map([["", "Destinations"], ["customers", "Customers"], ["routes", "Routes"], ["cluster", "Cluster"]]);
 const PAGES = new Map(Object.entries({
   routes: Routes, cluster: Cluster, show: Subject, "dead-letters": DeadLetters, search: Search, customer: Customer, event: Event,
+  customers: Customers,
 }));
 
 let visit = 0; // changes with the token, so that nothing that the last one saw stays on the page

@@ -15,11 +15,15 @@ function quoted(text) {
 function option([flag, value]) {
   if (Array.isArray(value)) return value.flatMap((one) => option([flag, one]));
   if (value === true) return [flag];
+  if (value?.variable) return [`${flag} ${quoted(value.start)}"\${${value.variable}:?}"`]; // fails if it is not set
   if (value === undefined || value === false) return [];
   return [flag + (String(value).startsWith("-") ? "=" : " ") + quoted(String(value))];
 }
 
-/** `options` maps a flag to a text, to a list of them, or to whether it is given. Undefined arguments and options are left out. */
+/**
+ * `options` maps a flag to a text, to a list of them, or to whether it is given. A text may be `{start, variable}`, and then ends with an
+ * environment variable. Undefined arguments and options are left out.
+ */
 export function command(name, args, options = {}) {
   const given = args.filter((one) => one !== undefined);
   const flags = Object.entries(options).flatMap(option);

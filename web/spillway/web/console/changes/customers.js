@@ -59,7 +59,7 @@ function doubts(keys, erasures) {
 function removed(erasures) {
   const sum = (field) => erasures.reduce((total, one) => total + Number(one[field]), 0);
   return `${plural(sum("messages"), "waiting message")}, ${plural(sum("dead_letters"), "dead letter")}, `
-    + `${plural(sum("kept_messages"), "kept message")} and ${plural(sum("attempts"), "attempt")}`;
+    + `${plural(sum("kept_messages"), "kept message")} and ${plural(sum("attempts"), "record")} of attempts and deliveries`;
 }
 
 const Progress = ({ request }) => loaded(useCall("GetErasures", request), ({ erasures }) =>

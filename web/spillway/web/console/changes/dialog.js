@@ -6,6 +6,7 @@
 //   load           fetches the `known` of its form; again whenever the field `reloads` changes
 //   fields         see form.js. A `quiet` one does not change what it will do
 //   method, request, command
+//   make, title, verbOf    in place of the call, the heading and the verb, where those are not so simple
 //   check          makes a dry run, whose answer goes to `says` and `ready`
 //   says, did      what it will do, and what it has done
 //
@@ -72,7 +73,7 @@ function usePlan(change, fields, form, loading, typing) {
   if (loading.error) return { error: loading.error };
   if (form.missing.length) return { text: `Fill in: ${form.missing.join(", ")}.` };
   try {
-    const command = !viewer.customer && change.command(form);
+    const command = !viewer.customer && change.command(form, checked.answer);
     if (!change.check) return { text: change.says(form), command, ready: change.ready?.(form) ?? true };
     if (checked.error && checked.fresh) return { error: checked.error };
     if (!checked.answer) return { text: "Checking …", command, busy: true };
@@ -107,7 +108,7 @@ function Dialog({ change, closed }) {
     if (!plan.ready || made?.working) return;
     event.currentTarget.elements.close.focus();
     setMade({ working: true, text: "Working … Closing this stops what is not done yet." });
-    const answer = call(change.method, change.request(form), { signal: stop.signal });
+    const answer = change.make?.(form, { signal: stop.signal }) ?? call(change.method, change.request(form), { signal: stop.signal });
     await answer.then((done) => setMade({ text: change.did(done, form) }), (error) => setMade({ error }));
     refresh();
   }
@@ -124,7 +125,7 @@ function Dialog({ change, closed }) {
   return html`
     <dialog ref=${dialog} class=${change.wide && open && "wide"} aria-labelledby="question" aria-describedby="effect" onClose=${closed}>
       <form onSubmit=${make} novalidate>
-        <h2 id="question">${change.label}</h2>
+        <h2 id="question">${change.title ?? change.label}</h2>
         ${open && fields.length > 0 && html`<${Fields} fields=${fields} values=${form.values} set=${set} wrong=${wrong} />`}
         <div class="plan" aria-busy=${Boolean(busy)}>
           <div id="effect" role="status" class=${error && "notice bad"}>
@@ -135,7 +136,9 @@ function Dialog({ change, closed }) {
         <div class="row end">
           <button type="button" name="close" autofocus onClick=${() => dialog.current.close()}>${confirms ? "Cancel" : "Close"}</button>
           ${confirms && html`
-            <button class=${change.final ? "main danger" : "main"} aria-disabled=${!plan.ready}>${change.verb ?? change.label}</button>`}
+            <button class=${change.final ? "main danger" : "main"} aria-disabled=${!plan.ready}>
+              ${change.verbOf?.(form) ?? change.verb ?? change.label}
+            </button>`}
         </div>
       </form>
     </dialog>`;

@@ -1,6 +1,6 @@
 // Shows the fields of a form, and reads them. A field is an entry of `fields.js`, or like one. It may also have a `label`, an `initial`
 // text, `required`, `lines` if its text is long, `folded` for the title of the section that hides it, and `off` for what a switch then
-// says. All values are texts.
+// says. All values are texts. A `control` draws it in its own way.
 import { Folded } from "../parts.js";
 import { html } from "../ui.js";
 import { failure, name } from "../words.js";
@@ -33,13 +33,14 @@ export function read(fields, typed) {
     const [before, now] = [initialOf(field), values[field.key]];
     if (before === now) return [];
     if (field.kind === "switch") return [[field.key, now === "false" ? field.off ?? now : now]];
-    if (!isTable(field)) return [[field.key, field.lines ? now : now.trim()]];
+    if (!isTable(field)) return [[field.key, field.lines || field.kind === "ticks" ? now : now.trim()]];
     const [old, next] = [entries(field, before), entries(field, now)];
     const removed = [...old.keys()].filter((key) => !next.has(key)).map((key) => [key, ""]);
     return [...removed, ...[...next].filter(([key, text]) => old.get(key) !== text)];
   }
   return {
     values,
+    masked: fields.filter((field) => field.masked).map((field) => field.key),
     missing: fields.filter((field) => field.required && !values[field.key]).map(labelOf),
     changed: (prefix = "") => Object.fromEntries(fields.filter((field) => field.key.startsWith(prefix)).flatMap(changes)),
   };
@@ -54,6 +55,7 @@ export function blame(fields, error) {
 }
 
 function control(field, text, set, more) {
+  if (field.control) return field.control(text, (next) => set(field.key, next), { ...more, "aria-required": field.required });
   const onInput = ({ currentTarget: box }) => set(field.key, field.kind === "switch" ? String(box.checked) : box.value);
   const all = { ...more, name: field.key, onInput, "aria-required": field.required };
   if (field.kind === "switch") return html`<input type="checkbox" checked=${text === "true"} ...${all} />`;
@@ -68,20 +70,43 @@ function control(field, text, set, more) {
   if (isTable(field)) return html`<textarea rows="2" placeholder="NAME=VALUE" ...${typing} />`;
   if (field.lines) return html`<textarea rows=${field.lines} ...${typing} />`;
   if (field.kind === "time") return html`<input type="datetime-local" step="1" ...${typing} />`;
-  return html`<input type="text" placeholder=${field.default} ...${typing} />`;
+  if (field.masked) return html`<input type="password" ...${typing} autocomplete="new-password" />`;
+  const list = field.suggestions && `${more.id}-list`;
+  return html`
+    <input type="text" placeholder=${field.default} list=${list} ...${typing} />
+    ${list && html`<datalist id=${list}>${field.suggestions.map((one) => html`<option value=${one} />`)}</datalist>`}`;
 }
 
+/** The text has a line for each of the `choices` that is ticked. */
+function ticks(field, text, set) {
+  const chosen = text.split("\n").filter(Boolean);
+  const toggle = (one, on) => set(field.key, (on ? [...chosen, one] : chosen.filter((other) => other !== one)).join("\n"));
+  return field.choices.map((one) => html`
+    <label key=${one}>
+      <input type="checkbox" checked=${chosen.includes(one)} onInput=${(event) => toggle(one, event.currentTarget.checked)} />${name(one)}
+    </label>`);
+}
+
+/** `masked` hides what is typed, `suggestions` complete it, and `needed` says whether deliveries need it. */
 function Field({ field, text, set, wrong }) {
   const id = `field-${encodeURIComponent(field.key)}`;
   const error = wrong?.key === field.key && wrong.text;
   const help = `${field.help ?? ""}${field.range && field.kind !== "choice" ? ` (${field.range})` : ""}`;
   const more = { id, "aria-invalid": Boolean(error), "aria-describedby": `${id}-error ${id}-help` };
+  const notes = html`
+    <div id="${id}-error" class="error" aria-live="polite">${error}</div>
+    <div id="${id}-help" class="muted">${help.split("`").map((part, i) => (i % 2 ? html`<code>${part}</code>` : part))}</div>`;
+  if (field.kind === "ticks") {
+    return html`
+      <fieldset class="field" aria-describedby=${more["aria-describedby"]}>
+        <legend>${labelOf(field)}</legend><div class="event-ticks">${ticks(field, text, set)}</div>${notes}
+      </fieldset>`;
+  }
   return html`
     <div class="field ${field.kind === "switch" ? "switch" : ""}">
       <label for=${id}>${labelOf(field)}</label>
-      ${control(field, text, set, more)}
-      <div id="${id}-error" class="error" aria-live="polite">${error}</div>
-      <div id="${id}-help" class="muted">${help.split("`").map((part, i) => (i % 2 ? html`<code>${part}</code>` : part))}</div>
+      ${field.needed !== undefined && html`<span class="muted need">${field.needed ? "required" : "optional"}</span>`}
+      ${control(field, text, set, more)}${notes}
     </div>`;
 }
 

@@ -1,17 +1,19 @@
 // Turns the table of fields into forms, and the settings of a tenant into their texts and back.
 import { FIELDS, PARTS } from "../fields.js";
+import { Copyable } from "../parts.js";
 import { html } from "../ui.js";
 import { sentence, visible } from "../words.js";
 import { fieldError, filled } from "./form.js";
 
-const HIDDEN = "…";
+export const HIDDEN = "…";
+const CODE_GRANT = "http.oauth2.code_grant"; // only a login in the portal writes it
 const LINES_MAX = 10; // more differences are folded
 const TITLES = {
   HttpTarget: "Requests", Batch: "Batches", HttpMapping: "Mapping", OAuth2: "OAuth 2", Certificates: "Certificates", AwsLogin: "AWS",
 };
 
-const isLong = ({ key, kind, group }) =>
-  kind === "text" && (["HttpMapping", "Certificates"].includes(group) || /\.(private_key|wrapper|failed|failed_item)$/.test(key));
+const isLong = ({ key, kind, group }) => kind === "text"
+  && (["HttpMapping", "Certificates"].includes(group) || /\.(private_key|wrapper|failed|failed_item)$|^sample_event$/.test(key));
 
 /** Says which limit a field is of. A part of the HTTP target that is set gets a switch that removes it, and batches one that adds them. */
 function withParts(fields, values) {
@@ -27,7 +29,7 @@ function withParts(fields, values) {
 
 /** Returns fields of the table with their `values`. Those with the keys in `first` come first, and the others are folded. */
 export function formOf(fields, values, first) {
-  const all = withParts(fields, values).map((field) => filled({
+  const all = withParts(fields.filter((field) => field.key !== CODE_GRANT), values).map((field) => filled({
     ...field, required: false, lines: isLong(field) ? 3 : undefined,
     folded: first.includes(field.key) ? undefined : TITLES[field.group] ?? sentence(field.group),
   }, values));
@@ -50,7 +52,7 @@ export function textsOf(value, key = "") {
     return Object.assign({}, ...Object.entries(value).map(([part, one]) => textsOf(one, key ? `${key}.${part}` : part)));
   }
   const unset = !value || value.length === 0 || (value === "0" && !fieldAt(key));
-  if (unset || ["name", "etag"].includes(key) || key.startsWith("http.secrets.(")) return {};
+  if (unset || ["name", "etag", CODE_GRANT].includes(key) || key.startsWith("http.secrets.(")) return {};
   return { [key]: hidden(fieldAt(key), Array.isArray(value) ? value.join(", ") : String(value)) };
 }
 
@@ -68,6 +70,13 @@ export function tenantOf(changed) {
   }
   return tenant;
 }
+
+/** Shows what a change of a tenant has done. The nodes tell a signing secret that they have made only this once. */
+export const outcome = (text, { changes: [{ warnings, signing_secrets: secrets }] }) => differences(html`
+  ${text}
+  ${Object.values(secrets).map((secret) => html`
+    <${Copyable} label="The signing secret" text=${secret} />
+    <p>Requests to the new URL are signed with it. Copy it now: this page does not show it again.</p>`)}`, { warnings });
 
 /** Shows what the nodes say that a change does. */
 export function differences(lead, { differences: lines = [], warnings = [] }) {

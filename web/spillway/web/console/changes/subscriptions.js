@@ -1,13 +1,18 @@
 // Describes how a customer's tools are switched on and off; see dialog.js. The portal has its own words for that.
-import { ownerOf, viewer } from "../access.js";
+import { viewer } from "../access.js";
 import { call, useCall } from "../api.js";
 import { name } from "../words.js";
-import { command, pairs } from "./command.js";
+import { command } from "./command.js";
 import { dryRun } from "./dialog.js";
-import { differences, tenantOf } from "./settings.js";
-import { endpointFields } from "./tenants.js";
+import { maskedPairs, needsOf } from "./needs.js";
+import { differences, outcome, tenantOf } from "./settings.js";
+import { customerOf, endpointFields, undeclared } from "./tenants.js";
+import { eventOption, sentNames, tickFields, ticked, unsent } from "./ticks.js";
 
 const ROUTES = 1000; // in which targets are looked for
+
+const pathOf = (target, part) => `subscriptions.\`${target}\`.${part}`;
+const targetOf = (use) => use.destination + use.tenant.slice(customerOf(use).length);
 
 /** Returns the names of the targets by subscription that the viewer sees, each with its route's source. */
 export async function offers(options) {
@@ -21,7 +26,16 @@ function chosen({ values, known }) {
   return { source: values.source ?? source, target: values.target + (values.endpoint > 1 ? `#${values.endpoint}` : "") };
 }
 
-function subscribeFields(tenant, { target, source, endpoint }, { all, uses }) {
+/** Returns the entry of DescribeTenant that a further endpoint would have, which is not set up yet. */
+const unused = (use) => ({
+  ...use, url_per_tenant: true, setup: { needs: needsOf(use).map((need) => ({ ...need, given: false, value: "" })) },
+});
+
+/** Returns the customer's subscriptions on a route. */
+const subscriptionsOn = async (source, tenant, options) =>
+  (await call("GetTenant", { destination: source, tenant }, options)).tenant?.subscriptions ?? {};
+
+function subscribeFields(tenant, { target, source, endpoint }, { all, uses, sent, subscriptions }) {
   const tool = { key: "target", label: "Tool", choices: [...new Set(all.map(([one]) => one))].sort(), required: true,
     help: all.length ? "" : "No route has a target by subscription" };
   if (!target || uses?.[0]?.destination !== target) return [tool];
@@ -31,17 +45,19 @@ function subscribeFields(tenant, { target, source, endpoint }, { all, uses }) {
   const useOf = (number) => uses.find((one) => one.tenant === (number > 1 ? `${tenant}#${number}` : tenant));
   const free = endpoint ?? numbers.find((number) => !useOf(number)?.subscribed) ?? "1";
   const needsUrl = !useOf(free)?.has_own_url && (uses[0].url_per_tenant || free > 1);
+  const events = subscriptions?.[source ?? sources[0]]?.[free > 1 ? `${target}#${free}` : target]?.events;
   return [
-    tool,
+    { ...tool, help: [uses[0].setup?.title, uses[0].setup?.description].filter(Boolean).join(": ") },
     ...(sources.length > 1 ? [{ key: "source", label: "Route", choices: sources, initial: source ?? sources[0], required: true }] : []),
     ...(numbers.length > 1 ? [{ key: "endpoint", label: "Endpoint", choices: numbers, initial: free, required: true }] : []),
-    ...endpointFields(uses[0], uses[0], {}).filter((field) => !field.folded)
-      .map((field) => ({ ...field, required: field.key === "http.url" && needsUrl }))];
+    ...endpointFields(uses[0], useOf(free) ?? unused(uses[0]), {}).filter((field) => !field.folded)
+      .map((field) => ({ ...field, required: field.key === "http.url" ? needsUrl : field.needed })),
+    ...(sent ? tickFields(sent, events) : [])];
 }
 
 /** Returns a warning if a new endpoint lacks values that its mapping reads. It may do without them. */
 export function lacking({ values, known: { uses: [use] } }) {
-  const empty = !use || use.has_settings ? [] : use.value_names.filter((one) => !values[`http.values.${one}`]);
+  const empty = !use || use.has_settings ? [] : undeclared(use).filter((one) => !values[`http.values.${one}`]);
   return empty.length ? [`Without ${empty.join(" and ")}, its requests may fail.`] : [];
 }
 
@@ -50,7 +66,6 @@ export function subscribe(tenant, use) {
   const first = !use ? {}
     : { target: use.destination, source: use.source || use.offered_by, endpoint: use.tenant.slice(tenant.length + 1) || "1" };
   const choice = (typed) => ("target" in typed ? typed : { ...first, ...typed });
-  const entries = (form, prefix) => pairs(form.changed(prefix)).map((one) => one.slice(prefix.length));
   return {
     label: use ? "Switch on" : "Switch on a tool", verb: "Switch on", allowed: viewer.access.maySomewhere("manage", tenant),
     method: "PatchTenants", reloads: "target", check: dryRun,
@@ -58,32 +73,75 @@ export function subscribe(tenant, use) {
       const { target } = choice(typed);
       const describing = target && call("DescribeTenant", { tenant, destinations: [target] }, options);
       const [all, found] = await Promise.all([offers(options), describing]);
-      return { all, uses: found?.destinations, use: found?.destinations?.[0] };
+      const [uses, sources] = [found?.destinations, all.filter(([one]) => one === target).map(([, source]) => source)];
+      if (!uses?.length || viewer.customer) return { all, uses, use: uses?.[0] }; // the portal has its own ticks
+      const [sent, ...stored] = await Promise.all(
+        [sentNames(tenant, uses[0], options), ...sources.map((source) => subscriptionsOn(source, tenant, options).catch(() => ({})))]);
+      return { all, uses, use: uses[0], sent, subscriptions: Object.fromEntries(sources.map((source, i) => [source, stored[i]])) };
     },
     fields(typed, known) {
       const [tool, ...others] = subscribeFields(tenant, choice(typed), known);
       return [{ ...tool, initial: first.target }, ...others];
     },
-    request: (form) => ({
-      destination: chosen(form).source,
-      tenants: [{ name: tenant, subscriptions: { [chosen(form).target]: tenantOf(form.changed("http.")) } }],
-    }),
-    command: (form) => command("subscribe", [chosen(form).source, tenant, chosen(form).target], {
-      "--url": form.changed()["http.url"], "--header": entries(form, "http.headers."), "--value": entries(form, "http.values."),
-    }),
+    request(form) {
+      const [{ source, target }, events] = [chosen(form), ticked(form)];
+      return {
+        destination: source, update_mask: ["disabled", "http", ...(events ? ["events"] : [])].map((part) => pathOf(target, part)),
+        tenants: [{ name: tenant, subscriptions: { [target]: { ...tenantOf(form.changed("http.")), events } } }],
+      };
+    },
+    command(form) {
+      const { source, target } = chosen(form);
+      const login = maskedPairs(form).filter((one) => /^http\.(aws|oauth2)\./.test(one.start ?? one)); // `subscribe` has no options for it
+      const endpoint = tenant + target.slice(form.values.target.length);
+      return [
+        login.length > 0 && command("tenant apply", [form.values.target, endpoint], { "--with": login }),
+        command("subscribe", [source, tenant, target], {
+          "--url": form.changed()["http.url"], "--header": maskedPairs(form, "http.headers."), "--value": maskedPairs(form, "http.values."),
+          "--event": eventOption(form),
+        })].filter(Boolean).join(" &&\n");
+    },
     says: (form, { changes: [change] }) => differences(
       `From now on, “${name(chosen(form).target)}” gets what “${name(tenant)}” sends to “${name(chosen(form).source)}”.`,
-      { ...change, warnings: [...lacking(form), ...change.warnings] }),
-    did: ({ changes: [{ warnings }] }) => differences("It is switched on.", { warnings }),
+      { ...change, warnings: [...lacking(form), ...unsent(form), ...change.warnings] }),
+    did: (answer) => outcome("It is switched on.", answer),
   };
 }
 
-/** Returns the filter of the subscription in an entry of DescribeTenant, once it is known. */
-export function useSubscriptionFilter(use) {
-  const owner = use?.endpoints_max ? ownerOf(use.tenant) : use?.tenant;
+/** Returns the subscription in an entry of DescribeTenant once it is known; an empty one if there is none, or it cannot be read. */
+export function useSubscription(use) {
   const fetcher = (...given) => (use?.source ? call(...given) : Promise.resolve({}));
-  const { data } = useCall("GetTenant", { destination: use?.source, tenant: owner }, { live: false, fetcher });
-  return data?.tenant?.subscriptions[use.destination + use.tenant.slice(owner.length)]?.filter;
+  const { data, error } = useCall("GetTenant", { destination: use?.source, tenant: use && customerOf(use) }, { live: false, fetcher });
+  return (data || error) && (data?.tenant?.subscriptions[targetOf(use)] ?? {});
+}
+
+/** Returns the filter of that subscription. */
+export const useSubscriptionFilter = (use) => useSubscription(use)?.filter;
+
+/** `use` is an entry of DescribeTenant that has a subscription. */
+export function chooseEvents(use) {
+  const [tenant, target] = [customerOf(use), targetOf(use)];
+  return {
+    label: "Choose events", verb: "Save", method: "PatchTenants",
+    allowed: [use.source, use.destination].every((destination) => viewer.access.may("manage", { destination, tenant })),
+    async load(_, options) {
+      const [sent, stored] = await Promise.all([sentNames(tenant, use, options), subscriptionsOn(use.source, tenant, options)]);
+      return { sent, events: stored[target]?.events };
+    },
+    fields: (_, { sent, events }) => tickFields(sent, events),
+    request: (form) => ({
+      destination: use.source, update_mask: [pathOf(target, "events")],
+      tenants: [{ name: tenant, subscriptions: { [target]: { events: ticked(form) } } }],
+    }),
+    async check(form, options) {
+      return ticked(form) ? (await dryRun.call(this, form, options)).changes[0] : { differences: [], warnings: [] };
+    },
+    ready: (_, answer) => answer.differences.length > 0,
+    command: (form) => ticked(form) && command("subscribe", [use.source, tenant, target], { "--event": eventOption(form) }),
+    says: (form, answer) => differences(answer.differences.length ? `This changes which new events “${name(target)}” gets:`
+      : "Nothing is changed yet.", { ...answer, warnings: [...unsent(form), ...answer.warnings] }),
+    did: (answer) => outcome("Saved.", answer),
+  };
 }
 
 /** `use` is an entry of DescribeTenant, of the customer `tenant` or of a further endpoint of it. */

@@ -1,13 +1,15 @@
 // Describes the changes of a tenant's settings and secrets; see dialog.js. The portal has its own words for them.
-import { viewer } from "../access.js";
+import { ownerOf, viewer } from "../access.js";
 import { call } from "../api.js";
 import { FIELDS } from "../fields.js";
 import { Copyable } from "../parts.js";
 import { html } from "../ui.js";
 import { subjectName, time } from "../words.js";
-import { command, pairs, wordsOf } from "./command.js";
+import { command, wordsOf } from "./command.js";
 import { dryRun } from "./dialog.js";
-import { differences, formOf, tenantOf, textsOf } from "./settings.js";
+import { maskedPairs, missingIn, needFields, needsOf } from "./needs.js";
+import { differences, formOf, outcome, tenantOf, textsOf } from "./settings.js";
+import { eventOption, sentNames, tickFields, ticked, unsent } from "./ticks.js";
 
 const FIRST = ["http.url", "http.headers", "http.values"];
 const OPERATORS_ONLY = /^http\.(mapping\.|secrets$)/;
@@ -19,35 +21,59 @@ async function described({ destination, tenant }, options) {
   return destinations.find((one) => one.tenant === tenant) ?? { value_names: [] };
 }
 
-/** Returns the fields of a tenant's endpoint, with one for each value that the destination's mapping needs. */
-export function endpointFields(subject, use, values) {
+/** Returns the fields of a tenant's endpoint, with one for each thing that the destination declares, or that its mapping reads. */
+export function endpointFields(subject, given, values) {
+  const use = viewer.customer ? { ...given, setup: undefined } : given; // the portal words the declaration in its own way
   const whole = viewer.access.may("admin", { destination: subject.destination });
   const offered = FIELDS.filter((one) => use.http && one.tenant && (whole || !OPERATORS_ONLY.test(one.key)));
-  const named = use.value_names.map((one) => ({ key: `http.values.${one}`, label: one, initial: values[`http.values.${one}`] }));
-  const others = Object.fromEntries(Object.entries(values).filter(([key]) => !named.some((one) => one.key === key)));
-  return [...named, ...formOf(offered, others, FIRST.filter((key) => key !== "http.values" || !named.length))];
+  const read = undeclared(use).map((one) => ({ key: `http.values.${one}`, label: one, initial: values[`http.values.${one}`] }));
+  const named = [...needFields(use, values), ...read];
+  const normal = (key) => (key.startsWith("http.headers.") ? key.toLowerCase() : key);
+  const isNamed = (key) => named.some((one) => normal(one.key) === normal(key));
+  const others = Object.fromEntries(Object.entries(values).filter(([key]) => !isNamed(key)));
+  const first = !needsOf(use).length ? FIRST.filter((key) => key !== "http.values" || !named.length)
+    : use.url_per_tenant || use.has_own_url ? ["http.url"] : [];
+  return [...named, ...formOf(offered.filter((one) => !isNamed(one.key)), others, first)];
+}
+
+/** Returns the names of the values that the mapping reads, and that the destination does not declare. */
+export const undeclared = (use) => use.value_names.filter((one) => !needsOf(use).some((need) => need.part === `values.${one}`));
+
+/** Returns the name of the customer in an entry of DescribeTenant, which may be of a further endpoint. */
+export const customerOf = (use) => (use.endpoints_max ? ownerOf(use.tenant) : use.tenant);
+
+/** Returns the texts and the names of events that a form of `edit` has changed. */
+function edited(form) {
+  const [texts, events] = [{ ...form.changed("http."), ...form.changed("filter") }, ticked(form)];
+  return { tenant: { ...tenantOf(texts), events }, mask: [...Object.keys(texts), ...(events ? ["events"] : [])] };
 }
 
 export const edit = (subject) => ({
   label: "Edit", verb: "Save", allowed: viewer.access.may("manage", subject), wide: true, method: "PatchTenants",
   async load(_, options) {
     const [{ tenant = {} }, use] = await Promise.all([call("GetTenant", subject, options), described(subject, options)]);
-    return { etag: tenant.etag, values: textsOf(tenant), use };
+    // With a subscription, events are chosen there, so that the others are not even copied.
+    const ticks = !viewer.customer && use.destination !== undefined && (!use.offered_by || tenant.events?.length > 0);
+    const sent = ticks ? await sentNames(customerOf(use), use, options) : undefined;
+    return { etag: tenant.etag, values: textsOf(tenant), use, sent, events: tenant.events };
   },
-  fields: (_, { use, values }) => [...endpointFields(subject, use, values), ...formOf([FILTER], values, [])],
+  fields: (_, { use, values, sent, events }) =>
+    [...endpointFields(subject, use, values), ...(sent ? tickFields(sent, events) : []), ...formOf([FILTER], values, [])],
   request: (form) => ({
-    destination: subject.destination, update_mask: Object.keys(form.changed()),
-    tenants: [{ ...tenantOf(form.changed()), name: subject.tenant, etag: form.known.etag }],
+    destination: subject.destination, update_mask: edited(form).mask,
+    tenants: [{ ...edited(form).tenant, name: subject.tenant, etag: form.known.etag }],
   }),
   async check(form, options) {
-    return Object.keys(form.changed()).length ? (await dryRun.call(this, form, options)).changes[0] : { differences: [] };
+    if (edited(form).mask.length) return (await dryRun.call(this, form, options)).changes[0];
+    return { differences: [], warnings: missingIn(form.known.use).map((one) => `Nothing is delivered without: ${one}.`) };
   },
   ready: (_, answer) => answer.created || answer.differences.length > 0,
-  says: (_, answer) =>
-    differences(answer.created || answer.differences.length ? `This changes ${subjectName(subject)}:` : "Nothing is changed yet.", answer),
-  command: (form) =>
-    Object.keys(form.changed()).length > 0 && command("tenant apply", wordsOf(subject), { "--with": pairs(form.changed()) }),
-  did: ({ changes: [{ warnings }] }) => differences("Saved. It applies to waiting messages, too.", { warnings }),
+  says: (form, answer) => differences(
+    answer.created || answer.differences.length ? `This changes ${subjectName(subject)}:` : "Nothing is changed yet.",
+    { ...answer, warnings: [...unsent(form), ...answer.warnings] }),
+  command: (form) => edited(form).mask.length > 0
+    && command("tenant apply", wordsOf(subject), { "--with": maskedPairs(form), "--event": eventOption(form) }),
+  did: (answer) => outcome("Saved. It applies to waiting messages, too.", answer),
 });
 
 export const disabling = (subject, disabled) => ({

@@ -12,15 +12,17 @@ import { name, number, time, visible, whyOf } from "../words.js";
 
 const FATES = {
   waiting: ["warn", "waiting"], leased: ["", "being delivered"], dead_letter: ["bad", "dead letter"], copying: ["", "being copied"],
-  delivered: ["good", "delivered"], gone: ["", "gone"], no_quorum: ["warn", "unknown"],
+  delivered: ["good", "delivered"], skipped: ["", "skipped"], discarded: ["bad", "discarded"], gone: ["", "gone"],
+  no_quorum: ["warn", "unknown"],
 };
+const ENDED = { delivered: "Delivered", skipped: "Skipped", discarded: "Discarded" };
 
-export const fateBadge = (copy) => badge(...FATES[fateOf(copy)]);
-export const whyOfCopy = (copy) => (copy.explanation ? whyOf(copy.explanation) : visible(copy.reason));
+export const fateBadge = (copy) => badge(...FATES[fateOf(copy)] ?? ["", "unknown"]);
+export const whyOfCopy = (copy) => (copy.explanation ? whyOf(copy.explanation) : visible(copy.reason || copy.delivery?.reason || ""));
 
 export const NOWHERE = html`
-  <p>No waiting, dead or kept message has this id, nor any of the last requests. If it was accepted, it has been delivered or removed.</p>
-  <p class="muted">Delivered messages can be found for as long as their destination's <code>keep_delivered</code> says.</p>`;
+  <p>No waiting, dead or kept message has this id, nor does the log of deliveries, or any of the last requests.</p>
+  <p class="muted">If it was accepted, no tool was to get it, its destination keeps no log, or its records are gone.</p>`;
 
 function Request({ copy: { destination, tenant, key, message } }) {
   const [secrets, setSecrets] = useState(false);
@@ -36,7 +38,7 @@ function Request({ copy: { destination, tenant, key, message } }) {
 }
 
 function Copy({ id, copy, access }) {
-  const { destination, tenant, key, shard, sequence } = copy;
+  const { destination, tenant, key, shard, sequence, delivery } = copy;
   const [fate, owner] = [fateOf(copy), { destination, tenant }];
   const title = destination + tenant.slice(ownerOf(tenant).length);
   const actions = fate === "dead_letter" ? [putBack, remove].map((change) => change(owner, { shard, sequence }))
@@ -51,15 +53,18 @@ function Copy({ id, copy, access }) {
         <div class="row">${actions.map(changeButton)}</div>
       </div>
       ${facts({
+        Name: delivery && visible(delivery.event_name),
         Why: whyOfCopy(copy),
         Queue: fate !== "copying" && html`${link(owner)} / ${link({ ...owner, key })}`,
         "Ahead of it": copy.ahead > 0 && number(copy.ahead) + (copy.ahead_incomplete ? " or more" : ""),
         Accepted: time(copy.enqueue_time),
         "Given up": time(copy.dead_time),
-        "Failed attempts": copy.failed_attempts,
+        [ENDED[fate] ?? "Last attempt"]: time(delivery?.time),
+        "Last status": delivery?.status,
+        ...(delivery ? { Attempts: fate !== "skipped" && delivery.attempts } : { "Failed attempts": copy.failed_attempts }),
         Note: ["gone", "no_quorum"].includes(fate) && visible(copy.sentence),
       })}
-      ${attemptsTable(copy.attempts, "No attempt of it is kept.")}
+      ${(copy.attempts.length > 0 || !delivery) && attemptsTable(copy.attempts, "No attempt of it is kept.")}
       ${copy.message && fate !== "copying" && access.may("admin", { destination }) && html`
         <${Folded} title="The request, as it is mapped"><${Request} copy=${copy} /><//>`}
     </section>`;
@@ -74,7 +79,7 @@ export function Event({ query, access }) {
     <//>
     ${copies.map((copy) => html`<${Copy} key=${copyId(copy)} id=${id} copy=${copy} access=${access} />`)}
     <p class="muted">
-      A delivered copy is listed while it is kept, or is in one of its tenant's last 20 requests. A batch counts for only one of its events.
+      Without a log of deliveries, a delivered copy is listed only while it is kept, or is in one of its tenant's last 20 requests.
     </p>`;
   return html`
     <${Heading} kind="Event" title=${name(id ?? "")} above=${tenant === undefined ? [] : [customerLink(tenant)]}>

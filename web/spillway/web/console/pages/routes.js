@@ -1,4 +1,6 @@
 // Draws routes as trees, from their sources to the destinations. They are nested lists, so screen readers can follow them, too.
+import { changeButton } from "../changes/dialog.js";
+import { offer, takeBack } from "../changes/routes.js";
 import { Heading, Paged, link } from "../parts.js";
 import { html } from "../ui.js";
 import { name, plural, visible } from "../words.js";
@@ -50,13 +52,13 @@ function fold(targets) {
 }
 
 function show({ routes }) {
-  if (!routes.length) return html`<p class="muted">There are no routes. Make one with <code>spillway route apply</code>.</p>`;
+  if (!routes.length) return html`<p class="muted">There are no routes. To make the first, offer a destination.</p>`;
   const bySource = new Map(routes.map((one) => [one.source, one]));
   const inner = new Set(routes.flatMap((one) => one.targets.map((target) => target.destination)));
   return routes.filter((one) => !inner.has(one.source)).map((one) => html`<section>${tree(one, bySource, new Set())}</section>`);
 }
 
 export const Routes = () => html`
-  <${Heading} title="Routes" />
+  <${Heading} title="Routes">${[offer(), takeBack()].map(changeButton)}<//>
   <p class="muted">Each message to a source is copied along the lines, if it passes their filters.</p>
   <${Paged} method="ListRoutes" live=${false} size=${ROUTES} show=${show} />`;

@@ -5,7 +5,7 @@ import { Heading, Section, customerLink, eventLink, href, loaded, table } from "
 import { html, useState } from "../ui.js";
 import { useCustomer } from "../uses.js";
 import { name, number, time } from "../words.js";
-import { Tools, similar } from "./customer.js";
+import { NO_TOOL, Tools, similar, useSentNames } from "./customer.js";
 import { DestinationTable } from "./destinations.js";
 import { NOWHERE, fateBadge, whyOfCopy } from "./event.js";
 
@@ -31,9 +31,12 @@ export function Search({ query }) {
   const destinations = useCall("ListDestinationStats", { pattern, order: "messages", page_size: DESTINATIONS, quick: true });
   const named = destinations.data?.destinations ?? [];
   const customer = useCustomer(text, missed || named.length > 0);
-  const isCustomer = customer.data?.destinations.length > 0;
+  const hasTools = customer.data?.destinations.length > 0;
+  const toolless = Boolean(customer.data) && !hasTools;
+  const sent = useSentNames(text, toolless);
+  const isCustomer = hasTools || sent.data?.names.length > 0;
   // The search for an event may have to read the backlog, so it waits until the others have found nothing.
-  const settled = [customer, destinations].every((one) => one.data || one.error);
+  const settled = [customer, destinations, ...(toolless ? [sent] : [])].every((one) => one.data || one.error);
   const unnamed = settled && !isCustomer && !named.length;
   const events = insists || unnamed;
   const more = (answer) => answer.totals.destinations - named.length;
@@ -43,7 +46,7 @@ export function Search({ query }) {
     ${!foreign && loaded(customer, (answer) => (isCustomer ? html`
       <section>
         <h2>Customer ${customerLink(text)}</h2>
-        <${Tools} tenant=${text} answer=${answer} />
+        ${hasTools ? html`<${Tools} tenant=${text} answer=${answer} />` : html`<p>${NO_TOOL}</p>`}
       </section>` : answer.similar.length > 0 && html`<${Section} title="Customers">${similar(answer.similar)}<//>`))}
     ${loaded(destinations, (answer) => named.length > 0 && html`
       <${Section} title="Destinations">

@@ -1,4 +1,5 @@
 // Says in a few words how a destination is doing, or a customer in one. A state is [tone, word, reason].
+import { missingIn } from "../changes/needs.js";
 import { badge, href } from "../parts.js";
 import { html } from "../ui.js";
 import { age, lastWord, number, plural, visible, whyOf } from "../words.js";
@@ -44,16 +45,26 @@ export function stateOfDestination({ stats, http }, { at, shards_missing: missin
   return stats.leased > 0 ? ["", "leased", "nothing was delivered lately"] : ["warn", "waiting", "for a limit, consumer or tenant"];
 }
 
+/** Returns the state of an entry of DescribeTenant if the tenant has yet to bring something. */
+export function lackOf(use) {
+  const byItself = "the customer logs in on its own page";
+  if (use.login === "LOGIN_STATUS_ENDED") return ["bad", "login ended", `it was revoked or has expired; ${byItself}`];
+  if (use.login === "LOGIN_STATUS_MISSING") return ["warn", "not logged in", byItself];
+  return missingIn(use).length > 0 && ["warn", "not set up", `missing: ${missingIn(use).join(", ")}`];
+}
+
 /** Takes an entry of DescribeTenant. */
 export function stateOfUse(use) {
+  const off = use.offered_by && !use.subscribed && use.messages === "0";
+  if (!off && !use.paused && !use.destination_paused && !use.disabled && lackOf(use)) return lackOf(use);
   if (use.messages > 0 && use.explanation) {
     const [tone, word] = CAUSES[lastWord(use.explanation.cause)] ?? ["", "waiting"];
     return [tone, word, tone === "good" ? "" : whyOf(use.explanation)];
   }
   if (use.paused || use.destination_paused) return ["warn", "paused", use.paused ? "by an operator" : "with the whole destination"];
   if (use.disabled) return ["warn", "disabled", use.disabled_reason];
-  if (use.url_per_tenant && !use.has_own_url) return ["warn", "no URL"];
-  if (use.offered_by && !use.subscribed) return ["", "not switched on"];
+  if (off) return ["", "not switched on"];
+  if (use.url_per_tenant && !use.has_own_url) return ["warn", "no URL"]; // nodes before 0.6 do not list it as missing
   if (use.last_attempt?.failed) return ["warn", "last request failed"];
   return use.dead_letters > 0 ? ["warn", "gave up some"] : ["good", "up to date"];
 }

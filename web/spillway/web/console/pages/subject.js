@@ -3,16 +3,20 @@ import { useCall } from "../api.js";
 import * as changes from "../changes/deliveries.js";
 import * as destinations from "../changes/destinations.js";
 import { changeButton } from "../changes/dialog.js";
-import { useSubscriptionFilter } from "../changes/subscriptions.js";
+import { openValues } from "../changes/needs.js";
+import { offer } from "../changes/routes.js";
+import { chooseEvents, useSubscription } from "../changes/subscriptions.js";
 import * as tenants from "../changes/tenants.js";
 import { sendTest } from "../changes/trial.js";
 import { History } from "../history.js";
 import { Heading, badge, customerLink, facts, href, link, loaded } from "../parts.js";
 import { html } from "../ui.js";
-import { age, bytes, name, number, plural, time, visible } from "../words.js";
+import { age, bytes, name, number, plural, sentence, time, visible } from "../words.js";
 import { Attempts, Configured, Failing, Gates, Head, Queues, Tenants } from "./lists.js";
+import { Log } from "./log.js";
 import { Settings, settingsIn } from "./settings.js";
-import { headline, lettersLink, oldestOf, toneOf } from "./states.js";
+import { useAllSkipped, useStuckUsers } from "./standing.js";
+import { headline, lackOf, lettersLink, oldestOf, toneOf } from "./states.js";
 
 const GATES = 1000; // among which a tenant's pause is looked for
 const DESCRIBE_MS = 5000;
@@ -36,13 +40,14 @@ function lastFailure({ last_failure: last, why, at }) {
   return why.includes(last.reason) ? when : `${visible(last.reason)} (${when})`;
 }
 
-/** `letters` counts the dead letters, if that is known. `more` has further facts. */
-function State({ subject, access, letters, more, children }) {
+/** `letters` counts the dead letters, if that is known. `more` has further facts. A `warning` stands in place of "Nothing waits". */
+function State({ subject, access, letters, more, warning, children }) {
   const owner = { ...subject, key: undefined };
   const show = (told) => html`
-    <div class="notice ${toneOf(told) || (more?.Disabled || letters > 0 ? "warn" : "")}">
-      <strong>${headline(told, letters)}</strong>
+    <div class="notice ${toneOf(told) || (more?.Disabled || warning || letters > 0 ? "warn" : "")}">
+      <strong>${(told.messages === "0" && warning) || headline(told, letters)}</strong>
       ${facts({
+        Setup: told.messages > 0 && warning,
         Waiting: told.messages > 0 && plural(told.messages, "message"),
         "Empty at about": toneOf(told) !== "good" && time(told.drain_time),
         "Dead letters": letters > 0 && lettersLink(owner, letters, plural(letters, "dead letter")),
@@ -73,6 +78,7 @@ function Destination({ subject, access }) {
   const values = settingsIn(known);
   const http = Boolean(values["http.url"] || values["http.url_per_tenant"]);
   const more = {
+    "Customers see": values.title && visible(values.title),
     Size: counts.messages > 0 && bytes(counts.message_bytes),
     Oldest: counts.messages > 0 && oldestOf(counts, stats.at),
     URL: http && (visible(values["http.url"] ?? "") || "each tenant has its own"),
@@ -81,7 +87,8 @@ function Destination({ subject, access }) {
   };
   return html`
     <${Heading} kind="Destination" title=${name(destination)}>
-      ${[destinations.edit, ...(http ? [sendTest, destinations.tryMapping, tenants.rotate] : [])].map((one) => changeButton(one(subject)))}
+      ${[destinations.edit, offer, ...(http ? [sendTest, destinations.tryMapping, tenants.rotate] : [])]
+        .map((one) => changeButton(one(subject)))}
     <//>
     <${State} subject=${subject} access=${access} letters=${counts.dead_letters} more=${more}>
       ${values.keep_delivered && changeButton(changes.replay(subject))}
@@ -102,15 +109,20 @@ function Tenant({ subject, access }) {
   const { destination, tenant } = subject;
   const described = useCall("DescribeTenant", { tenant, destinations: [destination] }, { ms: DESCRIBE_MS });
   const use = described.data?.destinations.find((one) => one.tenant === tenant);
-  const values = settingsIn(useCall("GetTenant", subject, { live: false }).data);
-  const copied = useSubscriptionFilter(use);
+  const values = { ...settingsIn(useCall("GetTenant", subject, { live: false }).data), ...(use && openValues(use)) };
+  const { filter: copied, events: chosen = [] } = useSubscription(use) ?? {};
+  const [lack, skipped] = [use && lackOf(use), useAllSkipped(use)];
+  const warning = lack ? sentence(visible(`${lack[1]}: ${lack[2].replace("missing:", "it lacks")}`))
+    : skipped && `All its events are skipped: ${skipped}`;
   const replays = use?.keeps_delivered ?? Boolean(described.error); // a cluster before 0.5 does not say
   const unknown = use && use.messages === "0" && use.dead_letters === "0"
     && !(use.has_settings || use.last_attempt || use.source || use.paused);
   const more = {
+    Stuck: useStuckUsers(subject, use?.messages > 0),
     URL: use?.http && (visible(values["http.url"] ?? "") || (use.url_per_tenant ? "none yet" : "the destination's")),
     Disabled: use?.disabled && (visible(use.disabled_reason) || "Its messages wait."),
     Subscription: use?.offered_by && (use.subscribed ? html`on ${copied && html`for <code>${visible(copied)}</code>`}` : "off"),
+    Events: visible([chosen.join(", "), values.events].filter(Boolean).join("; of those, ")),
     Filter: values.filter && html`<code>${visible(values.filter)}</code>`,
     "In all tools": customerLink(tenant),
     Note: unknown && "It has no settings, requests or subscription here. If you expected some, check how its name is spelled.",
@@ -119,7 +131,8 @@ function Tenant({ subject, access }) {
     <${Heading} kind="Tenant" title=${name(tenant)} above=${[link({ destination })]}>
       ${[tenants.edit, ...(use?.http ? [sendTest, destinations.tryMapping, tenants.rotate] : [])].map((one) => changeButton(one(subject)))}
     <//>
-    <${State} subject=${subject} access=${access} letters=${use?.dead_letters} more=${more}>
+    <${State} subject=${subject} access=${access} letters=${use?.dead_letters} more=${more} warning=${warning}>
+      ${use?.subscribed && changeButton(chooseEvents(use))}
       ${use?.disabled && changeButton(tenants.enable(subject))}
       ${replays && changeButton(changes.replay(subject))}
     <//>
@@ -127,6 +140,7 @@ function Tenant({ subject, access }) {
     <${History} request=${{ destinations: [destination], tenant }} />
     ${use?.messages !== "0" && html`<${Failing} subject=${subject} />`}
     <${Queues} subject=${subject} />
+    <${Log} tenant=${tenant} destination=${destination} />
     <${Settings} values=${values} otherwise="It follows the settings of its destination." />`;
 }
 

@@ -1,0 +1,33 @@
+// Lets the viewer choose events by their names, from those that a customer has sent lately.
+import { call } from "../api.js";
+import { visible } from "../words.js";
+
+const lines = (text = "") => text.split("\n").filter(Boolean);
+
+/** Returns the names that the customer has sent towards an entry of DescribeTenant. Without them, names can still be typed. */
+export const sentNames = (tenant, use, options) =>
+  call("ListEventNames", { tenant, destinations: [use.source || use.offered_by || use.destination] }, options)
+    .then(({ names }) => names.map((one) => one.name), () => []);
+
+export const tickFields = (sent, chosen = []) => [
+  { key: "events", label: "Events", kind: "ticks", choices: [...new Set([...sent, ...chosen])].sort(), initial: chosen.join("\n"),
+    help: sent.length ? "With no name chosen, it gets all events" : "It has sent no named event lately. With no name chosen, it gets all" },
+  { key: "other_names", label: "Names that are not listed", lines: 2, help: "One on each line, spelt exactly as it is sent" }];
+
+/** Returns the chosen names, or undefined if they are as they were. */
+export function ticked({ values, changed }) {
+  if (!("events" in changed("events")) && !values.other_names?.trim()) return undefined;
+  return [...new Set([...lines(values.events), ...lines(values.other_names).map((one) => one.trim()).filter(Boolean)])];
+}
+
+/** Returns the value of the option --event. */
+export const eventOption = (form) => (ticked(form)?.length === 0 ? "" : ticked(form));
+
+/** Returns a warning for each typed name that the customer has not sent, as it may be misspelt. */
+export function unsent(form) {
+  const { sent = [] } = form.known;
+  return lines(form.values.other_names).map((one) => one.trim()).filter((one) => one && !sent.includes(one)).map((one) => {
+    const meant = sent.find((other) => other.toLowerCase() === one.toLowerCase());
+    return `No event named “${visible(one)}” was sent lately.${meant ? ` Did you mean “${visible(meant)}”?` : ""}`;
+  });
+}
