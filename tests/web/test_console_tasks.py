@@ -222,7 +222,9 @@ def test_a_destination_is_made_from_a_recipe_and_edited_and_its_mapping_is_tried
         dialog.get_by_role("link", name="chat").click()
 
     button(page, "Try the mapping").click()
+    sample = dialog.get_by_label("Sample event").input_value()
     expect(dialog).to_contain_text("Spillway Test Event by spillway-test-user")  # the recipe's sample
+    assert dialog.get_by_label("Sample event").input_value() == sample  # with the same time
     dialog.get_by_label("Sample event").fill('{"type": "track", "event": "Order Completed", "userId": "user-1"}')
     expect(dialog).to_contain_text(re.compile("the filter skips it.*Placeholders stand in"))
     assert "hush" not in page.content()

@@ -12,8 +12,9 @@ import { differences, formOf } from "./settings.js";
 
 const FIRST = ["http.url", "http.url_per_tenant", "http.allow_private_addresses", "keep_delivered"];
 const SAMPLE = '{"type": "track", "event": "Order Completed", "userId": "user-1", "properties": {"total": 12.5}}';
-const sampleOf = (fields) => (fields.sample_event ?? SAMPLE)
-  .replaceAll("${now}", new Date().toISOString()).replaceAll("${id}", "spillway-test-sample");
+// It has the time of the answer. Text that changed with each drawing would be checked without end, and lose the selection.
+const sampleOf = ({ fields, at }) => (fields.sample_event ?? SAMPLE)
+  .replaceAll("${now}", new Date(at).toISOString()).replaceAll("${id}", "spillway-test-sample");
 
 const APPLY = "apply-destination";
 const KEYS = new Set(FIELDS.map((one) => one.key.split(".")[0]));
@@ -67,7 +68,7 @@ export const edit = ({ destination }) => ({
 export const tryMapping = ({ destination, tenant = "" }, sample) => ({
   ...editing(destination), label: "Try the mapping", verb: "Save the mapping",
   fields: (_, known) => [
-    { key: "message.text", label: "Sample event", lines: 4, initial: sample ?? sampleOf(known.fields), required: true },
+    { key: "message.text", label: "Sample event", lines: 4, initial: sample ?? sampleOf(known), required: true },
     ...formOf(FIELDS.filter((one) => one.group === "HttpMapping"), known.fields, ["http.mapping.body", "http.mapping.filter"])
       .filter((one) => one.kind !== "switch").map((one) => ({ ...one, folded: one.folded && "More expressions" })),
     { key: "tenant", label: "Tenant", initial: tenant, help: "Whose URL, expressions and values apply, too",
