@@ -327,3 +327,14 @@ def test_mappings_and_values_come_by_file_and_command_and_survive_exports(spillw
     assert admin.get_tenant("mapped", "acme").http == Endpoint(mapping=HttpMapping(path='"/" +\n tenant'),
                                                                values={"apiKey": "1", "key": "hush", "region": "us"})
     assert "2 unchanged" in spillway("tenant", "apply", "mapped", file=spillway("tenant", "export", "mapped"))
+
+
+def test_a_route_gets_targets_of_both_kinds_one_by_one(spillway):
+    """The first makes the route, and a subscriber does not keep a target on it."""
+    for name in ("mixed-all", "mixed-some"):
+        spillway("destination", "apply", name)
+    assert spillway("route", "add", "mixed", "mixed-some", "--by-subscription") == "mixed: created\n  + mixed-some, by subscription\n"
+    assert spillway("route", "add", "mixed", "mixed-all") == "mixed: changed\n  + mixed-all\n"
+    spillway("subscribe", "mixed", "acme", "mixed-some")
+    assert spillway("route", "remove", "mixed", "mixed-some") == "mixed: changed\n  - mixed-some, by subscription\n"
+    assert "mixed-some" not in spillway("route", "show", "mixed")
