@@ -73,7 +73,7 @@ function usePlan(change, fields, form, loading, typing) {
   if (loading.error) return { error: loading.error };
   if (form.missing.length) return { text: `Fill in: ${form.missing.join(", ")}.` };
   try {
-    const command = !viewer.customer && change.command(form);
+    const command = !viewer.customer && change.command(form, checked.answer);
     if (!change.check) return { text: change.says(form), command, ready: change.ready?.(form) ?? true };
     if (checked.error && checked.fresh) return { error: checked.error };
     if (!checked.answer) return { text: "Checking …", command, busy: true };
