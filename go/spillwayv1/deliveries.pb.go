@@ -38,7 +38,7 @@ const (
 	DeliveryOutcome_DELIVERY_OUTCOME_FAILED DeliveryOutcome = 3
 	// It became a dead letter.
 	DeliveryOutcome_DELIVERY_OUTCOME_DEAD_LETTER DeliveryOutcome = 4
-	// It was given up without a dead letter, or not stored as the destination was over its budget.
+	// It was given up without a dead letter, or a route could make no copy.
 	DeliveryOutcome_DELIVERY_OUTCOME_DISCARDED DeliveryOutcome = 5
 )
 

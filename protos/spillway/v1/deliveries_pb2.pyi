@@ -37,7 +37,7 @@ class _DeliveryOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Deliv
     DELIVERY_OUTCOME_DEAD_LETTER: _DeliveryOutcome.ValueType  # 4
     """It became a dead letter."""
     DELIVERY_OUTCOME_DISCARDED: _DeliveryOutcome.ValueType  # 5
-    """It was given up without a dead letter, or not stored as the destination was over its budget."""
+    """It was given up without a dead letter, or a route could make no copy."""
 
 class DeliveryOutcome(_DeliveryOutcome, metaclass=_DeliveryOutcomeEnumTypeWrapper):
     """Says what became of a copy."""
@@ -53,7 +53,7 @@ DELIVERY_OUTCOME_FAILED: DeliveryOutcome.ValueType  # 3
 DELIVERY_OUTCOME_DEAD_LETTER: DeliveryOutcome.ValueType  # 4
 """It became a dead letter."""
 DELIVERY_OUTCOME_DISCARDED: DeliveryOutcome.ValueType  # 5
-"""It was given up without a dead letter, or not stored as the destination was over its budget."""
+"""It was given up without a dead letter, or a route could make no copy."""
 Global___DeliveryOutcome: _TypeAlias = DeliveryOutcome  # noqa: Y015
 
 @_typing.final

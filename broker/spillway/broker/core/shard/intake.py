@@ -76,7 +76,7 @@ class Intake:
             for queue in names_of_copies(fan.opted_out, rest_of(name)):
                 self._log.add_labelled(label, queue, sequence, records.SKIPPED, 0, records.OPTED_OUT)
             for queue in names_of_copies(fan.skipped, rest_of(name)):
-                self._log.add_labelled(label, queue, sequence, records.DISCARDED, 0, records.OVER_BUDGET)
+                self._log.add_labelled(label, queue, sequence, records.DISCARDED, 0, records.NOT_COPIED)
 
     def _known(self, batch: Enqueue, base: int) -> int:
         """Returns how many messages of a batch were stored before; -1 if an earlier one is missing."""

@@ -17,9 +17,6 @@ from spillway.broker.runtime.base.context import Context
 from spillway.contract.event_names import name_of
 from spillway.v1.message_pb2 import Message
 
-# Settlements, trims and expiries are limited so that they need less, unless all three are full of the longest ids.
-LABELS_BYTES_MAX: Final = 768 << 10
-LABEL_BYTES: Final = 20  # beside id and name
 DISK_PART: Final = 8  # the logs of a node take at most this part of what is free
 TENANT_PART: Final = 4  # of what is left of that. So the largest tenants make room first, and small ones find some
 _parse: Final = Message.FromString
@@ -37,12 +34,10 @@ class Labelling:
         # Of the present entry:
         self._policies: dict[bytes, Policy] = {}
         self._labels: dict[int, Label] = {}
-        self._room = 0
 
     def add_to(self, entry: HeadsEntry, settlers: list[tuple[Call, int]]) -> None:
         """Adds the labels to an entry that is complete otherwise."""
         state = self._state
-        self._room = LABELS_BYTES_MAX
         for i, settle in enumerate(entry.settles):
             queue = state.leases.get(settle.token)
             if queue is not None and settle.outcome != e.RELEASE and settle.outcome != e.EXTEND and settle.position <= queue.lease_size:
@@ -102,10 +97,7 @@ class Labelling:
             message = _parse(body)
         except DecodeError:  # nodes do not parse all of what they store
             message = Message()
-        label = Label(message.id.encode(), name_of(message.payload).encode(), status)
-        self._room -= LABEL_BYTES + len(label.message_id) + len(label.name)
-        if self._room >= 0:
-            self._labels[number] = label
+        self._labels[number] = Label(message.id.encode(), name_of(message.payload).encode(), status)
 
     def _logs(self) -> list[Log]:
         """The log yields to the backlog: it never counts in a budget, and shrinks as the disk fills."""

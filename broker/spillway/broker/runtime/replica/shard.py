@@ -55,7 +55,7 @@ from spillway.broker.runtime.replica.settling import Asked, Settling
 from spillway.broker.runtime.replica.side_rows import SideRows
 from spillway.broker.runtime.replica.stuck_queues import Stuck
 from spillway.cluster.errors import StorageFailed
-from spillway.cluster.machine import Role
+from spillway.cluster.machine import ENTRY_BYTES_MAX, Role
 from spillway.cluster.state_store import GroupRows
 from spillway.contract.reasons import UNTRIED, reach_of
 from spillway.primitives.bounded_map import BoundedMap
@@ -374,7 +374,13 @@ class ShardRuntime:
         if isinstance(made, HeadsEntry) and version >= e.VERSION_OF_ACCOUNTS:
             self._labelling.add_to(made, settlers)
         self._proposed_at = self._context.clock.monotonic()
-        return encode_entry(self.settling.for_log(made))
+        stored = self.settling.for_log(made)
+        command = encode_entry(stored)
+        if len(command) > ENTRY_BYTES_MAX and isinstance(made, HeadsEntry) and made.notes is not None:
+            # Only if the largest payload meets all other limits at once, with the longest ids. Then the log of deliveries has a gap.
+            made.notes.labels, made.notes.logs = {}, []
+            command = encode_entry(stored)
+        return command
 
     def _notes(self, settles: list[e.Settle]) -> e.Notes | None:
         notes = self.side_rows.take(settles, self._barriers)

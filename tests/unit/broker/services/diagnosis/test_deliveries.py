@@ -13,6 +13,7 @@ from spillway.v1 import admin_service_pb2 as admin
 from spillway.v1 import deliveries_pb2 as pb
 from spillway.v1 import queue_service_pb2 as q
 from spillway.v1.erasure_pb2 import EraseRequest
+from spillway.v1.portal_pb2 import SendTestEventRequest
 
 from tests.unit.broker.hub import stored
 from tests.unit.broker.node_world import Context, Refused
@@ -190,6 +191,31 @@ async def test_the_log_shrinks_when_the_disk_fills(leader):
             await settle(leader)
             leader.now += 1
         assert least <= len(stored(leader, rows.LOG)) == len(stored(leader, rows.LOG_IDS)) <= most
+
+
+async def test_records_with_one_place_do_not_share_the_row_that_finds_them(leader):
+    await leader.admin("CreateDestination", admin.CreateDestinationRequest(destination={"name": "e", "http": HTTP}))
+    leader.route("both", "d", "e")
+    await send(leader, "a", to="both", integrations={"All": False})
+    assert len(stored(leader, rows.LOG)) == len(stored(leader, rows.LOG_IDS)) == 2
+    assert [one.destination for one in await listed(leader, message_id="a", page_size=1)] == ["e", "d"]
+
+
+@pytest.mark.interpreted
+async def test_an_entry_that_would_be_too_large_goes_without_its_records(leader, monkeypatch):
+    await send(leader, "a")
+    with monkeypatch.context() as patch:
+        patch.setattr("spillway.broker.runtime.replica.shard.ENTRY_BYTES_MAX", 10)
+        await settle(leader)
+    assert leader.totals("d").acked == 1 and await ids(leader) == []
+
+
+async def test_a_test_event_passes_the_names_that_a_tenant_has_ticked(leader):
+    await leader.set_tenant(events=["Paid"])
+    await send(leader, "unticked", "Left")
+    sent = await leader.admin("SendTestEvent", SendTestEventRequest(destination="d", tenant="t"))
+    await settle(leader)
+    assert {one.message_id: one.outcome for one in await listed(leader)} == {"unticked": SKIPPED, sent.message_id: DELIVERED}
 
 
 async def test_an_erasure_takes_the_records_of_its_user_only(leader, monkeypatch):

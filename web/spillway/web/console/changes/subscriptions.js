@@ -115,8 +115,6 @@ export function useSubscription(use) {
   return (data || error) && (data?.tenant?.subscriptions[targetOf(use)] ?? {});
 }
 
-/** Returns the filter of that subscription. */
-
 /** `use` is an entry of DescribeTenant that has a subscription. */
 export function chooseEvents(use) {
   const [tenant, target] = [customerOf(use), targetOf(use)];

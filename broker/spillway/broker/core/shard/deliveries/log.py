@@ -26,6 +26,7 @@ from spillway.broker.core.shard.deliveries.records import (
     end_ms,
     id_hash,
     index_key,
+    list_hash,
     owner_hash,
     period_of,
     place_of,
@@ -124,15 +125,15 @@ class DeliveryLog:
         reason = "" if label.status or not reason else before_response(reason[:REASON_CHARACTERS_MAX])
         value = encode_record(RecordRow(1, key, label.message_id, label.name, outcome, min(attempt, COUNT_MAX), label.status, reason))
         owner, place = owner_hash(tenant), place_of(now, sequence)
-        names = b"%b%b\0%b\0%b" % (owner, tenant, destination, FAILURES if outcome >= FAILED else SUCCESSES)
-        row_key = b"%b%b%b%b" % (rows.LOG, period, names, place)
+        names = b"%b\0%b\0%b" % (tenant, destination, FAILURES if outcome >= FAILED else SUCCESSES)
+        row_key = b"%b%b%b%b%b" % (rows.LOG, period, owner, names, place)
         sampled = not (now + sequence) % SAMPLE
         if sampled and self.rows.get(row_key):  # a copy has failed twice while the shard's clock stood still
             self.remove(row_key)
         self.rows.put(row_key, value)
-        self.rows.put(b"%b%b%b%b%b" % (rows.LOG_IDS, period, id_hash(label.message_id, sequence), owner, place), _THERE)
+        self.rows.put(b"%b%b%b%b%c%b" % (rows.LOG_IDS, period, id_hash(label.message_id, sequence), owner, list_hash(names), place), _THERE)
         if sampled and self._charge(row_key, len(value), 1) > log[1]:
-            self._cut(names, log[1])
+            self._cut(owner + names, log[1])
 
     def _charge(self, key: bytes, size: int, sign: int) -> int:
         """Charges a record for SAMPLE, or gives that back. Returns the bytes of its list."""
@@ -151,6 +152,7 @@ class DeliveryLog:
                 if 0 <= size <= bytes_max or not left:
                     self._starts.put(prefix, key[:-8])  # a later entry may have the same time, and a lower sequence
                     return
+            self._starts.put(prefix, prefix + place_of(self._now, 0)[:-8])
 
     def _remove(self, key: bytes, value: bytes) -> int:
         """Returns the bytes of the record's list if they have changed, or else -1."""

@@ -11,6 +11,7 @@ from spillway.broker.core.shard.deliveries.records import (
     LIST_AT,
     PERIOD_BYTES,
     PLACE_BYTES,
+    list_hash,
     owner_hash,
     subject_of,
 )
@@ -51,7 +52,7 @@ class Reader:
             yield iter(())
 
     def of_id(self, hashed: bytes, tenant: bytes | None, between: Between) -> Iterator[Iterator[Row | None]]:
-        """Does the same for the records whose `id_hash` is this, by tenant. A few may have another id."""
+        """Does the same for the records whose `id_hash` is this, by list. A few may have another id."""
         middle = hashed + (b"" if tenant is None else owner_hash(tenant))
         unsaved = self._unsaved(rows.LOG_IDS, middle)
         for period in list(self._log.periods):
@@ -62,11 +63,12 @@ class Reader:
     def _found_by(self, index: Iterator[Row | None]) -> Iterator[Row | None]:
         for row in index:
             if row is not None:
-                period, owner, place = row[0][1:1 + PERIOD_BYTES], row[0][LIST_AT:-PLACE_BYTES], row[0][-PLACE_BYTES:]
+                period, owner, place = row[0][1:1 + PERIOD_BYTES], row[0][LIST_AT:-PLACE_BYTES - 1], row[0][-PLACE_BYTES:]
                 if (lists := self._lists.get(prefix := rows.LOG + period + owner)) is None:
                     lists = self._lists[prefix] = list(self._wanted_of(self._prefixes(prefix, self._unsaved(rows.LOG, owner))))
-                lists.sort(key=subject_of, reverse=True)  # the order of records with the same place
-                yield from [(key, value) for list_key in lists if (value := self._log.rows.get(key := list_key + place))]
+                    lists.sort(key=subject_of, reverse=True)  # the order of records with the same place
+                yield from [(key, value) for list_key in lists if list_hash(list_key[LIST_AT:]) == row[0][-PLACE_BYTES - 1]
+                            and (value := self._log.rows.get(key := list_key + place))]
             yield None
 
     def _wanted_of(self, lists: Iterator[bytes]) -> Iterator[bytes]:

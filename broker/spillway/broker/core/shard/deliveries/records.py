@@ -1,7 +1,7 @@
 """Defines the rows of the log of deliveries. A record says what became of a copy at one moment, and never changes.
 
     D <period> <owner> <tenant> NUL <dest> NUL <list> <place>    a record
-    I <period> <id> <owner> <place>                              finds it by its message's id
+    I <period> <id> <owner> <list's hash> <place>                finds it by its message's id
 
 A period is the hour at which its rows are deleted, all with one range. The owner is a hash of the tenant without its endpoint, so that all
 of a customer's lists are neighbours. Each tenant of a destination has two lists, so that failures are found among a million successes, and
@@ -31,7 +31,7 @@ FAILURES: Final = b"f"
 EXPIRED: Final = "its lease ran out"
 FILTERED: Final = "the tenant's filter leaves it out"
 OPTED_OUT: Final = "the event opts out of this destination"
-OVER_BUDGET: Final = "the destination is over its budget"
+NOT_COPIED: Final = "no copy was made: a filter failed, or the event did not fit the destination's budget or size limit"
 
 HOUR_MS: Final = 3_600_000
 PERIODS: Final = 8  # into which an age is divided at most. Readers seek in each, and a record stays on disk until its period ends
@@ -70,6 +70,11 @@ def owner_hash(tenant: bytes) -> bytes:
     return _pack_hash(crc32(without_endpoint(tenant)))
 
 
+def list_hash(names: bytes) -> int:
+    """Returns a byte that tells a tenant's lists apart, as an event that several tools do not get has one place in all of them."""
+    return crc32(names) & 0xFF
+
+
 def id_hash(message_id: bytes, sequence: int) -> bytes:
     """Returns under what a message is found. Receivers know one without an id by its sequence."""
     return _pack_hash(crc32(message_id or b"\0%d" % sequence))
@@ -93,5 +98,5 @@ def subject_of(list_key: bytes) -> bytes:
 
 def index_key(key: bytes, message_id: bytes) -> bytes:
     """Returns the key of the second row of a record."""
-    return b"%b%b%b%b%b" % (rows.LOG_IDS, key[1:1 + PERIOD_BYTES], id_hash(message_id, rows.sequence_of(key)),
-                            key[1 + PERIOD_BYTES:LIST_AT], key[-PLACE_BYTES:])
+    return b"%b%b%b%b%c%b" % (rows.LOG_IDS, key[1:1 + PERIOD_BYTES], id_hash(message_id, rows.sequence_of(key)),
+                              key[1 + PERIOD_BYTES:LIST_AT], list_hash(key[LIST_AT:-PLACE_BYTES]), key[-PLACE_BYTES:])
