@@ -45,7 +45,7 @@ def cost(plan: Plan) -> dict[str, Any]:
     def run(_: str, side: str, directory: Path) -> dict[str, Any]:
         with Children() as children:
             running = Running(directory, children)
-            found = running.run("real_job", **plan.size(real_job.FULL, real_job.QUICK) | {"drain_max": 5.0, "delivery_log": side})
+            found = running.run("real_job", **plan.size(real_job.FULL, real_job.QUICK) | {"drain_max": 20.0, "delivery_log": side})
             running.programs["dispatcher"].kill()  # its receivers are gone
             return found | _disk(running.nodes, "n1", found["sent"] - found["waiting"], side == "on")
 

@@ -193,7 +193,7 @@ async def overview(
     return LeftOut(0, silent_shards(found.shards_missing)).told()
 
 
-@command(app, "search", examples=("spillway tenant search", "spillway tenant search ac --in track -n 0 -o json"))
+@command(app, "search", examples=("spillway tenant search", "spillway tenant search ac -n 0 -o json"))
 async def search(
     admin: Admin,
     prefix: Annotated[str, typer.Argument(help="Only names that begin with this.", metavar="PREFIX", show_default=False)] = "",

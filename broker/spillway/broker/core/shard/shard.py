@@ -44,6 +44,8 @@ from spillway.broker.core.uid_tags import UidTags
 from spillway.broker.core.view import Checkpoint, View
 
 SEQUENCE_SHIFT = 20  # sequence = (log index + Shard.ahead) << 20 | position: an entry holds fewer than 2^20 messages
+# Records count with this part towards a checkpoint. They have to be written anyway, and an earlier one writes messages that are soon gone.
+LOG_PART = 4
 
 
 class Shard:
@@ -256,7 +258,7 @@ class Shard:
     def unsaved_bytes(self) -> int:
         """Bytes of message bodies, notes and accounts without a row."""
         return (self._queues.unsaved_bytes + self._overlay.unsaved_bytes + self._indexes.unsaved_bytes + self.erasures.rows.unsaved_bytes
-                + self.accounts.unsaved_bytes + self.log.rows.unsaved_bytes)
+                + self.accounts.unsaved_bytes + self.log.rows.unsaved_bytes // LOG_PART)
 
     def checkpoint(self) -> Checkpoint:
         """Returns the rows to commit with the applied index. They are taken as committed when this returns: the caller

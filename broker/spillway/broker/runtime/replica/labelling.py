@@ -7,7 +7,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 from spillway.broker.core import entry as e
 from spillway.broker.core.entry import Enqueue, Fan, HeadsEntry, Label, Log, Notes
-from spillway.broker.core.policy import LOG_BYTES, LOG_MS, Policy
+from spillway.broker.core.policy import LOG_BYTES, LOG_MS
 from spillway.broker.core.queue import Queue
 from spillway.broker.core.shard import Shard
 from spillway.broker.core.shard.fans import names_of_copies, rest_of
@@ -15,8 +15,10 @@ from spillway.broker.core.subjects import destination_of
 from spillway.broker.runtime.base.calls import Call
 from spillway.broker.runtime.base.context import Context
 from spillway.contract.event_names import name_of
+from spillway.primitives.bounded_map import BoundedMap
 from spillway.v1.message_pb2 import Message
 
+EVENTS_MAX: Final = 256  # whose labels are remembered for their other copies, which mostly follow within seconds
 DISK_PART: Final = 8  # the logs of a node take at most this part of what is free
 TENANT_PART: Final = 4  # of what is left of that. So the largest tenants make room first, and small ones find some
 _parse: Final = Message.FromString
@@ -31,8 +33,9 @@ class Labelling:
         self._context = context
         self._blocks = blocks
         self._disk_spare = disk_spare
+        self._of_events: BoundedMap[int, Label] = BoundedMap(EVENTS_MAX)
         # Of the present entry:
-        self._policies: dict[bytes, Policy] = {}
+        self._logged: dict[bytes, bool] = {}  # by destination
         self._labels: dict[int, Label] = {}
 
     def add_to(self, entry: HeadsEntry, settlers: list[tuple[Call, int]]) -> None:
@@ -64,13 +67,13 @@ class Labelling:
             entry.notes = notes = notes or Notes([], [], [])
             notes.labels, self._labels = self._labels, {}
             notes.logs = self._logs()
-        self._policies.clear()
+        self._logged.clear()
 
     def _is_logged(self, destination: bytes, queue: bytes) -> bool:
-        policy = self._policies.get(destination)
-        if policy is None:
-            policy = self._policies[destination] = self._context.policy(destination)
-        return policy.logs and not (self._state.erasures.marked and self._blocks(queue))
+        logged = self._logged.get(destination)
+        if logged is None:
+            logged = self._logged[destination] = self._context.policy(destination).logs
+        return logged and not (self._state.erasures.marked and self._blocks(queue))
 
     def _label_first(self, queue: Queue | None, count: int, status: int) -> None:
         """Labels the first messages of a queue. Those that an earlier settlement has labelled keep its status."""
@@ -82,7 +85,7 @@ class Labelling:
             message = queue.front[i]
             if message.sequence in self._labels:
                 return
-            self._label(message.sequence, message.body, status)
+            self._label(message.sequence, message.body, message.event, status)
 
     def _label_uncopied(self, number: int, enqueue: Enqueue, fans: list[Fan], chosen: list[int]) -> None:
         for i, which in enumerate(chosen):
@@ -90,18 +93,25 @@ class Labelling:
                 queues = names_of_copies(targets, rest_of(enqueue.queues[i]))
                 logged = [self._is_logged(destination_of(one), one) for one in queues]  # of all, as that puts their logs into the entry
                 if any(logged) and not (self._state.erasures.marked and any(self._blocks(one) for one in queues)):
-                    self._label(e.label_of_record(number, i), enqueue.bodies[i], 0)
+                    self._label(e.label_of_record(number, i), enqueue.bodies[i], 0, 0)
 
-    def _label(self, number: int, body: bytes, status: int) -> None:
+    def _label(self, number: int, body: bytes, event: int, status: int) -> None:
+        """Copies with the same `event`, unless that is 0, have the same body."""
+        if event and (known := self._of_events.get(event)) is not None:
+            self._labels[number] = known if known.status == status else Label(known.message_id, known.name, status)
+            return
         try:
             message = _parse(body)
         except DecodeError:  # nodes do not parse all of what they store
             message = Message()
-        self._labels[number] = Label(message.id.encode(), name_of(message.payload).encode(), status)
+        self._labels[number] = label = Label(message.id.encode(), name_of(message.payload).encode(), status)
+        if event:
+            self._of_events[event] = label
 
     def _logs(self) -> list[Log]:
         """The log yields to the backlog: it never counts in a budget, and shrinks as the disk fills."""
         room = max(0, self._disk_spare() // DISK_PART - self._state.accounts.logged) // TENANT_PART
         shards = self._context.config.shards
+        policies = [(name, self._context.policy(name)) for name, logged in self._logged.items() if logged]
         return [Log(name, policy.delivery_log_age_ms or LOG_MS, min(room, (policy.delivery_log_bytes_max or LOG_BYTES) // shards))
-                for name, policy in self._policies.items() if policy.logs]
+                for name, policy in policies]

@@ -73,11 +73,14 @@ class Settling:
     def take(self, now_ms: int) -> tuple[list[Settle], list[Asked]]:
         """Takes as much as an entry of this time has room for."""
         size = taken = 0
+        logged: dict[bytes, bool] = {}
         now_ms = max(now_ms, self._state.now_ms)
         for settle in self._settles:
             size += SETTLE_BYTES + len(settle.reason)
-            if (queue := self._state.leases.get(settle.token)) is not None and self._context.policy(queue.counters.name).logs:
-                size += LABEL_BYTES * max(1, min(settle.position, queue.lease_size) - queue.lease_acked)
+            if (queue := self._state.leases.get(settle.token)) is not None:
+                if (name := queue.counters.name) not in logged:
+                    logged[name] = self._context.policy(name).logs
+                size += logged[name] * LABEL_BYTES * max(1, min(settle.position, queue.lease_size) - queue.lease_acked)
             if size > PER_ENTRY_BYTES:
                 break
             # Keep the gate closed at the entry's time. Otherwise the shard counts one backoff step for each lease of a failed batch.
