@@ -212,7 +212,7 @@ async def search(
     return left_out.told()
 
 
-@command(app, "events", examples=("spillway tenant events acme", "spillway tenant events acme track -o json"))
+@command(app, "events", examples=("spillway tenant events acme", "spillway tenant events acme -o json"))
 async def events(
     admin: Admin,
     tenant: Tenant,
