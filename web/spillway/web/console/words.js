@@ -16,9 +16,6 @@ export const time = (stamp) =>
 /** Returns a time in the viewer's own zone and language. */
 export const localTime = (stamp) => (stamp ? new Date(stamp).toLocaleString([], { dateStyle: "medium", timeStyle: "medium" }) : "");
 
-/** Returns a time in the viewer's own zone and language. */
-export const localTime = (stamp) => (stamp ? new Date(stamp).toLocaleString([], { dateStyle: "medium", timeStyle: "medium" }) : "");
-
 /** Returns "retry" for "OUTCOME_RETRY". */
 export const lastWord = (value) => value.split("_").at(-1).toLowerCase();
 
