@@ -174,7 +174,8 @@ def targets(folder: Path) -> list[dict[str, Any]]:
         without(every, "url_per_tenant", "aws", "mapping") | {
             "url": "https://a.example/in", "headers": {"X-Key": SECRET}, "values": {"key": SECRET}, "content_type": "application/json",
             "signing_secrets": [signing_secret(1)], "secrets": {"name": "env:SPILLWAY_SECRET_NAME"}, "batch": without(batch, "lines"),
-            "signature": every["signature"] | {"header": "X-Signature", "content": "{timestamp}.{body}", "value": "v1={signature}"},
+            "signature": every["signature"] | {"header": "X-Signature", "content": "{timestamp}.{body}", "value": "v1={signature}",
+                                               "timestamp_header": "X-Timestamp"},
             "oauth2": without(oauth2, "refresh_token", "authorization_url", "scopes", "code_grant") | {"private_key": jwt_key},
             "tls": {"certificate": certificate, "key": key, "ca": certificate}},
         {"url_per_tenant": True, "concurrency_max": "auto", "batch": {"lines": True}, "mapping": {"action": "{'index': {}}"},

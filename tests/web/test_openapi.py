@@ -17,7 +17,7 @@ OPERATIONS = {path: operation for path, methods in OPENAPI["paths"].items() for 
 REQUESTS = {path: name for path, operation in OPERATIONS.items()
             if (name := name_of(operation.get("requestBody", {}).get("content", {}).get("application/json", {}).get("schema", {})))}
 URL = "https://sqs.eu-west-1.amazonaws.com/"  # `aws` needs no fields with such a host; no dispatcher runs, so it is never called
-ENTRY = "entry"  # the key in every map, and so the destination that tenants subscribe to
+ENTRY = "url"  # the key in every map, and so the destination that tenants subscribe to, and a part that `needs` can name
 ERASURES = [{"keys": ["k"]}, {"whole_tenant": True}]
 # What needs one of several fields, and so requires none of them. Each choice must be enough.
 CHOICES = {
@@ -68,6 +68,8 @@ class Requests:
     def least(self, name, steps=(), choice=0):
         """Returns an object with the required fields, and with those that lead along `steps`."""
         made = dict(CHOICES.get(name, [{}])[0 if steps else choice])
+        if name == "Destination" and "needs" in steps:  # they are parts of HTTP requests
+            made["http"] = {"url_per_tenant": True}
         objects = {field: (way, inner) for field, way, inner in inside(name)}
         for field in {*SCHEMAS[name].get("required", ()), *steps[:1]}:
             if field in objects:
