@@ -33,7 +33,7 @@ NEEDED = {
     "SendRequest": "records", "ProduceRecord": "destination message", "SettleRequest": "handles", "SettleAndReceiveRequest": "receive",
     "Destination": "name", "UpdateDestinationsRequest": "requests", "ParkDeliveryRequest": "destination duration",
     "Route": "source targets", "RouteTarget": "destination", "FindMessageRequest": "destination shard",
-    "SearchMessagesRequest": "message_id",
+    "SearchMessagesRequest": "message_id", "Signature": "header",
     "BeginLoginRequest": "destination redirect_uri", "FinishLoginRequest": "destination redirect_uri ticket state code",
     "CreatePortalLinkRequest": "tenant", "CreateTokenRequest": "scopes", "TokenScope": "action", "RevokeTokenRequest": "token_id",
     **{f"{call}Request": fields for fields, calls in {

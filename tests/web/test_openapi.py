@@ -88,7 +88,7 @@ class Requests:
             return self._server.call("CreateToken", scopes=[{"action": "read"}])["token"]["token_id"]
         return {"message_id": "evt", "redirect_uri": URL, "ticket": "1." + "a" * 43, "state": "s", "code": "c",
                 "destination": self._destination, "name": self._destination, "source": self._source, "tenants": ["t"], "duration": "1s",
-                "shard": 1, "action": "TOKEN_ACTION_READ", "node_id": "n1", "tenant": "t"}[field]
+                "shard": 1, "action": "TOKEN_ACTION_READ", "node_id": "n1", "tenant": "t", "header": "X-Signature"}[field]
 
     def _send(self):
         self._server.send(self._destination, "x", tenant="t", key=str(next(NUMBERS)))  # the tenant "" is erased here
@@ -214,5 +214,5 @@ def test_java_clients_of_0_4_get_only_the_fields_that_they_know(server):
     new = called("GetDestination", {"name": "java"}, "OpenAPI-Generator/0.5.0/java")["destination"]
     assert {"values", "compression"} <= new["http"].keys() - old["http"].keys() and "stores_rest" not in old["http"]["batch"]
     assert old["http"]["url"] == "https://a.example/" and old["policy"]["tenants"] == new["policy"]["tenants"]
-    listed = called("ListDestinations", {}, "OpenAPI-Generator/0.4.0/java")["destinations"]
+    listed = called("ListDestinations", {"page_size": 1000}, "OpenAPI-Generator/0.4.0/java")["destinations"]
     assert next(one for one in listed if one["name"] == "java")["http"].keys() == old["http"].keys()
