@@ -123,8 +123,8 @@ async def test_a_user_is_erased_everywhere_and_nobody_else(world, saved):
     await fill(world)
     if saved:
         stored(world)
-    # In "u", "t#2" is another tenant.
-    assert counts(await erase(world, ADA, validate_only=True)) == counts(await erase(world, ADA)) == (9, 3, 3, 2, 0)
+    # In "u", "t#2" is another tenant. "d" keeps a log, whose records count as attempts.
+    assert counts(await erase(world, ADA, validate_only=True)) == counts(await erase(world, ADA)) == (9, 3, 3, 2 + 4, 0)
     assert (await state_of(world, ADA)).state == pb.ERASURE_STATE_ERASED
     assert (await state_of(world, "bob")).state == pb.ERASURE_STATE_UNSPECIFIED
     assert b"t/ada" not in stored(world) and b"\0t\0ada" not in stored(world)
@@ -154,7 +154,8 @@ async def test_a_tenant_goes_with_its_settings_endpoints_gates_and_suppressions(
     await world.admin("PauseDelivery", admin.PauseDeliveryRequest(destination="d", tenant="t#2"))
     assert world.node.gates.failed and world.node.shards.has_stuck(b"d\0t#2") and world.node.shards.last_failure(b"d\0t")
 
-    assert counts(await erase(world, "", validate_only=True)) == counts(await erase(world, "")) == (16, 5, 5, 3, 3)
+    records = 6 + 7  # two of each user, and one for each queue that has just failed
+    assert counts(await erase(world, "", validate_only=True)) == counts(await erase(world, "")) == (16, 5, 5, 3 + records, 3)
     assert not world.node.gates.failed and not world.node.meta.directory.holds
     assert not world.node.shards.has_stuck(b"d\0t#2") and not world.node.shards.last_failure(b"d\0t")
     assert not (await state_of(world, "eve")).suppressed

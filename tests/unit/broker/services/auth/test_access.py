@@ -52,9 +52,10 @@ def test_nobody_may_do_what_it_has_no_scope_for(method: str) -> None:
     if (needed := RULES[method].action) is None:
         check(method, request, who())
         return
-    needed = ADMIN if needed == MANAGE else needed  # the request names no tenant
+    if needed == MANAGE and not method.endswith("Login"):  # the request names no tenant; theirs means the one without a name
+        needed = ADMIN
     for action in (PRODUCE, LEASE, ADMIN, READ, MANAGE, RESEND):
-        if action == needed or (needed, action) in ((READ, ADMIN), (READ, MANAGE), (READ, RESEND), (RESEND, ADMIN)):
+        if action == needed or (needed, action) in ((READ, ADMIN), (READ, MANAGE), (READ, RESEND), (RESEND, ADMIN), (MANAGE, ADMIN)):
             check(method, request, who(Scope(action)))
         else:
             with pytest.raises(PermissionDenied, match="has no"):
