@@ -22,7 +22,7 @@ Target = Annotated[str, typer.Argument(help="A target of the route; hooks#2 is t
 @command(app, examples=("spillway subscribe track acme hooks --url https://acme.example/events",
                         "spillway subscribe track acme hooks --header-file X-Api-Key=key.txt",
                         "spillway subscribe track acme hooks --value-file api_key=key.txt",
-                        "spillway subscribe track acme hooks --event 'Order Completed' --event identify"))
+                        "spillway subscribe track acme hooks --event 'Signed Up' --event identify"))
 async def subscribe(
     source: SourceName,
     tenant: Tenant,
