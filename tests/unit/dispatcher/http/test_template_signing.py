@@ -113,6 +113,7 @@ async def test_alone_it_replaces_the_standard_signature_and_nobody_else_sets_its
     (Endpoint(signing_secrets=("plain:${a}",), secrets={"a": "file:a"}), True, "HIDDEN"),
     (Endpoint("https://own.example", signing_secrets=(NEW,), set_by_customer=("url",)), True, NEW),
     (Endpoint("https://own.example", set_by_customer=("url",)), True, None)], ids=range(6))
+@pytest.mark.interpreted
 async def test_a_preview_signs_with_a_real_secret_only_if_it_may_show_it(own, show, key):
     http = HttpTarget("https://a.example", signing_secrets=SECRETS, signature=LIKE["slack"], mapping=HttpMapping(body="[event]"))
     shown, beyond = await preview(Destination("d", http=http), Tenant("t", own), "k", [Event(b"1", 1, "a", {})], Reply(200, {}, b""), show)
