@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from tests.simulation.cluster.observer import Observer
     from tests.simulation.cluster.world import World
 
+_WITHOUT_OWN_SEQUENCE = (pb.MESSAGE_FATE_COPYING, pb.MESSAGE_FATE_SKIPPED, pb.MESSAGE_FATE_DISCARDED)
+
 
 class Searcher(Operator):
     """A copy that is shown must be one that was stored. Without faults, one that is in its queue all along must be shown. With them, a
@@ -47,9 +49,9 @@ class Searcher(Operator):
         waited, found = sequence not in observer.gone, None
         complete = not world.options.faults and not world.options.erasures and not world.options.drains and not world.options.changes
         while (page := await self._call("SearchMessages", request)) is not None:
-            # An event's entry in the outbox has the sequence of its first colocated copy.
+            # An event's entry in the outbox has the sequence of its first colocated copy, and so have the records of copies never made.
             found = next((one for one in page.messages if (one.shard, one.sequence) == (observer.shard, sequence)
-                          and (one.fate != pb.MESSAGE_FATE_COPYING or one.destination == destination)), found)
+                          and (one.fate not in _WITHOUT_OWN_SEQUENCE or one.destination == destination)), found)
             complete = complete and not page.shards_missing
             request.page_token = page.next_page_token
             if not request.page_token:

@@ -332,7 +332,7 @@ class World:
         self.faults = Faults(self)
         self.members = Members(self, list(self.observers), voters_min=3)
         self.purged: set[str] = set()
-        self.unlogged: set[str] = set()  # destinations that keep no log in spite of `options.logs`
+        self.unlogged = {applications.LeavingApplication.DESTINATION}  # destinations that keep no log in spite of `options.logs`
         self.acks: list[tuple[Source, Sent, int]] = []
         self.refused_payloads: set[bytes] = set()
         """Payloads of records that are not stored, as a producer was told."""

@@ -192,8 +192,8 @@ class DispatcherWorld(World):
     def _check_log(self) -> list[Delivery]:
         """Only a destination that was created before the feature level had risen may lack a log."""
         meta = max((node.node.meta for node in self.nodes.values()), key=lambda meta: meta.rows.applied_index)
-        self.unlogged = {name for name in self.unlogged if not meta.get(name).policy.logs}
-        self.counts["destinations too early for a log"] += len(self.unlogged)
+        self.unlogged = {name for name in self.unlogged if (known := meta.get(name)) is None or not known.policy.logs}
+        self.counts["destinations too early for a log"] += sum(meta.get(name) is not None for name in self.unlogged)
         records = super()._check_log()
         log_checkers.statuses(self, records)
         return records
