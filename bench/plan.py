@@ -13,7 +13,7 @@ SECONDS, QUICK_SECONDS = 6.0, 3.0
 
 
 class Plan(NamedTuple):
-    """Holds the options. The workload chooses those that are None or empty."""
+    """Holds the options. For an unset one, the workload uses its own default."""
 
     directory: Path  # for the data of this workload alone
     quick: bool = False

@@ -185,7 +185,7 @@ class RecordRow(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields
     message_id: bytes
     name: bytes
     outcome: Annotated[int, msgspec.Meta(ge=1, le=5)]
-    attempt: Count  # as the receiver was told; 0: there was none
+    attempt: Count  # the attempt's number; 0 if no request was made
     status: Count  # of the response; 0: none is known
     reason: str
 

@@ -47,6 +47,7 @@ class Eraser:
         erasures, index, now = self._erasures, effects.index, effects.now_ms
         if not isinstance(step, x.Lapse):
             check_subject(b"\0" + (step.destination if isinstance(step, x.Forget) else step.tenant))
+
         match step:
             case x.File():
                 erasures.file(step, index, now)

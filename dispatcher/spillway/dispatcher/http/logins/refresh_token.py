@@ -157,6 +157,7 @@ class RefreshedToken(Token):
             state = decode_state(value)
             if (stored := key.family_in(state)) is not None and stored.generation >= self._family.generation:
                 self._family = stored
+
             holds = state.holder.startswith(self._name)
             if state.holder == mine and self._clock() < began + BEGIN_SECONDS_MAX:
                 return await self._refresh_as_holder(url, key, value)
@@ -166,6 +167,7 @@ class RefreshedToken(Token):
                 return self._cannot_refresh()
             if self._refreshes.stopping:
                 return self._fail("the dispatcher is stopping")
+
             if state.holder and not holds:
                 if not self.wanted:
                     return self._fail("the login was replaced while it waited for another refresh")

@@ -80,7 +80,7 @@ class DeliveryLog:
 
     @property
     def written_until_ms(self) -> int:
-        """When the last of the present records is deleted; 0 if there are none. Replicas agree on it, unlike on empty periods."""
+        """When the last record will be deleted, or 0. Skips empty periods, because replicas may remember different ones."""
         for period in self.periods[::-1]:
             if next(self.rows.scan(rows.LOG + period), None) is not None:
                 return end_ms(period)
