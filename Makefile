@@ -11,7 +11,7 @@ TESTS := $(LONG) $(filter-out $(LONG) tests/go tests/__pycache__,$(patsubst %/,%
 QUICK := $(addprefix tests/,integration/docs/test_demo.py tidy/test_docs.py scenarios unit) $(wildcard tests/simulation/priced) \
   tests/simulation/cluster/test_cluster_simulation.py::test_a_seed_is_a_run
 # What `make test-native` runs: the compiled modules against their models and in simulations, and the real nodes that move most messages.
-COMPUTED := $(addprefix tests/,simulation $(patsubst %,properties/test_%.py,shard order scheduler_model) fuzz scenarios unit/broker unit/cluster/raft)
+COMPUTED := $(addprefix tests/,simulation properties fuzz scenarios unit/broker unit/cluster/raft)
 COMPILED := $(addprefix tests/,torture/test_torture.py delivery $(patsubst %,integration/broker/test_%.py,snapshots policies metrics tracing wrong_input) \
   web/test_segment.py tidy/test_tidy.py) $(COMPUTED)
 LATER := $(if $(ONCE),$(COMPUTED:%=--compiled-later=%))

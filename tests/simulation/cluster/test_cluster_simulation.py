@@ -86,7 +86,6 @@ def test_a_seed_is_a_run(number: int, applications: bool) -> None:
     assert f"trace {world.digest};".encode() in trace and trace.count(b"\n") > 100
 
 
-@pytest.mark.interpreted
 @pytest.mark.timeout(600)
 def test_a_hundred_nodes() -> None:
     """A hundred nodes keep the same promises. Seven vote in the meta group, and all others follow it."""
