@@ -7,7 +7,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from spillway.client import Client, Destination, Endpoint, HttpTarget, Tenant, TokenScope, Unavailable
+from spillway.client import Client, Destination, Endpoint, HttpTarget, OutcomeUnknown, Tenant, TokenScope, Unavailable
 
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.http_receiver import Receiver
@@ -58,7 +58,11 @@ async def test_the_new_scopes_wait_for_their_feature_level(tmp_path: Path) -> No
         await asyncio.to_thread(processes.start)
         async with Client(processes.addresses) as client:
             await client.admin.create_token("old", [TokenScope("admin")])
-            with pytest.raises(Unavailable, match="this needs 5"):
-                await client.admin.create_token("new", [TokenScope("read")], timeout=1)
+
+            async def is_refused():  # the client can say why only if a response came before its timeout
+                with pytest.raises((Unavailable, OutcomeUnknown)) as raised:
+                    await client.admin.create_token("new", [TokenScope("read")], timeout=1)
+                return raised.type is Unavailable and "this needs 5" in str(raised.value)
+            await until(is_refused, "a refusal that names the level")
     finally:
         processes.end()

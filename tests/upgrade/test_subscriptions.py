@@ -2,16 +2,25 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
-from spillway.client import Destination, Endpoint, HttpTarget, Route, RouteTarget, Tenant, Unavailable, sync
+from spillway.client import Destination, Endpoint, HttpTarget, OutcomeUnknown, Route, RouteTarget, Tenant, Unavailable, sync
 
 from tests.integration.cluster_process import ClusterProcesses
 from tests.upgrade.conftest import PARAMETERS
 from tests.upgrade.release import Release
+from tests.waiting import block_until
 
 SECRET = "whsec_" + "A" * 32
+
+
+def is_refused(call, why):
+    """The client repeats such a call until its timeout, and can say why only if a response came in time."""
+    with pytest.raises((Unavailable, OutcomeUnknown)) as raised:
+        call()
+    return raised.type is Unavailable and why in str(raised.value)
 
 
 @pytest.mark.parametrize("previous", PARAMETERS[2:3], indirect=True)  # the first one with tenant settings
@@ -31,8 +40,7 @@ def test_nothing_is_copied_to_everybody_and_single_fields_still_change(
             route = Route("track", (RouteTarget("hooks", by_subscription=True),))
             for call in (lambda: admin.create_route(route, timeout=1), lambda: admin.update_route(route, create=True, timeout=1),
                          lambda: admin.patch_tenants("hooks", [Tenant("acme", disabled=True)], timeout=1)):
-                with pytest.raises(Unavailable, match=why):
-                    call()
+                block_until(partial(is_refused, call, why), why)
             assert admin.list_routes() == []
 
             code, _, said = command_line("tenant", "apply", "hooks", "acme", "--url", "https://new.example/", "--filter", "",
