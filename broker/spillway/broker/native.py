@@ -10,7 +10,7 @@ _PACKAGES = {
     "broker.core.directory": "colocation",
     "broker.core.scheduler": "demands flows index limits names scheduler",
     "broker.core.shard": "chores dedup effects fans intake kept kept_shares leases overlay queues shard usage",
-    "broker.core.shard.deliveries": "log records",
+    "broker.core.shard.deliveries": "index log records",
     "broker.core.shard.routed": "bodies copiers",
     "broker.runtime.base": "calls lease_buffers lease_frames rounds",
     "broker.runtime.jobs": "releasing",

@@ -155,16 +155,16 @@ class Leases:
 
     def _log_first(self, queue: Queue, count: int, settle: Settle) -> None:
         """Logs the first messages as delivered or skipped. Reads none if the settlement names the only one."""
-        if settle.sequence not in self._log.labels:
+        last, reason, sent = settle.sequence, settle.reason, settle.outcome == ACK
+        if last not in self._log.labels:
             return
-        sent = settle.outcome == ACK
         outcome, attempt = records.DELIVERED if sent else records.SKIPPED, queue.attempts + sent
         if count > 1:
             self._queues.ensure(queue, count)
             for message in queue.front[:count - 1]:
-                self._log.add(queue.key, message.sequence, outcome, attempt, settle.reason)
+                self._log.add(queue.key, message.sequence, outcome, attempt, reason)
                 attempt = int(sent)
-        self._log.add(queue.key, settle.sequence, outcome, attempt, settle.reason)
+        self._log.add(queue.key, last, outcome, attempt, reason)
 
     def _record(self, history: History, queue: Queue, count: int, now: int) -> None:
         """Counts the first messages as delivered, with the time since each was stored or due."""

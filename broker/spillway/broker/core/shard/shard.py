@@ -44,8 +44,9 @@ from spillway.broker.core.uid_tags import UidTags
 from spillway.broker.core.view import Checkpoint, View
 
 SEQUENCE_SHIFT = 20  # sequence = (log index + Shard.ahead) << 20 | position: an entry holds fewer than 2^20 messages
-# Records count with this part towards a checkpoint. They have to be written anyway, and an earlier one writes messages that are soon gone.
-LOG_PART = 4
+# Records have to be written anyway, and an earlier checkpoint writes messages that are soon gone. So they call for one only by themselves,
+# and count with this part.
+LOG_PART = 2
 
 
 class Shard:
@@ -256,9 +257,9 @@ class Shard:
 
     @property
     def unsaved_bytes(self) -> int:
-        """Bytes of message bodies, notes and accounts without a row."""
-        return (self._queues.unsaved_bytes + self._overlay.unsaved_bytes + self._indexes.unsaved_bytes + self.erasures.rows.unsaved_bytes
-                + self.accounts.unsaved_bytes + self.log.rows.unsaved_bytes // LOG_PART)
+        """Bytes of message bodies, notes and accounts without a row, or of records if that is more."""
+        return max(self._queues.unsaved_bytes + self._overlay.unsaved_bytes + self._indexes.unsaved_bytes + self.erasures.rows.unsaved_bytes
+                   + self.accounts.unsaved_bytes, self.log.unsaved_bytes // LOG_PART)
 
     def checkpoint(self) -> Checkpoint:
         """Returns the rows to commit with the applied index. They are taken as committed when this returns: the caller
@@ -278,7 +279,7 @@ class Shard:
         self.counts.save(made, self.now_ms)
         self._overlay.save(made)
         self._indexes.save(made)
-        self.log.rows.save(made)
+        self.log.save(made)
         self.erasures.save(made)
         made.puts.append((rows.CLOCK, rows.encode_row(rows.ClockRow(rows.VERSION, self.now_ms))))
         if self.placed or self.ahead:

@@ -18,7 +18,7 @@ from spillway.contract.event_names import name_of
 from spillway.primitives.bounded_map import BoundedMap
 from spillway.v1.message_pb2 import Message
 
-EVENTS_MAX: Final = 256  # whose labels are remembered for their other copies, which mostly follow within seconds
+EVENTS_MAX: Final = 512  # whose labels are remembered for their other copies, which mostly follow within seconds
 DISK_PART: Final = 8  # the logs of a node take at most this part of what is free
 TENANT_PART: Final = 4  # of what is left of that. So the largest tenants make room first, and small ones find some
 _parse: Final = Message.FromString

@@ -12,6 +12,7 @@ from spillway.broker.core.access import ANY, READ
 from spillway.broker.core.bounds import TIME_MS_MAX
 from spillway.broker.core.policy import ENDPOINT_SUFFIXES, owner_of
 from spillway.broker.core.shard.deliveries import records
+from spillway.broker.core.shard.deliveries.index import id_hash
 from spillway.broker.core.shard.deliveries.reading import Between, Reader, Row
 from spillway.broker.errors import RequestError
 from spillway.broker.runtime.base.context import Context
@@ -204,9 +205,9 @@ class _Page:
         if not request.message_id:
             yield from reader.of_tenant(tenant or b"", self._between)
             return
-        yield from reader.of_id(records.id_hash(request.message_id.encode(), 0), tenant, self._between)
+        yield from reader.of_id(id_hash(request.message_id.encode(), 0), tenant, self._between)
         if (place := UID.fullmatch(request.message_id)) and int(place[1]) == runtime.number:
-            yield from reader.of_id(records.id_hash(b"", int(place[2])), tenant, self._between)
+            yield from reader.of_id(id_hash(b"", int(place[2])), tenant, self._between)
 
     def _is_wanted(self, subject: bytes, kind: bytes) -> bool:
         destination, tenant = subject.decode().split("\0")

@@ -9,6 +9,7 @@ from spillway.broker.core.row_values import RecordRow
 from spillway.broker.core.search import names_of
 from spillway.broker.core.shard import Shard
 from spillway.broker.core.shard.deliveries import records
+from spillway.broker.core.shard.deliveries.index import id_hash
 from spillway.broker.core.shard.deliveries.reading import ALWAYS, Reader, Row
 from spillway.broker.core.subjects import destination_of
 from spillway.broker.services.diagnosis.search_token import Copy
@@ -41,7 +42,7 @@ class Logged:
         owners: list[bytes | None] = [*{records.owner_hash(name): name for name in map(str.encode, tenants)}.values()]
         for wanted in [(message_id.encode(), 0)] * bool(message_id) + [(b"", sequence)] * bool(sequence):
             for owner in owners or [None]:
-                for source in reader.of_id(records.id_hash(*wanted), owner, ALWAYS):
+                for source in reader.of_id(id_hash(*wanted), owner, ALWAYS):
                     for _ in self._read(source, *wanted):
                         if not (reads := reads + 1) % STEP_READS:
                             yield

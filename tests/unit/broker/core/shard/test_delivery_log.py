@@ -1,12 +1,16 @@
 """Tests the rows of the log of deliveries: what writes them, what drops them, and that replicas agree."""
 from __future__ import annotations
 
+import random
+
 import pytest
 from spillway.broker.core import entry as e
 from spillway.broker.core import rows
-from spillway.broker.core.shard.deliveries import records
+from spillway.broker.core.errors import CorruptEntry
+from spillway.broker.core.shard.deliveries import reading, records
+from spillway.broker.core.shard.deliveries.index import POINTER_BYTES, RECENT_MAX, id_hash
 from spillway.broker.core.shard.deliveries.log import ROWS_BYTES, SAMPLE
-from spillway.broker.core.shard.deliveries.reading import ALWAYS, Reader
+from spillway.broker.core.shard.deliveries.reading import ALWAYS, Between, Reader
 
 from tests.unit.broker.core.shard_log import NOW, QUEUE, Log
 
@@ -38,7 +42,7 @@ def settle(log, count, outcome, reason="", name=QUEUE, now=NOW, **how):
 def read(log, tenant=b"t", message_id=None):
     """Returns (sequence, record), the oldest first."""
     reader = Reader(log.shard.log, log.view, lambda subject, kind: True)
-    sources = reader.of_tenant(tenant, ALWAYS) if message_id is None else reader.of_id(records.id_hash(message_id, 0), tenant, ALWAYS)
+    sources = reader.of_tenant(tenant, ALWAYS) if message_id is None else reader.of_id(id_hash(message_id, 0), tenant, ALWAYS)
     return sorted([(rows.sequence_of(row[0]), records.decode_record(row[1])) for source in sources for row in source if row],
                   key=lambda one: one[0])
 
@@ -105,6 +109,98 @@ def test_a_dump_drops_only_its_own_oldest_successes(log):
     assert log.restart().digest() == digest
     log.checkpoint()
     assert sum(key.startswith(rows.LOG_IDS) for key in log.view.rows) == len(kept) + 4
+
+
+def deliver(log, queue, message_id, now, outcome=e.ACK):
+    """Settles the first message of a queue, and returns the place of its record."""
+    token, sequence = log.grant(1, queue), log.shard.first_messages(log.shard.open(queue), 1, 1)[0].sequence
+    logged = e.Notes([], [], [], logs=[e.Log(b"d", HOUR, 1 << 30)], labels={sequence: e.Label(message_id, b"Paid", 200)})
+    log.apply(settles=[e.Settle(token, int(outcome == e.ACK), sequence, outcome, 0, "")], now=now, notes=logged)
+    return records.place_of(now, sequence)
+
+
+def keys_of(log, message_id, between=ALWAYS):
+    source, *_ = Reader(log.shard.log, log.view, lambda subject, kind: True).of_id(id_hash(message_id, 0), None, between)
+    return [row[0] for row in source if row]
+
+
+@pytest.mark.parametrize("between", ["nothing", "checkpoint", "restart"])
+def test_the_successes_of_an_event_share_the_row_that_finds_them(log, between):
+    log.enqueue(*[b""] * 5)
+    start = NOW - NOW % 8192 + 8192
+    for number in range(5):
+        deliver(log, QUEUE, b"event", start + 2000 * number)
+        getattr(log, between, lambda: None)()
+    log.checkpoint()
+    assert [len(value) for key, value in log.view.rows.items() if key.startswith(rows.LOG_IDS)] == [5 * POINTER_BYTES]
+    assert len(keys_of(log, b"event")) == 5
+
+
+def test_so_they_do_if_more_events_end_in_a_slot_than_are_remembered(log):
+    settle(log, 1, e.ACK, now=NOW)  # in the first slot, rows are read anyway
+    start = NOW - NOW % 8192 + 8192
+    for _ in range(4):
+        settle(log, RECENT_MAX // 4, e.ACK, now=start)
+    log.enqueue(b"", b"", now=start)
+    for number in range(2):
+        deliver(log, QUEUE, b"event", start + number)
+        log.checkpoint()
+    assert len(keys_of(log, b"event")) == 2
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_an_id_finds_its_records_in_order_whatever_is_saved_or_removed(log, seed):
+    chance, now, places = random.Random(seed), NOW, {b"a": [], b"b": []}
+    queues = [b"d\0t#%d\0k" % number for number in range(3)]
+    for queue in queues:
+        log.enqueue(*[b""] * 100, name=queue)
+    for _ in range(100):
+        now += chance.choice((0, 0, 1, 700, 5000))
+        message_id = chance.choice(list(places))
+        places[message_id].append(deliver(log, chance.choice(queues), message_id, now, chance.choice((e.ACK, e.ACK, e.REJECT))))
+        if chance.random() < 0.2:
+            key = chance.choice(keys_of(log, message_id))
+            assert log.shard.log.remove(key)
+            places[message_id].remove(key[-records.PLACE_BYTES:])
+            log.checkpoint()
+        chance.choice((log.checkpoint, log.restart, *[lambda: None] * 5))()
+
+    for message_id, expected in places.items():
+        expected.sort(reverse=True)
+        for first, last in [(0, len(expected) - 1), *(sorted(chance.sample(range(len(expected)), 2)) for _ in range(20))]:
+            found = keys_of(log, message_id, Between(expected[last], expected[first]))
+            assert [key[-records.PLACE_BYTES:] for key in found] == expected[first + 1:last + 1]
+        for key in keys_of(log, message_id):
+            log.shard.log.remove(key)
+    log.checkpoint()
+    assert [key for key in log.view.rows if key.startswith((rows.LOG, rows.LOG_IDS))] == []
+
+
+@pytest.mark.parametrize("between", ["nothing", "checkpoint", "restart"])
+def test_a_copy_that_fails_again_while_the_clock_stands_still_has_one_record(log, between):
+    log.enqueue(b"")
+    for _ in range(3):
+        deliver(log, QUEUE, b"event", NOW, e.THROTTLED)
+        getattr(log, between, lambda: None)()
+    key, = keys_of(log, b"event")
+    log.shard.log.remove(key)
+    log.checkpoint()
+    assert [key for key in log.view.rows if key.startswith((rows.LOG, rows.LOG_IDS))] == []
+
+
+def test_a_slot_with_many_records_of_one_id_is_read_in_parts(log, monkeypatch):
+    monkeypatch.setattr(reading, "PLACES_MAX", 4)
+    queues = [b"d\0t\0k%d" % number for number in range(3)]
+    for queue in queues:
+        log.enqueue(*[b""] * 20, name=queue)
+    places = [deliver(log, queues[number % 3], b"event", NOW + 300 * number) for number in range(60)]
+    assert [key[-records.PLACE_BYTES:] for key in keys_of(log, b"event")] == places[::-1]
+
+
+def test_a_record_that_can_have_no_row_is_refused_with_its_entry(log):
+    log.enqueue(b"")
+    with pytest.raises(CorruptEntry):
+        log.apply(settles=[e.Settle(log.grant(1), 1, -1, e.ACK, 0, "")], notes=notes([-1]))
 
 
 def test_nothing_is_left_after_the_age(log):

@@ -6,6 +6,7 @@ import json
 
 import pytest
 from spillway.broker.core import rows
+from spillway.broker.core.shard.deliveries.index import POINTER_BYTES
 from spillway.broker.runtime.jobs.erasure import driver
 from spillway.broker.services.diagnosis import deliveries
 from spillway.broker.serving import admin_service
@@ -172,6 +173,10 @@ async def test_a_destination_is_new_if_it_came_before_a_new_cluster_had_its_leve
     assert await ids(leader) == ["a"]
 
 
+def findable(leader):
+    return sum(len(value) for shard in leader.node.shards.values() for _, value in shard.state.log.rows.scan(rows.LOG_IDS)) // POINTER_BYTES
+
+
 async def test_records_end_with_their_age_even_in_an_idle_shard(leader):
     await send(leader, "a")
     await settle(leader)
@@ -190,14 +195,14 @@ async def test_the_log_shrinks_when_the_disk_fills(leader):
             await leader.put("d", *[b"{}"] * 50)
             await settle(leader)
             leader.now += 1
-        assert least <= len(stored(leader, rows.LOG)) == len(stored(leader, rows.LOG_IDS)) <= most
+        assert least <= len(stored(leader, rows.LOG)) == findable(leader) <= most
 
 
-async def test_records_with_one_place_do_not_share_the_row_that_finds_them(leader):
+async def test_records_with_one_place_are_each_found(leader):
     await leader.admin("CreateDestination", admin.CreateDestinationRequest(destination={"name": "e", "http": HTTP}))
     leader.route("both", "d", "e")
     await send(leader, "a", to="both", integrations={"All": False})
-    assert len(stored(leader, rows.LOG)) == len(stored(leader, rows.LOG_IDS)) == 2
+    assert len(stored(leader, rows.LOG)) == findable(leader) == 2
     assert [one.destination for one in await listed(leader, message_id="a", page_size=1)] == ["e", "d"]
 
 
@@ -239,7 +244,7 @@ async def test_an_erasure_takes_the_records_of_its_user_only(leader, monkeypatch
     for who, left in (({"keys": ["ada"]}, {"t-bob", "other-ada"}), ({"whole_tenant": True}, {"other-ada"})):
         await erase(**who)
         assert {*await ids(leader), *await ids(leader, tenant="other")} == left
-        assert len(stored(leader, rows.LOG)) == len(stored(leader, rows.LOG_IDS)) == 70 * len(left)
+        assert len(stored(leader, rows.LOG)) == findable(leader) == 70 * len(left)
     driving.cancel()
 
 

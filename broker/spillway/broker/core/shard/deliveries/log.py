@@ -1,7 +1,10 @@
 """Writes a record when an entry ends an attempt or removes a copy, and drops records by age and by their tenant's account.
 
 The entry says which destinations keep a log, and has a label for each of their messages that it may touch. So only the leader looks into
-payloads. To count each record would cost a third row, so one in SAMPLE is charged for all, and given back when it is dropped.
+payloads. To count each record would cost another row, so one in SAMPLE is charged for all, and given back when it is dropped.
+
+Records are only noted at first, and become rows when somebody needs them, which is mostly a checkpoint. One loop over hundreds costs
+less than a few at a time between other work, and replicas need not agree on when it runs.
 """
 from __future__ import annotations
 
@@ -14,6 +17,7 @@ from spillway.broker.core.entry import Label, Log
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.row_values import RecordRow
 from spillway.broker.core.shard.accounts import Accounts
+from spillway.broker.core.shard.deliveries.index import Index
 from spillway.broker.core.shard.deliveries.records import (
     FAILED,
     FAILURES,
@@ -24,9 +28,6 @@ from spillway.broker.core.shard.deliveries.records import (
     decode_record,
     encode_record,
     end_ms,
-    id_hash,
-    index_key,
-    list_hash,
     owner_hash,
     period_of,
     place_of,
@@ -34,26 +35,53 @@ from spillway.broker.core.shard.deliveries.records import (
     time_of,
 )
 from spillway.broker.core.shard.overlay import Overlay
-from spillway.broker.core.view import View
+from spillway.broker.core.view import Checkpoint, View
 from spillway.contract.reasons import before_response
 from spillway.primitives.bounded_map import BoundedMap
 
 # These are part of the format.
 SAMPLE: Final = 61  # a prime, as `accounts.ID_SAMPLE`
-ROWS_BYTES: Final = 64  # of both rows, beside the record's value
+ROWS_BYTES: Final = 64  # of a record's key and its row in the index
 DROPPED_MAX: Final = 4 * SAMPLE  # when a record is charged: more than came since the last time, so a list shrinks to a lowered limit
 REASON_CHARACTERS_MAX: Final = 160
 
 STARTS_MAX: Final = 1024
+NOTED_BYTES: Final = 256  # of memory, roughly
 NEVER: Final = 1 << 62
-_THERE: Final = b"\1"
+
+
+class _Noted:
+    """A record that has no rows yet."""
+
+    __slots__ = ("attempt", "label", "outcome", "period", "queue", "reason", "sequence", "time_ms")
+
+    def __init__(self, label: Label, queue: bytes, sequence: int, outcome: int, attempt: int, reason: str, time_ms: int,
+                 period: bytes) -> None:
+        self.label = label
+        self.queue = queue
+        self.sequence = sequence
+        self.outcome = outcome
+        self.attempt = attempt
+        self.reason = reason
+        self.time_ms = time_ms
+        self.period = period
+
+    def row(self) -> tuple[bytes, bytes]:
+        """Returns the key and the value."""
+        destination, tenant, key = self.queue.split(b"\0")
+        label, kind = self.label, FAILURES if self.outcome >= FAILED else SUCCESSES
+        place = place_of(self.time_ms, self.sequence)
+        record = RecordRow(1, key, label.message_id, label.name, self.outcome, min(self.attempt, COUNT_MAX), label.status, self.reason)
+        return b"%b%b%b%b\0%b\0%b%b" % (rows.LOG, self.period, owner_hash(tenant), tenant, destination, kind, place), encode_record(record)
 
 
 class DeliveryLog:
-    """Holds the log of a shard. Only the list of its periods takes memory."""
+    """Holds the log of a shard. Its memory does not grow with it."""
 
     def __init__(self, accounts: Accounts) -> None:
-        self.rows = Overlay()
+        self._rows = Overlay()
+        self._noted: list[_Noted] = []
+        self._index = Index(self._rows)
         self._accounts = accounts
         self.labels: dict[int, Label] = {}
         """Those of the present entry."""
@@ -67,7 +95,9 @@ class DeliveryLog:
 
     def load(self, view: View) -> None:
         """Starts with what is in the store."""
-        self.rows.load(view)
+        self._rows.load(view)
+        self._noted = []
+        self._index.load()
         self._starts.clear()
         self.periods = []
         start: bytes = rows.LOG
@@ -77,6 +107,39 @@ class DeliveryLog:
             self.periods.append(found[0][0][1:1 + PERIOD_BYTES])
             start = rows.prefix_end(rows.LOG + self.periods[-1])
         self.lapse_ms = end_ms(self.periods[0]) if self.periods else NEVER
+
+    @property
+    def rows(self) -> Overlay:
+        """Has all records so far."""
+        if self._noted:
+            for key, value in self._take_noted():
+                self._rows.put(key, value)
+        return self._rows
+
+    def save(self, checkpoint: Checkpoint) -> None:
+        """Adds the rows that changed."""
+        noted = self._take_noted()
+        self._rows.save(checkpoint)
+        checkpoint.puts += noted
+
+    def _take_noted(self) -> list[tuple[bytes, bytes]]:
+        """Puts the noted records into the index, and returns their rows."""
+        noted, self._noted, made = self._noted, [], []
+        failures: set[bytes] = set()
+        for one in noted:
+            made.append(row := one.row())
+            key, succeeded = row[0], one.outcome < FAILED
+            if not succeeded:  # a copy that fails again while the shard's clock stands still replaces its record
+                if key in failures or (one.time_ms == noted[0].time_ms and self._rows.get(key)):
+                    continue
+                failures.add(key)
+            self._index.add(key, one.label.message_id, one.time_ms, one.sequence, succeeded)
+        return made
+
+    @property
+    def unsaved_bytes(self) -> int:
+        """Of what the next checkpoint will write."""
+        return self._rows.unsaved_bytes + NOTED_BYTES * len(self._noted)
 
     @property
     def written_until_ms(self) -> int:
@@ -112,28 +175,29 @@ class DeliveryLog:
 
     def add_labelled(self, label: Label, queue: bytes, sequence: int, outcome: int, attempt: int, reason: str) -> None:
         """Writes a record, if the queue's destination keeps a log."""
-        destination, tenant, key = queue.split(b"\0")
-        log = self._logs.get(destination)
+        log = self._logs.get(queue[:queue.find(b"\0")])
         if log is None:
             return
-        period, now = log[0], self._now
+        if sequence < 0 or queue.count(b"\0") != 2:
+            raise CorruptEntry(f"{queue!r} with the sequence {sequence} is no copy")
+        period, bytes_max = log
         if period not in self.periods:
             self.periods = sorted([*self.periods, period])
             self.lapse_ms = end_ms(self.periods[0])
 
         # A response may quote other users, and then no erasure would find it. Failed logins and older dispatchers tell no status.
-        reason = "" if label.status or not reason else before_response(reason[:REASON_CHARACTERS_MAX])
-        value = encode_record(RecordRow(1, key, label.message_id, label.name, outcome, min(attempt, COUNT_MAX), label.status, reason))
-        owner, place = owner_hash(tenant), place_of(now, sequence)
-        names = b"%b\0%b\0%b" % (tenant, destination, FAILURES if outcome >= FAILED else SUCCESSES)
-        row_key = b"%b%b%b%b%b" % (rows.LOG, period, owner, names, place)
-        sampled = not (now + sequence) % SAMPLE
-        if sampled and self.rows.get(row_key):  # a copy has failed twice while the shard's clock stood still
-            self.remove(row_key)
-        self.rows.put(row_key, value)
-        self.rows.put(b"%b%b%b%b%c%b" % (rows.LOG_IDS, period, id_hash(label.message_id, sequence), owner, list_hash(names), place), _THERE)
-        if sampled and self._charge(row_key, len(value), 1) > log[1]:
-            self._cut(owner + names, log[1])
+        reason = "" if not reason or label.status else before_response(reason[:REASON_CHARACTERS_MAX])
+        noted = _Noted(label, queue, sequence, outcome, attempt, reason, self._now, period)
+        if (self._now + sequence) % SAMPLE:
+            self._noted.append(noted)
+            return
+
+        key, value = noted.row()
+        if outcome >= FAILED:  # a record that it replaces must give its charge back
+            self.remove(key)
+        self._noted.append(noted)
+        if self._charge(key, len(value), 1) > bytes_max:
+            self._cut(key[1 + PERIOD_BYTES:-PLACE_BYTES], bytes_max)
 
     def _charge(self, key: bytes, size: int, sign: int) -> int:
         """Charges a record for SAMPLE, or gives that back. Returns the bytes of its list."""
@@ -156,8 +220,8 @@ class DeliveryLog:
 
     def _remove(self, key: bytes, value: bytes) -> int:
         """Returns the bytes of the record's list if they have changed, or else -1."""
-        self.rows.put(key, b"")
-        self.rows.put(index_key(key, decode_record(value).message_id), b"")
+        self._rows.put(key, b"")
+        self._index.remove(key, decode_record(value).message_id)
         return -1 if (time_of(key) + rows.sequence_of(key)) % SAMPLE else self._charge(key, len(value), -1)
 
     def remove(self, key: bytes) -> bool:

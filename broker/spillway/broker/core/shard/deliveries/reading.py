@@ -6,18 +6,13 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from spillway.broker.core import rows
+from spillway.broker.core.shard.deliveries.index import list_hash, pointers_in, slot_of
 from spillway.broker.core.shard.deliveries.log import DeliveryLog
-from spillway.broker.core.shard.deliveries.records import (
-    LIST_AT,
-    PERIOD_BYTES,
-    PLACE_BYTES,
-    list_hash,
-    owner_hash,
-    subject_of,
-)
+from spillway.broker.core.shard.deliveries.records import LIST_AT, PERIOD_BYTES, PLACE_BYTES, owner_hash, subject_of
 from spillway.broker.core.view import View
 
 PAGE_MIN, PAGE_MAX = 4, 128  # rows that are read at a time. Of most lists, a reader needs few
+PLACES_MAX = 4096  # that a reader keeps of one slot of the index
 
 Row = tuple[bytes, bytes]
 Wanted = Callable[[bytes, bytes], bool]  # takes `destination NUL tenant` and the kind of a list
@@ -52,23 +47,51 @@ class Reader:
             yield iter(())
 
     def of_id(self, hashed: bytes, tenant: bytes | None, between: Between) -> Iterator[Iterator[Row | None]]:
-        """Does the same for the records whose `id_hash` is this, by list. A few may have another id."""
+        """Does the same for the records whose `id_hash` is this, by owner. A few may have another id."""
         middle = hashed + (b"" if tenant is None else owner_hash(tenant))
         unsaved = self._unsaved(rows.LOG_IDS, middle)
         for period in list(self._log.periods):
             for prefix in self._prefixes(rows.LOG_IDS + period + middle, unsaved):
-                yield self._found_by(self._newest(prefix, between, unsaved.get(prefix, [])))
+                yield self._found_by(rows.LOG + period + prefix[LIST_AT:], self._places(prefix, between, unsaved.get(prefix, [])))
             yield iter(())
 
-    def _found_by(self, index: Iterator[Row | None]) -> Iterator[Row | None]:
-        for row in index:
-            if row is not None:
-                period, owner, place = row[0][1:1 + PERIOD_BYTES], row[0][LIST_AT:-PLACE_BYTES - 1], row[0][-PLACE_BYTES:]
-                if (lists := self._lists.get(prefix := rows.LOG + period + owner)) is None:
-                    lists = self._lists[prefix] = list(self._wanted_of(self._prefixes(prefix, self._unsaved(rows.LOG, owner))))
+    def _places(self, prefix: bytes, between: Between, unsaved: list[Row]) -> Iterator[tuple[bytes, set[int]] | None]:
+        """Yields the places that rows of the index point to, the newest first, each with the hashes of its lists.
+
+        They are in order only once a whole slot is read. One that has too many is read again for the older ones."""
+        start, end = between
+        while True:
+            slot, low = b"", start
+            found: dict[bytes, set[int]] = {}
+            for row in self._newest(prefix, Between(slot_of(start), end), unsaved):
+                if row is not None:
+                    if (begin := slot_of(row[0])) != slot:
+                        if low != start:
+                            break
+                        yield from sorted(found.items(), reverse=True)
+                        slot, found = begin, {}
+                    for place, hashed in pointers_in(*row):
+                        if low <= place < end:
+                            found.setdefault(place, set()).add(hashed)
+                    if len(found) > 2 * PLACES_MAX:
+                        found = dict(sorted(found.items())[-PLACES_MAX:])
+                        low = min(found)
+                yield None
+            yield from sorted(found.items(), reverse=True)
+            if low == start:
+                return
+            end = low
+
+    def _found_by(self, prefix: bytes, places: Iterator[tuple[bytes, set[int]] | None]) -> Iterator[Row | None]:
+        """`prefix` begins the keys of the owner's lists."""
+        for found in places:
+            if found is not None:
+                if (lists := self._lists.get(prefix)) is None:
+                    unsaved = self._unsaved(rows.LOG, prefix[1 + PERIOD_BYTES:])
+                    lists = self._lists[prefix] = list(self._wanted_of(self._prefixes(prefix, unsaved)))
                     lists.sort(key=subject_of, reverse=True)  # the order of records with the same place
-                yield from [(key, value) for list_key in lists if list_hash(list_key[LIST_AT:]) == row[0][-PLACE_BYTES - 1]
-                            and (value := self._log.rows.get(key := list_key + place))]
+                yield from [(key, value) for list_key in lists
+                            if list_hash(list_key[LIST_AT:]) in found[1] and (value := self._log.rows.get(key := list_key + found[0]))]
             yield None
 
     def _wanted_of(self, lists: Iterator[bytes]) -> Iterator[bytes]:

@@ -1,20 +1,17 @@
 """Defines the rows of the log of deliveries. A record says what became of a copy at one moment, and never changes.
 
-    D <period> <owner> <tenant> NUL <dest> NUL <list> <place>    a record
-    I <period> <id> <owner> <list's hash> <place>                finds it by its message's id
+    D <period> <owner> <tenant> NUL <dest> NUL <list> <place>
 
 A period is the hour at which its rows are deleted, all with one range. The owner is a hash of the tenant without its endpoint, so that all
 of a customer's lists are neighbours. Each tenant of a destination has two lists, so that failures are found among a million successes, and
-are not pushed out by them. A place is a time and a sequence. The id is a hash, too, so the second row names nobody.
+are not pushed out by them. A place is a time and a sequence. `index` has the rows that find a record by its id.
 """
 from __future__ import annotations
 
-import struct
 from typing import Final
 from zlib import crc32
 
 import msgspec
-from spillway.broker.core import rows
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.outbox import without_endpoint
 from spillway.broker.core.row_values import RecordRow
@@ -38,8 +35,7 @@ PERIODS: Final = 8  # into which an age is divided at most. Readers seek in each
 PERIOD_BYTES: Final = 4
 LIST_AT: Final = 1 + PERIOD_BYTES + 4  # where the names begin in a record's key
 PLACE_BYTES: Final = 14
-_pack_hash: Final = struct.Struct(">I").pack
-_pack_pair: Final = struct.Struct(">QQ").pack
+_TIME_MASK: Final = (1 << 48) - 1
 encode_record: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(RecordRow).decode
 
@@ -57,7 +53,7 @@ def period_of(now_ms: int, age_ms: int) -> bytes:
     hours = 1
     while hours * HOUR_MS * PERIODS < age_ms:
         hours *= 2
-    return _pack_hash(min(((now_ms + age_ms) // (hours * HOUR_MS) + 1) * hours, 0xFFFF_FFFE))
+    return min(((now_ms + age_ms) // (hours * HOUR_MS) + 1) * hours, 0xFFFF_FFFE).to_bytes(PERIOD_BYTES, "big")
 
 
 def end_ms(period: bytes) -> int:
@@ -67,22 +63,12 @@ def end_ms(period: bytes) -> int:
 
 def owner_hash(tenant: bytes) -> bytes:
     """Returns what the lists of a tenant and of its endpoints begin with, in each period."""
-    return _pack_hash(crc32(without_endpoint(tenant)))
-
-
-def list_hash(names: bytes) -> int:
-    """Returns a byte that tells a tenant's lists apart, as an event that several tools do not get has one place in all of them."""
-    return crc32(names) & 0xFF
-
-
-def id_hash(message_id: bytes, sequence: int) -> bytes:
-    """Returns under what a message is found. Receivers know one without an id by its sequence."""
-    return _pack_hash(crc32(message_id or b"\0%d" % sequence))
+    return crc32(without_endpoint(tenant)).to_bytes(4, "big")
 
 
 def place_of(time_ms: int, sequence: int) -> bytes:
-    """Returns what the keys of a record's rows end with."""
-    return _pack_pair(time_ms, sequence)[2:]
+    """Returns what the key of a record ends with."""
+    return (time_ms & _TIME_MASK).to_bytes(6, "big") + sequence.to_bytes(8, "big")
 
 
 def time_of(key: bytes) -> int:
@@ -94,9 +80,3 @@ def subject_of(list_key: bytes) -> bytes:
     """Returns `destination NUL tenant` for the key of a record without its place."""
     tenant, destination, _ = list_key[LIST_AT:].split(b"\0")
     return destination + b"\0" + tenant
-
-
-def index_key(key: bytes, message_id: bytes) -> bytes:
-    """Returns the key of the second row of a record."""
-    return b"%b%b%b%b%c%b" % (rows.LOG_IDS, key[1:1 + PERIOD_BYTES], id_hash(message_id, rows.sequence_of(key)),
-                              key[1 + PERIOD_BYTES:LIST_AT], list_hash(key[LIST_AT:-PLACE_BYTES]), key[-PLACE_BYTES:])
