@@ -601,6 +601,8 @@ def _options(write_buffer_bytes: int) -> Options:
     options.set_level_compaction_dynamic_level_bytes(False)
     options.set_target_file_size_base(8 << 20)
     options.set_max_bytes_for_level_base(64 << 20)
+    # Each compaction of young files rewrites all of the next level, so they wait until they are about as large as that.
+    options.set_level_zero_file_num_compaction_trigger(8)
     # Compacts a file soon if it has mostly deletions, so that scans over acknowledged messages stay cheap.
     options.add_compact_on_deletion_collector_factory(_DELETIONS_WINDOW, _DELETIONS_WINDOW // 2, 0.5)
 
