@@ -27,8 +27,8 @@ from bench.roles.delivery_log import BAD, EVENT_NAME, TENANTS, TOOLS, copies_of
 from bench.workloads import real_job
 
 CPU_RATIO_MAX, BYTES_MAX, MS_MAX = 1.1, 150, 200
-FIGURES = (Figure("nodes' us/copy", "nodes_us", at_most=CPU_RATIO_MAX), Figure("dispatcher's us/copy", "dispatcher_us"),
-           Figure("copies/s", "copies_per_second"))
+FIGURES = (Figure("nodes' us/copy", "nodes_us", at_most=CPU_RATIO_MAX), Figure("nodes' CPU by the others'", "nodes_by_others"),
+           Figure("dispatcher's us/copy", "dispatcher_us"), Figure("copies/s", "copies_per_second"))
 FAILURES = (pb.DELIVERY_OUTCOME_FAILED, pb.DELIVERY_OUTCOME_DEAD_LETTER, pb.DELIVERY_OUTCOME_DISCARDED)
 PATIENCE_SECONDS = 10.0  # for one list
 Listed = Counter[tuple[str, str, str, str, str, int]]  # by destination, tenant, key, id, event name and outcome
@@ -41,17 +41,27 @@ def measure(plan: Plan) -> dict[str, Any]:
 
 
 def cost(plan: Plan) -> dict[str, Any]:
-    """Runs the real job without and with the log in turns, on new nodes."""
+    """Runs the real job without and with the log in turns, on new nodes. Only the first round drains, and measures the disk.
+
+    A host's speed may differ more between two runs than the log costs. The other programs do the same work with and without it, and in the
+    same seconds as the nodes, so the nodes' time divided by theirs shows whether a ratio is due to the host."""
+    disks: dict[str, dict[str, Any]] = {}
+
     def run(_: str, side: str, directory: Path) -> dict[str, Any]:
         with Children() as children:
-            running = Running(directory, children)
-            found = running.run("real_job", **plan.size(real_job.FULL, real_job.QUICK) | {"drain_max": 20.0, "delivery_log": side})
+            running, drains = Running(directory, children), side not in disks
+            found = running.run("real_job", **plan.size(real_job.FULL, real_job.QUICK) | {"drain_max": 20.0 * drains, "delivery_log": side})
+            found["nodes_by_others"] = found["nodes_us"] / (found["dispatcher_us"] + found["web_us"] + found["load_us"])
+            if not drains:
+                return found
             running.programs["dispatcher"].kill()  # its receivers are gone
-            return found | _disk(running.nodes, "n1", found["sent"] - found["waiting"], side == "on")
+            disks[side] = _disk(running.nodes, "n1", found["sent"] - found["waiting"], side == "on")
+            return found
 
-    found = in_turns(plan.directory, {"real job": FIGURES}, ("off", "on"), plan.rounds or plan.size(3, 1), run, say)
+    found = in_turns(plan.directory, {"real job": FIGURES}, ("off", "on"), plan.rounds or plan.size(5, 1), run, say)
     found["errors"] += [f"{one['what']} has the ratio {one['ratio']}" for one in found["rows"] if one["met"] is False]
-    return found | {"bytes_per_copy": [on["bytes_per_copy"] for _, on in found["runs"]["real job"]], "bytes_bar": BYTES_MAX}
+    found["errors"] += [error for disk in disks.values() for error in disk["errors"]]
+    return found | {"bytes_per_copy": disks.get("on", {}).get("bytes_per_copy"), "bytes_bar": BYTES_MAX}
 
 
 def search(plan: Plan) -> dict[str, Any]:
