@@ -10,7 +10,7 @@ import os
 import re
 import sys
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 from unittest import mock
@@ -22,6 +22,7 @@ from spillway.broker import main as node
 from spillway.cli.command_table import HEADINGS
 from spillway.cli.commands import program
 from spillway.cli.options.arguments import CONNECTION
+from spillway.cli.options.policy_fields import FIELDS
 from spillway.cli.plugins import PLUGINS
 from spillway.client.programs.exit_codes import EXIT_CODES
 from spillway.dispatcher import program as dispatcher
@@ -32,6 +33,14 @@ from spillway.web import program as web
 PAGE = Path(__file__).parents[1] / "docs" / "reference/cli.md"
 TAKE_SETTINGS = ("serve", "dev", "config", "restore")  # settings.md lists those flags
 INCOMPLETE = "Exit code 4 if some shards did not respond."  # the table of exit codes says it once
+STORES_CONNECTION = ("context", "add")
+OBVIOUS_WORDS = 3  # an argument's help of this length only repeats its name
+PARTS = {"Limit": "limit.", "Retention": "retention."}  # `tenant limits --age-max` is not the policy's `age_max`
+FIELD_KEYS = {(field.name, field.help.replace("`", "")): PARTS.get(kind, "") + field.name
+              for kind, fields in FIELDS.items() for field in fields if field.option}
+NOTES = (  # how the page shortens what the help adds to an option: (pattern, replacement)
+    (r"(; )?x>=\d+", ""), (r" \[\]", ""), (r"(default: \d+)\.0(?![.\d])", r"\1"), (r"default: \((.*?)\)", r"default: \1"),
+    (r"env var: (\w+)", r"`$\1`"))
 
 
 class Option(NamedTuple):
@@ -39,6 +48,7 @@ class Option(NamedTuple):
 
     names: str
     help: str
+    key: str = ""  # the field of a policy that it sets
 
     @property
     def is_flag(self) -> bool:
@@ -100,14 +110,17 @@ def overview() -> str:
 
 def commands() -> str:
     """Returns a section for each command or group of commands."""
-    shared = _shared()
+    shared, first = _shared(), dict[Option, Leaf]()
+    for leaf in leaves():
+        for one in _options(leaf):
+            first.setdefault(one, leaf)
     groups = itertools.groupby(leaves(), lambda leaf: leaf.path[0])
-    return "\n\n".join(f"### {name}\n\n" + "\n\n".join(_entry(leaf, shared) for leaf in group) for name, group in groups)
+    return "\n\n".join(f"### {name}\n\n" + "\n\n".join(_entry(leaf, shared, first) for leaf in group) for name, group in groups)
 
 
 def shared_options() -> str:
-    """Returns the list of the arguments and options that several commands have."""
-    return _listed(sorted(_shared(), key=lambda one: (one.is_flag, one.long, one.help)))
+    """Returns the list of the options that several commands have. The text before it explains the shared arguments."""
+    return _listed(sorted((one for one in _shared() if one.is_flag), key=lambda one: one.long))
 
 
 def exit_codes() -> str:
@@ -121,19 +134,36 @@ def connection() -> str:
     return _listed(_option(one, _context(leaf.command)) for one in leaf.command.params if one.name in CONNECTION)
 
 
-def _entry(leaf: Leaf, shared: set[Option]) -> str:
-    """Returns a command's usage, what it does, and its own options. Shared options are only named, in the usage."""
-    options = _options(leaf)
+def _entry(leaf: Leaf, shared: set[Option], first: Mapping[Option, Leaf]) -> str:
+    """Returns a command's usage, what it does, and its own options. Those that are described elsewhere are only named.
+
+    `first` has the first command of the page that takes each option.
+    """
+    options = [one for one in _options(leaf) if one.is_flag or len(one.help.split()) > OBVIOUS_WORDS]
     if leaf.path[0] in PLUGINS:
         parser = plugin_parser(leaf.path[0])
         arguments = [str(one.metavar) for one in parser._actions if not one.option_strings]
         told = leaf.command.help if leaf.path[0] == "config" else parser.description or ""
     else:
-        arguments = [piece.replace("{", "").replace("}", "") for piece in leaf.command.collect_usage_pieces(_context(leaf.command))[1:]]
+        pieces = leaf.command.collect_usage_pieces(_context(leaf.command))[1:]
+        arguments = [re.sub(r"^\[(\[.*\.\.\.)\]\.\.\.$", r"\1", piece.replace("{", "").replace("}", "")) for piece in pieces]
         told = " ".join(one for one in map(_joined, leaf.command.help.split("\n\n")) if one != INCOMPLETE)
     named = [f"[{one.long}]" for one in options if one in shared and one.is_flag]
-    own = [one for one in options if one not in shared]
-    return "\n\n".join(filter(None, (f"**`{' '.join((*leaf.path, *arguments, *named))}`** {told}", _listed(own))))
+    own = [one for one in options if one not in shared and not one.key]
+    lines = [_listed(one for one in own if first[one].path == leaf.path)]
+    for path, same in itertools.groupby((one for one in own if first[one].path != leaf.path), lambda one: first[one].path):
+        lines.append(f"- {', '.join(f'`{one.long}`' for one in same)}: As for `{' '.join(path)}`.")
+    if fields := [_with_key(one) for one in options if one.key]:
+        lines.append(f"- {', '.join(fields)}: Set these [fields](policies.md).")
+    if leaf.path == STORES_CONNECTION:
+        lines.append("- The [connection options](#connect-to-a-cluster). `--address` is required, and `--token` is stored in plain text.")
+    return "\n\n".join(filter(None, (f"**`{' '.join((*leaf.path, *arguments, *named))}`** {told}", "\n".join(filter(None, lines)))))
+
+
+def _with_key(one: Option) -> str:
+    """Returns the flags of a field, and its key if they do not spell it."""
+    flags = "/".join(re.findall(r"--[\w-]+", one.names))
+    return f"`{flags}`" if one.long == f"--{one.key.replace('_', '-')}" else f"`{flags}` (`{one.key}`)"
 
 
 def _options(leaf: Leaf) -> list[Option]:
@@ -142,7 +172,7 @@ def _options(leaf: Leaf) -> list[Option]:
         parser = plugin_parser(leaf.path[0])
         elsewhere = {one.dest for one in config.parser()._actions} if leaf.path[0] in TAKE_SETTINGS else {"help", *CONNECTION}
         return [_flag(one) for one in parser._actions if one.dest not in elsewhere]
-    elsewhere = {"help", *(CONNECTION if leaf.connects else ())}
+    elsewhere = {"help", *(CONNECTION if leaf.connects or leaf.path == STORES_CONNECTION else ())}
     return [_option(one, _context(leaf.command)) for one in leaf.command.params
             if one.name not in elsewhere and not ("--output" in one.opts and "--format" not in one.opts)]
 
@@ -151,7 +181,7 @@ def _shared() -> set[Option]:
     """Returns the arguments and options that several commands have with the same meaning."""
     counts = Counter(one for leaf in leaves() for one in _options(leaf))
     most = {one.long: one for one, _ in reversed(counts.most_common())}  # a flag that is only named must have one meaning
-    return {one for one, count in counts.items() if count > 1 and (not one.is_flag or one == most[one.long])}
+    return {one for one, count in counts.items() if count > 1 and not one.key and (not one.is_flag or one == most[one.long])}
 
 
 def _context(command: Any) -> Any:
@@ -162,7 +192,9 @@ def _option(one: Any, context: Any) -> Option:
     names, told = map(_joined, one.get_help_record(context))
     if one.param_type_name == "argument":  # the usage shows whether it is required
         return Option(names.partition(" <")[0], told.removesuffix(" [required]"))
-    return Option(re.sub(r"<(int|float)( range)?>", "N", names).replace("<str>", "TEXT").replace("<path>", "PATH"), told)
+    names = re.sub(r"<(int|float)( range)?>", "N", names).replace("<str>", "TEXT").replace("<path>", "PATH")
+    # The name is not enough: `produce --ttl` sets no field.
+    return Option(names, told, next((key for (name, text), key in FIELD_KEYS.items() if name == one.name and told.startswith(text)), ""))
 
 
 def _flag(one: argparse.Action) -> Option:
@@ -172,7 +204,10 @@ def _flag(one: argparse.Action) -> Option:
 
 
 def _listed(options: Iterable[Option]) -> str:
-    return "\n".join(f"- `{one.names}`: {one.help}" for one in options)
+    text = "\n".join(f"- `{one.names}`: {one.help}" for one in options)
+    for pattern, replacement in NOTES:
+        text = re.sub(pattern, replacement, text)
+    return text
 
 
 def _joined(text: str) -> str:

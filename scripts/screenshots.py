@@ -22,10 +22,7 @@ sys.path.insert(0, str(ROOT))
 from demo.ports import free_ports  # noqa: E402
 
 SETTLE_SECONDS = 8.0  # how long traffic runs before the first screenshot
-SHOWN = {
-    "top": "spillway top --once",
-    "explain": "spillway explain crm globex",
-}
+SHOWN = {"top": "spillway top --once"}
 
 
 class Nodes:

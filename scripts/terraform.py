@@ -301,29 +301,58 @@ def from_file(attributes: list[Attribute], table: dict[str, Any]) -> dict[str, A
 # The page
 
 
-def rows(attributes: list[Attribute], prefix: str = "") -> Iterator[str]:
-    """Yields a row for each attribute, and for those inside it."""
+def walk(attributes: list[Attribute], prefix: str = "") -> Iterator[tuple[str, Attribute]]:
+    """Yields each attribute with its path, and those inside it."""
     for one in attributes:
+        yield prefix + one["name"], one
+        step = {OBJECT_LIST: "[N].", OBJECT_MAP: "[NAME]."}.get(one["kind"], ".")
+        yield from walk(one.get("attributes", []), prefix + one["name"] + step)
+
+
+def table(attributes: list[Attribute]) -> str:
+    """Returns a table with a row for each attribute, and for those inside it."""
+    rows = ["| attribute | type | effect |\n| --- | --- | --- |\n"]
+    for path, one in walk(attributes):
         marks = [TYPES[one["kind"]], *(word for key, word in (("required", "required"), ("write_only", "write-only"),
                                                                ("output", "read-only")) if one.get(key))]
-        default = (f"`{one['default_from']}`" if "default_from" in one else f"`${one['variable']}`" if "variable" in one else
-                   "" if one.get("default", {}) == {} else f"`{json.dumps(one['default'])}`")
-        allowed = one.get("range") or ", ".join(f"`{choice}`" for choice in one.get("choices", ()))
-        yield f"| `{prefix}{one['name']}` | {', '.join(marks)} | {default} | {allowed} | {one['description'].removesuffix('.')} |\n"
-        step = {OBJECT_LIST: "[N].", OBJECT_MAP: "[NAME]."}.get(one["kind"], ".")
-        yield from rows(one.get("attributes", []), prefix + one["name"] + step)
+        note = (f" (`${one['variable']}`)" if "variable" in one else
+                f" (default: `{json.dumps(one['default'])}`)" if one.get("default") else "")
+        choices = ", ".join(f"`{choice}`" for choice in one.get("choices", ()))
+        effect = one["description"].removesuffix(".") + (choices and f": {choices}") + note
+        rows.append(f"| `{path}` | {', '.join(marks)} | {effect} |\n")
+    return "".join(rows)
 
 
 def page() -> str:
-    """Returns the reference page."""
-    head = "| attribute | type | default | range | effect |\n| --- | --- | --- | --- | --- |\n"
+    """Returns the reference page. It describes only the attributes that policies.md does not have."""
+    made = resources()
+    in_files = {  # resource -> the attributes that are described elsewhere, and the sentence that says so
+        "destination": ({"name", "http", *(field.name for field in TABLES["DeliveryPolicy"])},
+                        "\n\nIt has all [keys of a destination](policies.md), and these:"),
+        "route": ({"source", "targets", "dedup_window"}, "\n\nIt has the [keys of a route](policies.md#routes), with an object for each "
+                  "target, and this:"),
+        "tenant": ({"http", "secrets_version", "secret_names", *(field.name for field in TABLES["TenantPolicy"])},
+                   "\n\nIt has a tenant's [`weight`, `limit` and `retention`](policies.md#rate-and-concurrency-limits), the "
+                   "*per tenant* keys of [`http`](policies.md#http-targets), `secrets_version` and `secret_names` as above, and these:")}
+    of_http = dict(walk([inner for resource in made.values() for one in resource["attributes"] if one["name"] == "http"
+                         for inner in one["attributes"]]))
+    twins = {path: one for path, one in of_http.items() if "twin" in one}
+
+    def marked(key: str) -> str:
+        return ", ".join(f"`{path}`" for path, one in of_http.items() if one.get(key) and path.removesuffix("_wo") not in twins)
+
+    sections = []
+    for name, resource in made.items():
+        elsewhere, sentence = in_files.get(name, (set(), ""))
+        own = [one for one in resource["attributes"] if one["name"] not in elsewhere]
+        sections.append(f"\n## spillway_{name}\n\n{resource['description']}{sentence}\n\n{table(own)}")
     return "".join((
         "# Terraform resources\n\n<!-- Written by `make policies`. -->\n\n"
-        "[terraform.md](../operate/terraform.md) says how to install and use the provider. Attributes have the names and values of\n"
-        '[policy files](policies.md). A duration is `"250ms"`, `"1h30m"`, `"7d"` or a number of seconds. A size is `"10MiB"`, `"1GB"` or\n'
-        "a number of bytes.\n\n## Provider\n\n", head, *rows(provider()),
-        *(f"\n## spillway_{name}\n\n{one['description']}\n\n{head}{''.join(rows(one['attributes']))}"
-          for name, one in resources().items())))
+        "[terraform.md](../operate/terraform.md) says how to install and use the provider. Attributes have the names, values and defaults "
+        f"of\n[policy files](policies.md), with an object or a map for each table.\n\n## Provider\n\n{table(provider())}", *sections,
+        f"\n## Secrets and outputs in `http`\n\n- Write-only: {marked('write_only')}.\n- Read-only: {marked('output')}.\n"
+        f"- These are in the state: {', '.join(f'`{path}`' for path in twins)}. If one has a secret, set its write-only twin instead, "
+        "whose name ends in `_wo`.\n"))
 
 
 def wanted() -> dict[Path, str]:
