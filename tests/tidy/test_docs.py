@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 import typer.main
 from spillway.cli.commands import program
+from spillway.contract.version import VERSION
 
 from tests.checkout import SOURCES
 from tests.scripts import load
@@ -88,6 +89,41 @@ def test_the_page_of_settings_is_up_to_date() -> None:
     assert script.page(text) == text, "run: .venv/bin/python scripts/settings_page.py"
     flags = {action.option_strings[0] for action in plugged_parser("serve")._actions} - {"-h", "--config"}
     assert {f"--{name.replace('_', '-')}" for name in re.findall(r"^\| `(\w+)` \|", text, re.MULTILINE)} == flags
+
+
+# Old versions
+
+
+RELEASES = re.findall(r"^## (\d\S+)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
+EARLIER = "|".join(re.escape(one) for one in RELEASES if one != VERSION)
+SERIES = "|".join(re.escape(one.rpartition(".")[0]) for one in RELEASES)
+OLD_VERSION = re.compile(rf"""(?<![\d.])(?:{EARLIER})(?!\.?\d)
+    | \b(?:before|since|older\ than|needs?|upgrade\ to|(?:node|dispatcher|client|command|program)s?\ of)
+      \ (?:{SERIES})(?:\.\d+)?(?!\.?\d|\ (?:[mµ]?s\b|%|to\ \d|cores?\b))  # as in "nodes of 0.4", but not "needs 0.4 s"
+    """, re.VERBOSE | re.IGNORECASE)
+LEVEL = re.compile(r"\b(?:feature|from|below|at|needs?) level \d", re.IGNORECASE)
+
+
+def history(text: str, *patterns: re.Pattern[str]) -> list[str]:
+    """Returns what the patterns find in a page, also across line ends, links and emphasis."""
+    plain = " ".join(re.sub(r"\]\([^)]*\)|[\[*]", "", text).split())
+    return [found for pattern in patterns for found in pattern.findall(plain)]
+
+
+def test_old_versions_appear_only_on_the_page_about_upgrades() -> None:
+    """The manual describes today's product. Developers need the numbers of feature levels, so formats.md may name those."""
+    found = {page: history((ROOT / page).read_text(), OLD_VERSION, *(() if page == "docs/internals/formats.md" else (LEVEL,)))
+             for page in PAGES if page == "README.md" or page.startswith("docs/")}
+    assert found.pop("docs/operate/upgrade.md")
+    del found["docs/reference/performance.md"]  # it says which version each figure was measured with
+    assert not {page: words for page, words in found.items() if words}
+
+
+def test_an_old_version_is_told_from_other_numbers() -> None:
+    """Times, addresses and today's version are no history."""
+    for text in ("It has 0.5.0.", "Dispatchers of\n0.4 sign", f"**Nodes before {VERSION}**", "[feature level](upgrade.md) 5"):
+        assert history(text, OLD_VERSION, LEVEL), text
+    assert not history(f"needs 0.5 ms, 10.0.1.0, 0.1 to 100, image:{VERSION}, its feature level", OLD_VERSION, LEVEL)
 
 
 # What the programs say
