@@ -23,7 +23,7 @@ from spillway.cli.command_table import HEADINGS
 from spillway.cli.commands import program
 from spillway.cli.options.arguments import CONNECTION
 from spillway.cli.options.policy_fields import FIELDS
-from spillway.cli.plugins import PLUGINS
+from spillway.cli.plugins import PLUGINS, with_example
 from spillway.client.programs.exit_codes import EXIT_CODES
 from spillway.dispatcher import program as dispatcher
 from spillway.dispatcher.preview import program as preview
@@ -97,10 +97,10 @@ def leaves(group: Any = None, path: tuple[str, ...] = ()) -> Iterator[Leaf]:
 
 def plugin_parser(name: str) -> argparse.ArgumentParser:
     """Returns the parser of a command that parses its own arguments."""
-    parsers = {"dev": node.dev_parser, "restore": node.restore_parser, "dispatch": dispatcher.parser, "map": preview.parser,
+    parsers = {"restore": node.restore_parser, "dispatch": dispatcher.parser, "map": preview.parser,
                "web": web.parser, "archive": archive.parser, "ingest": ingest.parser}
     with mock.patch.dict(os.environ, clear=True):  # some defaults come from environment variables
-        return parsers.get(name, config.parser)()
+        return with_example(node.dev_parser()) if name == "dev" else parsers.get(name, config.parser)()
 
 
 def overview() -> str:

@@ -57,6 +57,8 @@ def run_command(arguments: list[str]) -> int:
     if arguments[:1] in (["--version"], ["-V"], ["version"]):
         print(f"spillway {VERSION}")
         return 0
+    if arguments[:1] == ["dev"] and "--example" in arguments and not asks_for_help(arguments):
+        return run_example(arguments[1:])
     if arguments and arguments[0] in PLUGINS:
         return run_plugin(arguments[0], arguments[1:]) or 0
     try:
@@ -69,6 +71,17 @@ def run_command(arguments: list[str]) -> int:
         from spillway.system.program import program
 
         return missing("the command line", "cli", error, overview(program()) if asks_for_help(arguments or ["--help"]) else "")
+
+
+def run_example(arguments: list[str]) -> int:
+    """Runs `spillway dev --example`, or says which extra it needs. Returns the exit code."""
+    try:
+        from spillway.cli.example.program import run
+    except ModuleNotFoundError as error:
+        if (error.name or "").startswith("spillway"):
+            raise
+        return missing("spillway dev --example", "all", error)
+    return run(arguments)
 
 
 def open_streams(lenient: bool) -> None:

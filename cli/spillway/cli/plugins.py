@@ -4,12 +4,15 @@ They are entry points of the group `spillway.commands`, and parse their own argu
 """
 from __future__ import annotations
 
+import argparse
+import os
 import sys
 from typing import NamedTuple
 
 from spillway.client.programs.exit_codes import EXIT_USAGE
 
 GROUP = "spillway.commands"
+EXAMPLE_PORT = 8090
 
 
 class Plugin(NamedTuple):
@@ -23,7 +26,8 @@ class Plugin(NamedTuple):
 PLUGINS = {
     "serve": Plugin("broker", "Runs a node.", ("spillway serve --data-dir ./data", "spillway serve --config node.toml")),
     "dev": Plugin("all", "Runs a node, a dispatcher and the console, to try them.",
-                  ("spillway dev", "spillway dev --url http://127.0.0.1:8080/events", "spillway dev --data-dir ./try --shards 8")),
+                  ("spillway dev", "spillway dev --example", "spillway dev --url http://127.0.0.1:8080/events",
+                   "spillway dev --data-dir ./try --shards 8")),
     "config": Plugin("broker", "Checks and prints the settings that serve would use.", ("spillway config --shards 32",)),
     "restore": Plugin("broker", "Restores a backup as the first node of a new cluster.",
                       ("spillway restore ./backup-1 --data-dir ./restored --node-id n1",)),
@@ -55,9 +59,27 @@ def run_plugin(name: str, argv: list[str]) -> int | None:
     except SystemExit as exit_:
         if exit_.code or name not in PLUGINS or not asks_for_help(argv):
             raise
+        if name == "dev":
+            print(f"\n{with_example(argparse.ArgumentParser(usage=argparse.SUPPRESS, add_help=False)).format_help()}", end="")
         print(f"\n{_examples(name)}")  # below the command's own help
         code = 0
     return code if isinstance(code, int) else 0
+
+
+def with_example(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
+    """Adds the flags of `spillway dev --example` to a parser. The node does not know them: `spillway.cli.example` runs it."""
+    group = parser.add_argument_group("the example")
+    group.add_argument("--example", action="store_true", help="add tenants, destinations with stand-in receivers, traffic and an archive")
+    group.add_argument("--example-port", metavar="PORT", type=_port, default=os.environ.get("SPILLWAY_EXAMPLE_PORT") or EXAMPLE_PORT,
+                       help="port of the stand-ins on 127.0.0.1; if it is taken, a free one is used (default: %(default)s; env var: "
+                            "SPILLWAY_EXAMPLE_PORT)")
+    return parser
+
+
+def _port(text: str) -> int:
+    if not (text.isascii() and text.isdigit() and len(text) <= 5 and int(text) <= 65535):
+        raise argparse.ArgumentTypeError(f"{text!r} is not a port; give a number from 0 to 65535")
+    return int(text)
 
 
 def asks_for_help(argv: list[str]) -> bool:

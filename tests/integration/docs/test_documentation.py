@@ -8,25 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.doc_page import ROOT, Block, Page, PageError, blocks, checkout, commands, matches
+from tests.integration.doc_page import ROOT, Block, Page, PageError, blocks, commands, matches
 
 RUN = {"build/client.md", "build/languages.md", "deliver/mapping.md", "start/migrating.md",
        "operate/archive.md", "operate/production.md", "build/protocol.md", "start/quickstart.md",
-       "operate/recovery.md"}  # the last one in tests/integration/stores
+       "operate/recovery.md"}  # the last one in tests/integration/stores, the quickstart in test_example_hub.py
 ENVIRONMENT = {"PATH": f"{Path(sys.executable).parent}:/usr/local/bin:/usr/bin:/bin"}
-
-
-@pytest.mark.slow
-def test_the_quickstart(tmp_path: Path) -> None:
-    """The quickstart leads from a fresh checkout without an environment to a delivered message, and every command does what the page
-    says."""
-    checkout(tmp_path)
-    reachable = subprocess.run([sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--dest", str(tmp_path / "build"),
-                                "hatchling"], capture_output=True, text=True, timeout=120, check=False)
-    if reachable.returncode:
-        pytest.skip(f"no package registry can be reached: {reachable.stderr.strip().splitlines()[-1:]}")
-    page = Page(ROOT / "docs" / "start/quickstart.md", tmp_path, {"PATH": "/usr/local/bin:/usr/bin:/bin", "VIRTUAL_ENV": ""})
-    assert page.run() >= 12
 
 
 @pytest.mark.parametrize(("page", "commands", "programs"), [

@@ -1,5 +1,5 @@
-"""Sends the first event as README.md and the quickstart tell a new user to. It goes to web frameworks, set up as in their own
-introductions, and to the receiver that the README starts."""
+"""Sends the first event as README.md tells a new user to. It goes to web frameworks, set up as in their own introductions, and
+to the receiver that the README starts."""
 from __future__ import annotations
 
 import os
@@ -21,14 +21,13 @@ from tests.integration.doc_page import ROOT
 from tests.waiting import block_until
 
 APPS = Path(__file__).with_name("frameworks")
-PAGES = ("README.md", "docs/start/quickstart.md")
-_COMMAND = re.compile(r"^(?:\$ )?((?:printf .* \| )?(?:\.venv/bin/)?spillway (?:destination apply|produce) billing .*)$", re.MULTILINE)
+_COMMAND = re.compile(r"^\.venv/bin/(spillway (?:destination apply|produce) billing .*)$", re.MULTILINE)
 _ARRIVED = re.compile(r"\border\W+1\b")
 
 
-def commands(page: str) -> list[str]:
-    """Returns the commands of a page that give the destination `billing` its URL and its first event."""
-    found = _COMMAND.findall((ROOT / page).read_text())
+def commands() -> list[str]:
+    """Returns the README's commands that give the destination `billing` its URL and its first event."""
+    found = _COMMAND.findall((ROOT / "README.md").read_text())
     return found[:next(place for place, command in enumerate(found) if " produce " in command) + 1]
 
 
@@ -47,11 +46,6 @@ def listens(port: int) -> bool:
     """Returns whether something accepts connections at a port."""
     with socket.socket() as one:
         return one.connect_ex(("127.0.0.1", port)) == 0
-
-
-def arrived(log: Path, count: int) -> bool:
-    """Returns whether a receiver has printed the first event `count` times."""
-    return len(_ARRIVED.findall(log.read_text())) == count
 
 
 def python_app(name: str, port: int) -> list[str]:
@@ -80,7 +74,7 @@ def express_app(directory: Path) -> list[str]:
 
 @pytest.mark.parametrize("framework", ["examples/receiver.py", "fastapi", "flask", "express"])
 def test_the_first_event(cluster: Callable[..., ClusterProcesses], tmp_path: Path, framework: str) -> None:
-    """The commands of both pages, exactly as written, deliver the event as JSON to each kind of receiver."""
+    """The README's commands, exactly as written, deliver the event as JSON to each kind of receiver."""
     port, = free_ports(1)
     directory = tmp_path / "express"
     directory.mkdir()
@@ -91,10 +85,9 @@ def test_the_first_event(cluster: Callable[..., ClusterProcesses], tmp_path: Pat
     with (running(argv, directory if framework == "express" else APPS, log, {"PORT": str(port)}),
           running([sys.executable, "-m", "spillway.cli.main", "dispatch"], ROOT, tmp_path / "dispatcher.log", environment)):
         block_until(lambda: listens(port), log.read_text)
-        for number, page in enumerate(PAGES, 1):
-            for command in commands(page):
-                typed = command.replace(".venv/bin/", "").replace("127.0.0.1:8080", f"127.0.0.1:{port}")
-                done = subprocess.run(["bash", "-c", typed], capture_output=True, text=True, timeout=60, check=False,
-                                      env={**os.environ, **environment})
-                assert done.returncode == 0, f"{page}: {typed}: {done.stderr}"
-            block_until(partial(arrived, log, number), log.read_text)
+        for command in commands():
+            typed = command.replace("127.0.0.1:8080", f"127.0.0.1:{port}")
+            done = subprocess.run(["bash", "-c", typed], capture_output=True, text=True, timeout=60, check=False,
+                                  env={**os.environ, **environment})
+            assert done.returncode == 0, f"{typed}: {done.stderr}"
+        block_until(lambda: _ARRIVED.search(log.read_text()), log.read_text)

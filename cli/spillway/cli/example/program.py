@@ -1,0 +1,125 @@
+"""Starts and ends the parts of `spillway dev --example`. The stand-ins, the traffic and the archiver run in this process."""
+from __future__ import annotations
+
+import argparse
+import asyncio
+import shutil
+import signal
+import sys
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, contextmanager, suppress
+from pathlib import Path
+
+import aiohttp
+from spillway.archive.archiver import Archiver
+from spillway.archive.objects import Archive
+from spillway.cli.example.hub import ARCHIVE, OFFERED, SOURCE, TENANTS, UNLUCKY, WEBHOOKS, set_up
+from spillway.cli.example.node import Greeting, greeting_of, running_node
+from spillway.cli.example.stand_ins import StandIns
+from spillway.cli.example.traffic import send_events, wait_for_console
+from spillway.cli.output.printing import remark, say
+from spillway.cli.plugins import with_example
+from spillway.client import Client, SpillwayError, Unauthenticated
+from spillway.client.programs.exit_codes import EXIT_FAILED, exit_code_of
+from spillway.client.programs.running import Failed, stop_on_signals
+from spillway.contract.text import arguments
+from spillway.system.program import program
+from spillway.system.stores import open_store
+
+NAME = "spillway dev --example"
+STORE = Path("spillway-example-archive")  # not in a temporary directory, so that a page can name it
+ARCHIVE_SECONDS = 3.0  # an event is in the archive by the time that somebody looks
+STOP_SECONDS = 5.0  # for the archiver, which would wait for a node that has ended
+
+
+def run(argv: list[str]) -> int:
+    """Runs the example until a signal, and returns the exit code. All flags but its own go to `spillway dev`."""
+    options, flags = with_example(argparse.ArgumentParser("spillway dev", allow_abbrev=False)).parse_known_args(argv)
+    try:
+        with _own_store():
+            return asyncio.run(_run(options.example_port, flags))
+    except Failed as error:
+        remark(f"{NAME}: {error}")
+        return error.code
+    except SpillwayError as error:
+        remedy = "; the example needs --auth none" if isinstance(error, Unauthenticated) else ""
+        remark(f"{NAME}: {error}{remedy}")
+        return exit_code_of(error)
+
+
+@contextmanager
+def _own_store() -> Iterator[None]:
+    """Makes the archive's directory, and deletes it at the end. One that exists may be anybody's, and is left alone."""
+    try:
+        STORE.mkdir()
+    except FileExistsError:
+        raise Failed(f"./{STORE} exists; stop the example that uses it, delete it, or start in another directory") from None
+    except OSError as error:
+        raise Failed(f"./{STORE} cannot be made: {error.strerror}; start in another directory") from None
+    try:
+        yield
+    finally:
+        shutil.rmtree(STORE, ignore_errors=True)
+
+
+async def _run(port: int, flags: list[str]) -> int:
+    async with AsyncExitStack() as stack:
+        stopping = asyncio.Event()
+        stop_on_signals(stack, stopping.set)
+        if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # a closed terminal leaves nothing behind, and nohup still works
+            asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, stopping.set)
+        stand_ins = await stack.enter_async_context(StandIns(_tell).serving(port))  # they outlast the dispatcher
+        node = await stack.enter_async_context(running_node(flags))
+
+        living = asyncio.create_task(_live(node, stand_ins))
+        tasks = [living, asyncio.create_task(node.wait()), asyncio.create_task(stopping.wait())]
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        for task in tasks:
+            task.cancel()
+        with suppress(asyncio.CancelledError):
+            await living
+    code = node.returncode or 0
+    return code if code >= 0 else 0 if stopping.is_set() else EXIT_FAILED  # a node that is still starting dies of the signal
+
+
+async def _live(node: asyncio.subprocess.Process, stand_ins: str) -> None:
+    """Fills the hub, and keeps it busy until it is cancelled."""
+    if (greeting := await greeting_of(node)) is None:
+        await node.wait()
+        return
+    async with Client(greeting.address) as client, aiohttp.ClientSession(greeting.console) as session:
+        await set_up(client.admin, stand_ins)
+        portal = await client.admin.create_portal_link(UNLUCKY, base_url=greeting.console)
+        await wait_for_console(session)
+
+        archiver = Archiver(client, ARCHIVE, Archive(open_store(str(STORE))), ARCHIVE_SECONDS)
+        archiving = asyncio.create_task(archiver.run())
+        sending = asyncio.create_task(send_events(session))
+        try:
+            _greet(greeting, portal.url, stand_ins)
+            await asyncio.gather(asyncio.shield(archiving), sending)
+        finally:
+            sending.cancel()
+            archiver.stop()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(archiving, STOP_SECONDS)
+
+
+def _greet(greeting: Greeting, portal: str, stand_ins: str) -> None:
+    flag = "" if greeting.address == "127.0.0.1:7070" else f" {arguments(address=greeting.address)}"
+    hints = {
+        "console": greeting.console,
+        "portal": portal,
+        "route": f"{SOURCE!r} offers {', '.join(OFFERED)}; {len(TENANTS)} tenants send events",
+        "archive": f"./{STORE}, deleted at the end",
+        "failing": f"{program()} explain {WEBHOOKS} {UNLUCKY}{flag}",
+        "repair": f"curl -X POST '{stand_ins}/fail/{WEBHOOKS}/{UNLUCKY}?times=0'",
+        "stop": "Ctrl-C"}
+    _tell("\n".join((greeting.head, *(f"  {word + ':':<9} {text}" for word, text in hints.items()))))
+
+
+def _tell(text: str) -> None:
+    """Prints at once. The hub goes on if nobody reads that."""
+    with suppress(OSError):
+        say(text)
+        sys.stdout.flush()
