@@ -19,7 +19,7 @@ from spillway.cli.example.stand_ins import StandIns
 from spillway.cli.example.traffic import send_events, wait_for_console
 from spillway.cli.output.printing import remark, say
 from spillway.cli.plugins import with_example
-from spillway.client import Client, SpillwayError, Unauthenticated
+from spillway.client import Client, PermissionDenied, SpillwayError
 from spillway.client.programs.exit_codes import EXIT_FAILED, exit_code_of
 from spillway.client.programs.running import Failed, stop_on_signals
 from spillway.contract.text import arguments
@@ -42,7 +42,7 @@ def run(argv: list[str]) -> int:
         remark(f"{NAME}: {error}")
         return error.code
     except SpillwayError as error:
-        remedy = "; the example needs --auth none" if isinstance(error, Unauthenticated) else ""
+        remedy = "; the example needs --auth none" if isinstance(error, PermissionDenied) else ""
         remark(f"{NAME}: {error}{remedy}")
         return exit_code_of(error)
 
