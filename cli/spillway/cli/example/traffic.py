@@ -2,9 +2,9 @@
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import count
 
 import aiohttp
 from spillway.cli.example.events import generate
@@ -13,6 +13,7 @@ from spillway.cli.example.hub import SOURCE, TENANTS
 EVENTS_PER_SECOND = 4  # enough to see plots move, and little work for a laptop
 EVENTS_AT_FIRST = 120  # are sent without a pause, so that no page is empty
 EVENTS_OF_A_SEED = 2000  # decides how many users there are
+FIRST_SEED = 1  # its first events reach every subscription
 POLL_SECONDS = 0.1
 
 
@@ -38,5 +39,5 @@ async def send_events(session: aiohttp.ClientSession) -> None:
 
 
 def _events() -> Iterator[dict[str, object]]:
-    while True:
-        yield from generate(EVENTS_OF_A_SEED, [*TENANTS], secrets.randbits(32))
+    for seed in count(FIRST_SEED):
+        yield from generate(EVENTS_OF_A_SEED, [*TENANTS], seed)
