@@ -5,13 +5,15 @@ import json
 import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
+from contextlib import suppress
 
 import pytest
 
 from demo.ports import free_ports
-from tests.integration.doc_page import ROOT
+from tests.integration.doc_page import ROOT, checkout
 from tests.waiting import block_until
 from tests.web.server import Server
 
@@ -31,6 +33,25 @@ def test_curl_alone_sends_receives_and_settles_and_the_console_ends_with_the_nod
         finally:
             node.kill()
     block_until(lambda: not server.answers("/livez"))
+
+
+@pytest.mark.slow
+def test_make_run_needs_nothing_but_a_checkout(tmp_path):
+    server, (port, peer_port), log = Server(), free_ports(2), tmp_path / "make.log"
+    checkout(tmp_path)
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("MAKE")}
+    environment |= {"PATH": "/usr/local/bin:/usr/bin:/bin", "PYTHON": sys._base_executable, "SPILLWAY_WEB_LISTEN": server.address}
+    argv = ["make", "run", f"ARGS=--listen 127.0.0.1:{port} --peer-listen 127.0.0.1:{peer_port}"]
+    with (log.open("wb") as out,
+          subprocess.Popen(argv, cwd=tmp_path, env=environment, stdout=out, stderr=out, start_new_session=True) as make):
+        try:
+            block_until(lambda: make.poll() is not None or server.answers("/readyz"), log.read_text, seconds=280)
+            assert make.poll() is None, log.read_text()
+            status = [tmp_path / ".venv/bin/spillway", "destination", "list", "--address", f"127.0.0.1:{port}"]
+            subprocess.run(status, env=environment, check=True, timeout=60)
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(make.pid, signal.SIGKILL)
 
 
 @pytest.mark.parametrize(("flags", "said"), [
