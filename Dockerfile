@@ -1,6 +1,6 @@
 # Builds Spillway in a first stage, and copies only what runs into the image. scripts/image.sh has the steps, and requirements/ pins every
 # package by hash. To use another base image, by tag or digest: --build-arg PYTHON=...
-ARG PYTHON=python:3.11.14-slim-bookworm
+ARG PYTHON=docker.io/library/python:3.11.14-slim-bookworm
 
 FROM ${PYTHON} AS build
 # 0 leaves the modules interpreted, and saves minutes of the build.

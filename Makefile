@@ -6,7 +6,7 @@ ARGS ?=
 unexport PYTHONDONTWRITEBYTECODE
 # Tests of real nodes come first, and those that only compute last; see tests/two_ends.py.
 LONG := $(addprefix tests/,pods upgrade torture delivery hostile web integration simulation properties)
-TESTS := $(LONG) $(filter-out $(LONG) tests/go tests/__pycache__,$(patsubst %/,%,$(wildcard tests/*/)))
+TESTS := $(LONG) $(filter-out $(LONG) tests/go tests/release tests/__pycache__,$(patsubst %/,%,$(wildcard tests/*/)))
 # What `make test` runs, less the tests marked `slow`. The demo is its run of the main job in real processes.
 QUICK := $(addprefix tests/,integration/docs/test_demo.py tidy/test_docs.py scenarios unit) $(wildcard tests/simulation/priced) \
   tests/simulation/cluster/test_cluster_simulation.py::test_a_seed_is_a_run
@@ -16,7 +16,7 @@ COMPILED := $(addprefix tests/,torture/test_torture.py delivery $(patsubst %,int
   web/test_segment.py tidy/test_tidy.py) $(COMPUTED)
 LATER := $(if $(ONCE),$(COMPUTED:%=--compiled-later=%))
 
-.PHONY: help archive chdb kube tofu test-go go-code run native wheel demo test test-all test-native test-newest lock sim sim-priced sim-raft torture delivery kafka fuzz lint released protos client-code cli-page settings-page policies screenshots bench plots clean venv dev
+.PHONY: release test-release rename help archive chdb kube tofu test-go go-code run native wheel demo test test-all test-native test-newest lock sim sim-priced sim-raft torture delivery kafka fuzz lint released protos client-code cli-page settings-page policies screenshots bench plots clean venv dev
 
 help:  ## list these commands
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 15
@@ -106,6 +106,18 @@ lint: dev  ## check style, types, imports and generated code, and that what the 
 	@$(PY) scripts/client_exports.py --check
 	@$(PY) scripts/terraform.py --check
 	@$(PY) scripts/released.py
+
+build/release-tools/made: requirements/release-tools.txt
+	@rm -rf $(@D); micromamba create --quiet --yes --prefix $(CURDIR)/$(@D) --channel conda-forge --file $< && touch $@
+
+release: build/release-tools/made  ## build what users download in dist/VERSION (ARGS="wheels chart" to choose; needs micromamba, Go, gcc, buildah)
+	@scripts/release/build.sh $(ARGS)
+
+test-release: dev build/release-tools/made  ## install and run what `make release` has built; the chart and the provider need `make kube tofu`
+	@$(PY) -m pytest --no-skips --timeout 900 tests/release $(ARGS)
+
+rename:  ## set the names of the repository, image, Go module and provider (ARGS=https://github.com/acme/spillway, or ARGS=--help)
+	@python3 scripts/release/names.py $(ARGS)
 
 released: dev  ## make this version the release that `make lint` checks against; run it when you release
 	@$(PY) scripts/released.py --write

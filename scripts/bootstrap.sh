@@ -12,8 +12,8 @@ venv=.venv
 fresh=
 [ "$lock" = newest ] && venv=build/newest
 
-"$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' || {
-  echo "Spillway needs Python 3.11 or newer; $("$python" --version) was found. Set PYTHON=/path/to/python3.11." >&2; exit 1; }
+"$python" -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))' || {
+  echo "Spillway needs Python 3.11 to 3.14; $("$python" --version) was found. Set PYTHON=/path/to/python3.11." >&2; exit 1; }
 
 if [ ! -x "$venv/bin/python" ] || ! "$venv/bin/python" -m pip --version >/dev/null 2>&1; then
   rm -rf "$venv"

@@ -10,6 +10,8 @@ import sys
 import tempfile
 from pathlib import Path
 
+from release.names import replaced
+
 ROOT = Path(__file__).resolve().parent.parent
 PROTOS, GO = ROOT / "protos", ROOT / "go"
 PACKAGE = "spillwayv1"
@@ -34,12 +36,7 @@ def generate(scratch: Path) -> dict[str, str]:
 def followers() -> dict[Path, str]:
     """Returns the new text of the files that name an earlier path of the module."""
     earlier = re.findall(f'"(.+)/{PACKAGE}"', (GO / "spillway" / "client.go").read_text())[0]
-    if earlier == MODULE:
-        return {}
-    found = subprocess.run(["git", "grep", "--files-with-matches", "--fixed-strings", earlier], cwd=ROOT, check=True, text=True,
-                           stdout=subprocess.PIPE)
-    paths = [ROOT / name for name in found.stdout.splitlines() if name != "go/go.mod"]
-    return {path: path.read_text().replace(earlier, MODULE) for path in paths}
+    return {} if earlier == MODULE else replaced({earlier: MODULE}, ":!go/go.mod")
 
 
 def main() -> int:

@@ -4,7 +4,7 @@
 # Each lock file works with every supported Python version and processor. Nodes run the same versions of packages that developers test with.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-pythons=(3.11 3.12 3.13)
+mapfile -t pythons < <(sed -nE 's/.*"Programming Language :: Python :: (3\.[0-9]+)".*/\1/p' pyproject.toml)
 processors=(x86_64 aarch64)
 
 tools=$(mktemp -d)

@@ -1,9 +1,10 @@
-"""Puts the compiled modules into the wheel. Where there is a compiler it compiles them first, so `pip install` of a git URL does, too.
+"""Puts the compiled modules into the wheel. With SPILLWAY_NATIVE=1 it compiles them first, and fails if it cannot.
 
-Without a compiler, with SPILLWAY_NATIVE=0, or if compiling fails, the wheel is pure Python, unless the modules were compiled before.
+Compiling takes minutes, so it is never done unasked: the wheel is then pure Python, unless the modules were compiled before.
 """
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
@@ -15,6 +16,7 @@ from typing import Any
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 PROGRAMS = ("broker", "dispatcher", "web")
+ASKED = os.environ.get("SPILLWAY_NATIVE") == "1"
 
 
 class NativeHook(BuildHookInterface):
@@ -22,20 +24,20 @@ class NativeHook(BuildHookInterface):
 
     def dependencies(self) -> list[str]:
         """Returns what compiling needs: the pinned mypy, and the packages whose types it reads. An isolated build has no pip of its own."""
-        if not self._native("--wanted"):
+        if not ASKED or not self._native("--needed"):
             return []
         root = Path(self.root)
         project = tomllib.loads((root / "pyproject.toml").read_text())["project"]
         pins = re.findall(r"^([\w.-]+==[^\\\n]+?) *\\?$", (root / "requirements/native.txt").read_text(), re.MULTILINE)
         extras = project["optional-dependencies"]
-        return [*pins, "setuptools", *project["dependencies"], *extras["broker"], *extras["dispatch"], *extras["web"]]
+        return [*pins, "setuptools", *project["dependencies"], *extras["broker"], *extras["dispatch"], *extras["web"], *extras["archive"]]
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         """Adds the libraries, and marks the wheel as one for this Python and platform."""
         if version == "editable":
             return
-        if not self._native("--if-possible"):
-            self.app.display_warning("Spillway could not be compiled; this wheel runs interpreted")
+        if ASKED and not self._native():
+            self.app.abort("Compiling failed; see above. Without SPILLWAY_NATIVE=1, Spillway installs without it, and runs interpreted.")
         if not self._native("--check"):
             return
         python = f"cp{sys.version_info.major}{sys.version_info.minor}"
@@ -44,5 +46,5 @@ class NativeHook(BuildHookInterface):
             build_data["force_include"][f"{program}/spillway/{program}/_native"] = f"spillway/{program}/_native"
         build_data.update(pure_python=False, tag=f"{python}-{python}-{platform}")
 
-    def _native(self, flag: str) -> bool:
-        return not subprocess.run([sys.executable, Path(self.root, "scripts/native.py"), flag], check=False).returncode
+    def _native(self, *flags: str) -> bool:
+        return not subprocess.run([sys.executable, Path(self.root, "scripts/native.py"), *flags], check=False).returncode

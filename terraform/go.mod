@@ -39,7 +39,8 @@ require (
 	github.com/hashicorp/terraform-plugin-go v0.31.0
 	google.golang.org/grpc v1.84.1
 	google.golang.org/protobuf v1.36.12
-	spillway.example/go v0.0.0
 )
+
+require spillway.example/go v0.0.0
 
 replace spillway.example/go => ../go

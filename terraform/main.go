@@ -12,7 +12,7 @@ import (
 	"spillway.example/terraform-provider-spillway/provider"
 )
 
-// The host is reserved (RFC 2606), so nobody can publish another provider under this address.
+// `make rename` sets the address. Hosts that end in .example are reserved (RFC 2606), so nobody can publish another provider there.
 const address = "spillway.example/spillway/spillway"
 
 func main() {

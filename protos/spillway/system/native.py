@@ -97,8 +97,8 @@ class Library:
 def _remedy() -> str:
     if (Path(__file__).parents[3] / "scripts" / "native.py").exists():  # a checkout
         return "make native"
-    return ("install it again from its git URL or its sources, with pip's --force-reinstall --no-cache-dir, where there are a C compiler "
-            "and Python's headers; on Debian: gcc and python3-dev")
+    return (f"install a compiled wheel of a release, or install from source with {VARIABLE}=1 and pip's --force-reinstall --no-cache-dir, "
+            "which needs a C compiler and Python's headers; on Debian: gcc and python3-dev")
 
 
 def file_of(module: str) -> str:

@@ -1,6 +1,6 @@
 """Installs Spillway outside the checkout, from a git URL and from a wheel, and runs its main job with one command.
 
-The dependencies come from the environment of the tests, and nothing is compiled, so that this needs no registry and only seconds.
+The dependencies come from the environment of the tests, and nothing is compiled unasked, so that this needs no registry and only seconds.
 """
 from __future__ import annotations
 
@@ -60,8 +60,8 @@ class Installation(NamedTuple):
 
 
 def succeeds(*command: str | Path, cwd: Path | None = None) -> str:
-    """Runs a command on a machine that has no compiler, and returns what it prints."""
-    done = subprocess.run(command, cwd=cwd, env=ENVIRONMENT | {"CC": "no-such-compiler"}, capture_output=True, text=True, check=False)
+    """Runs a command, and returns what it prints."""
+    done = subprocess.run(command, cwd=cwd, env=ENVIRONMENT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
@@ -133,7 +133,7 @@ def test_one_command_runs_the_main_job(installed: Installation, tmp_path: Path) 
                    f"127.0.0.1:{peer_port}", "--web-listen", f"127.0.0.1:{taken.getsockname()[1]}", "--log-level", "info"], log) as dev):
         block_until(lambda: "stop:" in log.read_text() or dev.poll() is not None)
         said = log.read_text()
-        assert "looking for a free port" in said and "gcc and python3-dev" in said and "make native" not in said, said
+        assert "looking for a free port" in said and "SPILLWAY_NATIVE=1" in said and "make native" not in said, said
         web = re.search(r"console: +http://(\S+)", said)[1]
         block_until(lambda: listens(web))
         urllib.request.build_opener(urllib.request.ProxyHandler({})).open(
@@ -145,6 +145,13 @@ def test_one_command_runs_the_main_job(installed: Installation, tmp_path: Path) 
         succeeds(*status)
         dev.send_signal(signal.SIGTERM)
         assert dev.wait(60) == 0 and not listens(web) and "Traceback" not in log.read_text(), log.read_text()
+
+
+def test_who_asks_for_compiling_without_a_compiler_gets_an_error(repository: str, tmp_path: Path) -> None:
+    """A wheel that runs interpreted would hide that."""
+    done = subprocess.run([*PIP, "wheel", *OFFLINE, "--wheel-dir", tmp_path, repository], capture_output=True, text=True, check=False,
+                          env=ENVIRONMENT | {"SPILLWAY_NATIVE": "1", "CC": "no-such-compiler"})
+    assert done.returncode and "apt-get install gcc" in done.stderr and not [*tmp_path.glob("*.whl")], done.stderr
 
 
 def test_without_extras_help_works_and_each_command_says_what_to_install(repository: str, tmp_path: Path) -> None:

@@ -1,0 +1,134 @@
+# Tests each change. A tag vX.Y.Z also builds, tests and publishes a release; a run by hand does all but publish.
+# See docs/internals/releasing.md.
+name: Test and release
+
+on:
+  push:
+    branches: [main]
+    tags: ["v*"]
+  pull_request:
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+defaults:
+  run:
+    shell: bash
+
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 150
+    container:
+      image: golang:1.26-bookworm  # .ci/run installs packages of Debian 12
+      options: --privileged --init  # the tests of pods make namespaces and mounts
+    steps:
+      - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd  # v6.0.2
+        with:
+          fetch-depth: 0  # the tests of upgrades run released commits
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@f457c30a868e4760d3a6fcea5f25dc655b8edf39  # v3
+      - run: |
+          git config --system --add safe.directory "$GITHUB_WORKSPACE"
+          apt-get update -q && apt-get install -q -y --no-install-recommends python3-venv python3-dev iproute2
+      - run: .ci/run
+
+  build:
+    if: github.ref_type == 'tag' || github.event_name == 'workflow_dispatch'
+    strategy:
+      matrix:
+        include:
+          - {runner: ubuntu-24.04, parts: "", tests: ""}
+          - {runner: ubuntu-24.04-arm, parts: wheels image sbom, tests: "-k 'compiled_wheel or image'"}
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 120
+    env:
+      UV_MANAGED_PYTHON: "1"  # uv's Pythons have their headers
+    steps:
+      - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd  # v6.0.2
+        with:
+          persist-credentials: false
+      - name: Check the tag and the names
+        if: github.ref_type == 'tag'
+        run: |
+          names=$(python3 scripts/release/names.py)
+          grep -qxF "version=${GITHUB_REF_NAME#v}" <<<"$names" || { echo "::error::The tag is not the version in version.py"; exit 1; }
+          grep -qixF "repository=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" <<<"$names" || { echo "::error::Run make rename first"; exit 1; }
+      - uses: actions/setup-python@a26af69be951a213d495a4c3e4e4022e16d87065  # v5.6.0
+        with:
+          python-version: "3.11"
+      - uses: actions/setup-go@7a3fe6cf4cb3a834922a1244abfce67bcef6a0c5  # v6.2.0
+        with:
+          go-version: "1.26"
+          cache: false
+      - uses: mamba-org/setup-micromamba@f457c30a868e4760d3a6fcea5f25dc655b8edf39  # v3
+      - run: sudo apt-get update -q && sudo apt-get install -q -y buildah
+      - run: make release ARGS="${{ matrix.parts }}"
+      - if: runner.arch == 'X64'
+        run: make kube tofu
+      - run: make test-release ARGS="${{ matrix.tests }}"
+      - if: runner.arch == 'ARM64'
+        run: rm dist/*/spillway-[0-9]*.cdx.json  # the other job has the same list
+      - uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f  # v6.0.0
+        with:
+          name: release-${{ runner.arch }}
+          path: dist
+
+  publish:
+    if: github.ref_type == 'tag' && github.event_name == 'push'
+    needs: [test, build]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    environment: release
+    permissions:
+      contents: write
+      packages: write
+      id-token: write  # PyPI's trusted publishing
+    env:
+      GH_TOKEN: ${{ github.token }}
+    steps:
+      - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd  # v6.0.2
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@f457c30a868e4760d3a6fcea5f25dc655b8edf39  # v3
+      - uses: actions/download-artifact@37930b1c2abaa49bbe596cd826c3c89aef350131  # v7.0.0
+        with:
+          path: dist
+          merge-multiple: true
+      - id: names
+        run: python3 scripts/release/names.py >>"$GITHUB_OUTPUT"
+      - name: Sign the checksums
+        env:
+          GPG_PRIVATE_KEY: ${{ secrets.GPG_PRIVATE_KEY }}
+          GPG_PASSPHRASE: ${{ secrets.GPG_PASSPHRASE }}
+        run: make release ARGS=checksums && ls dist/*/SHA256SUMS.sig
+      - name: Publish the image and the chart
+        env:
+          IMAGE: ${{ steps.names.outputs.image }}
+          VERSION: ${{ steps.names.outputs.version }}
+          REGISTRY_USER: ${{ secrets.REGISTRY_USER || github.actor }}
+          REGISTRY_PASSWORD: ${{ secrets.REGISTRY_PASSWORD || github.token }}
+        run: |
+          buildah login --username "$REGISTRY_USER" --password-stdin "${IMAGE%%/*}" <<<"$REGISTRY_PASSWORD"
+          buildah manifest create both
+          for one in dist/*/spillway-image-*.tar.gz; do buildah manifest add both "docker-archive:$one"; done
+          buildah manifest push --all both "docker://$IMAGE:$VERSION"
+          build/release-tools/bin/helm registry login --username "$REGISTRY_USER" --password-stdin "${IMAGE%%/*}" <<<"$REGISTRY_PASSWORD"
+          build/release-tools/bin/helm push dist/*/spillway-*.tgz "oci://${IMAGE%/*}/charts"
+      - name: Publish the Python packages
+        run: build/release-tools/bin/uv publish --trusted-publishing always dist/*/spillway_queue-*
+      - name: Publish the provider
+        env:
+          GH_TOKEN: ${{ secrets.PROVIDER_TOKEN }}
+          PROVIDER: ${{ steps.names.outputs.provider }}
+        run: |
+          repository=$(cut -d/ -f2 <<<"$PROVIDER")/terraform-provider-spillway
+          gh release view "$GITHUB_REF_NAME" --repo "$repository" ||
+            gh release create "$GITHUB_REF_NAME" --repo "$repository" --notes "Built from $GITHUB_REPOSITORY@$GITHUB_SHA." dist/*/terraform-*
+      - name: Publish the Go module and the downloads
+        run: |
+          gh api "repos/$GITHUB_REPOSITORY/git/ref/tags/go/$GITHUB_REF_NAME" ||
+            gh api "repos/$GITHUB_REPOSITORY/git/refs" -f "ref=refs/tags/go/$GITHUB_REF_NAME" -f "sha=$(git rev-parse HEAD)"
+          changes=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/CHANGELOG.md
+          gh release create "$GITHUB_REF_NAME" --verify-tag --notes "See the [changelog]($changes)." dist/*/spillway* dist/*/SHA256SUMS*

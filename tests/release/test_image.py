@@ -1,0 +1,47 @@
+"""Runs the built image with buildah, which needs no daemon."""
+from __future__ import annotations
+
+import json
+import platform
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from demo.ports import free_ports
+from tests.release.built import built, succeeds
+from tests.waiting import block_until
+
+
+@pytest.fixture
+def container() -> Iterator[str]:
+    archive = built(f"spillway-image-*-{platform.machine()}.tar.gz", "image")
+    name = succeeds("buildah", "from", "--quiet", f"docker-archive:{archive}").strip()
+    yield name
+    succeeds("buildah", "rm", name)
+
+
+def test_the_image_serves(container: str, tmp_path: Path) -> None:
+    """Its own command starts a compiled node without privileges, which stores a message and hands it out."""
+    config = json.loads(succeeds("buildah", "inspect", container))["OCIv1"]["config"]
+    inside = ["buildah", "run", "--isolation", "chroot", container, "--"]  # it shares this machine's loopback
+    assert succeeds(*inside, "id", "-u") == "10001\n"
+    address, peers = (f"127.0.0.1:{port}" for port in free_ports(2))
+    log = tmp_path / "log"
+    command = [*inside, *config["Entrypoint"], *config["Cmd"], "--listen", address, "--peer-listen", peers]
+    with log.open("wb") as file, subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=file, stderr=file) as node:
+        try:
+            block_until(lambda: f"serves {address}" in log.read_text() or node.poll() is not None)
+            assert node.poll() is None and "runs compiled" in log.read_text(), log.read_text()
+            spillway = Path(sys.executable).with_name("spillway")
+            succeeds(spillway, "produce", "hello", "first event", "--tenant", "acme", "--key", "user-1", "--address", address)
+            assert succeeds(spillway, "consume", "hello", "--count", "1", "--address", address) == "first event\n"
+        finally:
+            node.terminate()
+
+
+def test_the_sbom_of_the_image_has_python_and_the_system() -> None:
+    sbom = json.loads(built(f"spillway-image-*-{platform.machine()}.cdx.json", "sbom").read_text())
+    assert {"spillway-queue", "rocksdict", "libc6"} <= {one["name"] for one in sbom["components"]}
