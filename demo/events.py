@@ -32,7 +32,7 @@ def tenant_name(rank: int) -> str:
 
 
 def generate(count: int = EVENTS, tenants: int = TENANTS, seed: int = SEED) -> Iterator[dict[str, object]]:
-    """Makes the events of so many numbered tenants."""
+    """Returns `count` events, spread over `tenants` numbered tenants."""
     return events.generate(count, [*map(tenant_name, range(tenants))], seed)
 
 

@@ -104,7 +104,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--check", action="store_true", help="compile nothing; the exit code is 0 if the libraries are up to date")
     parser.add_argument("--if-possible", action="store_true", help=f"do nothing without a compiler, or if {native.VARIABLE} is 0")
-    parser.add_argument("--needed", action="store_true", help="compile nothing; the exit code is 0 if there is work, and a compiler")
+    parser.add_argument("--wanted", action="store_true", help="compile nothing; the exit code is 0 if --if-possible would")
     parser.add_argument("programs", nargs="*", metavar="PROGRAM", help=f"any of {', '.join(LIBRARIES)} (default: all)")
     arguments = parser.parse_args()
     if unknown := set(arguments.programs) - LIBRARIES.keys():
@@ -113,8 +113,8 @@ def main() -> int:
     def unfit() -> list[native.Library]:
         return [LIBRARIES[name] for name in arguments.programs or LIBRARIES if LIBRARIES[name].unfit()]
 
-    if arguments.needed:
-        return 0 if not missing() and unfit() else 1
+    if arguments.wanted:
+        return 0 if os.environ.get(native.VARIABLE) != "0" and not missing() and unfit() else 1
     if arguments.check:
         return 1 if unfit() else 0
     if arguments.if_possible and os.environ.get(native.VARIABLE) == "0":

@@ -24,7 +24,7 @@ class NativeHook(BuildHookInterface):
 
     def dependencies(self) -> list[str]:
         """Returns what compiling needs: the pinned mypy, and the packages whose types it reads. An isolated build has no pip of its own."""
-        if not ASKED or not self._native("--needed"):
+        if not ASKED or not self._native("--wanted"):
             return []
         root = Path(self.root)
         project = tomllib.loads((root / "pyproject.toml").read_text())["project"]

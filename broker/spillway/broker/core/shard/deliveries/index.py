@@ -29,7 +29,7 @@ _unpack_all: Final = struct.Struct(">I").iter_unpack
 
 
 class Index:
-    """Writes the rows of one shard."""
+    """Keeps one shard's index by message id up to date."""
 
     def __init__(self, overlay: Overlay) -> None:
         self._rows = overlay
