@@ -249,6 +249,7 @@ class FakeNode(queue_rpc.QueueServiceServicer, cluster_rpc.ClusterServiceService
         self.draining = False
         self.forwards = True  # what it does not lead; else UNAVAILABLE
         self.swallow_answers = 0  # this many Produce answers are lost with their stream
+        self.revoked = False  # an open Produce stream ends after it has stored its next request, and a new one is refused
         self.swallow_acks = 0
         self.spoil_answers = 0  # this many answers of either kind say nothing of what was asked
         self.hang = asyncio.Event()  # clear: Produce waits
@@ -298,6 +299,8 @@ class FakeNode(queue_rpc.QueueServiceServicer, cluster_rpc.ClusterServiceService
         return self.forwards or self.cluster.leaders.get(shard) == self.name
 
     async def Produce(self, requests: AsyncIterator[q.ProduceRequest], context: Any) -> None:
+        if self.revoked:
+            await context.abort(grpc.StatusCode.UNAUTHENTICATED, "the token is not valid")
         async for request in requests:
             self.received += 1
             await self.hang.wait()
@@ -319,6 +322,8 @@ class FakeNode(queue_rpc.QueueServiceServicer, cluster_rpc.ClusterServiceService
             if self.swallow_answers:
                 self.swallow_answers -= 1
                 await context.abort(grpc.StatusCode.UNAVAILABLE, "the answer is lost")
+            if self.revoked:
+                await context.abort(grpc.StatusCode.UNAUTHENTICATED, "the token was revoked")
             if self.spoil_answers:
                 self.spoil_answers -= 1
                 response.Clear()

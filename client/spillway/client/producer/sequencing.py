@@ -219,13 +219,14 @@ class Track:
         self._retry += entries
         self._block(True)
 
-    def abort(self, entries: Sequence[Entry], error: SpillwayError) -> None:
-        """Fails the records of a batch that got no answer and would get none from any node."""
+    def abort(self, entries: Sequence[Entry], error: SpillwayError, maybe_read: bool = False) -> None:
+        """Fails the records of a batch that got no answer and would get none from any node. `maybe_read`: its stream was admitted."""
         self.in_flight -= 1
         for entry in entries:
+            its_error = in_doubt(error) if maybe_read or entry.tainted else error
             self._taint(entry)
             self._holes[entry.number] = True
-            self._fail(entry, error)
+            self._fail(entry, its_error)
         self._block(False)
 
     def fail_all(self, error: Callable[[bool], SpillwayError]) -> None:

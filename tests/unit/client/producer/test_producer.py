@@ -15,6 +15,7 @@ from spillway.client import (
     OutcomeUnknown,
     OverBudget,
     PartialFailure,
+    PermissionDenied,
     Record,
     ResourceExhausted,
     SendTimeout,
@@ -314,6 +315,21 @@ async def test_a_batch_stores_nothing_behind_a_record_that_may_be_sent_again(cod
             await producer.send_many(Record("d", b"%d" % i) for i in range(5000))
         assert list(failed.value.errors) == list(range(2, 5000))
         assert cluster.stored("d") == [b"0", b"1"]
+
+
+@pytest.mark.parametrize("lost", [False, True])
+async def test_a_record_that_is_under_way_when_its_token_is_revoked_is_in_doubt(lost: bool) -> None:
+    """Either its stream is ended, or its answer is lost and the next stream is refused. A later record is certainly not stored."""
+    async with serving() as (cluster, client), client.producer() as producer:
+        node, = cluster.nodes.values()
+        await producer.send("d", b"first")
+        node.revoked, node.swallow_answers = True, int(lost)
+        with pytest.raises(PermissionDenied) as second:
+            await producer.send("d", b"second")
+        with pytest.raises(PermissionDenied) as third:
+            await producer.send("d", b"third")
+        assert cluster.stored("d") == [b"first", b"second"]
+        assert isinstance(second.value, OutcomeUnknown) and not isinstance(third.value, OutcomeUnknown)
 
 
 async def test_a_batch_with_refusals_reports_each() -> None:
