@@ -32,7 +32,7 @@ class NodeConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     listen: Annotated[str, "host:port for clients"] = "127.0.0.1:7070"
     peer_listen: Annotated[str, "host:port for the other nodes"] = "127.0.0.1:7071"
     data_dir: Annotated[str, "directory of the log and the state; each node needs its own"] = "spillway-data"
-    processes: Annotated[int | str, f"broker processes of this node, 1 to {PROCESSES_MAX}, or auto: one per core and 512 MiB; each "
+    processes: Annotated[int | str, f"processes of this node, 1 to {PROCESSES_MAX}, or auto: one per core and 512 MiB; each "
                                     f"additional one listens {PORT_STEP} ports higher"] = 1
     peers: Annotated[list[str], "all nodes, this one included, as id=peerhost:port/clienthost:port; empty: a single-node cluster"] = []
     join: Annotated[list[str], "peerhost:port of some nodes of a cluster that this node joins; replaces peers"] = []

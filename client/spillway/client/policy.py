@@ -134,7 +134,7 @@ class DeliveryPolicy:
     disable_after: float | None = None
     # With disable_after: what becomes of such a tenant's backlog and new messages; by default they wait (wait, dead_letter, discard)
     disabled_messages: str = ""
-    # What the integrations of Segment events call this tool, besides the destination's name (up to 16)
+    # What the integrations of Segment events call this destination, besides its name (up to 16)
     segment_names: tuple[str, ...] = ()
     # Whether All: false in integrations keeps an event out. By default it does with an HTTP target or segment_names (obey, ignore)
     segment_all: str = ""

@@ -197,7 +197,7 @@ FIELDS = named({
         Field("disabled_messages", CHOICE, topic=FAILURES, option="--disabled-messages", level=5, choices=(WAIT, DEAD_LETTER, DISCARD),
               help="With `disable_after`: what becomes of such a tenant's backlog and new messages; by default they wait"),
         Field("segment_names", TEXTS, most=16, topic=OPT_OUTS, option="--segment-name", level=6,
-              help="What the `integrations` of Segment events call this tool, besides the destination's name"),
+              help="What the `integrations` of Segment events call this destination, besides its name"),
         Field("segment_all", CHOICE, topic=OPT_OUTS, option="--segment-all", level=6, choices=(OBEY, IGNORE),
               help="Whether `All: false` in `integrations` keeps an event out. By default it does with an HTTP target or `segment_names`"),
         Field("consent_categories", TEXTS, most=16, topic=OPT_OUTS, option="--consent-category", level=6,

@@ -34,7 +34,7 @@ export const FIELDS = [
   {"key": "tenant_endpoints_max", "kind": "count", "group": "limits", "help": "Let each tenant have this many endpoints: `acme`, `acme#2` and so on. Each has its own order, failures and limits. It can be lowered to 1, but not unset", "range": "1 to 32"},
   {"key": "disable_after", "kind": "seconds", "group": "failures", "help": "Disable a tenant once all its deliveries have failed for this long", "range": "1 s to 366 days"},
   {"key": "disabled_messages", "kind": "choice", "group": "failures", "help": "With `disable_after`: what becomes of such a tenant's backlog and new messages; by default they wait", "range": "`wait`, `dead_letter`, `discard`", "choices": ["wait", "dead_letter", "discard"]},
-  {"key": "segment_names", "kind": "texts", "group": "consent", "help": "What the `integrations` of Segment events call this tool, besides the destination's name", "range": "up to 16"},
+  {"key": "segment_names", "kind": "texts", "group": "consent", "help": "What the `integrations` of Segment events call this destination, besides its name", "range": "up to 16"},
   {"key": "segment_all", "kind": "choice", "group": "consent", "help": "Whether `All: false` in `integrations` keeps an event out. By default it does with an HTTP target or `segment_names`", "range": "`obey`, `ignore`", "choices": ["obey", "ignore"]},
   {"key": "consent_categories", "kind": "texts", "group": "consent", "help": "Keep out a Segment event that has `categoryPreferences`, unless all of these are true there", "range": "up to 16"},
   {"key": "delivery_log", "kind": "choice", "group": "backlog", "help": "Record what becomes of each message, for `spillway deliveries`. By default it is on with an HTTP target", "range": "`on`, `off`", "choices": ["on", "off"]},
