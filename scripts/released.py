@@ -144,6 +144,7 @@ def commands() -> dict[str, str]:
     from spillway.broker.companions import add_arguments
     from spillway.broker.config import parser as node
     from spillway.cli.commands import program
+    from spillway.cli.plugins import with_example
     from spillway.dispatcher.program import parser as dispatch
     from spillway.web.program import parser as web
 
@@ -151,7 +152,7 @@ def commands() -> dict[str, str]:
     for name in ("serve", "dev", "config", "restore", "dispatch", "web"):  # these parse their own arguments
         flags = dispatch() if name == "dispatch" else web() if name == "web" else node(f"spillway {name}")
         if name == "dev":
-            add_arguments(flags)
+            add_arguments(with_example(flags))
         found[f"spillway {name}"] = " ".join(
             f"{option}{'' if action.nargs == 0 else '='}" for action in flags._actions for option in action.option_strings)
     return found
