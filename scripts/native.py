@@ -46,6 +46,13 @@ def missing() -> str:
     return ""
 
 
+def files_of(library: native.Library) -> list[str]:
+    """Returns the sources of a library's modules."""
+    files = [str(path) for name in library.modules for root in ROOTS if (path := Path(root, name.replace(".", "/") + ".py")).exists()]
+    assert len(files) == len(library.modules), f"{library.name} lists a module that does not exist"
+    return files
+
+
 def build(library: native.Library) -> None:
     """Makes a library's files, and puts them in place all at once. Programs that run keep those that they have loaded."""
     from mypyc.build import mypycify
@@ -55,10 +62,8 @@ def build(library: native.Library) -> None:
     shutil.rmtree(out, ignore_errors=True)
     out.mkdir(parents=True)
 
-    files = [str(path) for name in library.modules for root in ROOTS if (path := Path(root, name.replace(".", "/") + ".py")).exists()]
-    assert len(files) == len(library.modules), f"{library.name} lists a module that does not exist"
-    extensions = mypycify(["--config-file", "pyproject.toml", "--cache-dir", str(work / "types"), *files], opt_level="2", debug_level="0",
-                          multi_file=True, group_name=library.group, target_dir=str(work))
+    extensions = mypycify(["--config-file", "pyproject.toml", "--cache-dir", str(work / "types"), *files_of(library)], opt_level="2",
+                          debug_level="0", multi_file=True, group_name=library.group, target_dir=str(work))
     with ThreadPoolExecutor(os.cpu_count()) as threads:  # setuptools would compile one file after the other
         objects = [[threads.submit(compile_c, source, one) for source in one.sources] for one in extensions]
         for one, parts in zip(extensions, objects, strict=True):
@@ -80,6 +85,7 @@ def install_tools() -> None:
         subprocess.run([sys.executable, "-m", "pip", "--disable-pip-version-check", "install", "--quiet", "--no-compile", "--no-deps",
                         "--require-hashes", "--only-binary", ":all:", "--target", tools, "-r", pins], check=True)
         shutil.copy(pins, installed)
+    (tools / "google").mkdir(exist_ok=True)  # unless this is beside protobuf's stubs, mypy takes every message for Any
     sys.path.insert(len(ROOTS) + 1, str(tools))
 
 

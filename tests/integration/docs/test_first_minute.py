@@ -17,6 +17,13 @@ from tests.integration.doc_page import ROOT, checkout
 from tests.waiting import block_until
 from tests.web.server import Server
 
+# The first step of compiling, and the one that depends on what is installed. CI compiles only where the packages for tests are, too.
+CHECK_TYPES = """import native
+native.install_tools()
+from mypy.main import main
+main(args=sorted({file for library in native.LIBRARIES.values() for file in native.files_of(library)}))
+"""
+
 
 @pytest.mark.skipif(not shutil.which("curl"), reason="curl is not installed: apt-get install curl")
 def test_curl_alone_sends_receives_and_settles_and_the_console_ends_with_the_node(tmp_path):
@@ -36,6 +43,7 @@ def test_curl_alone_sends_receives_and_settles_and_the_console_ends_with_the_nod
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
 def test_make_run_needs_nothing_but_a_checkout(tmp_path):
     server, (port, peer_port), log = Server(), free_ports(2), tmp_path / "make.log"
     checkout(tmp_path)
@@ -52,6 +60,8 @@ def test_make_run_needs_nothing_but_a_checkout(tmp_path):
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(make.pid, signal.SIGKILL)
+    subprocess.run([tmp_path / ".venv/bin/python", "-c", CHECK_TYPES], cwd=tmp_path, env=environment | {"PYTHONPATH": "scripts"},
+                   check=True)
 
 
 @pytest.mark.parametrize(("flags", "said"), [
