@@ -24,8 +24,8 @@ from bench.workloads.throughput import PAYLOAD_BYTES
 DISK_TYPES_REFUSED = ("tmpfs", "ramfs")
 _IN_TURNS = ("neighbours", "release", "floors", "path")
 _WITH_ROWS = [name for name, one in WORKLOADS.items() if one.rows]
-_OPTIONS_OF = {**dict.fromkeys(("nodes", "seconds", "checkout"), _IN_TURNS), **dict.fromkeys(Shape._fields, ("release",)),
-               "peers": ("peers",)}
+_OPTIONS_OF = {**dict.fromkeys(("nodes", "seconds"), (*_IN_TURNS, "latency")), "checkout": _IN_TURNS,
+               **dict.fromkeys(Shape._fields, ("release",)), "peers": ("peers",)}
 _RANGES = {"seconds": (1, 60), "tenants": (SENDERS, 1_000_000), "batch": (1, 400), "minutes": (1, 1_440), "rounds": (1, 1_000)}
 
 
@@ -81,7 +81,8 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--quick", action="store_true", help="run shorter and smaller workloads, for a quick look and not for figures")
     parser.add_argument("--rounds", type=int, metavar="N",
                         help=f"report medians of N rounds of {', '.join(name for name, one in WORKLOADS.items() if one.repeated)} "
-                             "(default: 1), of neighbours, floors, path, go, delivery-log (3), of release (5) and of tracing (16)")
+                             "(default: 1), of neighbours, latency, compiling, floors, path, go (3), of release, delivery-log (5) "
+                             "and of tracing (16)")
     parser.add_argument("--minutes", type=float, default=60.0, metavar="N", help="how long the workload soak runs; default: 60")
     parser.add_argument("--peers", metavar="NAMES", help=f"the systems for the workload peers; default: {','.join(PEERS)}")
     parser.add_argument("--out", type=Path, default=Path("build/bench/results.json"), help="file for the results as JSON")
@@ -89,7 +90,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--json", action="store_true", help="print the JSON instead of the tables")
     parser.add_argument("--rows", metavar="NAMES", help="what to measure; * stands for any text. " + ". ".join(
         f"{name}: {', '.join(WORKLOADS[name].rows)}" for name in _WITH_ROWS))
-    turns = parser.add_argument_group(f"options of {', '.join(_IN_TURNS)}")
+    turns = parser.add_argument_group(f"options of {', '.join(_IN_TURNS)}; the first two also of latency")
     turns.add_argument("--nodes", choices=("1", "3", "1,3"), metavar="COUNTS", help="sizes of the cluster: 1, 3, or 1,3 (default)")
     turns.add_argument("--seconds", type=float, metavar="N", help=f"counted time of each run, except in release; default: {SECONDS:g}")
     turns.add_argument("--checkout", metavar="COMMIT|DIR",

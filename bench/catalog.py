@@ -47,6 +47,8 @@ WORKLOADS = {
     "neighbours": Workload(neighbours.measure, limits=False, rows=ROWS),
     **{name: Workload(partial(release.measure, one), limits=False, rows=one.rows) for name, one in release.COMPARISONS.items()},
     "delivery-log": Workload(delivery_log.measure, limits=False, rows=delivery_log.PARTS),
+    "latency": Workload(plain_job.latency, limits=False),
+    "compiling": Workload(plain_job.compiling, limits=False),
     "hot-tenant": Workload(plain_job.hot_tenant, limits=False),
     "subscriptions": Workload(plain_job.subscriptions, limits=False),
     "backlog": Workload(neighbours.backlog, limits=False),

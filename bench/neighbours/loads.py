@@ -1,10 +1,11 @@
-"""Runs the loads of the workloads floors, path and backlog, each on one cluster."""
+"""Runs the loads of the workloads latency, floors, path and backlog, each on one cluster."""
 from __future__ import annotations
 
 import asyncio
 import random
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from bench.harness.counters import Counters
@@ -21,19 +22,24 @@ FORGOTTEN_SECONDS = 4.5  # until nodes no longer expect the other customers back
 OUTAGE_EVENTS_PER_SECOND = 2_500  # of `seconds`
 SAVED_SECONDS = 6.0  # until nodes have written all that they hold
 CALLS_PER_SECOND = 2_000
+SINGLES = {"light": LIGHT_RATE, "busy": 200, "busier": 400}  # events a second
+SHARES = {"quarter": 0.25, "half": 0.5, "most": 0.75}  # of full speed, in batches
 
 
 async def at_each_load(counters: Counters, loads: list[str], seconds: float, full_speed: float, **told: Any) -> dict[str, Any]:
     """Returns the figures of each load by its name. Loads that leave a backlog must come last.
 
-    The load "quarter" is a quarter of `full_speed`, or of this run's if that is 0."""
+    The loads in `SHARES` are parts of `full_speed`, or of this run's if that is 0."""
+    async def paced(share: float) -> dict[str, Any]:
+        return await _paced(job, share * (full_speed or found["full"]["copies_per_second"]), seconds)
+
     async with open_scene(seconds, **told) as scene:
         customers, found = dict(scene.ledger.customers), {}
         job = Job(Shape(), scene.company)
         scene.ledger.customers.update(customers)  # its hot tenant has taken the place of a quiet one
-        runs = {"idle": lambda: _singles(scene, 0, 1.0), "light": lambda: _singles(scene, LIGHT_RATE, seconds),
-                "busy": lambda: _singles(scene, 200, seconds), "full": lambda: _full(job, seconds),
-                "quarter": lambda: _paced(job, (full_speed or found["full"]["copies_per_second"]) / 4, seconds),
+        runs = {"idle": lambda: _singles(scene, 0, 1.0), "full": lambda: _full(job, seconds),
+                **{name: partial(_singles, scene, rate, seconds) for name, rate in SINGLES.items()},
+                **{name: partial(paced, share) for name, share in SHARES.items()},
                 "import": lambda: _import(scene, job, found["full"]["copies_per_second"]),
                 "outage": lambda: _outage(scene, job, seconds), "calls": lambda: _calls(scene, seconds),
                 "burst": lambda: _flood(scene, 0, seconds), "importer": lambda: _flood(scene, LIGHT_RATE, seconds)}
@@ -53,8 +59,8 @@ async def _full(job: Job, seconds: float) -> dict[str, Any]:
 
 
 async def _paced(job: Job, copies_per_second: float, seconds: float) -> dict[str, Any]:
-    await job.run([job.paced(job.neighbours, copies_per_second)], LEAD_IN_SECONDS, seconds, AFTER_SECONDS)
-    return summary(job.waits())
+    used = await job.run([job.paced(job.neighbours, copies_per_second)], LEAD_IN_SECONDS, seconds, AFTER_SECONDS)
+    return job.costs(used) | summary(job.waits())
 
 
 async def _import(scene: Scene, job: Job, full_speed: float) -> dict[str, Any]:

@@ -1,20 +1,27 @@
-"""Measures the plain job: at full speed for the workload release, and in the workloads hot-tenant and subscriptions."""
+"""Measures the plain job: at full speed for the workload release, and in the workloads latency, compiling, hot-tenant and subscriptions."""
 from __future__ import annotations
 
+import os
+from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
-from bench.harness.checkout import Checkout
+from bench.harness.checkout import TODAY, Checkout
 from bench.harness.children import Children
-from bench.harness.pairs import faults
+from bench.harness.medians import medians
+from bench.harness.pairs import Figure, faults, in_turns, undisturbed
 from bench.harness.programs import Running
 from bench.harness.stats import ratio
-from bench.plan import Plan
+from bench.neighbours.loads import SHARES, SINGLES
+from bench.plan import Plan, say
 from bench.roles.plain_job import Shape
 
 TOOLS = 300  # of the route with subscriptions
 CPU_RATIO_MAX = 1.2  # of a delivery by subscription to one of a plain route
 SWITCH_SECONDS_MAX = 5.0
+ROUNDS = 3
+GAINS = (Figure("copies/s", "copies_per_second"), Figure("node's us/copy", "nodes_us"), Figure("dispatcher's us/copy", "dispatcher_us"))
 
 
 def full_speed(directory: Path, node_count: int, shape: Shape, lead_in: float, seconds: float, checkout: Checkout) -> dict[str, Any]:
@@ -24,6 +31,42 @@ def full_speed(directory: Path, node_count: int, shape: Shape, lead_in: float, s
         found = running.run("full_speed", shape=shape, lead_in=lead_in, seconds=seconds)
     interpreted = [name for name, child in running.programs.items() if "runs interpreted" in child.log.read_text(errors="replace")]
     return found | {"interpreted": interpreted}
+
+
+def at_loads(directory: Path, node_count: int, loads: list[str], seconds: float, full_speed: float = 0,
+             checkout: Checkout = TODAY) -> dict[str, Any]:
+    """Runs loads of `neighbours.loads`, one after the other on one cluster."""
+    with Children() as children:
+        return Running(directory, children, node_count, checkout).run("at_each_load", folder=str(directory), seconds=seconds, loads=loads,
+                                                                      full_speed=full_speed)
+
+
+def latency(plan: Plan) -> dict[str, Any]:
+    """Sends single events at rising rates, and then batches at full speed and at parts of it. Returns the medians of the rounds."""
+    runs: dict[int, list[Any]] = {nodes: [] for nodes in plan.nodes}
+    for number in range(1, 1 + (plan.rounds or plan.size(ROUNDS, 1))):
+        for nodes, own in runs.items():
+            say(f"round {number}, {nodes} node(s)")
+            run = partial(at_loads, node_count=nodes, loads=[*SINGLES, "full", *SHARES], seconds=plan.seconds)
+            own.append(undisturbed(plan.directory, run, say))
+
+    def shown(found: dict[str, Any]) -> dict[str, Any]:
+        found = found | found.get("quiet", {})
+        return {name: found.get(name) for name in ("copies_per_second", "p50_ms", "p99_ms", "kept", "nodes_us", "dispatcher_us", "web_us")}
+
+    return {"loads": [{"load": load, "nodes": nodes, **shown(medians(own)[load])} for nodes, own in runs.items()
+                      for load in (*SINGLES, *SHARES, "full")],
+            "runs": runs, "errors": [fault for own in runs.values() for run in own for fault in faults(run)]}
+
+
+def compiling(plan: Plan) -> dict[str, Any]:
+    """Runs the job at full speed on one node, with interpreted and with compiled programs in turns."""
+    def run(_: str, side: str, directory: Path) -> dict[str, Any]:
+        with patch.dict(os.environ, {"SPILLWAY_NATIVE": "0"} if side == "interpreted" else {}):
+            found = full_speed(directory, 1, Shape(), *plan.size((3.0, 6.0), (1.0, 3.0)), TODAY)
+        return found | {"errors": [f"{name} ran INTERPRETED" for name in found["interpreted"] if side == "compiled"]}
+
+    return in_turns(plan.directory, {"one node": GAINS}, ("interpreted", "compiled"), plan.rounds or plan.size(ROUNDS, 1), run, say)
 
 
 def hot_tenant(plan: Plan) -> dict[str, Any]:

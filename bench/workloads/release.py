@@ -10,10 +10,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from bench.harness.checkout import TODAY, Checkout, interpreted, named
-from bench.harness.children import Children
 from bench.harness.medians import medians
 from bench.harness.pairs import Figure, in_turns
-from bench.harness.programs import Running
 from bench.plan import Plan, say
 from bench.workloads import backlog, plain_job, round_trip, simple_calls, throughput
 
@@ -75,11 +73,9 @@ def _round_trip(run: Run) -> dict[str, Any]:
 
 
 def _loads(loads: str, run: Run) -> dict[str, Any]:
-    """Runs loads of `neighbours.loads` on one cluster. All runs have the same quarter: that of the first one's full speed."""
-    with Children() as children:
-        return Running(run.directory, children, run.nodes, run.checkout).run(
-            "at_each_load", folder=str(run.directory), seconds=run.plan.seconds, loads=loads.split(),
-            full_speed=run.first.get("full", {}).get("copies_per_second", 0))
+    """All runs have the same quarter: that of the first one's full speed."""
+    full_speed = run.first.get("full", {}).get("copies_per_second", 0)
+    return plain_job.at_loads(run.directory, run.nodes, loads.split(), run.plan.seconds, full_speed, run.checkout)
 
 
 def _on_both(name: str, measure: Callable[[Run], dict[str, Any]], *figures: Figure) -> dict[str, Row]:
