@@ -112,7 +112,11 @@ jobs:
         run: |
           buildah login --username "$REGISTRY_USER" --password-stdin "${IMAGE%%/*}" <<<"$REGISTRY_PASSWORD"
           buildah manifest create both
-          for one in dist/*/spillway-image-*.tar.gz; do buildah manifest add both "docker-archive:$one"; done
+          for one in dist/*/spillway-image-*.tar.gz; do
+            plain=$RUNNER_TEMP/$(basename "$one" .gz)
+            gunzip <"$one" >"$plain"
+            buildah manifest add both "docker-archive:$plain"
+          done
           buildah manifest push --all both "docker://$IMAGE:$VERSION"
           build/release-tools/bin/helm registry login --username "$REGISTRY_USER" --password-stdin "${IMAGE%%/*}" <<<"$REGISTRY_PASSWORD"
           build/release-tools/bin/helm push dist/*/spillway-*.tgz "oci://${IMAGE%/*}/charts"

@@ -1,8 +1,10 @@
 """Runs the built image with buildah, which needs no daemon."""
 from __future__ import annotations
 
+import gzip
 import json
 import platform
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -16,8 +18,10 @@ from tests.waiting import block_until
 
 
 @pytest.fixture
-def container() -> Iterator[str]:
-    archive = built(f"spillway-image-*-{platform.machine()}.tar.gz", "image")
+def container(tmp_path: Path) -> Iterator[str]:
+    archive = tmp_path / "image.tar"  # unlike docker, buildah does not read it compressed
+    with gzip.open(built(f"spillway-image-*-{platform.machine()}.tar.gz", "image")) as packed, archive.open("wb") as plain:
+        shutil.copyfileobj(packed, plain)
     name = succeeds("buildah", "from", "--quiet", f"docker-archive:{archive}").strip()
     yield name
     succeeds("buildah", "rm", name)

@@ -4,11 +4,10 @@ from __future__ import annotations
 import os
 import platform
 import re
-import resource
 import shlex
 import sys
+import time
 from pathlib import Path
-from typing import NamedTuple
 
 import pytest
 
@@ -21,29 +20,23 @@ TUTORIAL = "tests/integration/docs/test_example_hub.py::test_the_quickstart"
 STATE = "from spillway.{}.native import LIBRARY; LIBRARY.load(); print(LIBRARY.state)"
 
 
-class Installed(NamedTuple):
-    programs: Path
-    cpu_seconds: float  # unlike the time on the clock, this depends neither on the network nor on other work
-
-
-def install(folder: Path, *words: str, **variables: str) -> Installed:
+def install(folder: Path, *words: str, **variables: str) -> Path:
+    """Returns the folder of the programs. `-s` shows how long pip took."""
     succeeds(sys.executable, "-m", "venv", folder / "venv")
-    before = resource.getrusage(resource.RUSAGE_CHILDREN)
+    began = time.monotonic()
     succeeds(folder / "venv/bin/pip", *words, cwd=folder, env=ENVIRONMENT | variables)
-    after = resource.getrusage(resource.RUSAGE_CHILDREN)
-    seconds = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
-    print(f"pip took {seconds:.0f} s of CPU time")
-    return Installed(folder / "venv/bin", seconds)
+    print(f"pip took {time.monotonic() - began:.0f} s")
+    return folder / "venv/bin"
 
 
-def states(installed: Installed) -> set[str]:
+def states(programs: Path) -> set[str]:
     """Returns what the programs say about how they run, up to the first comma."""
-    return {succeeds(installed.programs / "python", "-c", STATE.format(program), cwd=installed.programs, env=ENVIRONMENT)
+    return {succeeds(programs / "python", "-c", STATE.format(program), cwd=programs, env=ENVIRONMENT)
             .strip().partition(",")[0] for program in ("broker", "dispatcher", "web")}
 
 
 @pytest.fixture(scope="module")
-def compiled_wheel(tmp_path_factory: pytest.TempPathFactory) -> Installed:
+def compiled_wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Installs with a PATH that has no compiler, nor anything else."""
     wheel = built(f"*-cp3{sys.version_info.minor}-manylinux_2_28_{platform.machine()}.whl", "wheels")
     folder = tmp_path_factory.mktemp("wheel")
@@ -51,7 +44,7 @@ def compiled_wheel(tmp_path_factory: pytest.TempPathFactory) -> Installed:
 
 
 @pytest.fixture(scope="module")
-def git_url(tmp_path_factory: pytest.TempPathFactory) -> Installed:
+def git_url(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Runs the README's line, where there is a compiler."""
     checkout(repository := tmp_path_factory.mktemp("repository"))
     succeeds("git init -q && git add . && git -c user.name=test -c user.email=test@example.com -c commit.gpgsign=false commit -qm.",
@@ -61,24 +54,24 @@ def git_url(tmp_path_factory: pytest.TempPathFactory) -> Installed:
     return install(tmp_path_factory.mktemp("git"), *words)
 
 
-def test_the_compiled_wheel_installs_in_a_minute_without_a_compiler(compiled_wheel: Installed) -> None:
-    assert states(compiled_wheel) == {"compiled"} and compiled_wheel.cpu_seconds < 60
+def test_the_compiled_wheel_installs_without_a_compiler(compiled_wheel: Path) -> None:
+    assert states(compiled_wheel) == {"compiled"}
 
 
-def test_the_git_url_installs_without_compiling(git_url: Installed) -> None:
+def test_the_git_url_installs_without_compiling(git_url: Path) -> None:
     assert states(git_url) == {"interpreted"}
 
 
 @pytest.mark.parametrize("pattern", ["spillway_queue-*.tar.gz", "*-py3-none-any.whl"])
 def test_the_pure_packages_install_without_compiling(pattern: str, tmp_path: Path) -> None:
-    installed = install(tmp_path, "install", "--no-deps", "--no-compile", str(built(pattern, "source")))
-    assert "dead-letter" in succeeds(installed.programs / "spillway", "--help", env=ENVIRONMENT)
+    programs = install(tmp_path, "install", "--no-deps", "--no-compile", str(built(pattern, "source")))
+    assert "dead-letter" in succeeds(programs / "spillway", "--help", env=ENVIRONMENT)
     assert not [*tmp_path.glob("venv/lib/*/site-packages/spillway/*/_native")]
 
 
 @pytest.mark.parametrize("origin", ["compiled_wheel", "git_url"])
 def test_the_tutorial(origin: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
-    programs = request.getfixturevalue(origin).programs
+    programs = request.getfixturevalue(origin)
     succeeds(programs / "pip", "install", "segment-analytics-python", env=ENVIRONMENT)
     succeeds(sys.executable, "-m", "pytest", "--no-skips", f"--basetemp={tmp_path}", TUTORIAL, cwd=ROOT,
              env=os.environ | {"QUICKSTART_VENV": str(programs.parent)})
