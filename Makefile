@@ -153,10 +153,11 @@ endif
 	@$(PY) scripts/native.py --if-possible
 	@$(PY) -m bench $(ARGS)
 
-plots: venv  ## measure again and draw the plot of docs/reference/performance.md, on a quiet machine (ARGS="--dir DIR" for the nodes' data)
-	@$(PY) scripts/native.py --if-possible
-	@$(PY) -m bench failover --out build/plots/results.json $(ARGS)
-	@$(PY) -m bench.plots build/plots/results.json docs/plots
+# The pages also show a missed bar, so they are written before it fails the command.
+FIGURES := real-job latency compiling neighbours delivery-log mapping archive memory failover changes peers --rows search
+plots: venv  ## measure for an hour, and write the figures and the plot of docs/reference/performance.md (ARGS="--dir DIR" for the nodes' data)
+	@rm -f build/plots/results.json; $(MAKE) --no-print-directory bench ARGS="$(FIGURES) --out build/plots/results.json $(ARGS)"; status=$$?; \
+	  $(PY) -m bench.page build/plots/results.json && $(PY) -m bench.plots build/plots/results.json docs/plots && exit $$status
 
 clean:  ## remove the environment and caches, but no data of nodes
 	rm -rf .venv build dist */spillway/*/_native .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -114,8 +114,8 @@ def _steps(low: float, high: float, count: int) -> list[float]:
 def machine(results: dict[str, Any]) -> str:
     """Returns one line about the machine that the run was made on."""
     m = results["machine"]
-    return (f"{m['cores_usable']} cores of an {m['cpu']}, Linux {m['kernel'].partition('-')[0]}, {m['filesystem']}, Python {m['python']}; "
-            f"load average before the run {m['load_average_before']}")
+    cpu = m["cpu"].replace("(R)", "").replace(" Processor", "")
+    return f"{m['cores_usable']} cores ({cpu}), Linux {m['kernel'].partition('-')[0]}, {m['filesystem']}, Python {m['python']}"
 
 
 def outage(results: dict[str, Any]) -> str:
@@ -133,7 +133,7 @@ def outage(results: dict[str, Any]) -> str:
 
 
 def main(argv: list[str]) -> int:
-    """Writes the plot and the result that it shows, and returns the exit code."""
+    """Writes the plot, and the results without their single runs, and returns the exit code."""
     if len(argv) != 2:
         print("usage: python -m bench.plots RESULTS.json FOLDER   (of a run of `make bench ARGS=failover`)", file=sys.stderr)
         return 2
@@ -141,7 +141,7 @@ def main(argv: list[str]) -> int:
     if "failover" not in results:
         print(f"bench.plots: {argv[0]} lacks the workload failover", file=sys.stderr)
         return 2
-    kept = {name: results[name] for name in ("machine", "quick", "failover")}
+    kept = json.loads(json.dumps(results), object_hook=lambda part: {name: value for name, value in part.items() if name != "runs"})
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "results.json").write_text(json.dumps(kept, indent=1) + "\n")
     (folder / "outage.svg").write_text(outage(kept))
