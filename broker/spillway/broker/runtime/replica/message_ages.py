@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from typing import NamedTuple
 
 from spillway.broker.core.shard import Shard
@@ -113,12 +114,14 @@ class Ages:
         if (search := self._searches.get(destination)) is None:
             steps = self._steps(destination)
             search = self._searches[destination] = _Search(steps, loop.create_task(self._in_background(destination, steps)))
-        while loop.time() < deadline:
-            async with self._spare_time.page():
-                if self._go_on(destination, search.steps):
-                    search.task.cancel()
-                    return True
-        return False
+        done = False
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(deadline):  # under overload, one turn can take longer than the caller waits
+                while not done and loop.time() < deadline:
+                    async with self._spare_time.page():
+                        if done := self._go_on(destination, search.steps):
+                            search.task.cancel()
+        return done
 
     async def _in_background(self, destination: bytes, steps: Iterator[None]) -> None:
         async with self._turn:

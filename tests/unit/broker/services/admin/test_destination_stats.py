@@ -194,6 +194,18 @@ async def test_no_message_is_older_than_the_floor_while_the_oldest_is_searched(w
     assert (await stats(world)).enqueue_floor_time.ToMilliseconds() == begin + 1000
 
 
+async def test_the_counts_do_not_wait_for_a_search_that_gets_no_turn(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Beside hundreds of heavy tenants, a scan may wait for longer than its caller."""
+    monkeypatch.setattr(message_ages, "AT_ONCE_MAX", 0)
+    monkeypatch.setattr(destination_stats, "AGE_SECONDS_MAX", 0.05)
+    await world.put("d", b"x")
+    async with world.node.shards[1].ages._spare_time._turn:
+        found = await stats(world)
+    assert found.messages == 1 and not found.HasField("oldest_enqueue_time")
+    monkeypatch.undo()
+    assert (await stats(world)).oldest_enqueue_time.ToMilliseconds() == world.now
+
+
 async def test_shards_that_are_not_counted_are_named(world: World) -> None:
     """The answer names shards that could not be counted: those without a leader, those whose node does not answer, and those that their
     node no longer leads."""
