@@ -169,6 +169,8 @@ def objections(results: Results) -> list[str]:
     found += ["it is a quick run"] * results["quick"] + ["the programs ran interpreted"] * (not results["machine"]["compiled"])
     found += [f"the workload {name} had faults" for name in ("failover", "changes") if not results.get(name, {}).get("clean", True)]
     found += [f"the workload {name} failed: {why}" for name, why in results["failed"].items() if name not in ("neighbours", "delivery-log")]
+    if (beside := results.get("neighbours")) and len(beside["errors"]) > sum(not row["held"] for row in beside["rows"]):
+        found.append(f"a run of the workload neighbours failed: {beside['errors'][0]}")
     return found + [fault for one in results.get("delivery-log", {}).get("search", {}).get("lists", ()) for fault in faults(one)]
 
 
