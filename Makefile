@@ -155,7 +155,7 @@ endif
 
 # The pages also show a missed bar, so they are written before it fails the command.
 FIGURES := real-job latency compiling neighbours delivery-log mapping archive memory failover changes peers --rows search
-plots: venv  ## measure for an hour, and write the figures and the plot of docs/reference/performance.md (ARGS="--dir DIR" for the nodes' data)
+plots: venv  ## measure for about an hour, and write the figures and the plot of docs/reference/performance.md (ARGS="--dir DIR" for the nodes' data)
 	@rm -f build/plots/results.json; $(MAKE) --no-print-directory bench ARGS="$(FIGURES) --out build/plots/results.json $(ARGS)"; status=$$?; \
 	  $(PY) -m bench.page build/plots/results.json && $(PY) -m bench.plots build/plots/results.json docs/plots && exit $$status
 

@@ -78,13 +78,14 @@ def _features(results: Results) -> str:
                      for row in ("single", "batch"))
     archive, log, memory = results["archive"]["backlogs"][0], results["delivery-log"]["search"], results["memory"][-1]
     return "\n".join((
-        f"- **Compiling** lets one node deliver {_gain(results)} times as many copies.",
-        f"- **A mapping** of a dozen fields adds {single} µs in the dispatcher, or {batch} µs in batches.",
-        f"- **Archiving** takes {number(1e6 / archive['per_cpu_second'])} µs in the archiver, "
+        f"- **Compiled programs** deliver {_gain(results)} times as many copies as interpreted ones, on one node.",
+        f"- **A mapping** of a dozen fields adds {single} µs for an event in the dispatcher, or {batch} µs in batches.",
+        f"- **Archiving** an event takes {number(1e6 / archive['per_cpu_second'])} µs in the archiver, "
         f"{number(archive['nodes_us'])} µs in one node, and {archive['bytes_each']} bytes in the store. An archiver peaks at "
         f"{max(one['peak_mb'] for one in results['archive']['backlogs'])} MB.",
-        f"- **The log of deliveries** takes {number(log['bytes_per_copy'])} bytes on each replica, with UUIDs as ids and keys. "
-        f"The slowest search of a million copies, right after a failover, takes {number(max(one['max_ms'] for one in log['lists']))} ms.",
+        f"- **The log of deliveries** takes {number(log['bytes_per_copy'])} bytes for a copy on each replica, with UUIDs as ids and keys. "
+        f"Right after a failover, a search of a million copies takes {number(max(one['p50_ms'] for one in log['lists']))} ms (p50), and "
+        f"{number(max(one['max_ms'] for one in log['lists']))} ms at worst.",
         f"- **{memory['queues']:,} waiting queues** take a node from {memory['warm_rss_drained'] // 10**6} MB of memory to "
         f"{max(memory['first_rss_full'], memory['second_rss_full']) // 10**6} MB."))
 
@@ -124,7 +125,7 @@ def _failover(results: Results) -> str:
 
     return _table(("", "until stored", "until delivered"), [
         row("one of three nodes is killed, at 2,000 messages/s", [results["failover"]["all"]]),
-        row(f"nodes join, or are drained, replaced or restarted, at {number(results['changes']['per_second'])}",
+        row(f"nodes join, or are drained, replaced or restarted, at {number(results['changes']['per_second'])} messages/s",
             results["changes"]["changes"])])
 
 
@@ -133,7 +134,7 @@ def _peers(results: Results) -> str:
 
     def row(name: str, system: Results, nodes: int) -> list[str]:
         each = [_row(peers["throughput"], system=name, nodes=nodes, queues=queues) for queues in (1, 100_000)]
-        return [f"{system['title']}{'' if name == 'spillway' else ' ' + system['version']}", str(nodes),
+        return [f"{system['title']}{'' if name == 'spillway' else ' ' + system['version'].split()[0]}", str(nodes),
                 *("—" if "skipped" in one else f"{number(one['messages_per_second'])} ({number(one['servers_cpu_us_per_message'])})"
                   for one in each), number(_row(peers["round_trip"], system=name, nodes=nodes)["delivered_p50_ms"])]
 
@@ -143,8 +144,7 @@ def _peers(results: Results) -> str:
 
 
 def _headlines(results: Results) -> str:
-    job, flood = results["real-job"], _beside(results, "flood", 3)
-    worst = max((_beside(results, row, 3) for row in TROUBLES), key=lambda one: one["p99_ms"])
+    job, flood, together = results["real-job"], _beside(results, "flood", 3), _beside(results, "all", 3)
     return _table(("measure", "result"), [
         ["5,000 tenants, with slow and failing receivers",
          f"{number(job['copies_per_second'])} deliveries/s, at {number(job['nodes_us'])} µs of the nodes' CPU time each"],
@@ -152,8 +152,8 @@ def _headlines(results: Results) -> str:
         ["a single event at light load", f"it arrives after {number(_load(results, 'light', 3)['p50_ms'])} ms (p50)"],
         ["quiet tenants beside one that floods", f"they keep {100 * flood['kept']:.0f} % of their throughput; their p99 latency goes from "
                                                  f"{number(flood['alone']['p99_ms'])} to {number(flood['p99_ms'])} ms"],
-        [f"the worst of {len(TROUBLES)} troubles ({TROUBLES[worst['beside']]})",
-         f"they keep {100 * worst['kept']:.0f} %, at a p99 of {number(worst['p99_ms'])} ms"],
+        [f"beside {len(TROUBLES) - 1} kinds of troublemakers at once",
+         f"they keep {100 * together['kept']:.0f} %, at a p99 of {number(together['p99_ms'])} ms"],
         ["a node is killed", f"no message waits longer than {results['failover']['all']['send_to_delivered_max']:.1f} s, and none is lost"],
         ["what compiling gains", f"{_gain(results)} times the throughput of one node"]])
 

@@ -1,4 +1,4 @@
-# The chart's values, as a template that main.tf fills in. The sizes are for 4,000 events a second with five copies each.
+# The chart's values, as a template that main.tf fills in. docs/operate/aws.md says what load the sizes carry.
 image:
   repository: "${image_repository}"
   tag: "${image_tag}"

@@ -13,6 +13,7 @@ import kubernetes_validate
 import pytest
 import yaml
 
+from bench import page
 from tests.checkout import ROOT
 from tests.helm.chart import Object, find, render
 from tests.helm.test_chart import CUSTOM, KUBERNETES, pods
@@ -20,7 +21,6 @@ from tests.helm.test_chart import CUSTOM, KUBERNETES, pods
 EXAMPLE = ROOT / "examples" / "aws"
 TOFU = ROOT / "build" / "tofu" / "bin" / "tofu"
 NAME = "spillway"
-COPIES_PER_SECOND = 20_000
 EKS_PORTS_MAX = 24
 
 pytestmark = [pytest.mark.xdist_group("aws example"), pytest.mark.skipif(not TOFU.is_file(), reason="there is no OpenTofu: make tofu")]
@@ -96,13 +96,15 @@ def test_zones_and_ports(objects: list[Object]) -> None:
 
 
 def test_two_zones_carry_the_load_that_the_page_names(objects: list[Object]) -> None:
-    """The example has the cores that the page's formula gives for the CPU times on the page."""
-    rows = re.findall(r"^\| (\w+) \| (\d+) µs \| ([\d.]+) \| (\d+) \|", (ROOT / "docs/operate/aws.md").read_text(), re.MULTILINE)
+    """The example has the cores that the formula of performance.md gives for the measured CPU times."""
+    text, results = (ROOT / "docs/operate/aws.md").read_text(), json.loads((ROOT / "docs/plots/results.json").read_text())
+    rows = re.findall(r"^\| (\w+) \| (\d+) \|", text, re.MULTILINE)
+    copies_per_second = int(re.search(r"carries ([\d,]+) copies a second", text)[1].replace(",", ""))
     processes = tomllib.loads(find(objects, "ConfigMap", NAME)["data"][f"{NAME}-0.toml"])["processes"]
     running = {"nodes": (find(objects, "StatefulSet"), processes), "dispatchers": (find(objects, "Deployment", f"{NAME}-dispatcher"), 1),
                "web": (find(objects, "Deployment", f"{NAME}-web"), 1)}
     assert [row[0] for row in rows] == list(running)
-    for name, microseconds, cores, replicas in rows:
+    for (name, replicas), program in zip(rows, page.PROGRAMS, strict=True):
         workload, cores_each = running[name]
-        assert round(COPIES_PER_SECOND * int(microseconds) / 1e6 / 0.7 * 1.5, 1) == float(cores) <= int(replicas) * cores_each
+        assert page.cores(results, program, copies_per_second) <= int(replicas) * cores_each
         assert workload["spec"]["replicas"] == int(replicas)

@@ -115,7 +115,6 @@ def test_old_versions_appear_only_on_the_page_about_upgrades() -> None:
     found = {page: history((ROOT / page).read_text(), OLD_VERSION, *(() if page == "docs/internals/formats.md" else (LEVEL,)))
              for page in PAGES if page == "README.md" or page.startswith("docs/")}
     assert found.pop("docs/operate/upgrade.md")
-    del found["docs/reference/performance.md"]  # it says which version each figure was measured with
     assert not {page: words for page, words in found.items() if words}
 
 
