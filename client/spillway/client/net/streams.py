@@ -46,7 +46,7 @@ class RequestStream(Generic[B]):
         self._method = method
         self._decode = decode
         self.in_flight: InFlight[B] = InFlight(ANSWER_SECONDS_MAX)
-        self.admitted = False  # whether the last call got a response. A node checks the token before it reads the first request.
+        self.got_response = False  # in the last call; then its token was accepted, and the node may have read further requests
         self._work = asyncio.Event()
         self._loop = asyncio.get_running_loop()
         self._task = asyncio.create_task(self._run(), name=f"spillway {type(self).__name__} {address}")
@@ -101,7 +101,7 @@ class RequestStream(Generic[B]):
 
     async def _serve(self) -> tuple[SpillwayError, bool]:
         """Runs one call until it ends. Returns why it ended, and whether it would end the same way on any node."""
-        token, self.admitted = self._channels.token(), False
+        token, self.got_response = self._channels.token(), False
         channel = self._channels.get(self.address, self._kind)
         call: grpc.aio.StreamStreamCall[Any, Any] = channel.stream_stream(self._method, None, self._decode)()
         reader = asyncio.create_task(self._read(call))
@@ -166,7 +166,7 @@ class RequestStream(Generic[B]):
             response = await call.read()
             if response is grpc.aio.EOF:
                 return
-            self.admitted = True
+            self.got_response = True
             self.health.worked(self.address)
             in_flight.heard(self._loop.time())
             if not in_flight:

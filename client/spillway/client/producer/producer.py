@@ -718,7 +718,7 @@ class Producer:
             for track, entries in batch.parts:
                 with _Freed(self, track):
                     if final:
-                        track.abort(entries, error, stream.admitted)
+                        track.abort(entries, error, stream.got_response)
                     else:
                         track.broken(entries)
                 touched[track] = None

@@ -220,7 +220,9 @@ class Track:
         self._block(True)
 
     def abort(self, entries: Sequence[Entry], error: SpillwayError, maybe_read: bool = False) -> None:
-        """Fails the records of a batch that got no answer and would get none from any node. `maybe_read`: its stream was admitted."""
+        """Fails the records of a batch that got no answer and would get none from any node.
+
+        `maybe_read` says that the node may have read the batch before it ended the stream."""
         self.in_flight -= 1
         for entry in entries:
             its_error = in_doubt(error) if maybe_read or entry.tainted else error
