@@ -25,6 +25,92 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// Says why an event did not reach a destination, and is no dead letter there. Since 0.7.0.
+type DropReason int32
+
+const (
+	// The reason is not known.
+	DropReason_DROP_REASON_UNSPECIFIED DropReason = 0
+	// Its name is not among the events that the tenant or its subscription has chosen.
+	DropReason_DROP_REASON_NOT_CHOSEN DropReason = 1
+	// A filter left it out: that of a route, a subscription, a tenant or a mapping. This includes
+	// the messages that a consumer skipped.
+	DropReason_DROP_REASON_FILTER DropReason = 2
+	// The filter of a route or subscription failed on it.
+	DropReason_DROP_REASON_FILTER_ERROR DropReason = 3
+	// Its user has not consented to a category that the destination needs.
+	DropReason_DROP_REASON_CONSENT DropReason = 4
+	// Its `integrations` refuse the destination.
+	DropReason_DROP_REASON_OPT_OUT DropReason = 5
+	// It did not fit the destination's budget or size limit.
+	DropReason_DROP_REASON_BUDGET DropReason = 6
+	// Its time to live ran out, and the policy keeps no dead letter of that.
+	DropReason_DROP_REASON_TTL DropReason = 7
+	// It was rejected or failed too often, and the policy keeps no dead letter of that.
+	DropReason_DROP_REASON_GIVEN_UP DropReason = 8
+	// An operator purged its queue.
+	DropReason_DROP_REASON_PURGE DropReason = 9
+	// Its user or tenant was erased.
+	DropReason_DROP_REASON_ERASURE DropReason = 10
+)
+
+// Enum value maps for DropReason.
+var (
+	DropReason_name = map[int32]string{
+		0:  "DROP_REASON_UNSPECIFIED",
+		1:  "DROP_REASON_NOT_CHOSEN",
+		2:  "DROP_REASON_FILTER",
+		3:  "DROP_REASON_FILTER_ERROR",
+		4:  "DROP_REASON_CONSENT",
+		5:  "DROP_REASON_OPT_OUT",
+		6:  "DROP_REASON_BUDGET",
+		7:  "DROP_REASON_TTL",
+		8:  "DROP_REASON_GIVEN_UP",
+		9:  "DROP_REASON_PURGE",
+		10: "DROP_REASON_ERASURE",
+	}
+	DropReason_value = map[string]int32{
+		"DROP_REASON_UNSPECIFIED":  0,
+		"DROP_REASON_NOT_CHOSEN":   1,
+		"DROP_REASON_FILTER":       2,
+		"DROP_REASON_FILTER_ERROR": 3,
+		"DROP_REASON_CONSENT":      4,
+		"DROP_REASON_OPT_OUT":      5,
+		"DROP_REASON_BUDGET":       6,
+		"DROP_REASON_TTL":          7,
+		"DROP_REASON_GIVEN_UP":     8,
+		"DROP_REASON_PURGE":        9,
+		"DROP_REASON_ERASURE":      10,
+	}
+)
+
+func (x DropReason) Enum() *DropReason {
+	p := new(DropReason)
+	*p = x
+	return p
+}
+
+func (x DropReason) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (DropReason) Descriptor() protoreflect.EnumDescriptor {
+	return file_spillway_v1_counts_proto_enumTypes[0].Descriptor()
+}
+
+func (DropReason) Type() protoreflect.EnumType {
+	return &file_spillway_v1_counts_proto_enumTypes[0]
+}
+
+func (x DropReason) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use DropReason.Descriptor instead.
+func (DropReason) EnumDescriptor() ([]byte, []int) {
+	return file_spillway_v1_counts_proto_rawDescGZIP(), []int{0}
+}
+
 // Request of ListDeliveryCounts.
 type ListDeliveryCountsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -198,7 +284,11 @@ type DeliveryCount struct {
 	DeadLettered uint64 `protobuf:"varint,5,opt,name=dead_lettered,json=deadLettered,proto3" json:"dead_lettered,omitempty"`
 	// Messages that a filter or the policy dropped without a dead letter, and copies that a route
 	// left out (see DestinationStats.overflowed_total) or that a Segment event refused.
-	Discarded     uint64 `protobuf:"varint,6,opt,name=discarded,proto3" json:"discarded,omitempty"`
+	Discarded uint64 `protobuf:"varint,6,opt,name=discarded,proto3" json:"discarded,omitempty"`
+	// Every event that was meant for this destination and tenant, and was neither delivered nor made
+	// a dead letter, by reason. Reasons without any are left out. Since 0.7.0; counted from feature
+	// level 7 on.
+	Dropped       []*DroppedCount `protobuf:"bytes,7,rep,name=dropped,proto3" json:"dropped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -275,6 +365,68 @@ func (x *DeliveryCount) GetDiscarded() uint64 {
 	return 0
 }
 
+func (x *DeliveryCount) GetDropped() []*DroppedCount {
+	if x != nil {
+		return x.Dropped
+	}
+	return nil
+}
+
+// Counts the events that were dropped for one reason. Since 0.7.0.
+type DroppedCount struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Why they were dropped.
+	Reason DropReason `protobuf:"varint,1,opt,name=reason,proto3,enum=spillway.v1.DropReason" json:"reason,omitempty"`
+	// How many.
+	Count         uint64 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DroppedCount) Reset() {
+	*x = DroppedCount{}
+	mi := &file_spillway_v1_counts_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DroppedCount) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DroppedCount) ProtoMessage() {}
+
+func (x *DroppedCount) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_counts_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DroppedCount.ProtoReflect.Descriptor instead.
+func (*DroppedCount) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_counts_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *DroppedCount) GetReason() DropReason {
+	if x != nil {
+		return x.Reason
+	}
+	return DropReason_DROP_REASON_UNSPECIFIED
+}
+
+func (x *DroppedCount) GetCount() uint64 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
 // Request of GetHistory.
 type GetHistoryRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -291,7 +443,7 @@ type GetHistoryRequest struct {
 
 func (x *GetHistoryRequest) Reset() {
 	*x = GetHistoryRequest{}
-	mi := &file_spillway_v1_counts_proto_msgTypes[3]
+	mi := &file_spillway_v1_counts_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -303,7 +455,7 @@ func (x *GetHistoryRequest) String() string {
 func (*GetHistoryRequest) ProtoMessage() {}
 
 func (x *GetHistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_counts_proto_msgTypes[3]
+	mi := &file_spillway_v1_counts_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -316,7 +468,7 @@ func (x *GetHistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetHistoryRequest.ProtoReflect.Descriptor instead.
 func (*GetHistoryRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_counts_proto_rawDescGZIP(), []int{3}
+	return file_spillway_v1_counts_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *GetHistoryRequest) GetDestinations() []string {
@@ -362,7 +514,7 @@ type GetHistoryResponse struct {
 
 func (x *GetHistoryResponse) Reset() {
 	*x = GetHistoryResponse{}
-	mi := &file_spillway_v1_counts_proto_msgTypes[4]
+	mi := &file_spillway_v1_counts_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -374,7 +526,7 @@ func (x *GetHistoryResponse) String() string {
 func (*GetHistoryResponse) ProtoMessage() {}
 
 func (x *GetHistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_counts_proto_msgTypes[4]
+	mi := &file_spillway_v1_counts_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -387,7 +539,7 @@ func (x *GetHistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetHistoryResponse.ProtoReflect.Descriptor instead.
 func (*GetHistoryResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_counts_proto_rawDescGZIP(), []int{4}
+	return file_spillway_v1_counts_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *GetHistoryResponse) GetStepSeconds() uint32 {
@@ -459,7 +611,7 @@ type HistoryPoint struct {
 
 func (x *HistoryPoint) Reset() {
 	*x = HistoryPoint{}
-	mi := &file_spillway_v1_counts_proto_msgTypes[5]
+	mi := &file_spillway_v1_counts_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -471,7 +623,7 @@ func (x *HistoryPoint) String() string {
 func (*HistoryPoint) ProtoMessage() {}
 
 func (x *HistoryPoint) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_counts_proto_msgTypes[5]
+	mi := &file_spillway_v1_counts_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -484,7 +636,7 @@ func (x *HistoryPoint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HistoryPoint.ProtoReflect.Descriptor instead.
 func (*HistoryPoint) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_counts_proto_rawDescGZIP(), []int{5}
+	return file_spillway_v1_counts_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *HistoryPoint) GetStartTime() *timestamppb.Timestamp {
@@ -561,7 +713,7 @@ const file_spillway_v1_counts_proto_rawDesc = "" +
 	"\a_tenant\"x\n" +
 	"\x1aListDeliveryCountsResponse\x122\n" +
 	"\x06counts\x18\x01 \x03(\v2\x1a.spillway.v1.DeliveryCountR\x06counts\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xdb\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x90\x02\n" +
 	"\rDeliveryCount\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x129\n" +
 	"\n" +
@@ -569,7 +721,11 @@ const file_spillway_v1_counts_proto_rawDesc = "" +
 	"\tdelivered\x18\x03 \x01(\x04R\tdelivered\x12\x16\n" +
 	"\x06failed\x18\x04 \x01(\x04R\x06failed\x12#\n" +
 	"\rdead_lettered\x18\x05 \x01(\x04R\fdeadLettered\x12\x1c\n" +
-	"\tdiscarded\x18\x06 \x01(\x04R\tdiscarded\"q\n" +
+	"\tdiscarded\x18\x06 \x01(\x04R\tdiscarded\x123\n" +
+	"\adropped\x18\a \x03(\v2\x19.spillway.v1.DroppedCountR\adropped\"U\n" +
+	"\fDroppedCount\x12/\n" +
+	"\x06reason\x18\x01 \x01(\x0e2\x17.spillway.v1.DropReasonR\x06reason\x12\x14\n" +
+	"\x05count\x18\x02 \x01(\x04R\x05count\"q\n" +
 	"\x11GetHistoryRequest\x12\"\n" +
 	"\fdestinations\x18\x01 \x03(\tR\fdestinations\x12\x1b\n" +
 	"\x06tenant\x18\x02 \x01(\tH\x00R\x06tenant\x88\x01\x01\x12\x10\n" +
@@ -593,7 +749,21 @@ const file_spillway_v1_counts_proto_rawDesc = "" +
 	"\x0elatency_max_ms\x18\a \x01(\rR\flatencyMaxMs\x12\x1d\n" +
 	"\awaiting\x18\b \x01(\x04H\x00R\awaiting\x88\x01\x01B\n" +
 	"\n" +
-	"\b_waitingB\x18Z\x16spillway/v1;spillwayv1b\x06proto3"
+	"\b_waiting*\xa4\x02\n" +
+	"\n" +
+	"DropReason\x12\x1b\n" +
+	"\x17DROP_REASON_UNSPECIFIED\x10\x00\x12\x1a\n" +
+	"\x16DROP_REASON_NOT_CHOSEN\x10\x01\x12\x16\n" +
+	"\x12DROP_REASON_FILTER\x10\x02\x12\x1c\n" +
+	"\x18DROP_REASON_FILTER_ERROR\x10\x03\x12\x17\n" +
+	"\x13DROP_REASON_CONSENT\x10\x04\x12\x17\n" +
+	"\x13DROP_REASON_OPT_OUT\x10\x05\x12\x16\n" +
+	"\x12DROP_REASON_BUDGET\x10\x06\x12\x13\n" +
+	"\x0fDROP_REASON_TTL\x10\a\x12\x18\n" +
+	"\x14DROP_REASON_GIVEN_UP\x10\b\x12\x15\n" +
+	"\x11DROP_REASON_PURGE\x10\t\x12\x17\n" +
+	"\x13DROP_REASON_ERASURE\x10\n" +
+	"B\x18Z\x16spillway/v1;spillwayv1b\x06proto3"
 
 var (
 	file_spillway_v1_counts_proto_rawDescOnce sync.Once
@@ -607,30 +777,35 @@ func file_spillway_v1_counts_proto_rawDescGZIP() []byte {
 	return file_spillway_v1_counts_proto_rawDescData
 }
 
-var file_spillway_v1_counts_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
+var file_spillway_v1_counts_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
+var file_spillway_v1_counts_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_spillway_v1_counts_proto_goTypes = []any{
-	(*ListDeliveryCountsRequest)(nil),  // 0: spillway.v1.ListDeliveryCountsRequest
-	(*ListDeliveryCountsResponse)(nil), // 1: spillway.v1.ListDeliveryCountsResponse
-	(*DeliveryCount)(nil),              // 2: spillway.v1.DeliveryCount
-	(*GetHistoryRequest)(nil),          // 3: spillway.v1.GetHistoryRequest
-	(*GetHistoryResponse)(nil),         // 4: spillway.v1.GetHistoryResponse
-	(*HistoryPoint)(nil),               // 5: spillway.v1.HistoryPoint
-	(*timestamppb.Timestamp)(nil),      // 6: google.protobuf.Timestamp
+	(DropReason)(0),                    // 0: spillway.v1.DropReason
+	(*ListDeliveryCountsRequest)(nil),  // 1: spillway.v1.ListDeliveryCountsRequest
+	(*ListDeliveryCountsResponse)(nil), // 2: spillway.v1.ListDeliveryCountsResponse
+	(*DeliveryCount)(nil),              // 3: spillway.v1.DeliveryCount
+	(*DroppedCount)(nil),               // 4: spillway.v1.DroppedCount
+	(*GetHistoryRequest)(nil),          // 5: spillway.v1.GetHistoryRequest
+	(*GetHistoryResponse)(nil),         // 6: spillway.v1.GetHistoryResponse
+	(*HistoryPoint)(nil),               // 7: spillway.v1.HistoryPoint
+	(*timestamppb.Timestamp)(nil),      // 8: google.protobuf.Timestamp
 }
 var file_spillway_v1_counts_proto_depIdxs = []int32{
-	6, // 0: spillway.v1.ListDeliveryCountsRequest.start_time:type_name -> google.protobuf.Timestamp
-	6, // 1: spillway.v1.ListDeliveryCountsRequest.end_time:type_name -> google.protobuf.Timestamp
-	2, // 2: spillway.v1.ListDeliveryCountsResponse.counts:type_name -> spillway.v1.DeliveryCount
-	6, // 3: spillway.v1.DeliveryCount.start_time:type_name -> google.protobuf.Timestamp
-	5, // 4: spillway.v1.GetHistoryResponse.points:type_name -> spillway.v1.HistoryPoint
-	5, // 5: spillway.v1.GetHistoryResponse.total:type_name -> spillway.v1.HistoryPoint
-	6, // 6: spillway.v1.GetHistoryResponse.complete_since_time:type_name -> google.protobuf.Timestamp
-	6, // 7: spillway.v1.HistoryPoint.start_time:type_name -> google.protobuf.Timestamp
-	8, // [8:8] is the sub-list for method output_type
-	8, // [8:8] is the sub-list for method input_type
-	8, // [8:8] is the sub-list for extension type_name
-	8, // [8:8] is the sub-list for extension extendee
-	0, // [0:8] is the sub-list for field type_name
+	8,  // 0: spillway.v1.ListDeliveryCountsRequest.start_time:type_name -> google.protobuf.Timestamp
+	8,  // 1: spillway.v1.ListDeliveryCountsRequest.end_time:type_name -> google.protobuf.Timestamp
+	3,  // 2: spillway.v1.ListDeliveryCountsResponse.counts:type_name -> spillway.v1.DeliveryCount
+	8,  // 3: spillway.v1.DeliveryCount.start_time:type_name -> google.protobuf.Timestamp
+	4,  // 4: spillway.v1.DeliveryCount.dropped:type_name -> spillway.v1.DroppedCount
+	0,  // 5: spillway.v1.DroppedCount.reason:type_name -> spillway.v1.DropReason
+	7,  // 6: spillway.v1.GetHistoryResponse.points:type_name -> spillway.v1.HistoryPoint
+	7,  // 7: spillway.v1.GetHistoryResponse.total:type_name -> spillway.v1.HistoryPoint
+	8,  // 8: spillway.v1.GetHistoryResponse.complete_since_time:type_name -> google.protobuf.Timestamp
+	8,  // 9: spillway.v1.HistoryPoint.start_time:type_name -> google.protobuf.Timestamp
+	10, // [10:10] is the sub-list for method output_type
+	10, // [10:10] is the sub-list for method input_type
+	10, // [10:10] is the sub-list for extension type_name
+	10, // [10:10] is the sub-list for extension extendee
+	0,  // [0:10] is the sub-list for field type_name
 }
 
 func init() { file_spillway_v1_counts_proto_init() }
@@ -639,20 +814,21 @@ func file_spillway_v1_counts_proto_init() {
 		return
 	}
 	file_spillway_v1_counts_proto_msgTypes[0].OneofWrappers = []any{}
-	file_spillway_v1_counts_proto_msgTypes[3].OneofWrappers = []any{}
-	file_spillway_v1_counts_proto_msgTypes[5].OneofWrappers = []any{}
+	file_spillway_v1_counts_proto_msgTypes[4].OneofWrappers = []any{}
+	file_spillway_v1_counts_proto_msgTypes[6].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_spillway_v1_counts_proto_rawDesc), len(file_spillway_v1_counts_proto_rawDesc)),
-			NumEnums:      0,
-			NumMessages:   6,
+			NumEnums:      1,
+			NumMessages:   7,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
 		GoTypes:           file_spillway_v1_counts_proto_goTypes,
 		DependencyIndexes: file_spillway_v1_counts_proto_depIdxs,
+		EnumInfos:         file_spillway_v1_counts_proto_enumTypes,
 		MessageInfos:      file_spillway_v1_counts_proto_msgTypes,
 	}.Build()
 	File_spillway_v1_counts_proto = out.File

@@ -516,7 +516,7 @@ async def test_errors_stand_at_their_attribute(tofu: Tofu, client: Client) -> No
 def test_installing_and_the_providers_settings(provider: Path, secure: SecureCluster, tmp_path: Path) -> None:
     """`init` finds the provider where the docs put it. Settings win over variables. A token that has expired is replaced."""
     tofu = Tofu(tmp_path / "work", None, SPILLWAY_ADDRESS=secure.nodes["n1"].peer_address, SPILLWAY_TOKEN_FILE=str(tmp_path / "missing"))
-    folder = tofu.mirror / SOURCE / "0.6.0" / "_".join(go("env", "GOOS", "GOARCH").split())
+    folder = tofu.mirror / SOURCE / "0.7.0" / "_".join(go("env", "GOOS", "GOARCH").split())
     shutil.copytree(provider, folder)
     settings = {"addresses": secure.addresses, "token": ADMIN_TOKEN, **secure.trust, "tls_server_name": "localhost"}
     token = {"t": {"ttl": "1h", "scopes": [{"action": "read"}]}}

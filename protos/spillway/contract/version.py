@@ -1,4 +1,4 @@
 """Names the version of this software. It belongs to the source that runs, even if another version is installed."""
 from __future__ import annotations
 
-VERSION = "0.6.0"
+VERSION = "0.7.0"

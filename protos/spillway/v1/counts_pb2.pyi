@@ -10,6 +10,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -20,6 +21,66 @@ else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class _DropReason:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _DropReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_DropReason.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    DROP_REASON_UNSPECIFIED: _DropReason.ValueType  # 0
+    """The reason is not known."""
+    DROP_REASON_NOT_CHOSEN: _DropReason.ValueType  # 1
+    """Its name is not among the events that the tenant or its subscription has chosen."""
+    DROP_REASON_FILTER: _DropReason.ValueType  # 2
+    """A filter left it out: that of a route, a subscription, a tenant or a mapping. This includes
+    the messages that a consumer skipped.
+    """
+    DROP_REASON_FILTER_ERROR: _DropReason.ValueType  # 3
+    """The filter of a route or subscription failed on it."""
+    DROP_REASON_CONSENT: _DropReason.ValueType  # 4
+    """Its user has not consented to a category that the destination needs."""
+    DROP_REASON_OPT_OUT: _DropReason.ValueType  # 5
+    """Its `integrations` refuse the destination."""
+    DROP_REASON_BUDGET: _DropReason.ValueType  # 6
+    """It did not fit the destination's budget or size limit."""
+    DROP_REASON_TTL: _DropReason.ValueType  # 7
+    """Its time to live ran out, and the policy keeps no dead letter of that."""
+    DROP_REASON_GIVEN_UP: _DropReason.ValueType  # 8
+    """It was rejected or failed too often, and the policy keeps no dead letter of that."""
+    DROP_REASON_PURGE: _DropReason.ValueType  # 9
+    """An operator purged its queue."""
+    DROP_REASON_ERASURE: _DropReason.ValueType  # 10
+    """Its user or tenant was erased."""
+
+class DropReason(_DropReason, metaclass=_DropReasonEnumTypeWrapper):
+    """Says why an event did not reach a destination, and is no dead letter there. Since 0.7.0."""
+
+DROP_REASON_UNSPECIFIED: DropReason.ValueType  # 0
+"""The reason is not known."""
+DROP_REASON_NOT_CHOSEN: DropReason.ValueType  # 1
+"""Its name is not among the events that the tenant or its subscription has chosen."""
+DROP_REASON_FILTER: DropReason.ValueType  # 2
+"""A filter left it out: that of a route, a subscription, a tenant or a mapping. This includes
+the messages that a consumer skipped.
+"""
+DROP_REASON_FILTER_ERROR: DropReason.ValueType  # 3
+"""The filter of a route or subscription failed on it."""
+DROP_REASON_CONSENT: DropReason.ValueType  # 4
+"""Its user has not consented to a category that the destination needs."""
+DROP_REASON_OPT_OUT: DropReason.ValueType  # 5
+"""Its `integrations` refuse the destination."""
+DROP_REASON_BUDGET: DropReason.ValueType  # 6
+"""It did not fit the destination's budget or size limit."""
+DROP_REASON_TTL: DropReason.ValueType  # 7
+"""Its time to live ran out, and the policy keeps no dead letter of that."""
+DROP_REASON_GIVEN_UP: DropReason.ValueType  # 8
+"""It was rejected or failed too often, and the policy keeps no dead letter of that."""
+DROP_REASON_PURGE: DropReason.ValueType  # 9
+"""An operator purged its queue."""
+DROP_REASON_ERASURE: DropReason.ValueType  # 10
+"""Its user or tenant was erased."""
+Global___DropReason: _TypeAlias = DropReason  # noqa: Y015
 
 @_typing.final
 class ListDeliveryCountsRequest(_message.Message):
@@ -117,6 +178,7 @@ class DeliveryCount(_message.Message):
     FAILED_FIELD_NUMBER: _builtins.int
     DEAD_LETTERED_FIELD_NUMBER: _builtins.int
     DISCARDED_FIELD_NUMBER: _builtins.int
+    DROPPED_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     """The tenant's name."""
     delivered: _builtins.int
@@ -135,6 +197,13 @@ class DeliveryCount(_message.Message):
     def start_time(self) -> _timestamp_pb2.Timestamp:
         """When the hour began. With `total`, the first hour in which something happened."""
 
+    @_builtins.property
+    def dropped(self) -> _containers.RepeatedCompositeFieldContainer[Global___DroppedCount]:
+        """Every event that was meant for this destination and tenant, and was neither delivered nor made
+        a dead letter, by reason. Reasons without any are left out. Since 0.7.0; counted from feature
+        level 7 on.
+        """
+
     def __init__(
         self,
         *,
@@ -144,14 +213,41 @@ class DeliveryCount(_message.Message):
         failed: _builtins.int = ...,
         dead_lettered: _builtins.int = ...,
         discarded: _builtins.int = ...,
+        dropped: _abc.Iterable[Global___DroppedCount] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["start_time", b"start_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dead_lettered", b"dead_lettered", "delivered", b"delivered", "discarded", b"discarded", "failed", b"failed", "start_time", b"start_time", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dead_lettered", b"dead_lettered", "delivered", b"delivered", "discarded", b"discarded", "dropped", b"dropped", "failed", b"failed", "start_time", b"start_time", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DeliveryCount: _TypeAlias = DeliveryCount  # noqa: Y015
+
+@_typing.final
+class DroppedCount(_message.Message):
+    """Counts the events that were dropped for one reason. Since 0.7.0."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REASON_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    reason: Global___DropReason.ValueType
+    """Why they were dropped."""
+    count: _builtins.int
+    """How many."""
+    def __init__(
+        self,
+        *,
+        reason: Global___DropReason.ValueType = ...,
+        count: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DroppedCount: _TypeAlias = DroppedCount  # noqa: Y015
 
 @_typing.final
 class GetHistoryRequest(_message.Message):

@@ -34,8 +34,9 @@ LEVELS = {
                       "holding queues and shared bodies; destinations in Segment's terms, and counts of opt-outs; the whole language of "
                       "mappings in filters and batches, and its new variables; erasures that redact the answers to batches; the log of "
                       "deliveries"),
+    7: Level("0.7.0", "counts of dropped events by reason"),
 }
-LEVEL_MIN, LEVEL_MAX = 1, 6  # at which this version can work
+LEVEL_MIN, LEVEL_MAX = 1, 7  # at which this version can work
 # The level from which on something may be written:
 MEMBERS = 2  # nodes that join, drain and leave
 TOKENS = 3
@@ -74,6 +75,7 @@ REDRIVE_MARKS = 6  # in entries of shards
 DELIVERY_LOG = 6  # labels in entries of shards, the rows of `shard.deliveries`, and ListDeliveries
 NAMES = 6  # names of events in stored filters, SearchTenants, and the `sequence` of DeadLetterStuckQueues
 REDACTIONS = 6  # the operation `erasure.Redact`
+DROPS = 7  # entries of shards of version 6, and the rows that count drops by reason
 SEARCHES = 5  # older leaders do not know SearchMessages
 
 
