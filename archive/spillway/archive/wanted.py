@@ -19,7 +19,7 @@ class Wanted:
         policy, http = destination.policy, destination.http
         query = http.mapping.query if http and http.mapping else ""
         self._tool = opt_outs.tool_of(destination.name, policy.segment_names, policy.consent_categories, policy.segment_all,
-                                      http is not None and opt_outs.WAREHOUSE_QUERY not in query)
+                                      http is not None, opt_outs.WAREHOUSE_QUERY in query)
         self._filters = filters
 
     def opts_out(self, event: Event) -> bool:

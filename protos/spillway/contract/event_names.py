@@ -1,18 +1,28 @@
-"""Says what an event is called, for the log of deliveries and for those who choose events by name. Pure."""
+"""Says what an event is called, for the log of deliveries and for those who choose events by name. Pure.
+
+A *choice* is a list of entries. Each is an exact name, or a pattern in which `*` stands for any text. Version 0.6.0 had no patterns, and
+what it stored keeps its meaning. So a `*` alone does not make an entry a pattern: the patterns of a choice are listed beside its entries.
+"""
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from typing import Final
 
 import msgspec
+from spillway.contract.odd_json import TooLarge, fields_in, is_object, text_of
 from spillway.contract.text import cut, printable
+from spillway.v1.message_pb2 import Message
 
 EVENT_NAME_BYTES_MAX: Final = 100
 # The first of these that is a text, and not empty, is the name. Segment's track calls have the first, its other calls and CloudEvents the
 # last.
 NAME_FIELDS: Final = ("event", "event_type", "eventType", "type")
+NAME_HEADER: Final = "event-type"  # names an event whose payload does not, as with the webhooks of GitHub and Shopify
 EVENTS_MAX: Final = 200  # that a subscription or a tenant can choose
+WILDCARD: Final = "*"
 _CHOSEN: Final = "events:\t"  # begins a stored filter that has names. No expression does, and no name has a tab or a line end
+_PATTERN: Final = "\x01"  # begins a stored entry that is a pattern, from feature level 7 on. No name has a control character
 _NONE: Final = msgspec.Raw(b"null")
 
 
@@ -27,9 +37,19 @@ _named: Final = msgspec.json.Decoder(_Named).decode
 _string: Final = msgspec.json.Decoder(str).decode
 
 
+def name_of_message(message: Message) -> str:
+    """Returns the name of an event as it is shown; "" if neither its payload nor its headers have one."""
+    return name_of(message.payload) or name_in_headers(message.headers)
+
+
+def name_in_headers(headers: Mapping[str, str]) -> str:
+    """Returns the name that the headers of a message give it, or ""."""
+    return shown_name(headers[NAME_HEADER]) if NAME_HEADER in headers else ""
+
+
 def name_of(payload: bytes) -> str:
-    """Returns the name of an event as it is shown; "" if the payload is no JSON object, or has none."""
-    if payload[:1] != b"{" and payload[:64].lstrip()[:1] != b"{":
+    """Returns the name in a payload as it is shown; "" if the payload is no JSON object, or has none."""
+    if payload[:1] != b"{" and not is_object(payload):
         return ""
     try:
         found = _named(payload)
@@ -38,7 +58,18 @@ def name_of(payload: bytes) -> str:
                 name = _string(value)
                 return name if len(value) <= EVENT_NAME_BYTES_MAX and name.isprintable() else shown_name(name)
     except (ValueError, RecursionError):
-        pass
+        return _name_of_odd(payload)
+    return ""
+
+
+def _name_of_odd(payload: bytes) -> str:
+    found: dict[str, bytes] = {}
+    with suppress(TooLarge):
+        for field, value in fields_in(payload):
+            found[field] = value
+    for field in NAME_FIELDS:
+        if len(value := found.get(field, b"")) > 2 and value.startswith(b'"'):
+            return shown_name(text_of(value, 8 * EVENT_NAME_BYTES_MAX))  # an escape has at most 6 bytes for each one that it gives
     return ""
 
 
@@ -47,14 +78,47 @@ def shown_name(name: str) -> str:
     return cut(printable(cut(name, EVENT_NAME_BYTES_MAX)), EVENT_NAME_BYTES_MAX)
 
 
-def filter_of(events: Sequence[str], expression: str) -> str:
+def is_chosen(name: str, events: Collection[str], patterns: Collection[str]) -> bool:
+    """Returns whether a choice takes the events of a name. `patterns` are those of its `events` that are patterns. An empty choice takes
+    all events. Besides that, only the pattern `*` takes those without a name."""
+    return not events or name in events or any(_fits(name, pattern) for pattern in patterns)
+
+
+def _fits(name: str, pattern: str) -> bool:
+    first, *between, last = pattern.split(WILDCARD)
+    at, end = len(first), len(name) - len(last)
+    if at > end or not name.startswith(first) or not name.endswith(last):
+        return False
+    for part in between:  # the earliest place of each part leaves the most room for the others, so no other place is tried
+        if (found := name.find(part, at, end)) < 0:
+            return False
+        at = found + len(part)
+    return True
+
+
+def literal_wildcards(events: Sequence[str], patterns: Collection[str]) -> list[str]:
+    """Returns the entries of a choice that look like patterns but match only that exact name, because they were stored before there were
+    patterns. Such an entry stays literal for as long as it stays in the choice. Written with `**` for `*`, it is a new entry, and a
+    pattern."""
+    return [entry for entry in events if WILDCARD in entry and entry not in patterns]
+
+
+def filter_of(events: Sequence[str], expression: str, patterns: Collection[str] = ()) -> str:
     """Returns the text that is stored for a choice of names and a filter in CEL. An event must pass both; an empty one passes all."""
-    return _CHOSEN + "\t".join(events) + "\n" + expression if events else expression
+    entries = [_PATTERN + entry if entry in patterns else entry for entry in events]
+    return _CHOSEN + "\t".join(entries) + "\n" + expression if events else expression
 
 
 def choice_in(text: str) -> tuple[list[str], str]:
-    """Returns what `filter_of` was given."""
+    """Returns the events and the expression that `filter_of` was given."""
     if not text.startswith(_CHOSEN):
         return [], text
     events, _, expression = text[len(_CHOSEN):].partition("\n")
-    return events.split("\t"), expression
+    return events.replace(_PATTERN, "").split("\t"), expression
+
+
+def patterns_in(text: str) -> list[str]:
+    """Returns the patterns that `filter_of` was given."""
+    if not text.startswith(_CHOSEN) or _PATTERN not in text:
+        return []
+    return [entry[1:] for entry in text[len(_CHOSEN):].partition("\n")[0].split("\t") if entry.startswith(_PATTERN)]

@@ -11,7 +11,7 @@ text is in the language of mappings, and `contract.mapping.inline` bounds it.
 A filter gets only the headers that it names. One that looks at all headers takes messages with few headers only.
 
 The stored filter of a tenant may begin with the names of the events that it takes (`event_names.filter_of`). Those are no CEL: a name comes
-from the payload, which expressions do not see, and a set finds it at the same cost among 200.
+from the payload, which expressions do not see, and a set finds it at the same cost among 200. Patterns are tried one by one.
 """
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple, NoReturn
 
-from spillway.contract.event_names import choice_in, name_of
+from spillway.contract.event_names import WILDCARD, choice_in, is_chosen, name_in_headers, name_of, patterns_in
 from spillway.contract.mapping.basic_engine import compile_expression
 from spillway.contract.mapping.errors import MappingError
 from spillway.primitives.bounded_map import BoundedMap
@@ -37,6 +37,7 @@ SCAN_BYTES_MAX = 16 << 10  # of the headers' values, for filters that search the
 REGEX_COST_MAX = 1000  # for all regular expressions of a filter; see _regex_cost
 TOKENS_MAX = 512  # of a filter beyond the subset, as each takes longer to compile
 EVENTS_COST = 40  # of a filter that has only names; nearly all of it is to parse the message
+WILDCARDS_PER_MICROSECOND = 2  # that the patterns of a choice are matched at
 ERROR_CHARS_MAX = 300
 COMPILED_BYTES_MAX = 128 << 20  # of the filters that stay compiled; a usual one takes 3 KB, the largest 300 KB
 VARIABLES = ("headers", "tenant", "key", "id")
@@ -92,7 +93,8 @@ class Filter:
         self.never = ""  # why it fails on every message. Stored routes with such a filter stay valid
         self.level = BASIC_LEVEL  # from which on all nodes can evaluate it
         events, expression = choice_in(text)
-        self.events = frozenset(events)  # the names that it takes; empty: all
+        self.events = frozenset(events)  # the names and patterns that it takes; empty: all
+        self.patterns = tuple(patterns_in(text))  # those of them that are patterns
         self._only_events = bool(events) and not expression
         self.unpaid, self.size, self.cost = 0, 500, EVENTS_COST
         if not self._only_events:
@@ -100,7 +102,8 @@ class Filter:
         if events:
             self.level = WHOLE_LEVEL
             self.unpaid += len(events) // 4
-            self.size += 120 * len(events) + 2 * len(text)
+            self.size += 120 * (len(events) + len(self.patterns)) + 2 * len(text)
+            self.cost += sum(pattern.count(WILDCARD) + 1 for pattern in self.patterns) // WILDCARDS_PER_MICROSECOND
 
     def _in_cel(self, text: str) -> None:
         try:
@@ -147,11 +150,15 @@ class Filter:
         if result is not True and result is not False:
             raise FilterError(f"gives {_kind(result)}, not a bool")
 
+    def chooses(self, name: str) -> bool:
+        """Returns whether the filter's choice of events takes this name. Its expression may still leave a message out."""
+        return name in self.events or (is_chosen(name, self.events, self.patterns) if self.patterns else not self.events)
+
     def matches(self, headers: Mapping[str, str], tenant: str, key: str, id: str, event: str = "") -> bool:
         """Returns whether a message passes. Raises FilterError if the filter fails on it: a header is missing, a conversion fails, or there
-        are more headers than it may look at. `event` is its `name_of`, which only a filter with `events` needs."""
-        if self.events and (event not in self.events or self._only_events):
-            return event in self.events
+        are more headers than it may look at. `event` is its name, which only a filter with `events` needs."""
+        if self.events and (not (chosen := self.chooses(event)) or self._only_events):
+            return chosen
         names = self._names
         if names is None:
             if len(headers) > HEADERS_MAX:
@@ -541,6 +548,9 @@ def passes(texts: Iterable[str], headers: Mapping[str, str], tenant: str, key: s
     """Returns whether one of some filters takes a message. As on a route, "" takes all, and a filter that fails takes nothing."""
     for text in texts:
         with suppress(FilterError):
-            if not text or (test := compile_filter(text)).matches(headers, tenant, key, id, name_of(payload) if test.events else ""):
+            if not text:
+                return True
+            test = compile_filter(text)
+            if test.matches(headers, tenant, key, id, (name_of(payload) or name_in_headers(headers)) if test.events else ""):
                 return True
     return False

@@ -1,4 +1,5 @@
-"""Reads which tools a Segment event refuses, by its `integrations` and its `context.consent.categoryPreferences`. Pure.
+"""Reads which tools an event refuses: by Segment's `integrations` and `context.consent.categoryPreferences`, and by RudderStack's
+`context.consentManagement.deniedConsentIds`. Pure.
 
 Nodes search the bytes of every message with `may_opt_out`, and `read` only what that finds. Senders are sloppy, so case does not count,
 and odd shapes are read as they were probably meant. What cannot be read counts as a refusal.
@@ -6,52 +7,116 @@ and odd shapes are read as they were probably meant. What cannot be read counts 
 from __future__ import annotations
 
 import re
-from codecs import BOM_UTF8
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import msgspec
+from spillway.contract.odd_json import TooLarge, fields_in, is_object, text_of
 from spillway.contract.policy import IGNORE
+from spillway.contract.text import cut, printable
 
-OBJECT_BYTES_MAX = 32 << 10  # of each of the two objects, as their keys cost far more than other bytes. Segment takes no larger event
-WAREHOUSE_QUERY = "FORMAT JSONEachRow"  # marks the destinations that the ClickHouse recipe of 0.5 made, which say nothing of `All`
+OBJECT_BYTES_MAX = 32 << 10  # of each object or list that is read, as its entries cost far more than other bytes. Segment's largest event
+WAREHOUSE_QUERY = "FORMAT JSONEachRow"  # marks the destinations of the ClickHouse recipe, which did not always say that it is a warehouse
+CATEGORY_BYTES_SHOWN = 64  # in the reason of a refusal, which the log stores
+ONLY_REFUSES = "!"  # begins one of `segment_names` by which an event can refuse a destination, but cannot ask for it
 
+_ALL, _WAREHOUSES = "all", "warehouses"
 _TYPES = (b"track", b"identify", b"page", b"screen", b"group", b"alias")
-_INTEGRATIONS, _PREFERENCES = b'integrations"', b"categoryPreferences"
+_CONSENT_UPDATE = b'"Segment Consent Preference Updated"'
+_INTEGRATIONS, _CONSENT, _PREFERENCES, _DENIED = b'integrations"', b'"consent', b"categoryPreferences", b"deniedConsentIds"
 _NOT_EMPTY = re.compile(_INTEGRATIONS + rb"\s*+:\s*+(?!\{\s*+\}|\[\]|null)")
-_NONE = msgspec.Raw(b"null")
+_ID = re.compile(rb'("(?:[^"\\]++|\\.)*+")|"[\s\S]*+|(\d++)', re.DOTALL)  # a string that never ends is passed over at once
+_NULL = b"null"
 _NO, _YES = (b"false", b'"false"', b"0", b'"0"'), (b"true", b'"true"', b"1", b'"1"', b"[]")  # PHP writes an empty object as []
 
 
 class Tool(NamedTuple):
-    """Is a destination in Segment's terms. All names are case-folded."""
+    """Is a destination in Segment's terms. Its names are case-folded."""
 
     names: frozenset[str]
-    categories: frozenset[str]
+    categories: tuple[str, ...]  # as the operator or the tenant has spelled them
     exempt: bool  # from `All`
+    warehouse: bool = False
+    refused_by: frozenset[str] = frozenset()  # further names, which only count if they are false
+
+
+class Refusal(NamedTuple):
+    """Says why a tool does not get an event."""
+
+    consent: bool  # False: the event's `integrations` opt out
+    reason: str  # for the log of deliveries. It quotes nothing of the event
+    missing: str = ""  # the tool's category that the event's preferences do not mention, if that is the reason
+
+
+_BY_NAME = Refusal(False, "the event opts out of this destination")
+_BY_ALL = Refusal(False, "the event opts out of all destinations that its integrations do not name")
+_BY_WAREHOUSES = Refusal(False, "the event opts out of warehouses")
+_BY_WAREHOUSE_IDS = Refusal(False, "the event's warehouseIds do not name this destination")
+_UNREADABLE = Refusal(True, "the event's consent preferences are too large to be read")
 
 
 class OptOuts(NamedTuple):
     """Is what one event says. All names are case-folded."""
 
     tools: dict[str, bool]
-    consent: dict[str, bool] | None  # None: it has no preferences
+    consent: dict[str, bool] | None = None  # None: it has no preferences
+    denied: frozenset[str] = frozenset()  # categories. Unlike preferences, this list refuses none that it leaves out
+    warehouse_ids: frozenset[str] | None = None  # the only warehouses that may have it; None: it has no such list
+    unreadable: bool = False  # what it says about consent
 
     def refuses(self, tool: Tool) -> bool:
         """Returns whether a tool must not get the event."""
-        if self.consent is not None and not all(map(self.consent.get, tool.categories)):
-            return True
+        return self.refusal(tool) is not None
+
+    def refusal(self, tool: Tool) -> Refusal | None:
+        """Returns why a tool must not get the event; None if it may."""
+        return self._lacking_consent(tool.categories) or self._opt_out(tool)
+
+    @property
+    def has_consent(self) -> bool:
+        """Whether the categories of a tool matter for the event."""
+        return self.consent is not None or bool(self.denied) or self.unreadable
+
+    def _lacking_consent(self, categories: Sequence[str]) -> Refusal | None:
+        if not categories or not self.has_consent:
+            return None
+        if self.unreadable:
+            return _UNREADABLE
+        missing = ""
+        for category in categories:  # a refusal goes first, as no setting would change it
+            folded = category.casefold()
+            allowed = True if self.consent is None else self.consent.get(folded)
+            if allowed is False or folded in self.denied:
+                return Refusal(True, f"the user refused the consent category {_shown(category)}")
+            if allowed is None:
+                missing = missing or category
+        return Refusal(True, f"the event does not mention the consent category {_shown(missing)}", missing) if missing else None
+
+    def _opt_out(self, tool: Tool) -> Refusal | None:
         own = [self.tools[name] for name in tool.names if name in self.tools]
-        return not (all(own) if own else tool.exempt or self.tools.get("all", True))
+        if not all(own) or not all(self.tools.get(name, True) for name in tool.refused_by):
+            return _BY_NAME
+        if tool.warehouse and self.warehouse_ids is not None:
+            return _BY_WAREHOUSE_IDS if tool.names.isdisjoint(self.warehouse_ids) else None
+        if tool.warehouse and _WAREHOUSES in self.tools:
+            return None if self.tools[_WAREHOUSES] else _BY_WAREHOUSES
+        return None if own or tool.exempt or self.tools.get(_ALL, True) else _BY_ALL
 
 
-def tool_of(destination: str, names: Sequence[str], categories: Sequence[str], segment_all: str, http: bool) -> Tool:
+def _shown(category: str) -> str:
+    return f'"{cut(printable(category), CATEGORY_BYTES_SHOWN)}"'
+
+
+def tool_of(destination: str, names: Sequence[str], categories: Sequence[str], segment_all: str, http: bool,
+            warehouse_query: bool = False) -> Tool:
     """Returns the tool of a destination with these fields of a policy. One that says nothing and has no HTTP target is exempt: nothing else
     tells an archive, or the overflow of Kafka's records, from other destinations.
 
-    `http` is False for a target with WAREHOUSE_QUERY."""
-    exempt = segment_all == IGNORE if segment_all else not (http or names)
-    return Tool(frozenset(map(str.casefold, (destination, *names))), frozenset(map(str.casefold, categories)), exempt)
+    `warehouse_query`: its HTTP target has WAREHOUSE_QUERY."""
+    exempt = segment_all == IGNORE if segment_all else not ((http and not warehouse_query) or names)
+    own = {destination.casefold(), *(name.casefold() for name in names if not name.startswith(ONLY_REFUSES))}
+    refused_by = frozenset(name[1:].casefold() for name in names if name.startswith(ONLY_REFUSES))
+    return Tool(frozenset(own - {_WAREHOUSES}), tuple(categories), exempt, warehouse_query or _WAREHOUSES in own, refused_by)
 
 
 def has_integrations(data: bytes) -> bool:
@@ -60,96 +125,109 @@ def has_integrations(data: bytes) -> bool:
     return at >= 0 and _NOT_EMPTY.search(data, at) is not None
 
 
+def may_have_consent(data: bytes) -> bool:
+    """Returns False if no event in some bytes says anything about consent."""
+    return _CONSENT in data and (_PREFERENCES in data or _DENIED in data)  # most bytes are searched only once
+
+
 def may_opt_out(data: bytes) -> bool:
     """Returns False if no event in some bytes refuses any tool."""
-    return _PREFERENCES in data or has_integrations(data)
+    return may_have_consent(data) or has_integrations(data)
 
 
-class _Event(msgspec.Struct, rename="camel", gc=False):
-    type: msgspec.Raw = _NONE
-    message_id: msgspec.Raw = _NONE
-    anonymous_id: msgspec.Raw = _NONE
-    integrations: msgspec.Raw = _NONE
-    context: msgspec.Raw = _NONE
+_Fields = Callable[[bytes], list[bytes]]
 
 
-class _Context(msgspec.Struct, gc=False):
-    consent: msgspec.Raw = _NONE
+def _reader(*names: str) -> _Fields:
+    """Returns a function that gives the unparsed values of these fields of an object. Each is `null` if the field is missing, or if the
+    text is no object. The function raises TooLarge."""
+    decode = msgspec.json.Decoder(msgspec.defstruct("Fields", [(name, msgspec.Raw, msgspec.Raw(_NULL)) for name in names], gc=False)).decode
+
+    def values(text: bytes) -> list[bytes]:
+        if not is_object(text):
+            return [_NULL] * len(names)
+        try:
+            return list(map(bytes, msgspec.structs.astuple(decode(text))))
+        except (ValueError, RecursionError):
+            found = dict(fields_in(text))
+        return [found.get(name, _NULL) for name in names]
+    return values
 
 
-class _Consent(msgspec.Struct, rename="camel", gc=False):
-    category_preferences: msgspec.Raw = _NONE
-
-
-_event, _context, _consent = (msgspec.json.Decoder(_Event).decode, msgspec.json.Decoder(_Context).decode,
-                              msgspec.json.Decoder(_Consent).decode)
-_object, _string = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode, msgspec.json.Decoder(str).decode
+_event = _reader("type", "event", "messageId", "anonymousId", "integrations", "context")
+_context, _consent, _management = _reader("consent", "consentManagement"), _reader("categoryPreferences"), _reader("deniedConsentIds")
+_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 def read(payload: bytes) -> OptOuts | None:
     """Returns what a payload says. Returns None if it is no Segment event, as other JSON may mean anything by these fields."""
     try:
-        event = _parsed(payload)
-        if event is None or (event.message_id == event.anonymous_id == _NONE and bytes(event.type).strip(b'"').lower() not in _TYPES):
+        kind, name, message_id, anonymous_id, integrations, context = _event(payload)
+        if message_id == anonymous_id == _NULL and kind.strip(b'"').lower() not in _TYPES:
             return None
-        return OptOuts(_tools(event.integrations), _preferences(event.context))
-    except RecursionError:
-        return OptOuts({"all": False}, {})
+        said = _read_integrations(integrations)
+        # Segment passes this event on whatever the consent is, so that a tool learns of a withdrawal.
+        return said if name == _CONSENT_UPDATE or not may_have_consent(context) else _with_consent(said, context)
+    except TooLarge:
+        return OptOuts({_ALL: False}, unreadable=True)
 
 
-def _parsed(payload: bytes) -> _Event | None:
-    payload = payload.removeprefix(BOM_UTF8).lstrip()
-    if not payload.startswith(b"{"):
-        return None
-    try:
-        return _event(payload)
-    except ValueError:  # receivers may well take NaN, or half of a surrogate pair
-        payload = payload.decode(errors="replace").encode()
-    for odd, harmless in ((b"NaN", b"2"), (b"Infinity", b"2"), (b"\\ud", b"\\u0"), (b"\\uD", b"\\u0")):
-        payload = payload.replace(odd, harmless)
-    try:
-        return _event(payload)
-    except ValueError:
-        return None
-
-
-def _tools(integrations: msgspec.Raw) -> dict[str, bool]:
+def _read_integrations(integrations: bytes) -> OptOuts:
     if len(integrations) > OBJECT_BYTES_MAX or _switch(integrations) is False:
-        return {"all": False}
-    return _switches(integrations)
+        return OptOuts({_ALL: False})
+    entries = _entries(integrations)
+    tools = _switches(entries)
+    if not tools.get(_WAREHOUSES):
+        return OptOuts(tools)
+
+    options = [option for name, value in entries if name == _WAREHOUSES for option in _entries(value)]
+    everywhere = _switches(options).get(_ALL)
+    lists = [value for name, value in options if name == "warehouseids" and value != _NULL]
+    if lists and not everywhere:
+        return OptOuts(tools, warehouse_ids=_ids(lists[-1]))
+    return OptOuts(tools | {_WAREHOUSES: everywhere is not False})
 
 
-def _preferences(context: msgspec.Raw) -> dict[str, bool] | None:
+def _with_consent(said: OptOuts, context: bytes) -> OptOuts:
+    consent, management = _context(_unquoted(context))
+    (preferences,), (denied,) = _consent(_unquoted(consent)), _management(_unquoted(management))
+    if max(len(preferences), len(denied)) > OBJECT_BYTES_MAX:
+        return OptOuts(said.tools, None, said.denied, said.warehouse_ids, True)
+    return OptOuts(said.tools, None if preferences == _NULL else _switches(_entries(preferences)),
+                   said.denied if denied == _NULL else _ids(denied), said.warehouse_ids)
+
+
+def _entries(value: bytes) -> list[tuple[str, bytes]]:
+    """Returns the entries of an object, with case-folded names; none for any other value. Raises TooLarge."""
+    if not is_object(text := _unquoted(value)):
+        return []
     try:
-        consent = _context(_unquoted(context)).consent if context != _NONE else _NONE
-        preferences = _consent(_unquoted(consent)).category_preferences if consent != _NONE else _NONE
-    except ValueError:
-        return None
-    if preferences == _NONE:
-        return None
-    return _switches(preferences) if len(preferences) <= OBJECT_BYTES_MAX else {}
+        return [(name.casefold(), bytes(one)) for name, one in _object(text).items()]
+    except (ValueError, RecursionError):
+        return [(name.casefold(), one) for name, one in fields_in(text)]
 
 
-def _switches(value: msgspec.Raw) -> dict[str, bool]:
-    """Returns the entries of an object that say yes or no. Of two spellings of a name, the no wins."""
+def _switches(entries: list[tuple[str, bytes]]) -> dict[str, bool]:
+    """Returns the entries that say yes or no. Of two spellings of a name, the no wins."""
     found: dict[str, bool] = {}
-    try:
-        entries = _object(_unquoted(value).decode(errors="replace")) if value != _NONE else {}
-    except ValueError:
-        return found
-    for name, one in entries.items():
-        if (said := _switch(one)) is not None:
-            name = name.casefold()
+    for name, value in entries:
+        if (said := _switch(value)) is not None:
             found[name] = said and found.get(name, True)
     return found
 
 
-def _switch(value: msgspec.Raw) -> bool | None:
-    text = bytes(value).lower()
+def _switch(value: bytes) -> bool | None:
+    text = value.lower()
     return False if text in _NO else True if text in _YES or text.startswith(b"{") else None
 
 
-def _unquoted(value: msgspec.Raw) -> bytes:
-    """Returns the JSON of an object, also if its sender has encoded it twice. Raises ValueError."""
-    text = bytes(value)
-    return _string(text).encode() if text.startswith(b'"') else text
+def _ids(value: bytes) -> frozenset[str]:
+    """Returns the texts and whole numbers in a list, case-folded. A single one counts as a list."""
+    if value.startswith(b'"['):
+        value = _unquoted(value)
+    return frozenset(text_of(string).casefold() if string else number.decode() for string, number in _ID.findall(value) if string or number)
+
+
+def _unquoted(value: bytes) -> bytes:
+    """Returns the JSON of a value, also if its sender has encoded it twice."""
+    return text_of(value).encode() if value.startswith(b'"') else value

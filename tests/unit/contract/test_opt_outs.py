@@ -6,7 +6,8 @@ import json
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from spillway.contract.opt_outs import OBJECT_BYTES_MAX, may_opt_out, read, tool_of
+from spillway.contract.odd_json import FIELDS_MAX
+from spillway.contract.opt_outs import OBJECT_BYTES_MAX, Refusal, may_opt_out, read, tool_of
 
 TOOLS = {"ads": tool_of("ads", ["Facebook Pixel"], ["Advertising", "Sharing"], "", True), "crm": tool_of("crm", [], [], "", True),
          "lake": tool_of("lake", [], [], "ignore", True)}
@@ -49,12 +50,15 @@ def test_an_odd_context_refuses_nothing_and_hides_no_refusal(context):
 @pytest.mark.parametrize(("payload", "tools"), [
     (b'{"integrations": {"crm": false}, "type": "settings.changed", "userId": 1}', ""),
     (b'{"type": "track", "properties": {"integrations": {"crm": false}}}', ""),
-    (b'[{"type": "track", "integrations": {"crm": false}}]', ""), (b'{"type": "track", "integrations": {"crm": false}', ""),
+    (b'[{"type": "track", "integrations": {"crm": false}}]', ""), (b'{"type": "track", "integrations": {"crm": false}', "crm"),
     (b'{"messageId": "1", "integrations": {"crm": false}}', "crm"), (b'{"anonymousId": "1", "integrations": {"crm": false}}', "crm"),
     (b'{"type": "page", "a": {"integrations": {}}, "integrations"\n:\n{"crm": false}}', "crm"),
     (b'\xef\xbb\xbf {"type": "Track", "a": [NaN, -Infinity, "\\ud83d \xff"], "integrations": {"\xff": 1, "crm": false}}', "crm"),
     (b'{"type": "track", "integrations": {"\xff": 1, "crm": false}}', "crm"),
-    pytest.param(b'{"type": "track", "integrations": {"crm": false}, "a": ' + b"[" * 500_000, "ads crm", id="deep")])
+    (b'{"type": "track", "a": "tab\there", "integrations": {"NaN": NaN, "crm": false,},}', "crm"),
+    (b'{"type": "track", "context": {"a": "\\ud83d", "consent": {"categoryPreferences": {"Sharing": false, "\t": 1}}}}', "ads"),
+    pytest.param(b'{"type": "track", "a": ' + b"[" * 5000 + b"]" * 5000 + b', "integrations": {"crm": false}}', "crm", id="deep"),
+    pytest.param(b'{"type": "track", ' + b'"a": NaN, ' * FIELDS_MAX + b'"integrations": {"crm": false}}', "ads crm", id="wide")])
 def test_only_segment_events_are_read_however_they_are_written(payload, tools):
     assert refused(payload) == tools
 
@@ -70,7 +74,52 @@ def test_a_destination_that_may_be_an_archive_is_exempt_from_all(names, segment_
     assert tool_of("d", names, [], segment_all, http).exempt is exempt
 
 
-KEYS = st.sampled_from(("consent", "categoryPreferences", "All", "\ud83d"))
+@pytest.mark.parametrize(("preferences", "refusal"), [
+    ({"C0002": True}, Refusal(True, 'the event does not mention the consent category "Advertising"', "Advertising")),
+    ({"advertising": False, "sharing": True}, Refusal(True, 'the user refused the consent category "Advertising"')),
+    ({"sharing": False}, Refusal(True, 'the user refused the consent category "Sharing"')),
+    ({"advertising": True, "sharing": True}, Refusal(False, "the event opts out of this destination"))])
+def test_a_refusal_names_the_category_as_the_operator_spelled_it(preferences, refusal):
+    said = read(event(context={"consent": {"categoryPreferences": preferences}}, integrations={"ads": False}))
+    assert said.refusal(TOOLS["ads"]) == refusal
+
+
+@pytest.mark.parametrize(("denied", "tools"), [
+    (["sharing"], "ads"), (["C0002", 'a"b', "Advertising"], "ads"), ("Sharing", "ads"), ('["Sharing"]', "ads"), (["C0002"], ""), ([], ""),
+    (None, ""), pytest.param(list(HUGE), "ads", id="huge")])
+def test_rudderstacks_list_refuses_only_the_categories_that_it_names(denied, tools):
+    assert refused(event(context={"consentManagement": {"deniedConsentIds": denied, "allowedConsentIds": []}})) == tools
+
+
+def test_a_tool_learns_of_a_change_of_consent_unless_integrations_refuse_it():
+    update = {"event": "Segment Consent Preference Updated", "context": {"consent": {"categoryPreferences": {"Advertising": False}}}}
+    assert refused(event(**update)) == ""
+    assert refused(event(**update, integrations={"ads": False})) == "ads"
+
+
+@pytest.mark.parametrize(("integrations", "tools"), [
+    ({"All": True, "Warehouses": {"all": False}}, "named recipe"), ({"warehouses": False}, "named recipe"),
+    ({"Warehouses": {"All": "false"}, "recipe": True}, "named recipe"), ({"All": False, "Warehouses": {"all": True}}, "crm"),
+    ({"All": False, "Warehouses": {"warehouseIds": ["aB1", "other"]}}, "recipe crm"),
+    ({"Warehouses": {"warehouseIds": ["recipe"]}}, "named"),
+    ({"Warehouses": {"all": False, "warehouseIds": ["aB1"]}}, "recipe"), ({"Warehouses": {"all": True, "warehouseIds": ["aB1"]}}, ""),
+    ({"Warehouses": {"warehouseIds": []}}, "named recipe"), ({"Warehouses": {}}, ""), ({"Warehouses": True, "named": False}, "named"),
+    ({"crm": {"all": False}}, "")])
+def test_warehouses_are_refused_together_or_chosen_by_id(integrations, tools):
+    known = {"named": tool_of("named", ["Warehouses", "aB1"], [], "ignore", True), "recipe": tool_of("recipe", [], [], "", True, True),
+             "archive": tool_of("archive", [], [], "", False), "crm": TOOLS["crm"]}
+    said = read(event(integrations=integrations))
+    assert " ".join(name for name, tool in known.items() if said.refuses(tool)) == tools
+
+
+@pytest.mark.parametrize(("integrations", "refuses"), [
+    ({"Pixel": False}, True), ({"All": False, "Pixel": True}, True), ({"Pixel": True}, False), ({"All": False, "API": True}, False)])
+def test_a_name_can_be_only_for_refusals(integrations, refuses):
+    assert read(event(integrations=integrations)).refuses(tool_of("d", ["API", "!Pixel"], [], "", True)) is refuses
+
+
+KEYS = st.sampled_from(("consent", "categoryPreferences", "consentManagement", "deniedConsentIds", "All", "Warehouses", "warehouseIds",
+                        "\ud83d"))
 VALUES = st.recursive(st.none() | st.booleans() | st.floats() | st.text(), lambda inner: st.lists(inner) | st.dictionaries(KEYS, inner)
                       | inner.map(json.dumps), max_leaves=6)
 

@@ -7,12 +7,12 @@ from spillway.broker.core.policy import Policy
 from spillway.broker.core.queue import Queue
 from spillway.broker.runtime.base.timers import Timers
 from spillway.broker.runtime.replica.shard import ShardRuntime
-from spillway.contract.event_names import name_of
+from spillway.contract.event_names import name_of_message
 from spillway.contract.filters import FilterError, compile_filter
 from spillway.contract.hashing import PART
 from spillway.contract.limits import FRAME_BYTES_SOFT_MAX
 from spillway.contract.text import printable
-from spillway.contract.trial import TEST_KEY_PREFIX
+from spillway.contract.trial import TEST_HEADER, TEST_KEY_PREFIX
 from spillway.v1.message_pb2 import Message
 
 UNWANTED_MAX = 64  # messages of a queue that are filtered out at a time
@@ -61,8 +61,9 @@ class Runs:
             for stored in queue.front:
                 message = Message.FromString(stored.body)
                 event = ""
-                if test.events:  # nobody ticks the name of test events
-                    event = min(test.events) if key.startswith(TEST_KEY_PREFIX) else name_of(message.payload)
+                if test.events:  # nobody ticks the name of test events. End users choose their keys, so the header must mark one, too
+                    is_test = key.startswith(TEST_KEY_PREFIX) and TEST_HEADER in message.headers
+                    event = min(test.events) if is_test else name_of_message(message)
                 passes = test.matches(message.headers, tenant, key, message.id, event)
                 self.work += test.cost // PICK_MICROSECONDS + (len(stored.body) // PICK_NAME_BYTES if test.events else 0)
                 if unwanted if passes else passing:

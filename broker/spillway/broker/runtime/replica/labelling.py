@@ -14,7 +14,7 @@ from spillway.broker.core.shard.fans import names_of_copies, rest_of
 from spillway.broker.core.subjects import destination_of
 from spillway.broker.runtime.base.calls import Call
 from spillway.broker.runtime.base.context import Context
-from spillway.contract.event_names import name_of
+from spillway.contract.event_names import name_of_message
 from spillway.primitives.bounded_map import BoundedMap
 from spillway.v1.message_pb2 import Message
 
@@ -104,7 +104,7 @@ class Labelling:
             message = _parse(body)
         except DecodeError:  # nodes do not parse all of what they store
             message = Message()
-        self._labels[number] = label = Label(message.id.encode(), name_of(message.payload).encode(), status)
+        self._labels[number] = label = Label(message.id.encode(), name_of_message(message).encode(), status)
         if event:
             self._of_events[event] = label
 

@@ -23,7 +23,7 @@ from spillway.broker.services.traffic.budget_check import Charges, Refused
 from spillway.broker.services.traffic.fanout import COPIES_MAX, Fanout
 from spillway.broker.services.traffic.record_checks import check_message, check_names, headers_bytes, option_of, passed_option
 from spillway.broker.services.traffic.rules import PLAIN, UNKNOWN, Rule, Rules
-from spillway.contract.event_names import name_of
+from spillway.contract.event_names import name_of_message
 from spillway.contract.hashing import BULK, PART, queue_key, shard_of
 from spillway.contract.limits import (
     HTTP_HEADERS_BYTES_MAX,
@@ -191,7 +191,7 @@ class Sorter:
             self._targets = copied, tuple(failed + skipped), tuple(opted_out)
         self._add(i, record, runtime.number, name, body, option, self._targets)
 
-        sent, event = self._context.sent_names, name_of(self._request.records[i].message.payload)
+        sent, event = self._context.sent_names, name_of_message(self._request.records[i].message)
         if event and not sent.is_fresh(record.tenant, record.destination, event, self._now_ms) and not runtime.erasing.blocks(name):
             sent.add(record.tenant, record.destination, event, self._now_ms)
 

@@ -14,7 +14,7 @@ from spillway.broker.core.outbox import Choice, CopyTo
 from spillway.broker.core.policy import Policy, suffixes_of
 from spillway.broker.core.redaction import named
 from spillway.broker.core.tenant_settings import Subscription, TenantSettings
-from spillway.contract.event_names import name_of
+from spillway.contract.event_names import name_of_message
 from spillway.contract.filters import Filter, FilterError, compile_filter
 from spillway.primitives.bounded_map import BoundedMap
 from spillway.v1.message_pb2 import Message
@@ -139,7 +139,7 @@ class Fanout:
                     try:
                         wanted = compile_filter(own) if own else None
                         if event is None and wanted is not None and wanted.events:
-                            event = name_of(message.payload)
+                            event = name_of_message(message)
                         if (test is not None and not test.matches(headers, tenant, key, message.id)) or (
                                 wanted is not None and not wanted.matches(headers, tenant, key, message.id, event or "")):
                             continue

@@ -104,8 +104,8 @@ class Rules:
 def as_tool(destination: Destination) -> Tool:
     """Returns a destination in Segment's terms."""
     policy, http = destination.policy, destination.http
-    return tool_of(destination.name, policy.segment_names, policy.consent_categories, policy.segment_all,
-                   http is not None and WAREHOUSE_QUERY.encode() not in http.delivery)
+    return tool_of(destination.name, policy.segment_names, policy.consent_categories, policy.segment_all, http is not None,
+                   http is not None and WAREHOUSE_QUERY.encode() in http.delivery)
 
 
 def _is_plain(policy: Policy) -> bool:

@@ -15,6 +15,7 @@ from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.counts_pb2 import ListDeliveryCountsRequest
 from spillway.v1.deliveries_pb2 import DELIVERY_OUTCOME_SKIPPED, ListDeliveriesRequest
 from spillway.v1.names_pb2 import ListEventNamesRequest
+from spillway.v1.portal_pb2 import SendTestEventRequest
 from spillway.v1.queue_service_pb2 import OUTCOME_SKIP
 
 from tests.unit.broker.node_world import Context, Refused, payloads
@@ -145,6 +146,13 @@ async def test_a_tenants_own_settings_can_name_events(world):
     assert ((found := await stored(world, "tool")).events, found.filter) == (["A", "C"], "")
     await send(world, "B", "A", "B", "C", to="tool")
     assert await delivered(world) == ["A", "C"]
+
+
+async def test_a_users_key_does_not_make_a_test_event(world):
+    await patch(world, place="tool", events=["A"])
+    await send(world, "B", "A", to="tool", key="spillway-test-user")
+    await world.admin("SendTestEvent", SendTestEventRequest(destination="tool", tenant="acme"))
+    assert sorted(await delivered(world)) == ["A", "Test Event"]
 
 
 @pytest.mark.parametrize(("given", "said"), [
