@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from spillway.contract.event_names import choice_in, filter_of, is_chosen, literal_wildcards, name_of, name_of_message, patterns_in
 from spillway.contract.filters import compile_filter, passes
-from spillway.contract.odd_json import CHUNK_BYTES, FIELDS_MAX, STRINGS_MAX, TooLarge, fields_in, text_of
+from spillway.contract.odd_json import CHUNK_BYTES, FIELDS_MAX, NAME_BYTES_MAX, STRINGS_MAX, TooLarge, fields_in, text_of
 from spillway.v1.message_pb2 import Message
 
 ODD = {"half a pair": rb'"thanks \ud83d"', "other half": rb'"\ude00"', "NaN": b"[NaN, -Infinity, undefined]", "bare": b"nan",
@@ -51,7 +51,7 @@ VALUES = st.recursive(st.none() | st.floats() | st.text('"\\[]{},:a\né') | st.j
                       lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner), max_leaves=8)
 
 
-@given(st.dictionaries(st.text(), VALUES), st.sampled_from((None, 1)))
+@given(st.dictionaries(st.text(max_size=NAME_BYTES_MAX // 13), VALUES), st.sampled_from((None, 1)))
 def test_fields_are_those_that_a_parser_finds(value, indent):
     found = {name: json.loads(text) for name, text in fields_in(json.dumps(value, indent=indent).encode())}
     assert json.dumps(found) == json.dumps(value)
