@@ -2203,7 +2203,11 @@ type GetDestinationRequest struct {
 	OtherNames []string `protobuf:"bytes,2,rep,name=other_names,json=otherNames,proto3" json:"other_names,omitempty"`
 	// If `name` does not exist, responds without `destination` instead of with NOT_FOUND. If the
 	// response is `complete`, every destination that is missing from it does not exist. Since 0.4.0.
-	AllowMissing  bool `protobuf:"varint,3,opt,name=allow_missing,json=allowMissing,proto3" json:"allow_missing,omitempty"`
+	AllowMissing bool `protobuf:"varint,3,opt,name=allow_missing,json=allowMissing,proto3" json:"allow_missing,omitempty"`
+	// A destination's `etag` as a number, such as the `destination_revision` of a lease. A node that
+	// has not yet heard of the change which made that version responds with UNAVAILABLE, so that the
+	// caller tries another node. Since 0.7.0; older nodes ignore it.
+	RevisionMin   uint64 `protobuf:"varint,4,opt,name=revision_min,json=revisionMin,proto3" json:"revision_min,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2257,6 +2261,13 @@ func (x *GetDestinationRequest) GetAllowMissing() bool {
 		return x.AllowMissing
 	}
 	return false
+}
+
+func (x *GetDestinationRequest) GetRevisionMin() uint64 {
+	if x != nil {
+		return x.RevisionMin
+	}
+	return 0
 }
 
 // Response of GetDestination.
@@ -9503,12 +9514,13 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x18DeleteDestinationRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04etag\x18\x02 \x01(\tR\x04etag\"\x1b\n" +
-	"\x19DeleteDestinationResponse\"q\n" +
+	"\x19DeleteDestinationResponse\"\x94\x01\n" +
 	"\x15GetDestinationRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1f\n" +
 	"\vother_names\x18\x02 \x03(\tR\n" +
 	"otherNames\x12#\n" +
-	"\rallow_missing\x18\x03 \x01(\bR\fallowMissing\"\xa2\x01\n" +
+	"\rallow_missing\x18\x03 \x01(\bR\fallowMissing\x12!\n" +
+	"\frevision_min\x18\x04 \x01(\x04R\vrevisionMin\"\xa2\x01\n" +
 	"\x16GetDestinationResponse\x12:\n" +
 	"\vdestination\x18\x01 \x01(\v2\x18.spillway.v1.DestinationR\vdestination\x120\n" +
 	"\x06others\x18\x02 \x03(\v2\x18.spillway.v1.DestinationR\x06others\x12\x1a\n" +

@@ -1325,9 +1325,13 @@ type LeasedRun struct {
 	// it can be compared with the last one cheaply. In a bundle, only the first lease has it.
 	Endpoint []byte `protobuf:"bytes,11,opt,name=endpoint,proto3" json:"endpoint,omitempty"`
 	// In the first lease of a bundle: how many of the following ones in this response belong to it.
-	Followers     uint32 `protobuf:"varint,12,opt,name=followers,proto3" json:"followers,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Followers uint32 `protobuf:"varint,12,opt,name=followers,proto3" json:"followers,omitempty"`
+	// With `Subscribe.endpoints`: the destination's `etag` as a number, as the granting node knew it.
+	// A later version has a higher number. Do not send the messages with the settings of an earlier
+	// version. 0 if the node runs a version before 0.7.0.
+	DestinationRevision uint64 `protobuf:"fixed64,13,opt,name=destination_revision,json=destinationRevision,proto3" json:"destination_revision,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *LeasedRun) Reset() {
@@ -1440,6 +1444,13 @@ func (x *LeasedRun) GetEndpoint() []byte {
 func (x *LeasedRun) GetFollowers() uint32 {
 	if x != nil {
 		return x.Followers
+	}
+	return 0
+}
+
+func (x *LeasedRun) GetDestinationRevision() uint64 {
+	if x != nil {
+		return x.DestinationRevision
 	}
 	return 0
 }
@@ -1883,7 +1894,7 @@ const file_spillway_v1_queue_service_proto_rawDesc = "" +
 	"\x10ReadyDestination\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x16\n" +
 	"\x06leases\x18\x02 \x01(\rR\x06leases\x12\x12\n" +
-	"\x04etag\x18\x03 \x01(\tR\x04etag\"\x90\x03\n" +
+	"\x04etag\x18\x03 \x01(\tR\x04etag\"\xc3\x03\n" +
 	"\tLeasedRun\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\aR\x05shard\x12#\n" +
 	"\rfencing_token\x18\x02 \x01(\x06R\ffencingToken\x12$\n" +
@@ -1897,7 +1908,8 @@ const file_spillway_v1_queue_service_proto_rawDesc = "" +
 	"\x04lane\x18\n" +
 	" \x01(\x0e2\x11.spillway.v1.LaneR\x04lane\x12\x1a\n" +
 	"\bendpoint\x18\v \x01(\fR\bendpoint\x12\x1c\n" +
-	"\tfollowers\x18\f \x01(\rR\tfollowers\"\xb6\x01\n" +
+	"\tfollowers\x18\f \x01(\rR\tfollowers\x121\n" +
+	"\x14destination_revision\x18\r \x01(\x06R\x13destinationRevision\"\xb6\x01\n" +
 	"\rLeasedMessage\x12\x1a\n" +
 	"\bsequence\x18\x01 \x01(\x06R\bsequence\x12\x18\n" +
 	"\aattempt\x18\x02 \x01(\aR\aattempt\x12&\n" +

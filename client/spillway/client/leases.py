@@ -133,6 +133,11 @@ class LeasedRun(Lease):
         return self._pb.endpoint
 
     @property
+    def destination_revision(self) -> int:
+        """The destination's etag as a number when the lease was granted, if the consumer asked for endpoints; otherwise 0."""
+        return self._pb.destination_revision
+
+    @property
     def followers(self) -> int:
         """How many of the next runs of its frame form a bundle with it. For the consumer."""
         return self._pb.followers

@@ -28,13 +28,15 @@ class ClientBroker:
         self._client = client
         self._name = name or "dispatcher"
         self._wanted: dict[str, asyncio.Future[Destination | None]] = {}  # by destination; what is asked for in this turn of the event loop
+        self._revision_min = 0  # the highest that was asked for with these
         self._readings: set[asyncio.Task[None]] = set()
 
-    async def target(self, destination: str) -> tuple[str, Target | None]:
+    async def target(self, destination: str, revision_min: int = 0) -> tuple[str, Target | None]:
         """See Broker. Destinations that are asked for at the same time are read in one call."""
         loop = asyncio.get_running_loop()
         if not self._wanted:
             loop.call_soon(self._read_wanted)
+        self._revision_min = max(self._revision_min, revision_min)
         wanted = self._wanted.get(destination)
         if wanted is None:
             wanted = self._wanted[destination] = loop.create_future()
@@ -46,20 +48,22 @@ class ClientBroker:
     def _read_wanted(self) -> None:
         """Reads all destinations that were asked for in this turn."""
         wanted, self._wanted = self._wanted, {}
+        revision_min, self._revision_min = self._revision_min, 0
         names = list(wanted)
         for start in range(0, len(names), READ_TOGETHER_MAX):
-            reading = asyncio.create_task(self._read({name: wanted[name] for name in names[start:start + READ_TOGETHER_MAX]}))
+            some = {name: wanted[name] for name in names[start:start + READ_TOGETHER_MAX]}
+            reading = asyncio.create_task(self._read(some, revision_min))
             self._readings.add(reading)
             reading.add_done_callback(self._readings.discard)
 
-    async def _read(self, wanted: dict[str, asyncio.Future[Destination | None]]) -> None:
+    async def _read(self, wanted: dict[str, asyncio.Future[Destination | None]], revision_min: int) -> None:
         """Reads destinations in one call, and gives each to those who asked for it."""
         try:
-            found = await self._client.admin.get_destinations(list(wanted), timeout=READ_SECONDS_MAX)
+            found = await self._client.admin.get_destinations(list(wanted), revision_min=revision_min, timeout=READ_SECONDS_MAX)
         except Exception as error:
             if len(wanted) > 1 and not isinstance(error, Unavailable):
                 for name, one in wanted.items():  # the error may be about one of them alone
-                    await self._read({name: one})
+                    await self._read({name: one}, revision_min)
                 return
             for one in wanted.values():
                 one.set_exception(error)
@@ -68,9 +72,9 @@ class ClientBroker:
         for name, one in wanted.items():
             one.set_result(found.get(name))
 
-    async def destinations(self) -> list[str]:
+    async def destinations(self) -> dict[str, str]:
         """See Broker."""
-        return [found.name async for found in self._client.admin.list_destinations() if found.http is not None]
+        return {found.name: found.etag async for found in self._client.admin.list_destinations() if found.http is not None}
 
     async def record(self, attempts: RecordAttemptsRequest) -> None:
         """See Broker."""

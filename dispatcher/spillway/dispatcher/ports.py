@@ -154,6 +154,10 @@ class Run(Protocol):
         """The tenant's serialized Endpoint, or nothing. In a bundle, only the first run has it."""
 
     @property
+    def destination_revision(self) -> int:
+        """The destination's etag as a number when the lease was granted; 0 if its node is too old to tell."""
+
+    @property
     def payloads(self) -> list[builtins.bytes]:
         """The payloads of the messages."""
 
@@ -234,11 +238,12 @@ class Leases(Protocol):
 class Broker(Protocol):
     """A connection to a broker."""
 
-    async def target(self, destination: str) -> tuple[str, Target | None]:
-        """Returns a destination's etag, and how it is delivered now; None: not by HTTP. Raises SpillwayError."""
+    async def target(self, destination: str, revision_min: int = 0) -> tuple[str, Target | None]:
+        """Returns a destination's etag, and how it is delivered now; None: not by HTTP. Looks for a node that knows `revision_min`, but
+        a node of an older version responds with whatever it has. Raises SpillwayError."""
 
-    async def destinations(self) -> list[str]:
-        """Returns the names of all destinations with an HTTP target. Raises SpillwayError."""
+    async def destinations(self) -> dict[str, str]:
+        """Returns the etags of all destinations with an HTTP target, by name. Raises SpillwayError."""
 
     async def record(self, attempts: RecordAttemptsRequest) -> None:
         """Reports attempts. Raises SpillwayError."""

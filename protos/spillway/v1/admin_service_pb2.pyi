@@ -1439,11 +1439,17 @@ class GetDestinationRequest(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     OTHER_NAMES_FIELD_NUMBER: _builtins.int
     ALLOW_MISSING_FIELD_NUMBER: _builtins.int
+    REVISION_MIN_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The destination's name."""
     allow_missing: _builtins.bool
     """If `name` does not exist, responds without `destination` instead of with NOT_FOUND. If the
     response is `complete`, every destination that is missing from it does not exist. Since 0.4.0.
+    """
+    revision_min: _builtins.int
+    """A destination's `etag` as a number, such as the `destination_revision` of a lease. A node that
+    has not yet heard of the change which made that version responds with UNAVAILABLE, so that the
+    caller tries another node. Since 0.7.0; older nodes ignore it.
     """
     @_builtins.property
     def other_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -1455,10 +1461,11 @@ class GetDestinationRequest(_message.Message):
         name: _builtins.str = ...,
         other_names: _abc.Iterable[_builtins.str] | None = ...,
         allow_missing: _builtins.bool = ...,
+        revision_min: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_missing", b"allow_missing", "name", b"name", "other_names", b"other_names"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_missing", b"allow_missing", "name", b"name", "other_names", b"other_names", "revision_min", b"revision_min"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

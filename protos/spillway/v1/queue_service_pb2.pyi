@@ -741,6 +741,7 @@ class LeasedRun(_message.Message):
     LANE_FIELD_NUMBER: _builtins.int
     ENDPOINT_FIELD_NUMBER: _builtins.int
     FOLLOWERS_FIELD_NUMBER: _builtins.int
+    DESTINATION_REVISION_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
     """The queue's shard; send it back with each settlement."""
     fencing_token: _builtins.int
@@ -769,6 +770,11 @@ class LeasedRun(_message.Message):
     """
     followers: _builtins.int
     """In the first lease of a bundle: how many of the following ones in this response belong to it."""
+    destination_revision: _builtins.int
+    """With `Subscribe.endpoints`: the destination's `etag` as a number, as the granting node knew it.
+    A later version has a higher number. Do not send the messages with the settings of an earlier
+    version. 0 if the node runs a version before 0.7.0.
+    """
     @_builtins.property
     def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___LeasedMessage]:
         """The messages, oldest first. In an ordered queue, no other message of the queue is leased
@@ -794,10 +800,11 @@ class LeasedRun(_message.Message):
         lane: Global___Lane.ValueType = ...,
         endpoint: _builtins.bytes = ...,
         followers: _builtins.int = ...,
+        destination_revision: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["gap", b"gap"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "endpoint", b"endpoint", "expire_unix_ms", b"expire_unix_ms", "fencing_token", b"fencing_token", "followers", b"followers", "gap", b"gap", "key", b"key", "lane", b"lane", "lease_ms", b"lease_ms", "messages", b"messages", "shard", b"shard", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "destination_revision", b"destination_revision", "endpoint", b"endpoint", "expire_unix_ms", b"expire_unix_ms", "fencing_token", b"fencing_token", "followers", b"followers", "gap", b"gap", "key", b"key", "lane", b"lane", "lease_ms", b"lease_ms", "messages", b"messages", "shard", b"shard", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -12,6 +12,8 @@ from typing import Any
 from unittest.mock import patch
 
 from spillway.broker.core.scheduler.scheduler import Scheduler
+from spillway.broker.runtime.base.meta_group import MetaRuntime
+from spillway.broker.runtime.peers.tenant_cache import TenantCache
 from spillway.broker.runtime.replica.gates import Gates
 from spillway.client import Batch
 from spillway.client.leases import LeasedRun
@@ -21,6 +23,7 @@ from spillway.dispatcher.engine.batch import Batches
 from spillway.dispatcher.engine.blame import Blame
 from spillway.dispatcher.engine.courier import Courier
 from spillway.dispatcher.engine.culprits import Patience
+from spillway.dispatcher.engine.destinations import ActiveDestination
 from spillway.dispatcher.engine.line import Line
 from spillway.dispatcher.engine.pace import Pace
 from spillway.dispatcher.http.mapped import TenantMapping
@@ -119,7 +122,30 @@ def one_slow() -> Scene:
     return Scene("one slow", 2.0, (site,), (*(_tenant(site, f"t{i}", 100, 260) for i in range(3)), slow), delay=FAR_SECONDS)
 
 
-SCENES = {"slow": _slow(), "far": _far(), "far, then hanging": _far(hangs_from=1.0),
+def _changing(batch: int = 0, own_urls: bool = False) -> Scene:
+    """Has a destination that is idle whenever its settings change, and gets an event some seconds later."""
+    site = Site("h", own_urls, 4, (0.02, 0.02), batch=batch, changes=(4.0, 11.0))
+    events = tuple(Event(f"h/t/{i}", "k", at, 0.02) for i, at in enumerate((0.0, 7.0, 14.0)))
+    return Scene("changing", 15.0, (site,), (Tenant(site, "t", "healthy", events),), read_seconds=0.05)
+
+
+def _changing_in_the_fallback() -> Scene:
+    """Has events that come just after a change, and are leased without an announcement."""
+    site = Site("h", False, 4, (0.02, 0.02), changes=(3.0, 5.5, 8.0))
+    events = tuple(Event(f"h/t/{i}", "k", at + 0.1, 0.02) for i, at in enumerate((0.0, *site.changes)))
+    return Scene("changing", 9.0, (site,), (Tenant(site, "t", "healthy", events),), fallback=True)
+
+
+def _changing_under_load() -> Scene:
+    """Has a backlog for which leases are asked for ahead, while the settings change."""
+    site = Site("h", False, 4, (0.04, 0.04), changes=(0.6, 1.1))
+    return Scene("changing", 1.5, (site,), (_tenant(site, "t", 40, 160),), delay=FAR_SECONDS, read_seconds=0.1)
+
+
+SCENES = {"changed while idle": _changing(), "batches changed while idle": _changing(batch=8),
+          "own URLs changed while idle": _changing(own_urls=True), "changed under load": _changing_under_load(),
+          "changed in the fallback": _changing_in_the_fallback(),
+          "slow": _slow(), "far": _far(), "far, then hanging": _far(hangs_from=1.0),
           "throttled": _throttled(), "poison": _poison(), "listed poison": _poison(8, lists=True),
           "firewall": _culprit(403), "hot key": _culprit(429), "named hot key": _culprit(429, lists=True),
           "hot key with a time": _culprit(429, retry_after=True),
@@ -208,7 +234,19 @@ def _acknowledge_refused() -> Any:
     return patch.object(Courier, "settle", careless)
 
 
+def _any_settings_will_do() -> Any:
+    """A lease is sent with the settings in use while the new ones are being read, as in version 0.6.0."""
+    return patch.object(ActiveDestination, "may_send", lambda self, revision=0: self.delivered)
+
+
 SEEN = {
+    "an idle destination is sent with its old settings": Mutation(_any_settings_will_do, "changed while idle", "settings"),
+    "a batch is sent with old settings": Mutation(_any_settings_will_do, "batches changed while idle", "settings"),
+    "leases that came ahead are sent with old settings": Mutation(_any_settings_will_do, "changed under load", "settings"),
+    "leases do not tell of changed settings": Mutation(
+        lambda: patch.object(MetaRuntime, "revision_of", lambda *_: 0), "changed in the fallback", "settings"),
+    "a tenant's new URL is not noticed": Mutation(
+        lambda: patch.object(TenantCache, "_learn", lambda *_: None), "own URLs changed while idle", "settings"),
     "the window never grows": Mutation(_fixed_window, "slow", "idle"),
     "a destination gets a ninth of the slots": Mutation(_a_ninth, "slow", "idle"),
     "no lease is asked for ahead": Mutation(lambda: patch.object(Line, "ahead", lambda *_: 0), "far", "idle"),

@@ -9,11 +9,12 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
+from urllib.parse import urlsplit
 
 from spillway.dispatcher.http.result import Failure, Result
 from spillway.dispatcher.ports import Target
 
-from tests.simulation.dispatcher import mappings
+from tests.simulation.dispatcher import mappings, versions
 from tests.simulation.dispatcher.scenes import HANG, REFUSE, STOPPING, TIMEOUT_SECONDS, Event, Scene, Tenant
 
 REFUSAL_SECONDS = 0.01  # a refusal at the door comes much sooner than a success
@@ -32,10 +33,25 @@ class Request:
     refused: list[Event]
     in_spell: bool
     bodies: list[Any] = field(default_factory=list)  # of its events
+    lease: tuple[int, int] = (0, 0)  # shard and fencing token
+    version: int = 0  # of the destination's settings
+    endpoint_version: int = 0  # of the tenant's own URL
+
+
+@dataclass(frozen=True)
+class _Sender:
+    """Sends to one version of a URL."""
+
+    receivers: Receivers
+    endpoint_version: int
+
+    async def post(self, payload: bytes, headers: Mapping[str, str], line: object = None) -> Result:
+        """See Sends."""
+        return await self.receivers.post(payload, headers, self.endpoint_version)
 
 
 class Receivers:
-    """Plays all receivers of a scene. It is the dispatchers' `Network` and `Senders`, and every sender."""
+    """Plays all receivers of a scene. It is the dispatchers' `Network` and `Senders`."""
 
     requests_max = 1 << 16
     lag = 0.0
@@ -53,17 +69,17 @@ class Receivers:
         """See Network."""
         return self
 
-    def of(self, target: Target) -> Receivers:
+    def of(self, target: Target) -> _Sender:
         """See Senders. A URL with a query has its host's name there, as a secret."""
-        host, _, query = target.http.url.removeprefix("https://").partition("/?")
+        _, host, path, query, _ = urlsplit(target.http.url)
         assert query in ("", host), f"{host} would be sent {query}"
-        return self
+        return _Sender(self, versions.version_in(path))
 
     def close(self) -> None:
         """See Network and Senders."""
 
-    async def post(self, payload: bytes, headers: Mapping[str, str], line: object = None) -> Result:
-        """See Sends. The receiver decides when the request arrives, whatever becomes of the dispatcher."""
+    async def post(self, payload: bytes, headers: Mapping[str, str], endpoint_version: int = 0) -> Result:
+        """Responds to a request. The receiver decides when the request arrives, whatever becomes of the dispatcher."""
         body, now = json.loads(payload), self._now()
         bodies = body if isinstance(body, list) else [body]
         names = [mappings.name_in(one) for one in bodies]
@@ -87,7 +103,8 @@ class Receivers:
             if tenant.site.lists:
                 results = json.dumps({"errors": [i for i, one in enumerate(statuses) if one != 200]}).encode()
 
-        request = Request(tenant, events, now, now + seconds, status, refused, spell is not None, bodies)
+        request = Request(tenant, events, now, now + seconds, status, refused, spell is not None, bodies, versions.lease_in(headers),
+                          versions.version_in(headers.get("Content-Type", "")), endpoint_version)
         self.requests.append(request)
         for event in events:
             if event not in refused:

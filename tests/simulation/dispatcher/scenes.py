@@ -46,6 +46,7 @@ class Site:
     broken: float = 0.0  # until then, that fails for every event
     inflates: bool = False
     lists: bool = False  # whether its responses list the bad events, though it stores nothing of a batch with one
+    changes: tuple[float, ...] = ()  # when an operator changes its settings; see `versions`
 
     @property
     def slots(self) -> int:
@@ -99,6 +100,8 @@ class Scene:
     requests_max: int = 4096
     delay: float = 0.0003  # of the network, where there are no faults
     body_bytes: int = 0  # a dispatcher's memory for what bodies have beyond their payloads, from the first byte; 0: as it really is
+    read_seconds: float = 0.0  # that a dispatcher needs to read a destination, beyond the network's delay
+    fallback: bool = False  # whether dispatchers lease with a consumer for each destination, as when they cannot reach some node
 
     def without_troublemakers(self) -> Scene:
         """Returns the scene with only the healthy tenants, whose events and response times stay the same."""
@@ -166,6 +169,20 @@ def with_culprits(scene: Scene, seed: int) -> Scene:
     site = _site_of_culprits(rnd, "c")
     tenants = [_with_culprits(rnd, site, f"x{i}", rnd.choice((3, 12)), 24, scene.seconds / 2) for i in range(2)]
     return replace(scene, sites=(*scene.sites, site), tenants=(*scene.tenants, *tenants))
+
+
+def with_changes(scene: Scene, seed: int) -> Scene:
+    """Adds a destination whose settings change to half of the small scenes from seed 1,000 on. It is idle between its few events, unless
+    it also has a backlog. Its receiver is healthy, because each change ends the backoffs that other checkers count on."""
+    rnd = random.Random(f"changes {seed}")
+    if seed < 1000 or rnd.random() < 1 / 2:
+        return scene
+    site = replace(_site(rnd, "v", rnd.random() < 0.3, rnd.choice((1, 16)), (0.005, 0.1)), attempts=0,
+                   changes=tuple(sorted(rnd.uniform(0, scene.seconds) for _ in range(rnd.choice((2, 6))))))
+    tenants = [Tenant(site, "t0", "healthy", _events(rnd, site, "t0", 3, 8, scene.seconds))]
+    if rnd.random() < 0.4:
+        tenants.append(Tenant(site, "t1", "healthy", _events(rnd, site, "t1", 12, 40, site.changes[0])))
+    return replace(scene, sites=(*scene.sites, site), tenants=(*scene.tenants, *tenants), read_seconds=rnd.choice((0.0, 0.05, 0.5)))
 
 
 def culprits(seed: int) -> Scene:

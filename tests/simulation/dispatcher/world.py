@@ -17,14 +17,14 @@ from unittest.mock import patch
 
 from spillway.broker.core.admission import controller
 from spillway.broker.core.entry import Entry
-from spillway.client import Batch, Destination, Endpoint, HttpTarget, Receipt, Tenant, Unavailable
+from spillway.client import Batch, Client, Destination, Endpoint, HttpTarget, Receipt, Tenant, Unavailable
 from spillway.client.admin.convert import destination_from_pb
 from spillway.client.consumer import gathering
 from spillway.dispatcher.broker import ClientBroker
 from spillway.dispatcher.dispatcher import Dispatcher, Outside
 from spillway.dispatcher.engine.turns import Turns
 from spillway.dispatcher.mapping.body_memory import BodyMemory
-from spillway.dispatcher.ports import Clocks
+from spillway.dispatcher.ports import Clocks, Target
 from spillway.v1 import admin_service_pb2 as admin
 from spillway.v1.deliveries_pb2 import Delivery
 from spillway.v1.message_pb2 import Message
@@ -41,7 +41,7 @@ from tests.simulation.cluster.tenants import TenantOperator
 from tests.simulation.cluster.violation import Violation
 from tests.simulation.cluster.world import REST_SECONDS, Options, World, _ms
 from tests.simulation.deliveries import checkers as log_checkers
-from tests.simulation.dispatcher import aws, checkers, mappings, scenes, secrets
+from tests.simulation.dispatcher import aws, checkers, mappings, scenes, secrets, versions
 from tests.simulation.dispatcher.receivers import Receivers, Request
 from tests.simulation.dispatcher.scenes import Scene, Site
 
@@ -88,6 +88,7 @@ class DispatcherWorld(World):
 
     def _draw_scene(self) -> Scene:
         scene = scenes.with_culprits(scenes.with_lists(scenes.small(self.seed, self.options.seconds), self.seed), self.seed)
+        scene = scenes.with_changes(scene, self.seed)
         return scenes.with_mappings(scene, self.seed) if self.seed % SEALED_EVERY == MAPPED_LEFT else scene
 
     def _plan(self) -> None:
@@ -102,7 +103,8 @@ class DispatcherWorld(World):
         self.aws = aws.SimulatedAws(self) if scene.kind == "small" and self.seed % AWS_EVERY == 1 else None
         self.steps: dict[bytes, int] = {}  # gate -> its highest step
         self.leased_at: dict[str, float] = {}  # event -> when it was last leased, if it was the first of that lease
-        self._observers = {number: _Observer(number, self.steps, self.leased_at, lambda: self.loop.now - self.began)
+        self.versions = versions.Versions(self)
+        self._observers = {number: _Observer(number, self.steps, self.leased_at, lambda: self.loop.now - self.began, self.versions)
                            for number in self.observers}
         self.observers = dict(self._observers)
         self.before: dict[str, str] = {}  # event -> the one before it in its queue
@@ -134,6 +136,7 @@ class DispatcherWorld(World):
         try:
             checkers.mapped(request)
             checkers.order(self, request)
+            self.versions.check(request)
         except Violation as violation:
             self.failed(violation)
 
@@ -220,6 +223,7 @@ class QuietWorld(DispatcherWorld):
         super()._seen(request)
         try:
             checkers.not_held(self, request)
+            self.versions.check_endpoint(request)
         except Violation as violation:
             self.failed(violation)
         site = request.tenant.site.name
@@ -266,13 +270,14 @@ class QuietWorld(DispatcherWorld):
 class _Observer(Observer):
     """Also notes where events are stored, when they were leased, whose leases expired or mappings failed, and how far gates backed off."""
 
-    def __init__(self, shard: int, steps: dict[bytes, int], leased_at: dict[str, float], now: Callable[[], float]) -> None:
+    def __init__(self, shard: int, steps: dict[bytes, int], leased_at: dict[str, float], now: Callable[[], float],
+                 known: versions.Versions) -> None:
         super().__init__(shard)
         self.sequences: dict[str, int] = {}
         self.expired: set[int] = set()
         self.unmapped: list[tuple[float, str]] = []  # when a mapping failed, and for which event
         self._events: dict[int, str] = {}
-        self._steps, self._leased_at, self._now = steps, leased_at, now
+        self._steps, self._leased_at, self._now, self._versions = steps, leased_at, now, known
 
     def _observe(self, index: int, entry: Entry) -> None:
         for expire in entry.expires:
@@ -289,6 +294,7 @@ class _Observer(Observer):
         for token in self.live.keys() - before:
             first, *rest = (self._events[sequence] for sequence in self.live[token].run)
             self._leased_at[first] = self._now()
+            self._versions.granted(self.shard, token, first.partition("/")[0])
             for event in rest:
                 self._leased_at.pop(event, None)
         for subject, (_, step) in self.naive.gates.items():
@@ -302,29 +308,31 @@ def _stored(site: Site) -> admin.Destination:
         nack_policy=nack, attempts_max=site.attempts if site.attempts > 1 else 0, backoff=admin.Backoff(base=base, cap=cap)))
 
 
-def _url(name: str, sealed: bool) -> str:
-    return f"https://{name}.example/" + f"?{name}.example" * sealed
+def _url(name: str, sealed: bool, path: str) -> str:
+    return f"https://{name}.example/{path}" + f"?{name}.example" * sealed
 
 
 def _destination(world: DispatcherWorld, site: Site, now: float = 0.0) -> Destination:
-    url = "" if site.own_urls else _url(site.name, bool(world.options.seal_public_key))
+    mark = versions.mark(site, now)
+    url = "" if site.own_urls else _url(site.name, bool(world.options.seal_public_key), mark)
     batch = Batch(site.batch, wait=site.wait or None, partial=site.partial, failed="body.errors" * site.lists) if site.batch else None
     http = HttpTarget(url, scenes.TIMEOUT_SECONDS, site.concurrency or "auto", batch=batch,
                       url_per_tenant=site.own_urls, aws=None if world.aws is None else aws.login(site.name),
-                      mapping=mappings.of_site(world.scene, site, now))
+                      mapping=mappings.of_site(world.scene, site, now), content_type=mark and f"application/{mark}+json")
     return replace(destination_from_pb(_stored(site)), http=http)
 
 
 def _tenant(world: DispatcherWorld, one: scenes.Tenant, now: float = 0.0) -> Tenant:
     http = Endpoint(mapping=mappings.of_tenant(one, now))
     if one.site.own_urls:
-        http = replace(http, url=_url(one.name, bool(world.options.seal_public_key)),
+        http = replace(http, url=_url(one.name, bool(world.options.seal_public_key), versions.mark(one.site, now)),
                        aws=None if world.aws is None else aws.login(one.site.name, one.name))
     return Tenant(one.name, http)
 
 
 class _Operator(OperatingApplication):
-    """Creates the destinations of a scene and repairs their mappings. It does nothing that changes their policies or removes events."""
+    """Creates the destinations of a scene, repairs their mappings and changes their settings. It does nothing that changes their
+    policies or removes events."""
 
     ACTIONS = ("pause", "resume", "resume", "unpark", "stats", "explain", "gates", "dead letters")
     RATE = 1.0
@@ -354,6 +362,18 @@ class _Operator(OperatingApplication):
                 await asyncio.sleep(max(0.0, world.began + at - world.loop.now))
                 await self._until_done(call)
 
+    async def change(self, site: Site) -> None:
+        """Stores each version of a site's settings at its time."""
+        world = self.world
+        async with self.client() as client:
+            for at in site.changes:
+                await asyncio.sleep(max(0.0, world.began + at - world.loop.now))
+                await self._until_done(partial(client.admin.update_destination, _destination(world, site, at)))
+                if site.own_urls:
+                    own = [_tenant(world, one, at) for one in world.scene.tenants if one.site is site]
+                    await self._until_done(partial(client.admin.update_tenants, site.name, own))
+                    world.versions.endpoints_changed(site, world.loop.now - world.began)
+
     async def _open(self, destination: admin.Destination) -> None:
         async with self.client() as client:
             await self._until_done(partial(client.admin.resume, destination.name))
@@ -378,6 +398,9 @@ class _Customers(Source, _Application):
         world.began = world.loop.now
         if any(site.mapped for site in world.scene.sites):
             world.operator.start(world.operator.repair())
+        for site in world.scene.sites:
+            if site.changes:
+                world.operator.start(world.operator.change(site))
         async with self.client() as client, client.producer(close_timeout=3600.0) as producer:
             while True:
                 try:
@@ -411,6 +434,28 @@ class _Turns(Turns):
         return 0.5
 
 
+class _SlowReads(ClientBroker):
+    """Takes longer to read a destination, so that leases can overtake the settings that they need."""
+
+    def __init__(self, client: Client, name: str, seconds: float) -> None:
+        super().__init__(client, name)
+        self._seconds = seconds
+
+    async def target(self, destination: str, revision_min: int = 0) -> tuple[str, Target | None]:
+        """See Broker."""
+        found = await super().target(destination, revision_min)
+        if self._seconds:
+            await asyncio.sleep(self._seconds)
+        return found
+
+
+class _FallingBack(Dispatcher):
+    """Never leases on demand."""
+
+    def _use_fallback(self, wanted: bool) -> None:
+        super()._use_fallback(True)
+
+
 class _Dispatching(ConsumingApplication):
     """Runs one dispatcher after another. While there are faults, it is paused, killed and stopped."""
 
@@ -421,12 +466,14 @@ class _Dispatching(ConsumingApplication):
         world, loop = self.world, self.world.loop
         clocks = Clocks(loop.time, lambda: START_MS / 1000 + loop.now + self.skew_seconds, loop.time)
         outside = Outside(world.aws or world.receivers, clocks, _Turns, world.aws)
+        make = _FallingBack if world.scene.fallback else Dispatcher
         while True:
             async with self.client() as client:
                 world.counts["dispatchers started"] += 1
-                dispatcher = Dispatcher(ClientBroker(client, self.process.name), grace_seconds=self.rnd.choice((0.1, 5.0)),
-                                        requests_max=world.scene.requests_max, outside=outside, aws_access="roles",
-                                        seal_keys=secrets.keys()[0] if world.options.seal_public_key else None)
+                dispatcher = make(_SlowReads(client, self.process.name, world.scene.read_seconds),
+                                  grace_seconds=self.rnd.choice((0.1, 5.0)),
+                                  requests_max=world.scene.requests_max, outside=outside, aws_access="roles",
+                                  seal_keys=secrets.keys()[0] if world.options.seal_public_key else None)
                 if world.scene.body_bytes:
                     dispatcher._shared.bodies = BodyMemory(world.scene.body_bytes, 0)
                 running = self.task(dispatcher.run())

@@ -55,6 +55,7 @@ class Run:
         self.queue = queue
         self.fencing_token = token
         self.destination, self.tenant, self.key = queue.name
+        self.destination_revision = 0 if broker.old else broker.etags.get(self.destination, 0)
         self.messages = [replace(m) for m in list(queue.messages)[:count]]
         self.count = len(self.messages)
         self.bytes = sum(len(message.payload) for message in self.messages)
@@ -185,6 +186,8 @@ class FakeBroker:
         self.tokens = 0
         self.sequences = 0
         self.failing = False
+        self.old = False  # its leases name no revision, as before version 0.7.0
+        self.announces = True  # it tells the dispatcher of each change, which real nodes do only while a destination has work
         self.lease_seconds: float | None = None
         self.run_messages: int | None = None  # instead of the length that the dispatcher asks for
         self.out_max: dict[str, int] = {}  # destination -> the most leases that were out at a time
@@ -204,7 +207,7 @@ class FakeBroker:
         for name in before.keys() | self._known.keys():
             if before.get(name) != self._known.get(name):
                 self.etags[name] = self.etags.get(name, 0) + 1
-                if self.leases is not None:
+                if self.leases is not None and self.announces:
                     self.leases.listener.ready(NODE, name, 0, str(self.etags[name]))
         self.pump()
 
@@ -290,7 +293,7 @@ class FakeBroker:
 
     # As Broker
 
-    async def target(self, destination: str) -> tuple[str, Target | None]:
+    async def target(self, destination: str, revision_min: int = 0) -> tuple[str, Target | None]:
         """See Broker."""
         if self.failing:
             raise Unavailable("no node answers")
@@ -303,9 +306,9 @@ class FakeBroker:
         """See Broker. Keeps the last report."""
         self.reported = attempts
 
-    async def destinations(self) -> list[str]:
+    async def destinations(self) -> dict[str, str]:
         """See Broker."""
-        return list(self._known)
+        return {name: str(self.etags[name]) for name in self._known}
 
     @asynccontextmanager
     async def lease(self, patterns: Sequence[str], listener: Listener, lease_seconds: float) -> AsyncIterator[Leases]:

@@ -20,7 +20,7 @@ class Admin:
         self.calls: list[list[str]] = []
         self.down = False
 
-    async def get_destinations(self, names: Sequence[str], timeout: float) -> dict[str, Destination]:
+    async def get_destinations(self, names: Sequence[str], revision_min: int, timeout: float) -> dict[str, Destination]:
         self.calls.append(list(names))
         await asyncio.sleep(0)
         if self.down:

@@ -37,7 +37,7 @@ class FakeAdmin:
         for found in list(self.stored.values()):
             yield found if found.http is None else replace(found, http=replace(found.http, signing_secrets=()))
 
-    async def get_destinations(self, names: Sequence[str], timeout: float) -> dict[str, Destination]:
+    async def get_destinations(self, names: Sequence[str], revision_min: int, timeout: float) -> dict[str, Destination]:
         return {name: self.stored[name] for name in names if name in self.stored}
 
 
@@ -83,9 +83,9 @@ async def test_target() -> None:
 
 
 async def test_destinations() -> None:
-    """Destinations with a URL are listed."""
+    """Destinations with a URL are listed, with their etags."""
     _, broker = connected()
-    assert await broker.destinations() == ["plain", "full"]
+    assert await broker.destinations() == {"plain": "2", "full": "3"}
 
 
 def test_nothing_secret_in_repr() -> None:

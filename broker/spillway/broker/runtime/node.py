@@ -101,7 +101,8 @@ class Node:
         self.context = context = Context(config, clock, chance, meta.policy, host.wake, host.fatal, admission,
                                          SpareTime(lambda: self.context.clock.monotonic(), admission),
                                          idle_timer=IdleTimer(lambda: host.idle), tenancy=meta.tenancy, feature=meta.feature,
-                                         colocation=meta.directory.colocation, has_only_events=meta.directory.has_only_events)
+                                         colocation=meta.directory.colocation, has_only_events=meta.directory.has_only_events,
+                                         revision_of=meta.revision_of)
         self._placed = context.colocation.revision
         news = asyncio.Event()  # set when other nodes should hear something soon
         self.scheduler = scheduler = Scheduler(context.policy)

@@ -122,9 +122,11 @@ class Admin(DeliveryCalls, ErasureCalls, OverviewCalls, PortalCalls, SearchCalls
         """Returns a destination. Raises DestinationNotFound."""
         return destination_from_pb((await self.read(pb.GetDestinationRequest(name=name), timeout)).destination)
 
-    async def get_destinations(self, names: Sequence[str], *, timeout: float = TIMEOUT_SECONDS) -> dict[str, Destination]:
-        """Returns destinations by name, without those that do not exist. Reads a hundred in each call; `timeout` is for one call."""
-        return await chunked.read(self, names, timeout)
+    async def get_destinations(self, names: Sequence[str], *, revision_min: int = 0,
+                               timeout: float = TIMEOUT_SECONDS) -> dict[str, Destination]:
+        """Returns destinations by name, without those that do not exist. Reads a hundred in each call; `timeout` is for one call.
+        `revision_min` is an etag as a number: nodes that have not yet heard of that version are passed over."""
+        return await chunked.read(self, names, timeout, revision_min)
 
     async def update_destinations(self, destinations: Sequence[Destination], *, create: bool = False,
                                   timeout: float = TIMEOUT_SECONDS) -> list[Destination | SpillwayError]:

@@ -27,13 +27,13 @@ class Calls(Protocol):
         """Replaces one destination. Raises SpillwayError if it is refused."""
 
 
-async def read(calls: Calls, names: Sequence[str], timeout: float) -> dict[str, Destination]:
+async def read(calls: Calls, names: Sequence[str], timeout: float, revision_min: int = 0) -> dict[str, Destination]:
     """Returns the destinations that exist, by name."""
     found: dict[str, Destination] = {}
     left = list(dict.fromkeys(names))
     while left:
         asked = left[:OTHER_DESTINATIONS_MAX]
-        request = pb.GetDestinationRequest(name=asked[0], other_names=asked[1:], allow_missing=True)
+        request = pb.GetDestinationRequest(name=asked[0], other_names=asked[1:], allow_missing=True, revision_min=revision_min)
         try:
             response = await calls.read(request, timeout)
         except DestinationNotFound:  # a node of an older version only looked for the first one

@@ -100,9 +100,10 @@ class Admin:
         """Returns a destination. Raises DestinationNotFound."""
         return self._loop.run(self._admin.get_destination(name, timeout=timeout))
 
-    def get_destinations(self, names: Sequence[str], *, timeout: float = TIMEOUT_SECONDS) -> dict[str, Destination]:
-        """Returns destinations by name, without those that do not exist. Reads a hundred in each call; `timeout` is for one call."""
-        return self._loop.run(self._admin.get_destinations(names, timeout=timeout))
+    def get_destinations(self, names: Sequence[str], *, revision_min: int = 0, timeout: float = TIMEOUT_SECONDS) -> dict[str, Destination]:
+        """Returns destinations by name, without those that do not exist. Reads a hundred in each call; `timeout` is for one call.
+        `revision_min` is an etag as a number: nodes that have not yet heard of that version are passed over."""
+        return self._loop.run(self._admin.get_destinations(names, revision_min=revision_min, timeout=timeout))
 
     def update_destinations(self, destinations: Sequence[Destination], *, create: bool = False,
                             timeout: float = TIMEOUT_SECONDS) -> list[Destination | SpillwayError]:

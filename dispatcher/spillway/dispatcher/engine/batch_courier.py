@@ -39,8 +39,8 @@ class BatchCourier:
                             wait_ms=round(1000 * (settings.wait or 0)), one_per_queue=self._channel.target.partial, batches=batches)
 
     async def deliver(self, runs: Sequence[Run]) -> Action:
-        """Sends the messages of a bundle, and settles each of its runs. If one lease is lost, the others are given back. Returns the
-        action that closed a gate, or else ACK."""
+        """Sends the messages of a bundle, and settles each of its runs. If one lease is lost or the target changes, the rest is given
+        back. Returns the action that closed a gate, or else ACK."""
         if self._courier.withholds(runs):
             return Action.PARK
         delivery = self._channel.batch_delivery(runs[0])
@@ -66,7 +66,7 @@ class BatchCourier:
                 if (extension := courier.extend_if_short(shortest)) is not None:
                     await asyncio.gather(extension, *filter(None, [courier.extend_if_short(run) for run in runs if run is not shortest]))
                     shortest = min(runs, key=lambda run: run.seconds_left())
-                if any(one.run.ended for one, _ in items):
+                if self._channel is not courier.channel or any(one.run.ended for one, _ in items):
                     break
                 await self._send(delivery, batches, search, items)
                 if self._monotonic() > until and not batches.halving:

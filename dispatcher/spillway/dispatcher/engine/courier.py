@@ -183,7 +183,7 @@ class Courier:
         if self.withholds((run,)):
             return Action.PARK
         channel = self.channel
-        delivery = first = channel.delivery(run)  # a later one prepares nothing
+        delivery = channel.delivery(run)
         try:
             gap = run.gap
             begin = self._monotonic()
@@ -209,12 +209,9 @@ class Courier:
                 if run.ended:
                     break
 
-                if channel is not self.channel:  # the target has changed
-                    channel = self.channel
-                    delivery = channel.delivery(run)
-                    if delivery.maps:
-                        outcome = RELEASED
-                        break
+                if channel is not self.channel:  # the target has changed, and the tenant's endpoint in this lease may not fit it
+                    outcome = RELEASED
+                    break
                 outcome = await self._send(delivery, run, message, gap)
                 if outcome.action is not Action.ACK:
                     break
@@ -229,15 +226,15 @@ class Courier:
         except SpillwayError:
             outcome = RELEASED  # the lease could not be extended; without one, nothing is sent
         except BaseException as error:
-            if first.maps:
-                first.release()
+            if delivery.maps:
+                delivery.release()
             if isinstance(error, asyncio.CancelledError):
                 # Nobody knows whether the receiver has the message, so it comes again.
                 self.settle(run, done, RELEASED, skipped, status, earlier)
             raise
 
-        if first.maps:
-            first.release()
+        if delivery.maps:
+            delivery.release()
         self.settle(run, done, outcome, skipped, status, earlier)
         return outcome.action
 

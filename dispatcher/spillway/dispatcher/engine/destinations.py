@@ -2,6 +2,10 @@
 
 A destination is read when a node first says that it has messages. Nodes also tell the destination's etag, so a changed one is read again
 at once, and nobody polls. Once a destination has had nothing for a while, it is forgotten with its connections.
+
+No lease is sent with settings that are older than the lease. Nodes announce a change only while a destination has work, so each lease also
+names the revision under which it was granted. Once a node has named a newer revision than the one in use, the destination is outdated:
+nothing more is asked for or begun until that revision is read.
 """
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ from spillway.dispatcher.engine.batch_courier import BatchCourier
 from spillway.dispatcher.engine.counts import Counts, Totals, total
 from spillway.dispatcher.engine.courier import Courier, Gate
 from spillway.dispatcher.engine.line import Line
-from spillway.dispatcher.ports import Broker, Channel, Clocks, Target, Transport
+from spillway.dispatcher.ports import Broker, Channel, Clocks, Run, Target, Transport
 from spillway.primitives.backoff import Backoff
 
 if TYPE_CHECKING:
@@ -28,6 +32,7 @@ log = logging.getLogger("spillway.dispatcher")
 IDLE_SECONDS = 60.0  # without anything to deliver, until a destination is forgotten
 READS_MAX = 1000  # destinations read at a time; one call reads a hundred
 READ_SECONDS_MIN, READ_SECONDS_MAX = 0.5, 10.0  # before a failed reading is repeated; the time doubles
+BEHIND_SECONDS_MIN = 0.02  # the same after a node has responded with an outdated version; it is usually only one commit behind
 
 
 class ActiveDestination:
@@ -36,7 +41,9 @@ class ActiveDestination:
     def __init__(self, name: str, now: float) -> None:
         self.name = name
         self.etag = ""  # of the version in use; empty until it was read
-        self.told = ""  # the etag that a node has named last
+        self.revision = 0  # the same as a number, which is higher for a later version
+        self.newest = 0  # the highest revision that is known to exist
+        self.newest_from = ""  # the node that has named it, if that was over a stream on demand
         self.courier: Courier | None = None  # None until it has had a target that can be used
         self.batching: BatchCourier | None = None  # None: each request has one message
         self.delivered = False  # it has a target that can be used
@@ -56,6 +63,10 @@ class ActiveDestination:
 
     def __repr__(self) -> str:
         return f"<ActiveDestination {self.name!r}: {self.state or 'new'}, {self.slots} leases at most>"
+
+    def may_send(self, revision: int = 0) -> bool:
+        """Returns whether the target in use is fit for a lease that was granted under a revision."""
+        return self.delivered and self.revision >= self.newest and self.revision >= revision
 
 
 class Destinations:
@@ -107,12 +118,32 @@ class Destinations:
 
     # Reading
 
-    def refresh(self, name: str, etag: str) -> None:
-        """Reads a destination unless the version with this etag is in use."""
+    def refresh(self, name: str, etag: str, node: str = "") -> ActiveDestination:
+        """Reads a destination unless the version is in use whose etag a node has named. Returns the destination."""
         one = self.get(name)
-        one.told = etag
         if one.etag != etag:
+            if (revision := _revision_of(etag)) > one.newest:
+                one.newest, one.newest_from = revision, node
             self._read(one)
+        return one
+
+    def stream_ended(self, node: str) -> None:
+        """Stops insisting on the revisions that a node has named, and on those of unknown origin. The cluster may have been replaced by
+        one that counts from the start. Otherwise the next announcement or lease names them again."""
+        for one in self.active.values():
+            if one.newest_from in (node, ""):
+                one.newest = 0
+
+    async def catch_up(self, run: Run, seconds: float) -> bool:
+        """Waits some time at most until the destination of a lease is read, if it is outdated. Returns whether the lease may be sent."""
+        one, revision = self.get(run.destination), run.destination_revision
+        if revision > one.revision:
+            self.refresh(one.name, str(revision))
+        elif not one.etag:  # it was forgotten while it had no work
+            self._read(one)
+        if one.reading is not None and not one.may_send(revision):
+            await asyncio.wait([one.reading], timeout=seconds)
+        return one.may_send(revision)
 
     async def courier(self, name: str) -> Courier | None:
         """Returns the courier of a destination once its target is known, or None if it is not delivered."""
@@ -121,7 +152,7 @@ class Destinations:
             self._read(one)
         if one.reading is not None:
             await asyncio.wait([one.reading])
-        return one.courier
+        return one.courier if one.delivered else None
 
     def _read(self, one: ActiveDestination) -> None:
         if one.reading is None:
@@ -132,37 +163,43 @@ class Destinations:
     async def _read_until_known(self, one: ActiveDestination) -> None:
         """Reads a destination, as often as it takes, and delivers it as it is now."""
         backoff, warned = Backoff(READ_SECONDS_MIN, READ_SECONDS_MAX), False
+        lagging, behind = Backoff(BEHIND_SECONDS_MIN, READ_SECONDS_MAX), False
         try:
             while True:
                 one.read_again = False
-                read = await self._read_once(one, warn=not warned)
+                read = await self._read_once(one, one.newest if behind else 0, warn=not warned)
                 if read is None:
                     warned = True
                     await asyncio.sleep(backoff.next())
                     continue
 
                 etag, target = read
+                revision = _revision_of(etag)  # 0 if the destination does not exist
+                if behind := 0 < revision < one.newest:  # the node that responded is, and nobody may tell of the change again
+                    await asyncio.sleep(lagging.next())
+                    continue
+
                 if etag != one.etag:
-                    one.etag = etag
+                    one.etag, one.revision = etag, revision
+                    if revision > one.newest:
+                        one.newest, one.newest_from = revision, ""
                     self._use(one, target)
                     self._changed(one)
-                if _is_older(etag, one.told):  # the node that responded is behind, and nobody may tell of the change again
-                    await asyncio.sleep(backoff.next())
-                elif not one.read_again:
+                if not one.read_again:
                     return
         except Exception:
             log.exception("destination=%s cannot be used", one.name)
         finally:
             one.reading = None
 
-    async def _read_once(self, one: ActiveDestination, warn: bool) -> tuple[str, Target | None] | None:
+    async def _read_once(self, one: ActiveDestination, revision_min: int, warn: bool) -> tuple[str, Target | None] | None:
         try:
             async with self._reads:
-                return await self._broker.target(one.name)
+                return await self._broker.target(one.name, revision_min)
         except SpillwayError as error:
             if warn:
                 log.warning("destination=%s cannot be read: %s; %s", one.name, error,
-                            "keeping its last known configuration" if one.courier is not None else "it is not delivered yet")
+                            "keeping its last known configuration" if one.may_send() else "it is not delivered until it can be read")
             return None
 
     def _use(self, one: ActiveDestination, target: Target | None) -> None:
@@ -220,6 +257,6 @@ def _needed(courier: Courier | None) -> bool:
     return courier is not None and (courier.in_flight > 0 or courier.blame.doubts)
 
 
-def _is_older(etag: str, other: str) -> bool:
+def _revision_of(etag: str) -> int:
     """An etag is the number of the change that made a version."""
-    return etag.isdecimal() and other.isdecimal() and int(etag) < int(other)
+    return int(etag) if etag.isdecimal() else 0

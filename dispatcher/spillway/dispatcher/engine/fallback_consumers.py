@@ -72,13 +72,16 @@ class FallbackConsumers:
         try:
             while True:
                 try:
-                    names = [name for name in await self._broker.destinations() if self._wanted(name)][:CONSUMERS_MAX]
+                    etags = await self._broker.destinations()
                 except SpillwayError as error:
                     log.warning("destinations cannot be listed: %s; keeping the known ones", error)
                 else:
+                    names = [name for name in etags if self._wanted(name)][:CONSUMERS_MAX]
                     for name in consumers.keys() - set(names):
                         consumers.pop(name).cancel()
                     for name in names:
+                        if name in self._destinations.active:  # the leases of nodes before version 0.7.0 tell of no change
+                            self._destinations.refresh(name, etags[name])
                         if name not in consumers:
                             consumers[name] = asyncio.create_task(self._consume(name), name=f"fallback {name}")
                 await asyncio.sleep(LIST_SECONDS)
@@ -103,10 +106,15 @@ class FallbackConsumers:
 
     async def _pass_on(self, runs: AsyncIterator[Run]) -> None:
         """Passes runs to the dispatcher. Waits for their requests before it ends, even if it is cancelled. Closing the consumer earlier
-        would give their leases back, and the messages would be sent twice."""
+        would give their leases back, and the messages would be sent twice.
+
+        It also ends if the destination has changed and cannot be sent to yet. What it gave back would otherwise come again at once."""
         under_way: set[asyncio.Task[None]] = set()
         try:
             async for run in runs:
+                if not await self._destinations.catch_up(run, AGAIN_SECONDS):
+                    run.release()
+                    return
                 if (task := self._deliver(run)) is not None:
                     under_way.add(task)
                     task.add_done_callback(under_way.discard)

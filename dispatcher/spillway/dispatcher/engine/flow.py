@@ -73,7 +73,7 @@ class Flow:
 
     def ready(self, node: str, destination: str, leases: int, etag: str) -> None:
         """See Listener."""
-        self.destinations.refresh(destination, etag)
+        self._limit(self.destinations.refresh(destination, etag, node))
         if leases:
             self._slots.ready(node, destination, leases)
             self._plan_soon()
@@ -86,6 +86,7 @@ class Flow:
     def ended(self, node: str) -> None:
         """See Listener."""
         self._slots.ended(node)
+        self.destinations.stream_ended(node)
         self._plan_soon()
 
     def came(self, node: str, run: Run, *followers: Run) -> None:
@@ -105,13 +106,17 @@ class Flow:
         destination = self.destinations.get(run.destination)
         now = destination.busy_at = self._monotonic()
         courier, line, runs = destination.courier, destination.line, [run, *followers]
-        if courier is None or courier.stopping or self.stopping:
+        revision = runs[-1].destination_revision  # the last run of a bundle was granted last
+        if revision > destination.revision:
+            self.destinations.refresh(destination.name, str(revision), node)
+            self._limit(destination)
+        if courier is None or courier.stopping or self.stopping or not destination.may_send(revision):
             for one in runs:
                 one.release()
             self._free_slot(destination, node)
             return None
 
-        lease, requests = Lease(runs, node, now, self._pace.began()), courier.slots
+        lease, requests = Lease(runs, node, now, self._pace.began(), revision), courier.slots
         courier.slots_taken = min(requests, self._slots.taken(destination.name))
         self._payload_bytes += lease.size
         destination.payload_bytes += lease.size
@@ -147,7 +152,10 @@ class Flow:
         runs, action = lease.runs, Action.RELEASE
         run = runs[0]
         try:
-            if destination.batching is not None:
+            if not destination.may_send(lease.revision):  # it has changed since the lease came
+                for one in runs:
+                    courier.settle(one, 0, RELEASED)
+            elif destination.batching is not None:
                 action = await destination.batching.deliver(runs)
             else:
                 for one in runs[1:]:  # they were asked for before batches were switched off
@@ -249,7 +257,7 @@ class Flow:
     def _limit(self, destination: ActiveDestination) -> None:
         """Tells `Slots` how many a destination may take now, by its requests, its line, and the memory for their payloads."""
         slots = 0
-        if destination.courier is not None and destination.delivered and self._on_demand:
+        if destination.courier is not None and destination.may_send() and self._on_demand:
             free = room(destination.payload_bytes, PAYLOAD_BYTES_MAX - self._payload_bytes, PAYLOAD_BYTES_MAX)
             slots = min(destination.courier.slots + destination.ahead, max(1, destination.line.leases + free // destination.lease_bytes))
         if slots != destination.slots:

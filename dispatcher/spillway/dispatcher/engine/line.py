@@ -34,13 +34,14 @@ USUAL_GAIN, USUAL_TIMES_MAX = 1 / 16, 4  # a few requests that time out must not
 class Lease:
     """Holds a run or a bundle, from when it came until it is worked off or given back."""
 
-    __slots__ = ("began_at", "came_at", "generation", "node", "runs", "size", "tenant")
+    __slots__ = ("began_at", "came_at", "generation", "node", "revision", "runs", "size", "tenant")
 
-    def __init__(self, runs: Sequence[Run], node: str, now: float, generation: int) -> None:
+    def __init__(self, runs: Sequence[Run], node: str, now: float, generation: int, revision: int = 0) -> None:
         self.runs = runs
         self.node = node  # that was asked for it; empty if it has no slot
         self.came_at = self.began_at = now
         self.generation = generation  # from `Pace.began`
+        self.revision = revision  # of the destination, under which it was granted
         self.tenant: str = runs[0].tenant
         self.size: int = sum([run.bytes for run in runs])  # read now, because it shrinks as messages are settled
 

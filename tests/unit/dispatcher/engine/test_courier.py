@@ -34,13 +34,13 @@ class Taking:
         return Report(DELIVERED, {}, None, False, 0.0, 0, None)
 
 
-async def test_the_rest_of_a_run_goes_to_a_changed_target():
+async def test_the_rest_of_a_run_is_given_back_when_the_target_changes():
     broker = FakeBroker()
     broker.put("d", b"1", b"2", b"3")
     old, new = Taking(lambda: courier.change(new)), Taking()
     courier = Courier(old, Clocks(lambda: 0.0), AttemptLog(broker))
     await courier.deliver(broker._lease(*broker.queues.values(), 3, 30.0))
-    assert (old.payloads, new.payloads, broker.left("d")) == ([b"1"], [b"2", b"3"], 0)
+    assert (old.payloads, new.payloads, broker.left("d"), broker.out("d")) == ([b"1"], [], 2, 0)
 
 
 def test_the_engine_does_not_look_into_a_target():

@@ -49,6 +49,8 @@ class Context:
     """Lets one search for an oldest message run at a time, as thousands may be due and other scans take turns with each."""
     tenancy: Callable[[bytes], Tenancy] = NO_SETTINGS.tenancy
     """Returns how the tenants of a destination differ."""
+    revision_of: Callable[[bytes], int] = lambda destination: 0
+    """Returns the revision of a destination, which grows with each change of it."""
     feature: Callable[[int], bool] = lambda level: True
     """Returns whether the cluster is at a feature level."""
     colocation: Colocation = field(default_factory=Colocation)

@@ -19,7 +19,10 @@ from spillway.primitives.varint import varint
 _RUN = struct.Struct("<BIBQBQBI")
 # LeasedMessage: sequence = 1 fixed64, attempt = 2 fixed32, enqueue_unix_ms = 3 fixed64, tag of message = 4
 _MESSAGE = struct.Struct("<BQBIBQB")
+# LeasedRun: destination_revision = 13 fixed64
+_REVISION = struct.Struct("<BQ")
 _run: Final = _RUN.pack
+_revision: Final = _REVISION.pack
 _message: Final = _MESSAGE.pack
 _MESSAGE_SIZE: Final = _MESSAGE.size
 
@@ -45,10 +48,14 @@ def gap_field(gap: Gap) -> bytes:
     return b"\x42" + varint(len(inner)) + inner
 
 
-def run_parts(shard: int, queue: Queue, messages: list[Message], now_ms: int, tags: UidTags | None = None) -> tuple[list[bytes], int]:
-    """Returns a LeasedRun, granted now, as `runs = 1` of a LeaseResponse: (pieces to join, their total size)."""
+def run_parts(shard: int, queue: Queue, messages: list[Message], now_ms: int, tags: UidTags | None = None,
+              revision: int = 0) -> tuple[list[bytes], int]:
+    """Returns a LeasedRun, granted now, as `runs = 1` of a LeaseResponse: (pieces to join, their total size). `revision` is that of the
+    destination; 0 leaves it out."""
     lease_ms = min(max(queue.deadline - now_ms, 0), 0xFFFF_FFFF)
     fixed, names = _run(0x0D, shard, 0x11, queue.token, 0x19, queue.deadline, 0x4D, lease_ms), name_fields(queue.key)
+    if revision:
+        fixed += _revision(0x69, revision)
     parts = [b""]
     size = 0
     attempt = queue.attempts + 1

@@ -94,6 +94,11 @@ class MetaRuntime:
             return Tenancy(known.traits | URLS, known.http.concurrency_max or CONCURRENCY, known.http.concurrency_auto)
         return Tenancy(known.traits) if known is not None and known.traits else UNIFORM
 
+    def revision_of(self, destination: bytes) -> int:
+        """Returns the revision of a destination; 0 if it is not known here."""
+        known = self.directory.destinations.get(destination.decode())
+        return 0 if known is None else known.revision
+
     def ttl_destinations(self) -> list[bytes]:
         """Returns the destinations whose policy has a time to live."""
         if self._ttl_revision != self.revision:

@@ -754,7 +754,8 @@ class ShardRuntime:
         if sink.taker is not None:
             sink.taker.take_local(self.number, queue, messages)
         else:
-            parts, size = run_parts(self.number, queue, messages, self.state.now_ms, self.state.uid_tags)
+            revision = self._context.revision_of(queue.counters.name) if sink.endpoints else 0
+            parts, size = run_parts(self.number, queue, messages, self.state.now_ms, self.state.uid_tags, revision)
             if isinstance(pick.bundle, Bundle):
                 pick.bundle.add(self.number, queue.token, parts, size)
             elif pick.endpoint and sink.endpoints:

@@ -187,6 +187,8 @@ class Destinations:
     async def GetDestination(self, request: pb.GetDestinationRequest, context: Any) -> pb.GetDestinationResponse:
         """See admin_service.proto."""
         check_size("other_names", len(request.other_names), OTHER_DESTINATIONS_MAX, "names")
+        if request.revision_min and request.revision_min > self._meta.applied_index:
+            raise Unavailable(f"this node has not yet applied change {request.revision_min} of the destinations; try another node")
         if request.allow_missing:
             return await self._those_that_exist(request)
         known = await self._leader.known("name", request.name)

@@ -9,7 +9,7 @@ import grpc
 import pytest
 from spillway.broker.core.directory import destination
 from spillway.broker.core.policy import Policy
-from spillway.broker.errors import NotFound, RequestError
+from spillway.broker.errors import NotFound, RequestError, Unavailable
 from spillway.broker.services.admin.destinations import Destinations
 from spillway.broker.services.admin.routes import Routes
 from spillway.broker.services.admin.tokens import Tokens
@@ -121,3 +121,13 @@ async def test_too_many_destinations_at_once_are_refused() -> None:
                          1 << 20, no_report, None, None, None, None)
     with pytest.raises(RequestError, match="other_names: has 101 names; at most 100"):
         await admin.GetDestination(GetDestinationRequest(name="a", other_names=["a"] * 101), None)
+
+
+async def test_a_node_that_lacks_a_revision_has_the_caller_try_another() -> None:
+    """A dispatcher asks so after a lease has named a version that this node has not heard of."""
+    leader = follower({"a": destination("a", Policy())}, Leader(set(), lambda name: None))
+    leader.meta.applied_index = 13
+    admin = Destinations(leader, None, 1 << 20, no_report, None, None, None, None)
+    assert (await admin.GetDestination(GetDestinationRequest(name="a", revision_min=13), None)).destination.name == "a"
+    with pytest.raises(Unavailable, match="change 14"):
+        await admin.GetDestination(GetDestinationRequest(name="a", revision_min=14), None)
