@@ -37,6 +37,7 @@ PAGE_SECONDS = 0.1  # after which a leader returns what it has, once it has look
 ROWS_MIN = 2000  # each page has to open all lists again, so a busy process would do little else
 _LAYOUT = ">QQI"
 _LAST_MS = (1 << 48) - 1
+_SUCCESS = b"\0"  # follows the subject in the position of a success; no name has it
 
 Position = tuple[int, int, int, tuple[int, ...]]  # of a record in the order of the list: time, sequence, shard and subject, all negated
 
@@ -46,11 +47,24 @@ def _position(time_ms: int, sequence: int, shard: int, subject: bytes) -> Positi
 
 
 def _position_of(one: pb.Delivery) -> Position:
-    return _position(one.time.ToMilliseconds(), one.sequence, one.shard, f"{one.destination}\0{one.tenant}".encode())
+    """A copy may have a failure and a success in the same millisecond. The success is the newer one, so _SUCCESS puts it first. Leaders
+    do not tell the two apart: they return both on one page, and their tokens come after both."""
+    subject = f"{one.destination}\0{one.tenant}".encode()
+    return _position(one.time.ToMilliseconds(), one.sequence, one.shard, subject + _SUCCESS * (one.outcome < records.FAILED))
+
+
+def _failure_beside(position: Position) -> Position:
+    """Returns the position of the failure that has the same copy and time as a record."""
+    subject = _subject_in(position)
+    return _position(-position[0], -position[1], -position[2], subject[:-1] if subject.count(b"\0") == 2 else subject)
+
+
+def _subject_in(position: Position) -> bytes:
+    return bytes([-byte for byte in position[3][:-1]])
 
 
 def _token_of(position: Position) -> str:
-    return place_token(_LAYOUT, *[-number for number in position[:3]], name=bytes([-byte for byte in position[3][:-1]]))
+    return place_token(_LAYOUT, *[-number for number in position[:3]], name=_subject_in(position))
 
 
 def _position_in(token: str) -> Position:
@@ -78,8 +92,7 @@ class Deliveries:
         asked = deepcopy(request)
         asked.destinations[:] = [part for name in names or () for part in self._readable_parts(name, request.tenant)]
         parts, missing = await self._shards.ask_all(self.ListDeliveriesHere, asked, Need.PART)
-        pager = Pager("deliveries", page_size(request.page_size), _position_of, _token_of, key_in=_position_in)
-        response.next_page_token = pager.fill(response, (), parts) or response.next_page_token
+        _merge(request, parts, response)
         response.shards_missing.extend(missing)
         return response
 
@@ -115,6 +128,24 @@ class Deliveries:
         while not await self._shards.look(steps, PAGE_SECONDS):
             page.late = True
         return page.response
+
+
+def _merge(request: pb.ListDeliveriesRequest, parts: list[pb.ListDeliveriesResponse], response: pb.ListDeliveriesResponse) -> None:
+    """Makes one page of those of the leaders."""
+    after = _position_in(request.page_token)
+    if after != _failure_beside(after):  # the last page ended between a success and its failure, and their leader returns both again
+        for part in parts:
+            for i in [i for i, one in enumerate(part.deliveries) if _position_of(one) == after][::-1]:
+                del part.deliveries[i]
+
+    def token_after(position: Position) -> str:
+        """Names a success only if its failure is still to come, as a node before version 0.7.0 would list that success again."""
+        failure = _failure_beside(position)
+        split = any(one.sequence == -failure[1] and _position_of(one) == failure for part in parts for one in part.deliveries)
+        return _token_of(position if split else failure)
+
+    pager = Pager("deliveries", page_size(request.page_size), _position_of, token_after, key_in=_position_in)
+    response.next_page_token = pager.fill(response, (), parts) or response.next_page_token
 
 
 def _check(request: pb.ListDeliveriesRequest) -> None:

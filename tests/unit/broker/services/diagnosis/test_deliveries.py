@@ -129,6 +129,22 @@ async def test_pages_have_each_record_once_and_the_newest_first(leader, monkeypa
     assert len(await listed(leader, ask, tenant=None, message_id="5z", page_size=2)) == 5
 
 
+@pytest.mark.parametrize("way", ["alone", "with another leader"])
+async def test_a_page_may_end_between_a_failure_and_a_success_of_the_same_millisecond(leader, way):
+    await leader.change(http=HTTP)
+    for key in "xyz":
+        await send(leader, key, key=key)
+    await settle(leader, q.OUTCOME_RETRY, delay={})
+    await settle(leader)
+    ask = None if way == "alone" else service(leader, {1: "n1", 2: "n2"}, {"n2": Myself(admin_service(leader.node, peer=True))})
+    found = await listed(leader, ask)
+    assert len({one.time.ToMilliseconds() for one in found}) == 1
+    assert [one.outcome for one in found] == [DELIVERED, FAILED] * 3
+    for size in (1, 2, 3):
+        assert await listed(leader, ask, page_size=size) == found
+        assert await listed(leader, ask, page_size=size, message_id="y") == [one for one in found if one.message_id == "y"]
+
+
 async def test_a_message_without_an_id_is_found_by_what_its_receiver_saw(leader):
     await send(leader, "")
     run, = await settle(leader)
