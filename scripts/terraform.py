@@ -242,11 +242,12 @@ def resources() -> dict[str, Attribute]:
     limits = [{name: value for name, value in one.items() if name != "default"}
               for one in from_table("TenantPolicy", pb.TenantPolicy.DESCRIPTOR, "policy.")]
     tenant = from_protocol(pb.Tenant.DESCRIPTOR, {
-        "name": key, "etag": [], "disabled_time": [], "disabled_reason": [], "policy": limits,
+        "name": key, "etag": [], "disabled_time": [], "disabled_reason": [], "event_patterns": [], "policy": limits,
         "filter": {"description": "Deliver only the messages that pass this filter, and delete the others."},
         "http": {"empty_is_unset": True, "attributes": from_table("Endpoint", pb.Tenant.DESCRIPTOR.fields_by_name["http"].message_type)},
         "subscriptions": {"default": {}, "attributes": from_protocol(pb.Subscription.DESCRIPTOR, {
-            "http": [], "filter": {"description": "Copy only the messages that pass this filter, and that of the target."}})}})
+            "http": [], "event_patterns": [],
+            "filter": {"description": "Copy only the messages that pass this filter, and that of the target."}})}})
 
     scope = from_protocol(token_pb2.TokenScope.DESCRIPTOR,
                           {"action": {"required": True}, "destinations": {"default": "*"}, "tenants": {"default": "*"}})

@@ -7433,10 +7433,18 @@ type Tenant struct {
 	// Output only, with `disabled_time`: why, for people.
 	DisabledReason string `protobuf:"bytes,9,opt,name=disabled_reason,json=disabledReason,proto3" json:"disabled_reason,omitempty"`
 	// Delivers only events with one of these names, and deletes the others; up to 200. They must pass
-	// `filter`, too. If empty, names do not matter. Since 0.6.0.
-	Events        []string `protobuf:"bytes,17,rep,name=events,proto3" json:"events,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// `filter`, too. If empty, names do not matter. Since 0.6.0. In a new entry, `*` stands for any
+	// text, which needs feature level 7; see `event_patterns`.
+	Events []string `protobuf:"bytes,17,rep,name=events,proto3" json:"events,omitempty"`
+	// Output only: the entries of `events` that are patterns. One that has a `*` and is not listed here
+	// was stored by 0.6.0, and matches only that exact name for as long as it stays in `events`. Write
+	// it with `**` to make it a pattern. Since 0.7.0.
+	EventPatterns []string `protobuf:"bytes,18,rep,name=event_patterns,json=eventPatterns,proto3" json:"event_patterns,omitempty"`
+	// What this tenant's consent manager calls the categories that the destination needs; up to 16.
+	// They replace the destination's `consent_categories`. If empty, those apply. Since 0.7.0.
+	ConsentCategories []string `protobuf:"bytes,19,rep,name=consent_categories,json=consentCategories,proto3" json:"consent_categories,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *Tenant) Reset() {
@@ -7539,6 +7547,20 @@ func (x *Tenant) GetEvents() []string {
 	return nil
 }
 
+func (x *Tenant) GetEventPatterns() []string {
+	if x != nil {
+		return x.EventPatterns
+	}
+	return nil
+}
+
+func (x *Tenant) GetConsentCategories() []string {
+	if x != nil {
+		return x.ConsentCategories
+	}
+	return nil
+}
+
 // Switches a target of a route on for one tenant.
 type Subscription struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -7550,8 +7572,11 @@ type Subscription struct {
 	// in its settings in that destination, before the subscription is. They have their etag there.
 	Http *Endpoint `protobuf:"bytes,3,opt,name=http,proto3" json:"http,omitempty"`
 	// Copies only events with one of these names, as ListEventNames shows them; up to 200. They must
-	// pass `filter`, too. If empty, names do not matter. Since 0.6.0.
-	Events        []string `protobuf:"bytes,11,rep,name=events,proto3" json:"events,omitempty"`
+	// pass `filter`, too. If empty, names do not matter. Since 0.6.0. Entries may be patterns, as in
+	// Tenant.
+	Events []string `protobuf:"bytes,11,rep,name=events,proto3" json:"events,omitempty"`
+	// Output only: as in Tenant. Since 0.7.0.
+	EventPatterns []string `protobuf:"bytes,12,rep,name=event_patterns,json=eventPatterns,proto3" json:"event_patterns,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -7610,6 +7635,13 @@ func (x *Subscription) GetHttp() *Endpoint {
 func (x *Subscription) GetEvents() []string {
 	if x != nil {
 		return x.Events
+	}
+	return nil
+}
+
+func (x *Subscription) GetEventPatterns() []string {
+	if x != nil {
+		return x.EventPatterns
 	}
 	return nil
 }
@@ -9956,7 +9988,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\vTenantStats\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12#\n" +
-	"\rmessage_bytes\x18\x03 \x01(\x04R\fmessageBytes\"\xef\x03\n" +
+	"\rmessage_bytes\x18\x03 \x01(\x04R\fmessageBytes\"\xc5\x04\n" +
 	"\x06Tenant\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12)\n" +
 	"\x04http\x18\x02 \x01(\v2\x15.spillway.v1.EndpointR\x04http\x121\n" +
@@ -9967,15 +9999,18 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\rsubscriptions\x18\a \x03(\v2&.spillway.v1.Tenant.SubscriptionsEntryR\rsubscriptions\x12?\n" +
 	"\rdisabled_time\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\fdisabledTime\x12'\n" +
 	"\x0fdisabled_reason\x18\t \x01(\tR\x0edisabledReason\x12\x16\n" +
-	"\x06events\x18\x11 \x03(\tR\x06events\x1a[\n" +
+	"\x06events\x18\x11 \x03(\tR\x06events\x12%\n" +
+	"\x0eevent_patterns\x18\x12 \x03(\tR\reventPatterns\x12-\n" +
+	"\x12consent_categories\x18\x13 \x03(\tR\x11consentCategories\x1a[\n" +
 	"\x12SubscriptionsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12/\n" +
-	"\x05value\x18\x02 \x01(\v2\x19.spillway.v1.SubscriptionR\x05value:\x028\x01\"\x85\x01\n" +
+	"\x05value\x18\x02 \x01(\v2\x19.spillway.v1.SubscriptionR\x05value:\x028\x01\"\xac\x01\n" +
 	"\fSubscription\x12\x16\n" +
 	"\x06filter\x18\x01 \x01(\tR\x06filter\x12\x1a\n" +
 	"\bdisabled\x18\x02 \x01(\bR\bdisabled\x12)\n" +
 	"\x04http\x18\x03 \x01(\v2\x15.spillway.v1.EndpointR\x04http\x12\x16\n" +
-	"\x06events\x18\v \x03(\tR\x06events\"\xcc\x02\n" +
+	"\x06events\x18\v \x03(\tR\x06events\x12%\n" +
+	"\x0eevent_patterns\x18\f \x03(\tR\reventPatterns\"\xcc\x02\n" +
 	"\x13PatchTenantsRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12-\n" +
 	"\atenants\x18\x02 \x03(\v2\x13.spillway.v1.TenantR\atenants\x12\x1f\n" +

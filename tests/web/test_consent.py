@@ -93,7 +93,8 @@ async def test_a_recipe_brings_the_fields_and_options_replace_them(hub, client):
         policy = (await client.admin.get_destination("amplitude")).policy
         return policy.segment_names[:1], policy.consent_categories, policy.segment_all
 
-    assert await applied("--recipe", "amplitude", "--set=api_key=k") == (("Amplitude",), ("Analytics",), "")
+    assert await applied("--recipe", "amplitude", "--set=api_key=k", "--url", HTTP.url, "--allow-private") == (
+        ("Amplitude",), ("Analytics",), "")
     assert await applied("amplitude", "--segment-name=", "--consent-category=C1", "--consent-category=C2", "--segment-all=ignore") == (
         (), ("C1", "C2"), "ignore")
 

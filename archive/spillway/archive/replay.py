@@ -19,7 +19,7 @@ from spillway.archive.errors import ArchiveError, Damaged
 from spillway.archive.events import Event, Place, ms_of, time_text
 from spillway.archive.merging import Batch, Selection, merged
 from spillway.archive.objects import HOUR_MS, Archive
-from spillway.archive.wanted import Wanted, subscribed_filters
+from spillway.archive.wanted import Wanted, own_categories, subscribed_filters
 from spillway.client import (
     BulkRecord,
     Client,
@@ -69,7 +69,7 @@ class Replay:
         self._skip_damaged = skip_damaged
         self._wait = wait
         self._filtered = filtered
-        self._wanted = Wanted(Destination(destination), ())
+        self._wanted = Wanted(Destination(destination), (), self._categories_of)
         self._source = ""
         self._has_endpoints = False  # whether the destination takes `acme#2` for an endpoint of `acme`
         self._full: set[str] = set()  # tenants that have reached their budget
@@ -99,7 +99,7 @@ class Replay:
                 raise InvalidArgument("tenant", f"names endpoint {suffix[1:]}, but tenant_endpoints_max of {self._destination!r} is {most}")
             if self._filtered:
                 filters = await subscribed_filters(self._admin, offering, self._source, self._destination + suffix, owner)
-        self._wanted = Wanted(destination, filters)
+        self._wanted = Wanted(destination, filters, self._categories_of)
         if not self.mark.exact and time.time() - self.mark.saved_ms / 1000 > (destination.policy.dedup_window or 0):
             log.warning("this replay was killed longer ago than the dedup_window of %r, so the events of its last second may come twice",
                         self._destination)
@@ -115,7 +115,7 @@ class Replay:
     async def count(self) -> None:
         """Does a dry run, which counts in the bookmark."""
         async def counted(batch: Batch) -> set[str]:
-            events, filtered, opted_out = self._chosen(batch)
+            events, filtered, opted_out = await self._chosen(batch)
             self._note(batch, [], len(events), 0, filtered, opted_out)
             return set()
 
@@ -244,7 +244,7 @@ class Replay:
 
     async def _send(self, producer: Producer, batch: Batch) -> set[str]:
         """Returns the tenants whose budget is full. In a replay of one tenant, it waits for room instead."""
-        left, filtered, opted_out = self._chosen(batch)
+        left, filtered, opted_out = await self._chosen(batch)
         sent, later, full, refused = list[tuple[Place, Event]](), list[tuple[Place, Event]](), set[str](), 0
         while left:
             if time.monotonic() - self._looked > LOOK_SECONDS:
@@ -290,11 +290,11 @@ class Replay:
             errors |= {fitting[i]: error for i, error in failure.errors.items()}
         return errors
 
-    def _chosen(self, batch: Batch) -> tuple[Batch, int, int]:
+    async def _chosen(self, batch: Batch) -> tuple[Batch, int, int]:
         """Returns the events to send, how many the filter leaves out, and how many opt out."""
         left = self._without_erased(batch)
         passing = [one for one in left if self._wanted.passes(one[1])]
-        chosen = [one for one in passing if not self._wanted.opts_out(one[1])]
+        chosen = [one for one in passing if not await self._wanted.opts_out(one[1])]
         return chosen, len(left) - len(passing), len(passing) - len(chosen)
 
     def _note(self, batch: Batch, later: Batch, queued: int, refused: int, filtered: int, opted_out: int) -> None:
@@ -314,6 +314,11 @@ class Replay:
         if not self._has_endpoints:
             return (event.tenant,)
         return {name := self._tenant or event.tenant, self._owner_of(name)}
+
+    async def _categories_of(self, tenant: str) -> tuple[str, ...] | None:
+        tenant = tenant if self._tenant is None else self._tenant
+        with_owner = list(dict.fromkeys((tenant, self._owner_of(tenant))))
+        return await self._patiently(lambda: own_categories(self._admin, self._destination, with_owner))
 
     def _owner_of(self, tenant: str) -> str:
         return tenant.rpartition("#")[0] if self._has_endpoints and tenant.endswith(ENDPOINT_SUFFIXES) else tenant

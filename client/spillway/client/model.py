@@ -69,6 +69,7 @@ class Subscription:
     disabled: bool = False  # no new copies are made
     http: Endpoint | None = None  # only for changes: what is set here is stored in the tenant's settings in the target
     events: tuple[str, ...] = ()  # only events with these names are copied; empty: names do not matter
+    event_patterns: tuple[str, ...] = field(default=(), compare=False)  # as in Tenant
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +87,10 @@ class Tenant:
     # Set by the broker, while the tenant stays disabled: when the policy's `disable_after` disabled it, and why.
     disabled_time: datetime | None = field(default=None, compare=False)
     disabled_reason: str = field(default="", compare=False)
-    events: tuple[str, ...] = ()  # events with other names are deleted; empty: names do not matter
+    events: tuple[str, ...] = ()  # events with other names are deleted; empty: names do not matter. `*` stands for any text
+    # Set by the broker: the entries of `events` that are patterns. One with a `*` that version 0.6.0 stored is an exact name.
+    event_patterns: tuple[str, ...] = field(default=(), compare=False)
+    consent_categories: tuple[str, ...] = ()  # what its consent manager calls those that the destination needs; empty: the destination's
 
 
 @dataclass(frozen=True, slots=True)

@@ -138,7 +138,7 @@ class DeliveryPolicy:
     segment_names: tuple[str, ...] = ()
     # Whether All: false in integrations keeps an event out. By default it does with an HTTP target or segment_names (obey, ignore)
     segment_all: str = ""
-    # Keep out a Segment event that has categoryPreferences, unless all of these are true there (up to 16)
+    # Keep out a Segment event that has categoryPreferences, unless all of these are true there. A tenant can have its own (up to 16)
     consent_categories: tuple[str, ...] = ()
     # Record what becomes of each message, for spillway deliveries. By default it is on with an HTTP target (on, off)
     delivery_log: str = ""

@@ -43,6 +43,7 @@ ENTRIES = {TENANTS: "TenantPolicy", NEEDS: "Need"}  # kinds that have tables by 
 WAIT, DEAD_LETTER, DISCARD = "wait", "dead_letter", "discard"  # the choices of `disabled_messages`
 OBEY, IGNORE = "obey", "ignore"  # those of `segment_all`
 ON, OFF = "on", "off"  # those of `delivery_log`
+CONSENT_CATEGORIES_MAX = 16  # of a destination, or of a tenant in it
 
 # Tables of docs/reference/policies.md.
 LEASES, FAILURES, KEPT, PACE, OPT_OUTS = "leases and order", "failures", "backlog", "limits", "consent"
@@ -200,8 +201,9 @@ FIELDS = named({
               help="What the `integrations` of Segment events call this destination, besides its name"),
         Field("segment_all", CHOICE, topic=OPT_OUTS, option="--segment-all", level=6, choices=(OBEY, IGNORE),
               help="Whether `All: false` in `integrations` keeps an event out. By default it does with an HTTP target or `segment_names`"),
-        Field("consent_categories", TEXTS, most=16, topic=OPT_OUTS, option="--consent-category", level=6,
-              help="Keep out a Segment event that has `categoryPreferences`, unless all of these are true there"),
+        Field("consent_categories", TEXTS, most=CONSENT_CATEGORIES_MAX, topic=OPT_OUTS, option="--consent-category", level=6,
+              help="Keep out a Segment event that has `categoryPreferences`, unless all of these are true there. A tenant can "
+                   "have its own"),
         Field("delivery_log", CHOICE, topic=KEPT, option="--delivery-log", level=6, choices=(ON, OFF),
               help="Record what becomes of each message, for `spillway deliveries`. By default it is on with an HTTP target"),
         Field("delivery_log_age", SECONDS, HOUR, 90 * DAY, topic=KEPT, level=6, help="Keep these records this long; by default 7 days"),

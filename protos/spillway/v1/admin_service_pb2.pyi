@@ -4180,6 +4180,8 @@ class Tenant(_message.Message):
     DISABLED_TIME_FIELD_NUMBER: _builtins.int
     DISABLED_REASON_FIELD_NUMBER: _builtins.int
     EVENTS_FIELD_NUMBER: _builtins.int
+    EVENT_PATTERNS_FIELD_NUMBER: _builtins.int
+    CONSENT_CATEGORIES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The tenant's name: up to 255 bytes, no control characters. May be empty."""
     disabled: _builtins.bool
@@ -4217,7 +4219,21 @@ class Tenant(_message.Message):
     @_builtins.property
     def events(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Delivers only events with one of these names, and deletes the others; up to 200. They must pass
-        `filter`, too. If empty, names do not matter. Since 0.6.0.
+        `filter`, too. If empty, names do not matter. Since 0.6.0. In a new entry, `*` stands for any
+        text, which needs feature level 7; see `event_patterns`.
+        """
+
+    @_builtins.property
+    def event_patterns(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Output only: the entries of `events` that are patterns. One that has a `*` and is not listed here
+        was stored by 0.6.0, and matches only that exact name for as long as it stays in `events`. Write
+        it with `**` to make it a pattern. Since 0.7.0.
+        """
+
+    @_builtins.property
+    def consent_categories(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What this tenant's consent manager calls the categories that the destination needs; up to 16.
+        They replace the destination's `consent_categories`. If empty, those apply. Since 0.7.0.
         """
 
     def __init__(
@@ -4233,10 +4249,12 @@ class Tenant(_message.Message):
         disabled_time: _timestamp_pb2.Timestamp | None = ...,
         disabled_reason: _builtins.str = ...,
         events: _abc.Iterable[_builtins.str] | None = ...,
+        event_patterns: _abc.Iterable[_builtins.str] | None = ...,
+        consent_categories: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["disabled_time", b"disabled_time", "http", b"http", "policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disabled", b"disabled", "disabled_reason", b"disabled_reason", "disabled_time", b"disabled_time", "etag", b"etag", "events", b"events", "filter", b"filter", "http", b"http", "name", b"name", "policy", b"policy", "subscriptions", b"subscriptions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consent_categories", b"consent_categories", "disabled", b"disabled", "disabled_reason", b"disabled_reason", "disabled_time", b"disabled_time", "etag", b"etag", "event_patterns", b"event_patterns", "events", b"events", "filter", b"filter", "http", b"http", "name", b"name", "policy", b"policy", "subscriptions", b"subscriptions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4252,6 +4270,7 @@ class Subscription(_message.Message):
     DISABLED_FIELD_NUMBER: _builtins.int
     HTTP_FIELD_NUMBER: _builtins.int
     EVENTS_FIELD_NUMBER: _builtins.int
+    EVENT_PATTERNS_FIELD_NUMBER: _builtins.int
     filter: _builtins.str
     """Chooses the messages to copy, in addition to the filter of the RouteTarget, and by its rules."""
     disabled: _builtins.bool
@@ -4265,8 +4284,13 @@ class Subscription(_message.Message):
     @_builtins.property
     def events(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Copies only events with one of these names, as ListEventNames shows them; up to 200. They must
-        pass `filter`, too. If empty, names do not matter. Since 0.6.0.
+        pass `filter`, too. If empty, names do not matter. Since 0.6.0. Entries may be patterns, as in
+        Tenant.
         """
+
+    @_builtins.property
+    def event_patterns(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Output only: as in Tenant. Since 0.7.0."""
 
     def __init__(
         self,
@@ -4275,10 +4299,11 @@ class Subscription(_message.Message):
         disabled: _builtins.bool = ...,
         http: _http_pb2.Endpoint | None = ...,
         events: _abc.Iterable[_builtins.str] | None = ...,
+        event_patterns: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["http", b"http"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disabled", b"disabled", "events", b"events", "filter", b"filter", "http", b"http"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disabled", b"disabled", "event_patterns", b"event_patterns", "events", b"events", "filter", b"filter", "http", b"http"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -76,6 +76,8 @@ DELIVERY_LOG = 6  # labels in entries of shards, the rows of `shard.deliveries`,
 NAMES = 6  # names of events in stored filters, SearchTenants, and the `sequence` of DeadLetterStuckQueues
 REDACTIONS = 6  # the operation `erasure.Redact`
 DROPS = 7  # entries of shards of version 6, and the rows that count drops by reason
+PATTERNS = 7  # among the names of events in stored filters
+TENANT_CONSENT = 7  # `consent_categories` in rows of tenant settings of version 3, and their trait
 SEARCHES = 5  # older leaders do not know SearchMessages
 
 

@@ -138,8 +138,8 @@ _MESSAGE = struct.Struct("<BQQ")  # version, enqueue ms, deliver not before ms; 
 _MESSAGE_VERSION: Final = 1
 _MESSAGE_2 = struct.Struct("<BQQQ")  # as _MESSAGE, and deliver not after ms
 _MESSAGE_3 = struct.Struct("<BQQQQ")  # as _MESSAGE_2, and the shared body; then a message with only the id, for searches
-_SETTINGS_VERSION: Final = 2
-_SETTINGS_1: Final = 8  # fields of version 1
+_SETTINGS_VERSION: Final = 3
+_SETTINGS_FIELDS: Final = ((1, 8), (2, 13))  # each older version, with its number of fields
 _PAIR = struct.Struct(">QQ")
 _MINUTE = struct.Struct(">I")
 _pack_sequence: Final = _SEQUENCE.pack
@@ -204,8 +204,9 @@ def decode_dead(value: bytes) -> DeadRow:
 def encode_settings(settings: TenantSettings) -> bytes:
     """Returns the row of a tenant's settings, in the oldest version that can hold all of them."""
     values = msgspec.structs.astuple(settings)
-    if values[_SETTINGS_1:] == msgspec.structs.astuple(UNSET)[_SETTINGS_1:]:
-        return _encode((1, *values[1:_SETTINGS_1]))
+    for version, fields in _SETTINGS_FIELDS:
+        if values[fields:] == msgspec.structs.astuple(UNSET)[fields:]:
+            return _encode((version, *values[1:fields]))
     return _encode((_SETTINGS_VERSION, *values[1:]))
 
 

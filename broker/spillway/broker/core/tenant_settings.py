@@ -11,8 +11,9 @@ import msgspec
 from spillway.broker.core.bounds import Name, Number, Rate, Time
 from spillway.broker.core.policy import Limit, Retention
 
-SOME, URLS, LOGINS, LIMITS, BUDGETS, AGES, MAPPINGS = (1 << bit for bit in range(7))  # the traits; the last from feature level 5 on
-ALL_TRAITS = 2 * MAPPINGS - 1
+# The traits. MAPPINGS needs feature level 5, and CONSENT 7.
+SOME, URLS, LOGINS, LIMITS, BUDGETS, AGES, MAPPINGS, CONSENT = (1 << bit for bit in range(8))
+ALL_TRAITS = 2 * CONSENT - 1
 
 
 class Subscription(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
@@ -26,7 +27,7 @@ class Subscription(msgspec.Struct, array_like=True, frozen=True, gc=False, forbi
 class TenantSettings(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
     """Is the row of a tenant's settings, in a destination or on the source of a route. `rows.encode_settings` sets the version."""
 
-    version: Literal[1, 2]
+    version: Literal[1, 2, 3]
     endpoint: bytes = b""  # serialized spillway.v1.Endpoint
     has_url: bool = False
     disabled: bool = False
@@ -40,6 +41,8 @@ class TenantSettings(msgspec.Struct, array_like=True, frozen=True, gc=False, for
     checked_at: Number = 0  # index in the meta group's log as of which the route offered them
     disabled_ms: Time = 0  # when the policy disabled it; 0: it did not
     disabled_reason: str = ""
+    # Version 3:
+    consent_categories: tuple[str, ...] = ()  # replace those of the destination
 
     def stops(self, tenancy: Tenancy) -> bool:
         """Returns whether nothing may be delivered to the tenant."""
@@ -55,7 +58,8 @@ class TenantSettings(msgspec.Struct, array_like=True, frozen=True, gc=False, for
         """The traits that its destination must have, except MAPPINGS: the core does not read endpoints."""
         budget = self.retention
         return (SOME | URLS * self.has_url | LOGINS * bool(self.endpoint) | LIMITS * (self.limit is not None)
-                | BUDGETS * (budget is not None) | AGES * bool(budget is not None and budget.age_ms_max))
+                | BUDGETS * (budget is not None) | AGES * bool(budget is not None and budget.age_ms_max)
+                | CONSENT * bool(self.consent_categories))
 
 
 UNSET = TenantSettings(1)

@@ -65,6 +65,8 @@ async def apply(
     wanted: Annotated[str | None, typer.Option("--filter", metavar="CEL", help=(
         "Deliver only messages that match; '' delivers all."))] = None,
     event: EventNames = None,
+    category: Annotated[list[str] | None, typer.Option("--consent-category", metavar="ID", help=(
+        "Require consent to this category in place of the destination's; repeatable. '' takes the destination's again."))] = None,
     disabled: Annotated[bool | None, typer.Option("--disable/--enable", help="Stop or resume its deliveries.")] = None,
     etag: Annotated[str | None, typer.Option(help="Fail if the tenant has changed since `tenant show` printed this etag.")] = None,
     dry_run: DryRun = False,
@@ -79,7 +81,8 @@ async def apply(
     from spillway.client import Endpoint, Tenant
     from spillway.client.files.field_texts import update_mask, with_texts
 
-    if file is not None and (value or value_file or event or fields or field_files or (tenant, url, wanted, disabled, etag) != (None,) * 5):
+    if file is not None and (value or value_file or event or category or fields or field_files
+                             or (tenant, url, wanted, disabled, etag) != (None,) * 5):
         raise typer.BadParameter("cannot be combined with a tenant or with its options", param_hint="--file")
     if file is None and tenant is None:
         raise typer.BadParameter("give a tenant, or --file", param_hint="TENANT")
@@ -91,9 +94,9 @@ async def apply(
     values, texts = named_values("--value", value, value_file), field_texts(fields, field_files)
     http = Endpoint(url or "", values={name: text for name, text in values.items() if text})
     given = Tenant(tenant or "", None if http == Endpoint() else http, disabled=bool(disabled), filter=wanted or "", etag=etag or "",
-                   events=chosen_events(event) or ())
+                   events=chosen_events(event) or (), consent_categories=tuple(dict.fromkeys(filter(None, category or ()))))
     mask = [path for path, said in (("http.url", url), ("filter", wanted), ("disabled", disabled)) if said is not None]
-    mask += [f"http.values.{name}" for name in values] + ["events"] * bool(event)
+    mask += [f"http.values.{name}" for name in values] + ["events"] * bool(event) + ["consent_categories"] * bool(category)
 
     one, paths = with_texts(given, texts), mask + update_mask(texts)
     async with connect(connection) as client:

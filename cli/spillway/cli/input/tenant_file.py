@@ -80,7 +80,7 @@ def _paths(table: dict[str, Any], above: str = "") -> Iterator[str]:
             yield from (f"{path}.{name}" for name in value)
         elif isinstance(value, dict) and (value or not path.startswith("policy.")):  # an empty limit is a value
             yield from _paths(value, f"{path}.")
-        elif path not in ("name", "etag", "subscriptions"):
+        elif path not in ("name", "etag", "subscriptions", "event_patterns"):
             yield path
 
 

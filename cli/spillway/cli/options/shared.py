@@ -178,7 +178,8 @@ def size_of(text: str | int) -> int:
 
 
 EventNames = Annotated[list[str] | None, typer.Option("--event", metavar="NAME", help=(
-    "Take only events with this name; repeatable. It replaces the earlier names, and '' takes all. `tenant events` lists them."))]
+    "Take only events with this name, in which * stands for any text; repeatable. It replaces the earlier names, and '' takes all. "
+    "`tenant events` lists them."))]
 
 
 def chosen_events(given: list[str] | None) -> tuple[str, ...] | None:

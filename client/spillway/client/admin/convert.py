@@ -9,7 +9,7 @@ from __future__ import annotations
 import enum
 import json
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, MutableSequence
 from datetime import UTC, datetime
 from functools import cache, partial
 from types import UnionType
@@ -269,7 +269,8 @@ def tenant_to_pb(path: str, tenant: Tenant) -> pb.Tenant:
         out = pb.Tenant(name=tenant.name, disabled=tenant.disabled, filter=tenant.filter, etag=tenant.etag)
     except (TypeError, UnicodeError):
         raise InvalidArgument(path, "name, filter and etag must be text that UTF-8 can encode, and disabled a bool") from None
-    _events_to_pb(path, tenant.events, out)
+    _names_to_pb(f"{path}.events", tenant.events, out.events)
+    _names_to_pb(f"{path}.consent_categories", tenant.consent_categories, out.consent_categories)
     if tenant.http is not None:
         _fields_to_pb(f"{path}.http", "Endpoint", tenant.http, out.http)
     if tenant.policy is not None:
@@ -281,11 +282,11 @@ def tenant_to_pb(path: str, tenant: Tenant) -> pb.Tenant:
     return out
 
 
-def _events_to_pb(path: str, events: object, out: pb.Tenant | pb.Subscription) -> None:
+def _names_to_pb(path: str, names: object, out: MutableSequence[str]) -> None:
     try:
-        out.events.extend(texts(f"{path}.events", events))
+        out.extend(texts(path, names))
     except UnicodeError:
-        raise InvalidArgument(f"{path}.events", "must be texts that UTF-8 can encode") from None
+        raise InvalidArgument(path, "must be texts that UTF-8 can encode") from None
 
 
 def _subscription_to_pb(path: str, target: str, one: Subscription, out: pb.Tenant) -> None:
@@ -296,7 +297,7 @@ def _subscription_to_pb(path: str, target: str, one: Subscription, out: pb.Tenan
         made.filter, made.disabled = one.filter, one.disabled
     except (TypeError, ValueError):
         raise InvalidArgument(path, "target and filter must be text that UTF-8 can encode, and disabled a bool") from None
-    _events_to_pb(path, one.events, made)
+    _names_to_pb(f"{path}.events", one.events, made.events)
     if one.http is not None:
         if not isinstance(one.http, Endpoint):
             raise wrong_type(f"{path}.http", one.http, "an Endpoint")
@@ -306,12 +307,13 @@ def _subscription_to_pb(path: str, target: str, one: Subscription, out: pb.Tenan
 def tenant_from_pb(found: pb.Tenant) -> Tenant:
     """Translates the settings of a tenant."""
     subscriptions = {target: Subscription(one.filter, one.disabled, endpoint_from_pb(one.http) if one.HasField("http") else None,
-                                          tuple(one.events))
+                                          tuple(one.events), tuple(one.event_patterns))
                      for target, one in sorted(found.subscriptions.items())}
     return Tenant(found.name, endpoint_from_pb(found.http) if found.HasField("http") else None,
                   _fields_from_pb("TenantPolicy", found.policy) if found.HasField("policy") else None, found.disabled, found.filter,
                   subscriptions=subscriptions, etag=found.etag, disabled_time=_moment_of(found, "disabled_time"),
-                  disabled_reason=found.disabled_reason, events=tuple(found.events))
+                  disabled_reason=found.disabled_reason, events=tuple(found.events), event_patterns=tuple(found.event_patterns),
+                  consent_categories=tuple(found.consent_categories))
 
 
 def replayed_from_pb(response: history_pb2.ReplayMessagesResponse) -> Replayed:

@@ -24,7 +24,7 @@ def _below(fields: Iterable[Field], prefix: str = "") -> Iterator[tuple[str, Fie
 # Key -> its field. A part comes before its fields.
 DESTINATION_KEYS = dict(_below([*FIELDS["DeliveryPolicy"], Field("http", "HttpTarget")]))
 TENANT_KEYS = dict(_below([*FIELDS["TenantPolicy"], Field("http", "Endpoint"), Field("filter", kinds.TEXT),
-                           Field("disabled", kinds.SWITCH)]))
+                           Field("disabled", kinds.SWITCH), Field("consent_categories", kinds.TEXTS)]))
 
 
 def text_of(field: Field, value: Any) -> str:

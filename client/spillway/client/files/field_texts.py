@@ -60,7 +60,7 @@ def with_texts(owner: T, texts: Mapping[str, str]) -> T:
 
 def update_mask(keys: Iterable[str]) -> list[str]:
     """Returns the paths by which `patch_tenants` changes these keys."""
-    return [key if key.partition(".")[0] in ("http", "filter", "disabled") else f"policy.{key}" for key in keys]
+    return [key if key.partition(".")[0] in ("http", "filter", "disabled", "consent_categories") else f"policy.{key}" for key in keys]
 
 
 def key_of(field: str) -> str:

@@ -7,6 +7,7 @@ from dataclasses import fields, is_dataclass
 from typing import Any
 
 from spillway.client.files.policy_defaults import DEFAULT_HTTP, DEFAULT_POLICY, filled
+from spillway.client.files.policy_file import OUTPUT_ONLY
 from spillway.client.model import Destination, Route, RouteTarget, Tenant
 from spillway.contract.http.guard import GUARD, SEALED_SECRETS, guard_reference
 from spillway.contract.http.secrets import SEALED
@@ -36,8 +37,7 @@ def _guarded(table: dict[str, Any]) -> dict[str, Any]:
 
 def tenant_table(one: Tenant) -> dict[str, Any]:
     """Returns what a file must say so that `tenant apply` stores the same settings."""
-    table = {"name": one.name, **_table(one, Tenant(one.name, etag=one.etag, disabled_time=one.disabled_time,
-                                                    disabled_reason=one.disabled_reason))}
+    table = {"name": one.name, **_table(one, Tenant(one.name))}
     table.update(table.pop("policy", {}))
     return _guarded(table)
 
@@ -54,9 +54,9 @@ def _target(one: RouteTarget) -> dict[str, Any]:
 
 
 def _table(value: Any, default: Any) -> dict[str, Any]:
-    """Returns the fields of a dataclass that differ from those of `default`."""
+    """Returns the fields of a dataclass that differ from those of `default`. Fields that only the broker sets are left out."""
     return {field.name: _plain(own) for field in fields(value)
-            if (own := getattr(value, field.name)) is not None and own != getattr(default, field.name)}
+            if field.name not in OUTPUT_ONLY and (own := getattr(value, field.name)) is not None and own != getattr(default, field.name)}
 
 
 def _plain(value: Any) -> Any:

@@ -248,7 +248,7 @@ def _http(path: str, value: Any) -> HttpTarget:
     return HttpTarget(**_fields(path, table, _HTTP, () if table.get("url_per_tenant") else ("url",)))
 
 
-def _events(path: str, value: Any) -> tuple[str, ...]:
+def _names(path: str, value: Any) -> tuple[str, ...]:
     """Names have spaces, so commas divide them in a cell."""
     return tuple(filter(None, map(str.strip, value.split(",")))) if isinstance(value, Cell) else _texts(path, value)
 
@@ -261,11 +261,13 @@ def _subscriptions(path: str, value: Any) -> dict[str, Subscription]:
     return found
 
 
+OUTPUT_ONLY = ("etag", "disabled_time", "disabled_reason", "event_patterns")  # fields that the broker sets
 _HTTP = _keys("HttpTarget")
 _DESTINATION: dict[str, Parse] = {"name": _text, "http": _http, **_keys("DeliveryPolicy")}
-_SUBSCRIBING: dict[str, Parse] = {"http": _part("Endpoint"), "disabled": _flag, "filter": _text, "events": _events}
+_SUBSCRIBING: dict[str, Parse] = {"http": _part("Endpoint"), "disabled": _flag, "filter": _text, "events": _names}
 _SUBSCRIPTION = _struct(Subscription, _SUBSCRIBING)
-_TENANT: dict[str, Parse] = {"name": _text, **_SUBSCRIBING, "subscriptions": _subscriptions, **_keys("TenantPolicy")}
+_TENANT: dict[str, Parse] = {"name": _text, **_SUBSCRIBING, "subscriptions": _subscriptions, "consent_categories": _names,
+                             **_keys("TenantPolicy")}
 _TARGET = _struct(RouteTarget, {"destination": _text, "filter": _text, "skip_over_budget": _flag, "by_subscription": _flag},
                   ("destination",))
 
@@ -319,7 +321,10 @@ def _parsed(kind: str, where: str, table: Mapping[str, Any]) -> Any:
     make = {"destination": _destination, "route": _route, "tenant": _tenant}[kind]
     if not isinstance(table, JsonObject):
         return make(where, table)
-    flat = {name: value for name, value in table.items() if name not in ("etag", "disabled_time", "disabled_reason")}
+    flat = _without_output(table)
+    if isinstance(flat.get("subscriptions"), Mapping):
+        flat["subscriptions"] = {name: _without_output(one) if isinstance(one, Mapping) else one
+                                 for name, one in flat["subscriptions"].items()}
     if isinstance(flat.get("policy"), Mapping):
         flat.update(flat.pop("policy"))
     try:
@@ -333,6 +338,10 @@ def _parsed(kind: str, where: str, table: Mapping[str, Any]) -> Any:
             for text in value.values() if isinstance(value, Mapping) else [value] if isinstance(value, str) else value:
                 _secret_text(f"{where}.{paths[id(field)]}", text)
     return found
+
+
+def _without_output(table: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in table.items() if name not in OUTPUT_ONLY}
 
 
 def _destination(where: str, table: Mapping[str, Any]) -> Destination:

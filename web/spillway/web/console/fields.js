@@ -36,7 +36,7 @@ export const FIELDS = [
   {"key": "disabled_messages", "kind": "choice", "group": "failures", "help": "With `disable_after`: what becomes of such a tenant's backlog and new messages; by default they wait", "range": "`wait`, `dead_letter`, `discard`", "choices": ["wait", "dead_letter", "discard"]},
   {"key": "segment_names", "kind": "texts", "group": "consent", "help": "What the `integrations` of Segment events call this destination, besides its name", "range": "up to 16"},
   {"key": "segment_all", "kind": "choice", "group": "consent", "help": "Whether `All: false` in `integrations` keeps an event out. By default it does with an HTTP target or `segment_names`", "range": "`obey`, `ignore`", "choices": ["obey", "ignore"]},
-  {"key": "consent_categories", "kind": "texts", "group": "consent", "help": "Keep out a Segment event that has `categoryPreferences`, unless all of these are true there", "range": "up to 16"},
+  {"key": "consent_categories", "kind": "texts", "group": "consent", "help": "Keep out a Segment event that has `categoryPreferences`, unless all of these are true there. A tenant can have its own", "range": "up to 16"},
   {"key": "delivery_log", "kind": "choice", "group": "backlog", "help": "Record what becomes of each message, for `spillway deliveries`. By default it is on with an HTTP target", "range": "`on`, `off`", "choices": ["on", "off"]},
   {"key": "delivery_log_age", "kind": "seconds", "group": "backlog", "help": "Keep these records this long; by default 7 days", "range": "1 h to 90 days"},
   {"key": "delivery_log_bytes_max", "kind": "bytes", "group": "backlog", "help": "Keep about this much of them for each tenant, by default 64 MiB, split equally between shards, and between failures and the rest. The oldest make room"},

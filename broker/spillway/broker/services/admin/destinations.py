@@ -274,7 +274,7 @@ def _for_some_tenants(destination: d.Destination) -> pb.Destination:
     if current().link is not None:
         shown = pb.Destination(name=destination.name, policy=pb.DeliveryPolicy(
             tenant_endpoints_max=destination.policy.tenant_endpoints_max, title=destination.policy.title,
-            description=destination.policy.description))
+            description=destination.policy.description, consent_categories=destination.policy.consent_categories))
         if destination.policy.keep_delivered_ms:
             shown.policy.keep_delivered.FromMilliseconds(destination.policy.keep_delivered_ms)
         return shown

@@ -101,6 +101,8 @@ class TenantChanges:
                                        *(needed for one in tenants for needed in levels(one.http).values())]))
         if any(one.events or any(to.events for to in one.subscriptions.values()) for one in tenants):
             self._leader.meta.require(features.NAMES, "events: ")
+        if any(one.consent_categories for one in tenants):
+            self._leader.meta.require(features.TENANT_CONSENT, "consent_categories: ")
         items = [Item(f"tenants[{i}]", place, one) for i, one in enumerate(tenants)]
         request.as_customer |= is_customer(request.destination)
         request.keep_shared_url |= current().link is not None

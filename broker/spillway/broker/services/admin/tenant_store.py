@@ -13,6 +13,7 @@ from spillway.broker.core.tenant_settings import UNSET, TenantSettings
 from spillway.broker.errors import RequestError, Unavailable
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.peers.tenant_cache import TenantCache
+from spillway.broker.services.admin.convert.tenant import has_patterns
 from spillway.broker.services.rpc.fields import check_name, check_some
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
@@ -69,7 +70,8 @@ class TenantStore:
     async def change(self, number: int, changes: Mapping[bytes, Change], validate_only: bool = False,
                      subscriptions: bool = False) -> list[tuple[bytes, bytes]]:
         """Changes tenants of a shard that this node leads, by `destination NUL tenant`. Returns the old and the new row of each; an empty
-        one means no settings. With `subscriptions`, waits until every process follows. Raises Unavailable, or what a change raises."""
+        one means no settings. With `subscriptions`, or if one has consent categories, waits until every process follows. Raises
+        Unavailable, or what a change raises."""
         shard = self._shards.led_here(number)
         term = shard.term
         await shard.barrier()
@@ -95,7 +97,8 @@ class TenantStore:
             self._shards.wake(number)
             await stored
             self._known.changed(number)
-        if subscriptions:  # even if nothing changed: this may be a retry of a call that did not finish waiting
+        # Even if nothing changed: this may be a retry of a call that did not finish waiting.
+        if subscriptions or any(decode_settings(row).consent_categories for both in rows.values() for row in both):
             await self._known.promises.outlast(shard)
         return list(rows.values())
 
@@ -109,6 +112,8 @@ class TenantStore:
         new = change(old)
         if new is None:
             return b""
+        if not self._context.feature(features.PATTERNS) and has_patterns(new):  # only here is it known which entries with a * are new
+            self._leader.meta.require(features.PATTERNS, "events: an entry with * is a pattern; ")
         if old is not None and old.disabled_ms:  # these stay as long as `disabled` does
             source = old if new.disabled else UNSET
             new = replace(new, disabled_ms=source.disabled_ms, disabled_reason=source.disabled_reason)

@@ -8,7 +8,7 @@ from spillway.broker.core.directory import Route
 from spillway.broker.core.rows import decode_settings
 from spillway.broker.errors import NotFound
 from spillway.broker.services.admin.convert.endpoints import hide_secrets
-from spillway.broker.services.admin.convert.tenant import etag_of, tenant_proto
+from spillway.broker.services.admin.convert.tenant import add_patterns, etag_of, tenant_proto
 from spillway.broker.services.admin.tenant_store import CHANGE_SECONDS, TenantStore, check_names
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.auth.tenant_scopes import check_subscriptions
@@ -82,6 +82,7 @@ class Tenants:
     def _proto(self, name: str, row: bytes) -> pb.Tenant:
         settings = decode_settings(row)
         tenant = tenant_proto(name, settings)
+        add_patterns(tenant, settings)
         if tenant.http.set_by_customer:
             tenant.http.secrets[ECHO] = " ".join(tenant.http.set_by_customer)
         add_guard(tenant.http, guarded_fields(tenant.http))

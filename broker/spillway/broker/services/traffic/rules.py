@@ -3,8 +3,8 @@ from __future__ import annotations
 
 from spillway.broker.core.directory import Destination
 from spillway.broker.core.outbox import DESTINATION, CopyTo, place_of
-from spillway.broker.core.policy import UNBOUNDED, Policy
-from spillway.broker.core.tenant_settings import BUDGETS
+from spillway.broker.core.policy import UNBOUNDED, Policy, owner_of
+from spillway.broker.core.tenant_settings import BUDGETS, CONSENT
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.limits.disk_share import DiskShare
@@ -68,7 +68,8 @@ class Rules:
         else:
             return UNKNOWN
         self.known[name] = rule
-        if rule is PLAIN and not self.tool(name).categories:  # plain requests are not searched for consent
+        # Plain requests are not searched for consent.
+        if rule is PLAIN and not self.tool(name).categories and not self._meta.tenancy(name.encode()).traits & CONSENT:
             self.plain.add(name.encode())
         return rule
 
@@ -89,6 +90,14 @@ class Rules:
             tool = self._tools[target] = as_tool(destination)
         return tool
 
+    def consent_subjects(self, target: str, tenant: str) -> list[bytes]:
+        """Returns whose settings may replace the consent categories of a target for a tenant. The first that has any does: a further
+        endpoint comes before its owner."""
+        name, suffix = place_of(target)
+        if (destination := self._meta.get(name)) is None or not destination.traits & CONSENT:
+            return []
+        return [f"{name}\0{one}".encode() for one in consent_owners(destination, tenant + suffix)]
+
     def of_route_ids(self) -> list[tuple[CopyTo, Policy]]:
         """Returns where the dedup ids of routes are stored, as one more target, if there may be no room."""
         return [(CopyTo(DESTINATION.decode(), False), PLAIN.policy)] if DESTINATION in self._disk_share.sizes else []
@@ -106,6 +115,12 @@ def as_tool(destination: Destination) -> Tool:
     policy, http = destination.policy, destination.http
     return tool_of(destination.name, policy.segment_names, policy.consent_categories, policy.segment_all, http is not None,
                    http is not None and WAREHOUSE_QUERY.encode() in http.delivery)
+
+
+def consent_owners(destination: Destination, tenant: str) -> list[str]:
+    """Returns a tenant and, if it is a further endpoint, the owner whose consent categories it inherits."""
+    owner = owner_of(destination.policy, tenant)
+    return [tenant] if owner == tenant else [tenant, owner]
 
 
 def _is_plain(policy: Policy) -> bool:

@@ -9,6 +9,7 @@ from spillway.broker.core import features
 from spillway.broker.core.access import ADMIN, PRODUCE
 from spillway.broker.core.directory import Destination
 from spillway.broker.core.policy import owner_of
+from spillway.broker.core.tenant_settings import CONSENT
 from spillway.broker.errors import PermissionDenied, RequestError
 from spillway.broker.services.auth.access import restricted
 from spillway.broker.services.auth.audit import note
@@ -16,7 +17,7 @@ from spillway.broker.services.rpc.fields import check_name
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.principal import current
 from spillway.broker.services.rpc.status import error_of_item
-from spillway.broker.services.traffic.rules import as_tool
+from spillway.broker.services.traffic.rules import as_tool, consent_owners
 from spillway.broker.services.traffic.send import Sending, Sent
 from spillway.contract import opt_outs
 from spillway.contract.trial import TEST_HEADER, TEST_KEY_PREFIX, sample_payload
@@ -60,7 +61,7 @@ class Trial:
         destination, tenant = request.destination, request.tenant
         self._leader.meta.require(features.TEST_EVENTS)
         if (grants := restricted(ADMIN)) is None or grants.allows(ADMIN, destination) or grants.allows(PRODUCE, destination, tenant):
-            if (said := opt_outs.read(request.text.encode())) is not None and said.refuses(as_tool(known)):
+            if (said := opt_outs.read(request.text.encode())) is not None and said.refuses(await self._tool(known, tenant, context)):
                 raise RequestError("text", f"refuses {destination!r} by its integrations or context.consent; leave those out")
             return
         if request.text:  # a shared receiver would take it for the operator's
@@ -69,3 +70,10 @@ class Trial:
         if owner_of(known.policy, tenant) != tenant and not (
                 await self._get_tenant(GetTenantRequest(destination=destination, tenant=tenant), context)).HasField("tenant"):
             raise RequestError("tenant", "is a further endpoint that does not exist; give it a URL first")
+
+    async def _tool(self, known: Destination, tenant: str, context: Any) -> opt_outs.Tool:
+        """Returns a destination in Segment's terms, with the consent categories that apply to a tenant."""
+        for name in consent_owners(known, tenant) if known.traits & CONSENT else ():
+            if own := (await self._get_tenant(GetTenantRequest(destination=known.name, tenant=name), context)).tenant.consent_categories:
+                return as_tool(known)._replace(categories=tuple(own))
+        return as_tool(known)

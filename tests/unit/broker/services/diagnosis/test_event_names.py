@@ -8,20 +8,22 @@ import pytest
 from spillway.broker.core.access import MANAGE, READ, Scope
 from spillway.broker.core.diagnosis import sent_names
 from spillway.broker.runtime.jobs.erasure import driver
+from spillway.broker.services.admin.convert import tenant as convert
+from spillway.broker.services.traffic.produce import call_of
 from spillway.broker.serving import admin_service
-from spillway.contract.event_names import EVENTS_MAX, choice_in, filter_of, name_of
+from spillway.contract.event_names import EVENTS_MAX, choice_in, filter_of, name_of, name_of_message
 from spillway.contract.filters import compile_filter, passes
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.counts_pb2 import ListDeliveryCountsRequest
 from spillway.v1.deliveries_pb2 import DELIVERY_OUTCOME_SKIPPED, ListDeliveriesRequest
 from spillway.v1.names_pb2 import ListEventNamesRequest
 from spillway.v1.portal_pb2 import SendTestEventRequest
-from spillway.v1.queue_service_pb2 import OUTCOME_SKIP
+from spillway.v1.queue_service_pb2 import OUTCOME_SKIP, ProduceRequest
 
-from tests.unit.broker.node_world import Context, Refused, payloads
+from tests.unit.broker.node_world import Context, Refused
 from tests.unit.broker.services.admin.test_erasure import erase
 from tests.unit.broker.services.diagnosis.test_tenant_overview import settle_all, token
-from tests.unit.broker.several_nodes import Myself, service
+from tests.unit.broker.several_nodes import Myself, finish, service
 
 
 @pytest.fixture
@@ -44,6 +46,10 @@ async def send(world, *names, to="in", tenant="acme", key="ada"):
     await world.put(to, *map(event, names), tenant=tenant, key=key)
 
 
+async def produce(world, request):
+    await (await call_of(world.service._intake.ingest(1, request.SerializeToString()))).done
+
+
 async def names(world, *destinations, tenant="acme"):
     found = await world.admin("ListEventNames", ListEventNamesRequest(tenant=tenant, destinations=destinations))
     return [one.name for one in found.names]
@@ -62,7 +68,7 @@ async def delivered(world):
     consumer, found = world.consumer(1000, 1 << 20, "tool"), []
     for _ in range(8):
         for run in await world.take(consumer):
-            found += map(name_of, payloads([run]))
+            found += [name_of_message(one.message) for one in run.messages]
             world.settle(run)
     world.node.scheduler.unsubscribe(consumer)
     return found
@@ -130,7 +136,7 @@ async def test_a_customer_ticks_events_and_keeps_its_filter(world):
     await patch(world, "subscriptions.tool.events", subscriptions={"tool": {}})
     assert (await stored(world)).subscriptions["tool"] == pb.Subscription(filter="key != 'bot'")
     change = await patch(world, "subscriptions.tool.events", subscriptions={"tool": {"events": ticked}})
-    assert change.differences == ["subscriptions.tool.events: set"]
+    assert change.differences == ['subscriptions.tool.events: "' + '", "'.join(ticked[:10]) + '" and 190 more']
     await patch(world, subscriptions={"tool": {}})
     assert (await stored(world)).subscriptions["tool"] == pb.Subscription(filter="key != 'bot'", events=ticked)
 
@@ -146,6 +152,67 @@ async def test_a_tenants_own_settings_can_name_events(world):
     assert ((found := await stored(world, "tool")).events, found.filter) == (["A", "C"], "")
     await send(world, "B", "A", "B", "C", to="tool")
     assert await delivered(world) == ["A", "C"]
+
+
+PLACES = pytest.mark.parametrize("place", ["in", "tool"])
+
+
+def choice(place, *events, **more):
+    """Returns the fields by which a tenant chooses events on the route, or in the destination."""
+    fields = {"events": events, **more}
+    return {"place": place, **({"subscriptions": {"tool": fields}} if place == "in" else fields)}
+
+
+async def chosen(world, place):
+    tenant = await stored(world, place)
+    return tenant.subscriptions["tool"] if place == "in" else tenant
+
+
+@PLACES
+@pytest.mark.parametrize(("events", "wanted"), [
+    (["*"], ["order.paid", "orders", "Order.new", "user.created", "", "push"]),
+    (["order.*", "orders"], ["order.paid", "orders"]), (["*.created", "push"], ["user.created", "push"])])
+async def test_a_new_choice_can_have_patterns(world, place, events, wanted):
+    await patch(world, **choice(place, *events))
+    assert (await chosen(world, place)).event_patterns == [one for one in events if "*" in one]
+    await send(world, "order.paid", "orders", "Order.new", "user.created", to=place)
+    await world.put(place, b"no JSON", tenant="acme", key="ada")
+    hook = ProduceRequest(records=[{"destination": place, "tenant": "acme", "key": "ada",
+                                    "message": {"payload": b'{"ref": "main"}', "headers": {"event-type": "push"}}}])
+    await finish(world, produce(world, hook))
+    assert await delivered(world) == wanted
+
+
+@PLACES
+async def test_a_name_that_version_0_6_stored_stays_literal_until_it_is_written_anew(world, place, monkeypatch):
+    with monkeypatch.context() as older:
+        older.setattr(convert, "filter_of", lambda events, expression, _: filter_of(events, expression))
+        await patch(world, **choice(place, "order.*"))
+
+    async def passing():
+        await send(world, "order.paid", "order.*", "user.new", to=place)
+        world.now += 2000  # so that no message can be under way at the next change
+        return await delivered(world)
+
+    world.node.meta.directory.level = 6
+    change = await world.admin("UpdateTenants", pb.UpdateTenantsRequest(destination=place, tenants=[await stored(world, place)]))
+    assert not change.changes[0].differences
+    with pytest.raises(Refused, match=r"events: an entry with \* is a pattern; .* needs 7"):
+        await patch(world, **choice(place, "order.*", "user.*"))
+    world.node.meta.directory.level = 7
+    assert await passing() == ["order.*"]
+
+    await patch(world, "*", **choice(place, "user.*", "order.*", event_patterns=["order.*"]))
+    assert (await chosen(world, place)).event_patterns == ["user.*"] and await passing() == ["order.*", "user.new"]
+    await patch(world, **choice(place, "order.**"))
+    assert await passing() == ["order.paid", "order.*"]
+
+
+@PLACES
+async def test_an_event_with_half_an_emoji_is_chosen_by_its_name(world, place):
+    await patch(world, **choice(place, "Paid"))
+    await world.put(place, json.dumps({"note": "thanks \ud83d", "event": "Paid"}).encode(), tenant="acme")
+    assert await delivered(world) == ["Paid"]
 
 
 async def test_a_users_key_does_not_make_a_test_event(world):

@@ -79,6 +79,8 @@ def new_settings(item: Item, request: pb.PatchTenantsRequest, paths: list[Path],
     check_nothing_dropped(f"{field}.http", tenant.http, given.http)
     remove_guard(tenant.http)
     if isinstance(place, Route):
+        for subscription in tenant.subscriptions.values():
+            subscription.ClearField("event_patterns")
         for other in (one.name for one, _ in tenant.ListFields() if one.name not in ("name", "subscriptions")):
             raise RequestError(f"{field}.{other}", f"cannot be set on {place.source!r}, which is a route; set it in a target, or in a "
                                                    "subscription")

@@ -23,7 +23,8 @@ from spillway.contract.http.secrets import SEALED, used_in
 from spillway.v1.admin_service_pb2 import HttpTarget, Tenant
 from spillway.v1.http_pb2 import Endpoint
 
-_FREE = ("name", "etag", "http", "disabled", "filter", "events", "subscriptions")  # any other field of a tenant is the operator's
+# Any other field of a tenant is the operator's. A customer writes the consent into its events, so it may also name the categories.
+_FREE = ("name", "etag", "http", "disabled", "filter", "events", "subscriptions", "consent_categories")
 _HEADER, _VALUE = header_part(""), value_part("")
 _ONLY_OPERATORS = "only an operator can change this; leave it out of the tenant and of update_mask"
 _OPERATORS = "was set by an operator, who must change it or hand it over (set_by_customer)"

@@ -18,6 +18,7 @@ from spillway.contract.limits import HEADERS_BYTES_MAX, PAYLOAD_BYTES_MAX
 from spillway.contract.policy import (
     BYTES,
     CHOICE,
+    CONSENT_CATEGORIES_MAX,
     COUNT,
     ENTRIES,
     FIELDS,
@@ -172,6 +173,11 @@ def _least_ms(field: Field, found: Mapping[str, Any]) -> int:
 
 def _ms(seconds: float) -> int:
     return round(seconds * 1000)
+
+
+def parse_consent_categories(path: str, names: Sequence[str]) -> tuple[str, ...]:
+    """Returns a tenant's own categories, which have the limits of a destination's. Raises RequestError."""
+    return _parse_names(path, names, CONSENT_CATEGORIES_MAX)
 
 
 def _parse_names(path: str, names: Sequence[str], most: int) -> tuple[str, ...]:

@@ -13,7 +13,7 @@ from spillway.v1.admin_service_pb2 import Subscription, Tenant
 
 ALL = "*"
 PATHS_MAX = 256
-_FIXED = ("name", "etag", "disabled_time", "disabled_reason")
+_FIXED = ("name", "etag", "disabled_time", "disabled_reason", "event_patterns")
 _SUBSCRIPTION = re.compile(r"(?:`(.*)`|(.*?))(?:\.(filter|events|disabled|http)(\..*)?)?", re.DOTALL)
 
 
@@ -68,7 +68,7 @@ def _set_in(message: Any, above: tuple[FieldDescriptor, ...]) -> Iterator[Path]:
     for field, value in message.ListFields():
         fields = (*above, field)
         if field.name == "subscriptions":
-            parts = Subscription.DESCRIPTOR.fields
+            parts = [part for part in Subscription.DESCRIPTOR.fields if part.name not in _FIXED]
             yield from (Path(fields, key, part) for key in sorted(value) for part in parts
                         if part.name not in ("filter", "events") or getattr(value[key], part.name))
         elif _is_map(field):

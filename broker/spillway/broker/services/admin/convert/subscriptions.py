@@ -11,6 +11,8 @@ from spillway.broker.errors import RequestError
 from spillway.contract.event_names import choice_in
 from spillway.contract.limits import NAME_BYTES_MAX
 
+NAMES_SHOWN_MAX = 10  # of a changed choice of events. The audit log has these lines, too
+
 
 class Subscribed(NamedTuple):
     """Says where the copies of a subscription go."""
@@ -55,6 +57,13 @@ def switches(before: Sequence[Subscription], after: Sequence[Subscription]) -> I
             continue
         if was is None or was.disabled != now.disabled:
             yield f"subscriptions.{target}: {'off' if now.disabled else 'on'}"
-        for part, had, has in zip(("events", "filter"), choice_in(was.filter if was else ""), choice_in(now.filter), strict=True):
-            if had != has:
-                yield f"subscriptions.{target}.{part}: {'removed' if not has else 'changed' if had else 'set'}"
+        (had_events, had_filter), (events, expression) = choice_in(was.filter if was else ""), choice_in(now.filter)
+        if had_events != events:
+            yield f"subscriptions.{target}.events: {_listed(events) or 'removed'}"
+        if had_filter != expression:
+            yield f"subscriptions.{target}.filter: {'removed' if not expression else 'changed' if had_filter else 'set'}"
+
+
+def _listed(names: Sequence[str]) -> str:
+    more = len(names) - NAMES_SHOWN_MAX
+    return ", ".join(f'"{name}"' for name in names[:NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")

@@ -1,16 +1,25 @@
 """Converts the settings of tenants between the protocol's messages and what is stored."""
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 
 from spillway.broker.core.policy import Limit, Retention, TenantPolicy
 from spillway.broker.core.tenant_settings import MAPPINGS, UNSET, Subscription, TenantSettings
 from spillway.broker.errors import RequestError
-from spillway.broker.services.admin.convert.destination import parse_tenant_policy, tenant_policy_proto
+from spillway.broker.services.admin.convert.destination import parse_consent_categories, parse_tenant_policy, tenant_policy_proto
 from spillway.broker.services.admin.convert.endpoints import check_endpoint
 from spillway.broker.services.admin.convert.http_target import checked
 from spillway.broker.services.rpc.fields import check_name, check_size, entry
-from spillway.contract.event_names import EVENT_NAME_BYTES_MAX, EVENTS_MAX, choice_in, filter_of, shown_name
+from spillway.contract.event_names import (
+    EVENT_NAME_BYTES_MAX,
+    EVENTS_MAX,
+    WILDCARD,
+    choice_in,
+    filter_of,
+    literal_wildcards,
+    patterns_in,
+    shown_name,
+)
 from spillway.contract.filters import Filter, FilterError, compile_filter
 from spillway.contract.http.guard import remove_guard
 from spillway.contract.http.sealed import clear_message_size
@@ -33,14 +42,16 @@ def parse_tenant(field: str, tenant: pb.Tenant, old: TenantSettings = UNSET) -> 
         _check_filter(f"{field}.filter", tenant.filter)
     policy = parse_tenant_policy(f"{field}.policy", tenant.policy) if tenant.HasField("policy") else _NO_POLICY
     return TenantSettings(UNSET.version, tenant.http.SerializeToString(deterministic=True), bool(tenant.http.url), tenant.disabled,
-                          _stored_filter(field, tenant.events, tenant.filter), tenant.policy.weight, policy.limit, policy.retention,
-                          subscriptions=_parse_subscriptions(f"{field}.subscriptions", tenant.subscriptions, old))
+                          _stored_filter(field, tenant, old.filter), tenant.policy.weight, policy.limit, policy.retention,
+                          subscriptions=_parse_subscriptions(f"{field}.subscriptions", tenant.subscriptions, old),
+                          consent_categories=parse_consent_categories(f"{field}.consent_categories", tenant.consent_categories))
 
 
 def tenant_proto(name: str, settings: TenantSettings) -> pb.Tenant:
-    """Returns stored settings as the protocol's message, without the etag."""
+    """Returns stored settings as the protocol's message, without the etag and the lists of patterns."""
     events, expression = choice_in(settings.filter)
-    tenant = pb.Tenant(name=name, disabled=settings.disabled, filter=expression, events=events)
+    tenant = pb.Tenant(name=name, disabled=settings.disabled, filter=expression, events=events,
+                       consent_categories=settings.consent_categories)
     for one in settings.subscriptions:
         events, expression = choice_in(one.filter)
         tenant.subscriptions[one.target].CopyFrom(pb.Subscription(filter=expression, events=events, disabled=one.disabled))
@@ -55,6 +66,18 @@ def tenant_proto(name: str, settings: TenantSettings) -> pb.Tenant:
     return tenant
 
 
+def add_patterns(tenant: pb.Tenant, settings: TenantSettings) -> None:
+    """Lists in what `tenant_proto` has returned which of the chosen events are patterns."""
+    tenant.event_patterns[:] = patterns_in(settings.filter)
+    for one in settings.subscriptions:
+        tenant.subscriptions[one.target].event_patterns[:] = patterns_in(one.filter)
+
+
+def has_patterns(settings: TenantSettings) -> bool:
+    """Returns whether a tenant chooses events by a pattern anywhere."""
+    return any(patterns_in(one.filter) for one in (settings, *settings.subscriptions))
+
+
 def etag_of(settings: TenantSettings) -> str:
     """Returns the etag of stored settings."""
     return f"{settings.etag:x}"
@@ -65,14 +88,16 @@ def traits_of(tenant: pb.Tenant) -> int:
     policy = tenant.policy
     retention = Retention(age_ms_max=policy.retention.HasField("age_max")) if policy.HasField("retention") else None
     settings = TenantSettings(UNSET.version, tenant.http.SerializeToString(), bool(tenant.http.url),
-                              limit=Limit() if policy.HasField("limit") else None, retention=retention)
+                              limit=Limit() if policy.HasField("limit") else None, retention=retention,
+                              consent_categories=tuple(tenant.consent_categories))
     return settings.traits | MAPPINGS * tenant.http.HasField("mapping")
 
 
 def _parse_subscriptions(field: str, given: Mapping[str, pb.Subscription], old: TenantSettings) -> tuple[Subscription, ...]:
     if len(given) > SUBSCRIPTIONS_MAX:
         raise RequestError(field, f"has {len(given)} entries; at most {SUBSCRIPTIONS_MAX}: remove some")
-    found = tuple(Subscription(target, _stored_filter(entry(field, target), one.events, one.filter), one.disabled)
+    before = {one.target: one.filter for one in old.subscriptions}
+    found = tuple(Subscription(target, _stored_filter(entry(field, target), one, before.get(target, "")), one.disabled)
                   for target, one in sorted(given.items()))
     if not all(one.target for one in found):
         raise RequestError(field, "has an entry without a name; name a target of the route")
@@ -86,8 +111,9 @@ def _parse_subscriptions(field: str, given: Mapping[str, pb.Subscription], old: 
     return found
 
 
-def _stored_filter(field: str, events: Sequence[str], expression: str) -> str:
-    """Raises RequestError for a name that no event can have."""
+def _stored_filter(field: str, given: pb.Tenant | pb.Subscription, old: str) -> str:
+    """Returns the filter that replaces `old`. Raises RequestError for a name that no event can have."""
+    events = given.events
     check_size(f"{field}.events", len(events), EVENTS_MAX, "names")
     seen: set[str] = set()
     for i, name in enumerate(events):
@@ -97,7 +123,9 @@ def _stored_filter(field: str, events: Sequence[str], expression: str) -> str:
         if name in seen:
             raise RequestError(f"{field}.events[{i}]", f"has {name!r} a second time; remove one")
         seen.add(name)
-    return filter_of(events, expression)
+    # Clients write back what they have read. That must not turn a name into a pattern, and so send a tool events that nobody chose.
+    literal = set(literal_wildcards(choice_in(old)[0], patterns_in(old)))
+    return filter_of(events, given.filter, {name for name in events if WILDCARD in name} - literal)
 
 
 def checked_filter(field: str, text: str) -> Filter:
