@@ -7670,6 +7670,10 @@ type PatchTenantsRequest struct {
 	// Refuses a URL for a tenant that has none yet, if its destination has one. Always so for the
 	// token of a link.
 	KeepSharedUrl bool `protobuf:"varint,7,opt,name=keep_shared_url,json=keepSharedUrl,proto3" json:"keep_shared_url,omitempty"`
+	// A new `events` or `filter` of a tenant removes none of the messages that wait now. Without this
+	// field it applies to them, too. A subscription's choice never does. Needs feature level 7; older
+	// nodes ignore it, so see `BacklogChange.can_be_kept` first. Since 0.7.0.
+	LaterEventsOnly bool `protobuf:"varint,8,opt,name=later_events_only,json=laterEventsOnly,proto3" json:"later_events_only,omitempty"`
 	// Used between nodes, in place of `destination`: one for each tenant.
 	Places        []*TenantPlace `protobuf:"bytes,15,rep,name=places,proto3" json:"places,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -7755,6 +7759,13 @@ func (x *PatchTenantsRequest) GetKeepSharedUrl() bool {
 	return false
 }
 
+func (x *PatchTenantsRequest) GetLaterEventsOnly() bool {
+	if x != nil {
+		return x.LaterEventsOnly
+	}
+	return false
+}
+
 func (x *PatchTenantsRequest) GetPlaces() []*TenantPlace {
 	if x != nil {
 		return x.Places
@@ -7772,7 +7783,10 @@ type TenantPlace struct {
 	// On a route: the index in the meta group's log as of which its subscriptions were checked.
 	CheckedAt uint64 `protobuf:"varint,3,opt,name=checked_at,json=checkedAt,proto3" json:"checked_at,omitempty"`
 	// Subscriptions that may only stay as they are stored, each with why it cannot be made.
-	Refused       map[string]string `protobuf:"bytes,4,rep,name=refused,proto3" json:"refused,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Refused map[string]string `protobuf:"bytes,4,rep,name=refused,proto3" json:"refused,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// With `later_events_only`: all of the tenant's waiting messages were stored before this time, in
+	// ms since 1970. 0: none waits.
+	BacklogEndMs  uint64 `protobuf:"varint,5,opt,name=backlog_end_ms,json=backlogEndMs,proto3" json:"backlog_end_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -7835,6 +7849,13 @@ func (x *TenantPlace) GetRefused() map[string]string {
 	return nil
 }
 
+func (x *TenantPlace) GetBacklogEndMs() uint64 {
+	if x != nil {
+		return x.BacklogEndMs
+	}
+	return 0
+}
+
 // Response of PatchTenants.
 type PatchTenantsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -7889,9 +7910,11 @@ type UpdateTenantsRequest struct {
 	// 1 to 1000 different tenants, each of at most 32 KiB.
 	Tenants []*Tenant `protobuf:"bytes,2,rep,name=tenants,proto3" json:"tenants,omitempty"`
 	// Only checks and compares, and changes nothing.
-	ValidateOnly  bool `protobuf:"varint,3,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	ValidateOnly bool `protobuf:"varint,3,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
+	// As in PatchTenantsRequest. Since 0.7.0.
+	LaterEventsOnly bool `protobuf:"varint,4,opt,name=later_events_only,json=laterEventsOnly,proto3" json:"later_events_only,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *UpdateTenantsRequest) Reset() {
@@ -7941,6 +7964,13 @@ func (x *UpdateTenantsRequest) GetTenants() []*Tenant {
 func (x *UpdateTenantsRequest) GetValidateOnly() bool {
 	if x != nil {
 		return x.ValidateOnly
+	}
+	return false
+}
+
+func (x *UpdateTenantsRequest) GetLaterEventsOnly() bool {
+	if x != nil {
+		return x.LaterEventsOnly
 	}
 	return false
 }
@@ -8007,8 +8037,11 @@ type TenantChange struct {
 	// destination, or on a route by that of the subscription. The customer can never read it again.
 	// Empty with `validate_only`. Since 0.6.0.
 	SigningSecrets map[string]string `protobuf:"bytes,10,rep,name=signing_secrets,json=signingSecrets,proto3" json:"signing_secrets,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// What the change does to the tenant's waiting messages. Set only with `validate_only`, and only
+	// if it changes `events`, `filter`, or what the filter of the mapping reads. Since 0.7.0.
+	Backlog       *BacklogChange `protobuf:"bytes,11,opt,name=backlog,proto3" json:"backlog,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *TenantChange) Reset() {
@@ -8076,6 +8109,97 @@ func (x *TenantChange) GetSigningSecrets() map[string]string {
 	return nil
 }
 
+func (x *TenantChange) GetBacklog() *BacklogChange {
+	if x != nil {
+		return x.Backlog
+	}
+	return nil
+}
+
+// Counts the waiting messages that a change of a tenant would remove. Nodes read only a part of a
+// large backlog, so the number lies between two bounds. Since 0.7.0.
+type BacklogChange struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Messages that wait or are leased, with those that a route still holds.
+	Waiting uint64 `protobuf:"varint,1,opt,name=waiting,proto3" json:"waiting,omitempty"`
+	// At least this many of them would be removed.
+	RemovedMin uint64 `protobuf:"varint,2,opt,name=removed_min,json=removedMin,proto3" json:"removed_min,omitempty"`
+	// At most this many of them would be removed.
+	RemovedMax uint64 `protobuf:"varint,3,opt,name=removed_max,json=removedMax,proto3" json:"removed_max,omitempty"`
+	// Some shards did not respond. Their messages are in none of the numbers.
+	Incomplete bool `protobuf:"varint,4,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
+	// `later_events_only` would keep them. It cannot below feature level 7, nor if the filter of a
+	// mapping is what removes them.
+	CanBeKept     bool `protobuf:"varint,5,opt,name=can_be_kept,json=canBeKept,proto3" json:"can_be_kept,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BacklogChange) Reset() {
+	*x = BacklogChange{}
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[88]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BacklogChange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BacklogChange) ProtoMessage() {}
+
+func (x *BacklogChange) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[88]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BacklogChange.ProtoReflect.Descriptor instead.
+func (*BacklogChange) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{88}
+}
+
+func (x *BacklogChange) GetWaiting() uint64 {
+	if x != nil {
+		return x.Waiting
+	}
+	return 0
+}
+
+func (x *BacklogChange) GetRemovedMin() uint64 {
+	if x != nil {
+		return x.RemovedMin
+	}
+	return 0
+}
+
+func (x *BacklogChange) GetRemovedMax() uint64 {
+	if x != nil {
+		return x.RemovedMax
+	}
+	return 0
+}
+
+func (x *BacklogChange) GetIncomplete() bool {
+	if x != nil {
+		return x.Incomplete
+	}
+	return false
+}
+
+func (x *BacklogChange) GetCanBeKept() bool {
+	if x != nil {
+		return x.CanBeKept
+	}
+	return false
+}
+
 // Request of DeleteTenants.
 type DeleteTenantsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -8089,7 +8213,7 @@ type DeleteTenantsRequest struct {
 
 func (x *DeleteTenantsRequest) Reset() {
 	*x = DeleteTenantsRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[88]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8101,7 +8225,7 @@ func (x *DeleteTenantsRequest) String() string {
 func (*DeleteTenantsRequest) ProtoMessage() {}
 
 func (x *DeleteTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[88]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8114,7 +8238,7 @@ func (x *DeleteTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTenantsRequest.ProtoReflect.Descriptor instead.
 func (*DeleteTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{88}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *DeleteTenantsRequest) GetDestination() string {
@@ -8142,7 +8266,7 @@ type DeleteTenantsResponse struct {
 
 func (x *DeleteTenantsResponse) Reset() {
 	*x = DeleteTenantsResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[89]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8154,7 +8278,7 @@ func (x *DeleteTenantsResponse) String() string {
 func (*DeleteTenantsResponse) ProtoMessage() {}
 
 func (x *DeleteTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[89]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8167,7 +8291,7 @@ func (x *DeleteTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTenantsResponse.ProtoReflect.Descriptor instead.
 func (*DeleteTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{89}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *DeleteTenantsResponse) GetTenants() uint32 {
@@ -8190,7 +8314,7 @@ type GetTenantRequest struct {
 
 func (x *GetTenantRequest) Reset() {
 	*x = GetTenantRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[90]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8202,7 +8326,7 @@ func (x *GetTenantRequest) String() string {
 func (*GetTenantRequest) ProtoMessage() {}
 
 func (x *GetTenantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[90]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8215,7 +8339,7 @@ func (x *GetTenantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTenantRequest.ProtoReflect.Descriptor instead.
 func (*GetTenantRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{90}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *GetTenantRequest) GetDestination() string {
@@ -8243,7 +8367,7 @@ type GetTenantResponse struct {
 
 func (x *GetTenantResponse) Reset() {
 	*x = GetTenantResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[91]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8255,7 +8379,7 @@ func (x *GetTenantResponse) String() string {
 func (*GetTenantResponse) ProtoMessage() {}
 
 func (x *GetTenantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[91]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8268,7 +8392,7 @@ func (x *GetTenantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTenantResponse.ProtoReflect.Descriptor instead.
 func (*GetTenantResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{91}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *GetTenantResponse) GetTenant() *Tenant {
@@ -8295,7 +8419,7 @@ type ListTenantsRequest struct {
 
 func (x *ListTenantsRequest) Reset() {
 	*x = ListTenantsRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[92]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8307,7 +8431,7 @@ func (x *ListTenantsRequest) String() string {
 func (*ListTenantsRequest) ProtoMessage() {}
 
 func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[92]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8320,7 +8444,7 @@ func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsRequest.ProtoReflect.Descriptor instead.
 func (*ListTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{92}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *ListTenantsRequest) GetDestination() string {
@@ -8364,7 +8488,7 @@ type ListTenantsResponse struct {
 
 func (x *ListTenantsResponse) Reset() {
 	*x = ListTenantsResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[93]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8376,7 +8500,7 @@ func (x *ListTenantsResponse) String() string {
 func (*ListTenantsResponse) ProtoMessage() {}
 
 func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[93]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8389,7 +8513,7 @@ func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsResponse.ProtoReflect.Descriptor instead.
 func (*ListTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{93}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *ListTenantsResponse) GetTenants() []*Tenant {
@@ -8426,7 +8550,7 @@ type Route struct {
 
 func (x *Route) Reset() {
 	*x = Route{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[94]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8438,7 +8562,7 @@ func (x *Route) String() string {
 func (*Route) ProtoMessage() {}
 
 func (x *Route) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[94]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8451,7 +8575,7 @@ func (x *Route) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Route.ProtoReflect.Descriptor instead.
 func (*Route) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{94}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *Route) GetSource() string {
@@ -8504,7 +8628,7 @@ type RouteTarget struct {
 
 func (x *RouteTarget) Reset() {
 	*x = RouteTarget{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[95]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8516,7 +8640,7 @@ func (x *RouteTarget) String() string {
 func (*RouteTarget) ProtoMessage() {}
 
 func (x *RouteTarget) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[95]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8529,7 +8653,7 @@ func (x *RouteTarget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RouteTarget.ProtoReflect.Descriptor instead.
 func (*RouteTarget) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{95}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *RouteTarget) GetDestination() string {
@@ -8571,7 +8695,7 @@ type CreateRouteRequest struct {
 
 func (x *CreateRouteRequest) Reset() {
 	*x = CreateRouteRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[96]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8583,7 +8707,7 @@ func (x *CreateRouteRequest) String() string {
 func (*CreateRouteRequest) ProtoMessage() {}
 
 func (x *CreateRouteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[96]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8596,7 +8720,7 @@ func (x *CreateRouteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateRouteRequest.ProtoReflect.Descriptor instead.
 func (*CreateRouteRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{96}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *CreateRouteRequest) GetRoute() *Route {
@@ -8617,7 +8741,7 @@ type CreateRouteResponse struct {
 
 func (x *CreateRouteResponse) Reset() {
 	*x = CreateRouteResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[97]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8629,7 +8753,7 @@ func (x *CreateRouteResponse) String() string {
 func (*CreateRouteResponse) ProtoMessage() {}
 
 func (x *CreateRouteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[97]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8642,7 +8766,7 @@ func (x *CreateRouteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateRouteResponse.ProtoReflect.Descriptor instead.
 func (*CreateRouteResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{97}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *CreateRouteResponse) GetRoute() *Route {
@@ -8665,7 +8789,7 @@ type UpdateRouteRequest struct {
 
 func (x *UpdateRouteRequest) Reset() {
 	*x = UpdateRouteRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[98]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8677,7 +8801,7 @@ func (x *UpdateRouteRequest) String() string {
 func (*UpdateRouteRequest) ProtoMessage() {}
 
 func (x *UpdateRouteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[98]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8690,7 +8814,7 @@ func (x *UpdateRouteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateRouteRequest.ProtoReflect.Descriptor instead.
 func (*UpdateRouteRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{98}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *UpdateRouteRequest) GetRoute() *Route {
@@ -8718,7 +8842,7 @@ type UpdateRouteResponse struct {
 
 func (x *UpdateRouteResponse) Reset() {
 	*x = UpdateRouteResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[99]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8730,7 +8854,7 @@ func (x *UpdateRouteResponse) String() string {
 func (*UpdateRouteResponse) ProtoMessage() {}
 
 func (x *UpdateRouteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[99]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8743,7 +8867,7 @@ func (x *UpdateRouteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateRouteResponse.ProtoReflect.Descriptor instead.
 func (*UpdateRouteResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{99}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *UpdateRouteResponse) GetRoute() *Route {
@@ -8766,7 +8890,7 @@ type ValidateDefinitionsRequest struct {
 
 func (x *ValidateDefinitionsRequest) Reset() {
 	*x = ValidateDefinitionsRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[100]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8778,7 +8902,7 @@ func (x *ValidateDefinitionsRequest) String() string {
 func (*ValidateDefinitionsRequest) ProtoMessage() {}
 
 func (x *ValidateDefinitionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[100]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8791,7 +8915,7 @@ func (x *ValidateDefinitionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ValidateDefinitionsRequest.ProtoReflect.Descriptor instead.
 func (*ValidateDefinitionsRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{100}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *ValidateDefinitionsRequest) GetDestinations() []*Destination {
@@ -8819,7 +8943,7 @@ type ValidateDefinitionsResponse struct {
 
 func (x *ValidateDefinitionsResponse) Reset() {
 	*x = ValidateDefinitionsResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[101]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8831,7 +8955,7 @@ func (x *ValidateDefinitionsResponse) String() string {
 func (*ValidateDefinitionsResponse) ProtoMessage() {}
 
 func (x *ValidateDefinitionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[101]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8844,7 +8968,7 @@ func (x *ValidateDefinitionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ValidateDefinitionsResponse.ProtoReflect.Descriptor instead.
 func (*ValidateDefinitionsResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{101}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *ValidateDefinitionsResponse) GetVerdicts() []*DefinitionVerdict {
@@ -8872,7 +8996,7 @@ type DefinitionVerdict struct {
 
 func (x *DefinitionVerdict) Reset() {
 	*x = DefinitionVerdict{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[102]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8884,7 +9008,7 @@ func (x *DefinitionVerdict) String() string {
 func (*DefinitionVerdict) ProtoMessage() {}
 
 func (x *DefinitionVerdict) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[102]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8897,7 +9021,7 @@ func (x *DefinitionVerdict) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DefinitionVerdict.ProtoReflect.Descriptor instead.
 func (*DefinitionVerdict) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{102}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *DefinitionVerdict) GetCode() int32 {
@@ -8939,7 +9063,7 @@ type GetRouteRequest struct {
 
 func (x *GetRouteRequest) Reset() {
 	*x = GetRouteRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[103]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8951,7 +9075,7 @@ func (x *GetRouteRequest) String() string {
 func (*GetRouteRequest) ProtoMessage() {}
 
 func (x *GetRouteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[103]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8964,7 +9088,7 @@ func (x *GetRouteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRouteRequest.ProtoReflect.Descriptor instead.
 func (*GetRouteRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{103}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{104}
 }
 
 func (x *GetRouteRequest) GetSource() string {
@@ -8985,7 +9109,7 @@ type GetRouteResponse struct {
 
 func (x *GetRouteResponse) Reset() {
 	*x = GetRouteResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[104]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[105]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8997,7 +9121,7 @@ func (x *GetRouteResponse) String() string {
 func (*GetRouteResponse) ProtoMessage() {}
 
 func (x *GetRouteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[104]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[105]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9010,7 +9134,7 @@ func (x *GetRouteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRouteResponse.ProtoReflect.Descriptor instead.
 func (*GetRouteResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{104}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{105}
 }
 
 func (x *GetRouteResponse) GetRoute() *Route {
@@ -9033,7 +9157,7 @@ type ListRoutesRequest struct {
 
 func (x *ListRoutesRequest) Reset() {
 	*x = ListRoutesRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[105]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[106]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9045,7 +9169,7 @@ func (x *ListRoutesRequest) String() string {
 func (*ListRoutesRequest) ProtoMessage() {}
 
 func (x *ListRoutesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[105]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[106]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9058,7 +9182,7 @@ func (x *ListRoutesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRoutesRequest.ProtoReflect.Descriptor instead.
 func (*ListRoutesRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{105}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{106}
 }
 
 func (x *ListRoutesRequest) GetPageSize() int32 {
@@ -9088,7 +9212,7 @@ type ListRoutesResponse struct {
 
 func (x *ListRoutesResponse) Reset() {
 	*x = ListRoutesResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[106]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[107]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9100,7 +9224,7 @@ func (x *ListRoutesResponse) String() string {
 func (*ListRoutesResponse) ProtoMessage() {}
 
 func (x *ListRoutesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[106]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[107]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9113,7 +9237,7 @@ func (x *ListRoutesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRoutesResponse.ProtoReflect.Descriptor instead.
 func (*ListRoutesResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{106}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{107}
 }
 
 func (x *ListRoutesResponse) GetRoutes() []*Route {
@@ -9143,7 +9267,7 @@ type DeleteRouteRequest struct {
 
 func (x *DeleteRouteRequest) Reset() {
 	*x = DeleteRouteRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[107]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[108]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9155,7 +9279,7 @@ func (x *DeleteRouteRequest) String() string {
 func (*DeleteRouteRequest) ProtoMessage() {}
 
 func (x *DeleteRouteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[107]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[108]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9168,7 +9292,7 @@ func (x *DeleteRouteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRouteRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRouteRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{107}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{108}
 }
 
 func (x *DeleteRouteRequest) GetSource() string {
@@ -9194,7 +9318,7 @@ type DeleteRouteResponse struct {
 
 func (x *DeleteRouteResponse) Reset() {
 	*x = DeleteRouteResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[108]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[109]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9206,7 +9330,7 @@ func (x *DeleteRouteResponse) String() string {
 func (*DeleteRouteResponse) ProtoMessage() {}
 
 func (x *DeleteRouteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[108]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[109]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9219,7 +9343,7 @@ func (x *DeleteRouteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRouteResponse.ProtoReflect.Descriptor instead.
 func (*DeleteRouteResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{108}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{109}
 }
 
 // Request of ColocateRoute.
@@ -9239,7 +9363,7 @@ type ColocateRouteRequest struct {
 
 func (x *ColocateRouteRequest) Reset() {
 	*x = ColocateRouteRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[109]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[110]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9251,7 +9375,7 @@ func (x *ColocateRouteRequest) String() string {
 func (*ColocateRouteRequest) ProtoMessage() {}
 
 func (x *ColocateRouteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[109]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[110]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9264,7 +9388,7 @@ func (x *ColocateRouteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ColocateRouteRequest.ProtoReflect.Descriptor instead.
 func (*ColocateRouteRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{109}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{110}
 }
 
 func (x *ColocateRouteRequest) GetSource() string {
@@ -9306,7 +9430,7 @@ type ColocateRouteResponse struct {
 
 func (x *ColocateRouteResponse) Reset() {
 	*x = ColocateRouteResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[110]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[111]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9318,7 +9442,7 @@ func (x *ColocateRouteResponse) String() string {
 func (*ColocateRouteResponse) ProtoMessage() {}
 
 func (x *ColocateRouteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[110]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[111]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9331,7 +9455,7 @@ func (x *ColocateRouteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ColocateRouteResponse.ProtoReflect.Descriptor instead.
 func (*ColocateRouteResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{110}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{111}
 }
 
 func (x *ColocateRouteResponse) GetColocations() []*Colocation {
@@ -9356,7 +9480,7 @@ type Colocation struct {
 
 func (x *Colocation) Reset() {
 	*x = Colocation{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[111]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[112]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9368,7 +9492,7 @@ func (x *Colocation) String() string {
 func (*Colocation) ProtoMessage() {}
 
 func (x *Colocation) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[111]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[112]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9381,7 +9505,7 @@ func (x *Colocation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Colocation.ProtoReflect.Descriptor instead.
 func (*Colocation) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{111}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{112}
 }
 
 func (x *Colocation) GetDestination() string {
@@ -10010,7 +10134,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\bdisabled\x18\x02 \x01(\bR\bdisabled\x12)\n" +
 	"\x04http\x18\x03 \x01(\v2\x15.spillway.v1.EndpointR\x04http\x12\x16\n" +
 	"\x06events\x18\v \x03(\tR\x06events\x12%\n" +
-	"\x0eevent_patterns\x18\f \x03(\tR\reventPatterns\"\xcc\x02\n" +
+	"\x0eevent_patterns\x18\f \x03(\tR\reventPatterns\"\xf8\x02\n" +
 	"\x13PatchTenantsRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12-\n" +
 	"\atenants\x18\x02 \x03(\v2\x13.spillway.v1.TenantR\atenants\x12\x1f\n" +
@@ -10020,35 +10144,49 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\vas_customer\x18\x05 \x01(\bR\n" +
 	"asCustomer\x12#\n" +
 	"\rexisting_only\x18\x06 \x01(\bR\fexistingOnly\x12&\n" +
-	"\x0fkeep_shared_url\x18\a \x01(\bR\rkeepSharedUrl\x120\n" +
-	"\x06places\x18\x0f \x03(\v2\x18.spillway.v1.TenantPlaceR\x06places\"\xe1\x01\n" +
+	"\x0fkeep_shared_url\x18\a \x01(\bR\rkeepSharedUrl\x12*\n" +
+	"\x11later_events_only\x18\b \x01(\bR\x0flaterEventsOnly\x120\n" +
+	"\x06places\x18\x0f \x03(\v2\x18.spillway.v1.TenantPlaceR\x06places\"\x87\x02\n" +
 	"\vTenantPlace\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x14\n" +
 	"\x05field\x18\x02 \x01(\tR\x05field\x12\x1d\n" +
 	"\n" +
 	"checked_at\x18\x03 \x01(\x04R\tcheckedAt\x12?\n" +
-	"\arefused\x18\x04 \x03(\v2%.spillway.v1.TenantPlace.RefusedEntryR\arefused\x1a:\n" +
+	"\arefused\x18\x04 \x03(\v2%.spillway.v1.TenantPlace.RefusedEntryR\arefused\x12$\n" +
+	"\x0ebacklog_end_ms\x18\x05 \x01(\x04R\fbacklogEndMs\x1a:\n" +
 	"\fRefusedEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"K\n" +
 	"\x14PatchTenantsResponse\x123\n" +
-	"\achanges\x18\x01 \x03(\v2\x19.spillway.v1.TenantChangeR\achanges\"\x8c\x01\n" +
+	"\achanges\x18\x01 \x03(\v2\x19.spillway.v1.TenantChangeR\achanges\"\xb8\x01\n" +
 	"\x14UpdateTenantsRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12-\n" +
 	"\atenants\x18\x02 \x03(\v2\x13.spillway.v1.TenantR\atenants\x12#\n" +
-	"\rvalidate_only\x18\x03 \x01(\bR\fvalidateOnly\"L\n" +
+	"\rvalidate_only\x18\x03 \x01(\bR\fvalidateOnly\x12*\n" +
+	"\x11later_events_only\x18\x04 \x01(\bR\x0flaterEventsOnly\"L\n" +
 	"\x15UpdateTenantsResponse\x123\n" +
-	"\achanges\x18\x01 \x03(\v2\x19.spillway.v1.TenantChangeR\achanges\"\x95\x02\n" +
+	"\achanges\x18\x01 \x03(\v2\x19.spillway.v1.TenantChangeR\achanges\"\xcb\x02\n" +
 	"\fTenantChange\x12\x18\n" +
 	"\acreated\x18\x01 \x01(\bR\acreated\x12 \n" +
 	"\vdifferences\x18\x02 \x03(\tR\vdifferences\x12\x1a\n" +
 	"\bwarnings\x18\x03 \x03(\tR\bwarnings\x12\x12\n" +
 	"\x04etag\x18\x04 \x01(\tR\x04etag\x12V\n" +
 	"\x0fsigning_secrets\x18\n" +
-	" \x03(\v2-.spillway.v1.TenantChange.SigningSecretsEntryR\x0esigningSecrets\x1aA\n" +
+	" \x03(\v2-.spillway.v1.TenantChange.SigningSecretsEntryR\x0esigningSecrets\x124\n" +
+	"\abacklog\x18\v \x01(\v2\x1a.spillway.v1.BacklogChangeR\abacklog\x1aA\n" +
 	"\x13SigningSecretsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"R\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xab\x01\n" +
+	"\rBacklogChange\x12\x18\n" +
+	"\awaiting\x18\x01 \x01(\x04R\awaiting\x12\x1f\n" +
+	"\vremoved_min\x18\x02 \x01(\x04R\n" +
+	"removedMin\x12\x1f\n" +
+	"\vremoved_max\x18\x03 \x01(\x04R\n" +
+	"removedMax\x12\x1e\n" +
+	"\n" +
+	"incomplete\x18\x04 \x01(\bR\n" +
+	"incomplete\x12\x1e\n" +
+	"\vcan_be_kept\x18\x05 \x01(\bR\tcanBeKept\"R\n" +
 	"\x14DeleteTenantsRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x18\n" +
 	"\atenants\x18\x02 \x03(\tR\atenants\"1\n" +
@@ -10286,7 +10424,7 @@ func file_spillway_v1_admin_service_proto_rawDescGZIP() []byte {
 }
 
 var file_spillway_v1_admin_service_proto_enumTypes = make([]protoimpl.EnumInfo, 10)
-var file_spillway_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 122)
+var file_spillway_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 123)
 var file_spillway_v1_admin_service_proto_goTypes = []any{
 	(Ordering)(0),                         // 0: spillway.v1.Ordering
 	(DeadLetterPolicy)(0),                 // 1: spillway.v1.DeadLetterPolicy
@@ -10386,141 +10524,142 @@ var file_spillway_v1_admin_service_proto_goTypes = []any{
 	(*UpdateTenantsRequest)(nil),          // 95: spillway.v1.UpdateTenantsRequest
 	(*UpdateTenantsResponse)(nil),         // 96: spillway.v1.UpdateTenantsResponse
 	(*TenantChange)(nil),                  // 97: spillway.v1.TenantChange
-	(*DeleteTenantsRequest)(nil),          // 98: spillway.v1.DeleteTenantsRequest
-	(*DeleteTenantsResponse)(nil),         // 99: spillway.v1.DeleteTenantsResponse
-	(*GetTenantRequest)(nil),              // 100: spillway.v1.GetTenantRequest
-	(*GetTenantResponse)(nil),             // 101: spillway.v1.GetTenantResponse
-	(*ListTenantsRequest)(nil),            // 102: spillway.v1.ListTenantsRequest
-	(*ListTenantsResponse)(nil),           // 103: spillway.v1.ListTenantsResponse
-	(*Route)(nil),                         // 104: spillway.v1.Route
-	(*RouteTarget)(nil),                   // 105: spillway.v1.RouteTarget
-	(*CreateRouteRequest)(nil),            // 106: spillway.v1.CreateRouteRequest
-	(*CreateRouteResponse)(nil),           // 107: spillway.v1.CreateRouteResponse
-	(*UpdateRouteRequest)(nil),            // 108: spillway.v1.UpdateRouteRequest
-	(*UpdateRouteResponse)(nil),           // 109: spillway.v1.UpdateRouteResponse
-	(*ValidateDefinitionsRequest)(nil),    // 110: spillway.v1.ValidateDefinitionsRequest
-	(*ValidateDefinitionsResponse)(nil),   // 111: spillway.v1.ValidateDefinitionsResponse
-	(*DefinitionVerdict)(nil),             // 112: spillway.v1.DefinitionVerdict
-	(*GetRouteRequest)(nil),               // 113: spillway.v1.GetRouteRequest
-	(*GetRouteResponse)(nil),              // 114: spillway.v1.GetRouteResponse
-	(*ListRoutesRequest)(nil),             // 115: spillway.v1.ListRoutesRequest
-	(*ListRoutesResponse)(nil),            // 116: spillway.v1.ListRoutesResponse
-	(*DeleteRouteRequest)(nil),            // 117: spillway.v1.DeleteRouteRequest
-	(*DeleteRouteResponse)(nil),           // 118: spillway.v1.DeleteRouteResponse
-	(*ColocateRouteRequest)(nil),          // 119: spillway.v1.ColocateRouteRequest
-	(*ColocateRouteResponse)(nil),         // 120: spillway.v1.ColocateRouteResponse
-	(*Colocation)(nil),                    // 121: spillway.v1.Colocation
-	nil,                                   // 122: spillway.v1.DeliveryPolicy.TenantsEntry
-	nil,                                   // 123: spillway.v1.DeliveryPolicy.NeedsEntry
-	nil,                                   // 124: spillway.v1.HttpTarget.HeadersEntry
-	nil,                                   // 125: spillway.v1.HttpTarget.StatusesEntry
-	nil,                                   // 126: spillway.v1.HttpTarget.SecretsEntry
-	nil,                                   // 127: spillway.v1.HttpTarget.SigningSecretEndsEntry
-	nil,                                   // 128: spillway.v1.HttpTarget.ValuesEntry
-	nil,                                   // 129: spillway.v1.Tenant.SubscriptionsEntry
-	nil,                                   // 130: spillway.v1.TenantPlace.RefusedEntry
-	nil,                                   // 131: spillway.v1.TenantChange.SigningSecretsEntry
-	(*durationpb.Duration)(nil),           // 132: google.protobuf.Duration
-	(*OAuth2)(nil),                        // 133: spillway.v1.OAuth2
-	(*Certificates)(nil),                  // 134: spillway.v1.Certificates
-	(*Batch)(nil),                         // 135: spillway.v1.Batch
-	(*HttpMapping)(nil),                   // 136: spillway.v1.HttpMapping
-	(*AwsLogin)(nil),                      // 137: spillway.v1.AwsLogin
-	(*Signature)(nil),                     // 138: spillway.v1.Signature
-	(*timestamppb.Timestamp)(nil),         // 139: google.protobuf.Timestamp
-	(Outcome)(0),                          // 140: spillway.v1.Outcome
-	(*Message)(nil),                       // 141: spillway.v1.Message
-	(*Attempt)(nil),                       // 142: spillway.v1.Attempt
-	(*Delivery)(nil),                      // 143: spillway.v1.Delivery
-	(*Problem)(nil),                       // 144: spillway.v1.Problem
-	(*Setup)(nil),                         // 145: spillway.v1.Setup
-	(LoginStatus)(0),                      // 146: spillway.v1.LoginStatus
-	(*Endpoint)(nil),                      // 147: spillway.v1.Endpoint
-	(*Need)(nil),                          // 148: spillway.v1.Need
-	(*SearchTenantsRequest)(nil),          // 149: spillway.v1.SearchTenantsRequest
-	(*ListEventNamesRequest)(nil),         // 150: spillway.v1.ListEventNamesRequest
-	(*RecordAttemptsRequest)(nil),         // 151: spillway.v1.RecordAttemptsRequest
-	(*SwapLoginStateRequest)(nil),         // 152: spillway.v1.SwapLoginStateRequest
-	(*BeginLoginRequest)(nil),             // 153: spillway.v1.BeginLoginRequest
-	(*FinishLoginRequest)(nil),            // 154: spillway.v1.FinishLoginRequest
-	(*ListAttemptsRequest)(nil),           // 155: spillway.v1.ListAttemptsRequest
-	(*ListDeliveriesRequest)(nil),         // 156: spillway.v1.ListDeliveriesRequest
-	(*ListDeliveryCountsRequest)(nil),     // 157: spillway.v1.ListDeliveryCountsRequest
-	(*GetHistoryRequest)(nil),             // 158: spillway.v1.GetHistoryRequest
-	(*ReplayMessagesRequest)(nil),         // 159: spillway.v1.ReplayMessagesRequest
-	(*SendTestEventRequest)(nil),          // 160: spillway.v1.SendTestEventRequest
-	(*EraseRequest)(nil),                  // 161: spillway.v1.EraseRequest
-	(*GetErasuresRequest)(nil),            // 162: spillway.v1.GetErasuresRequest
-	(*ListErasuresRequest)(nil),           // 163: spillway.v1.ListErasuresRequest
-	(*LiftSuppressionsRequest)(nil),       // 164: spillway.v1.LiftSuppressionsRequest
-	(*RotateSigningSecretRequest)(nil),    // 165: spillway.v1.RotateSigningSecretRequest
-	(*CreateTokenRequest)(nil),            // 166: spillway.v1.CreateTokenRequest
-	(*CreatePortalLinkRequest)(nil),       // 167: spillway.v1.CreatePortalLinkRequest
-	(*ListTokensRequest)(nil),             // 168: spillway.v1.ListTokensRequest
-	(*RevokeTokenRequest)(nil),            // 169: spillway.v1.RevokeTokenRequest
-	(*GetCallerRequest)(nil),              // 170: spillway.v1.GetCallerRequest
-	(*SearchTenantsResponse)(nil),         // 171: spillway.v1.SearchTenantsResponse
-	(*ListEventNamesResponse)(nil),        // 172: spillway.v1.ListEventNamesResponse
-	(*RecordAttemptsResponse)(nil),        // 173: spillway.v1.RecordAttemptsResponse
-	(*SwapLoginStateResponse)(nil),        // 174: spillway.v1.SwapLoginStateResponse
-	(*BeginLoginResponse)(nil),            // 175: spillway.v1.BeginLoginResponse
-	(*FinishLoginResponse)(nil),           // 176: spillway.v1.FinishLoginResponse
-	(*ListAttemptsResponse)(nil),          // 177: spillway.v1.ListAttemptsResponse
-	(*ListDeliveriesResponse)(nil),        // 178: spillway.v1.ListDeliveriesResponse
-	(*ListDeliveryCountsResponse)(nil),    // 179: spillway.v1.ListDeliveryCountsResponse
-	(*GetHistoryResponse)(nil),            // 180: spillway.v1.GetHistoryResponse
-	(*ReplayMessagesResponse)(nil),        // 181: spillway.v1.ReplayMessagesResponse
-	(*SendTestEventResponse)(nil),         // 182: spillway.v1.SendTestEventResponse
-	(*EraseResponse)(nil),                 // 183: spillway.v1.EraseResponse
-	(*GetErasuresResponse)(nil),           // 184: spillway.v1.GetErasuresResponse
-	(*ListErasuresResponse)(nil),          // 185: spillway.v1.ListErasuresResponse
-	(*LiftSuppressionsResponse)(nil),      // 186: spillway.v1.LiftSuppressionsResponse
-	(*RotateSigningSecretResponse)(nil),   // 187: spillway.v1.RotateSigningSecretResponse
-	(*CreateTokenResponse)(nil),           // 188: spillway.v1.CreateTokenResponse
-	(*CreatePortalLinkResponse)(nil),      // 189: spillway.v1.CreatePortalLinkResponse
-	(*ListTokensResponse)(nil),            // 190: spillway.v1.ListTokensResponse
-	(*RevokeTokenResponse)(nil),           // 191: spillway.v1.RevokeTokenResponse
-	(*GetCallerResponse)(nil),             // 192: spillway.v1.GetCallerResponse
+	(*BacklogChange)(nil),                 // 98: spillway.v1.BacklogChange
+	(*DeleteTenantsRequest)(nil),          // 99: spillway.v1.DeleteTenantsRequest
+	(*DeleteTenantsResponse)(nil),         // 100: spillway.v1.DeleteTenantsResponse
+	(*GetTenantRequest)(nil),              // 101: spillway.v1.GetTenantRequest
+	(*GetTenantResponse)(nil),             // 102: spillway.v1.GetTenantResponse
+	(*ListTenantsRequest)(nil),            // 103: spillway.v1.ListTenantsRequest
+	(*ListTenantsResponse)(nil),           // 104: spillway.v1.ListTenantsResponse
+	(*Route)(nil),                         // 105: spillway.v1.Route
+	(*RouteTarget)(nil),                   // 106: spillway.v1.RouteTarget
+	(*CreateRouteRequest)(nil),            // 107: spillway.v1.CreateRouteRequest
+	(*CreateRouteResponse)(nil),           // 108: spillway.v1.CreateRouteResponse
+	(*UpdateRouteRequest)(nil),            // 109: spillway.v1.UpdateRouteRequest
+	(*UpdateRouteResponse)(nil),           // 110: spillway.v1.UpdateRouteResponse
+	(*ValidateDefinitionsRequest)(nil),    // 111: spillway.v1.ValidateDefinitionsRequest
+	(*ValidateDefinitionsResponse)(nil),   // 112: spillway.v1.ValidateDefinitionsResponse
+	(*DefinitionVerdict)(nil),             // 113: spillway.v1.DefinitionVerdict
+	(*GetRouteRequest)(nil),               // 114: spillway.v1.GetRouteRequest
+	(*GetRouteResponse)(nil),              // 115: spillway.v1.GetRouteResponse
+	(*ListRoutesRequest)(nil),             // 116: spillway.v1.ListRoutesRequest
+	(*ListRoutesResponse)(nil),            // 117: spillway.v1.ListRoutesResponse
+	(*DeleteRouteRequest)(nil),            // 118: spillway.v1.DeleteRouteRequest
+	(*DeleteRouteResponse)(nil),           // 119: spillway.v1.DeleteRouteResponse
+	(*ColocateRouteRequest)(nil),          // 120: spillway.v1.ColocateRouteRequest
+	(*ColocateRouteResponse)(nil),         // 121: spillway.v1.ColocateRouteResponse
+	(*Colocation)(nil),                    // 122: spillway.v1.Colocation
+	nil,                                   // 123: spillway.v1.DeliveryPolicy.TenantsEntry
+	nil,                                   // 124: spillway.v1.DeliveryPolicy.NeedsEntry
+	nil,                                   // 125: spillway.v1.HttpTarget.HeadersEntry
+	nil,                                   // 126: spillway.v1.HttpTarget.StatusesEntry
+	nil,                                   // 127: spillway.v1.HttpTarget.SecretsEntry
+	nil,                                   // 128: spillway.v1.HttpTarget.SigningSecretEndsEntry
+	nil,                                   // 129: spillway.v1.HttpTarget.ValuesEntry
+	nil,                                   // 130: spillway.v1.Tenant.SubscriptionsEntry
+	nil,                                   // 131: spillway.v1.TenantPlace.RefusedEntry
+	nil,                                   // 132: spillway.v1.TenantChange.SigningSecretsEntry
+	(*durationpb.Duration)(nil),           // 133: google.protobuf.Duration
+	(*OAuth2)(nil),                        // 134: spillway.v1.OAuth2
+	(*Certificates)(nil),                  // 135: spillway.v1.Certificates
+	(*Batch)(nil),                         // 136: spillway.v1.Batch
+	(*HttpMapping)(nil),                   // 137: spillway.v1.HttpMapping
+	(*AwsLogin)(nil),                      // 138: spillway.v1.AwsLogin
+	(*Signature)(nil),                     // 139: spillway.v1.Signature
+	(*timestamppb.Timestamp)(nil),         // 140: google.protobuf.Timestamp
+	(Outcome)(0),                          // 141: spillway.v1.Outcome
+	(*Message)(nil),                       // 142: spillway.v1.Message
+	(*Attempt)(nil),                       // 143: spillway.v1.Attempt
+	(*Delivery)(nil),                      // 144: spillway.v1.Delivery
+	(*Problem)(nil),                       // 145: spillway.v1.Problem
+	(*Setup)(nil),                         // 146: spillway.v1.Setup
+	(LoginStatus)(0),                      // 147: spillway.v1.LoginStatus
+	(*Endpoint)(nil),                      // 148: spillway.v1.Endpoint
+	(*Need)(nil),                          // 149: spillway.v1.Need
+	(*SearchTenantsRequest)(nil),          // 150: spillway.v1.SearchTenantsRequest
+	(*ListEventNamesRequest)(nil),         // 151: spillway.v1.ListEventNamesRequest
+	(*RecordAttemptsRequest)(nil),         // 152: spillway.v1.RecordAttemptsRequest
+	(*SwapLoginStateRequest)(nil),         // 153: spillway.v1.SwapLoginStateRequest
+	(*BeginLoginRequest)(nil),             // 154: spillway.v1.BeginLoginRequest
+	(*FinishLoginRequest)(nil),            // 155: spillway.v1.FinishLoginRequest
+	(*ListAttemptsRequest)(nil),           // 156: spillway.v1.ListAttemptsRequest
+	(*ListDeliveriesRequest)(nil),         // 157: spillway.v1.ListDeliveriesRequest
+	(*ListDeliveryCountsRequest)(nil),     // 158: spillway.v1.ListDeliveryCountsRequest
+	(*GetHistoryRequest)(nil),             // 159: spillway.v1.GetHistoryRequest
+	(*ReplayMessagesRequest)(nil),         // 160: spillway.v1.ReplayMessagesRequest
+	(*SendTestEventRequest)(nil),          // 161: spillway.v1.SendTestEventRequest
+	(*EraseRequest)(nil),                  // 162: spillway.v1.EraseRequest
+	(*GetErasuresRequest)(nil),            // 163: spillway.v1.GetErasuresRequest
+	(*ListErasuresRequest)(nil),           // 164: spillway.v1.ListErasuresRequest
+	(*LiftSuppressionsRequest)(nil),       // 165: spillway.v1.LiftSuppressionsRequest
+	(*RotateSigningSecretRequest)(nil),    // 166: spillway.v1.RotateSigningSecretRequest
+	(*CreateTokenRequest)(nil),            // 167: spillway.v1.CreateTokenRequest
+	(*CreatePortalLinkRequest)(nil),       // 168: spillway.v1.CreatePortalLinkRequest
+	(*ListTokensRequest)(nil),             // 169: spillway.v1.ListTokensRequest
+	(*RevokeTokenRequest)(nil),            // 170: spillway.v1.RevokeTokenRequest
+	(*GetCallerRequest)(nil),              // 171: spillway.v1.GetCallerRequest
+	(*SearchTenantsResponse)(nil),         // 172: spillway.v1.SearchTenantsResponse
+	(*ListEventNamesResponse)(nil),        // 173: spillway.v1.ListEventNamesResponse
+	(*RecordAttemptsResponse)(nil),        // 174: spillway.v1.RecordAttemptsResponse
+	(*SwapLoginStateResponse)(nil),        // 175: spillway.v1.SwapLoginStateResponse
+	(*BeginLoginResponse)(nil),            // 176: spillway.v1.BeginLoginResponse
+	(*FinishLoginResponse)(nil),           // 177: spillway.v1.FinishLoginResponse
+	(*ListAttemptsResponse)(nil),          // 178: spillway.v1.ListAttemptsResponse
+	(*ListDeliveriesResponse)(nil),        // 179: spillway.v1.ListDeliveriesResponse
+	(*ListDeliveryCountsResponse)(nil),    // 180: spillway.v1.ListDeliveryCountsResponse
+	(*GetHistoryResponse)(nil),            // 181: spillway.v1.GetHistoryResponse
+	(*ReplayMessagesResponse)(nil),        // 182: spillway.v1.ReplayMessagesResponse
+	(*SendTestEventResponse)(nil),         // 183: spillway.v1.SendTestEventResponse
+	(*EraseResponse)(nil),                 // 184: spillway.v1.EraseResponse
+	(*GetErasuresResponse)(nil),           // 185: spillway.v1.GetErasuresResponse
+	(*ListErasuresResponse)(nil),          // 186: spillway.v1.ListErasuresResponse
+	(*LiftSuppressionsResponse)(nil),      // 187: spillway.v1.LiftSuppressionsResponse
+	(*RotateSigningSecretResponse)(nil),   // 188: spillway.v1.RotateSigningSecretResponse
+	(*CreateTokenResponse)(nil),           // 189: spillway.v1.CreateTokenResponse
+	(*CreatePortalLinkResponse)(nil),      // 190: spillway.v1.CreatePortalLinkResponse
+	(*ListTokensResponse)(nil),            // 191: spillway.v1.ListTokensResponse
+	(*RevokeTokenResponse)(nil),           // 192: spillway.v1.RevokeTokenResponse
+	(*GetCallerResponse)(nil),             // 193: spillway.v1.GetCallerResponse
 }
 var file_spillway_v1_admin_service_proto_depIdxs = []int32{
 	11,  // 0: spillway.v1.Destination.policy:type_name -> spillway.v1.DeliveryPolicy
 	17,  // 1: spillway.v1.Destination.http:type_name -> spillway.v1.HttpTarget
-	132, // 2: spillway.v1.DeliveryPolicy.lease_duration:type_name -> google.protobuf.Duration
+	133, // 2: spillway.v1.DeliveryPolicy.lease_duration:type_name -> google.protobuf.Duration
 	16,  // 3: spillway.v1.DeliveryPolicy.backoff:type_name -> spillway.v1.Backoff
 	2,   // 4: spillway.v1.DeliveryPolicy.nack_policy:type_name -> spillway.v1.NackPolicy
-	132, // 5: spillway.v1.DeliveryPolicy.age_max:type_name -> google.protobuf.Duration
+	133, // 5: spillway.v1.DeliveryPolicy.age_max:type_name -> google.protobuf.Duration
 	0,   // 6: spillway.v1.DeliveryPolicy.ordering:type_name -> spillway.v1.Ordering
-	132, // 7: spillway.v1.DeliveryPolicy.lease_duration_max:type_name -> google.protobuf.Duration
+	133, // 7: spillway.v1.DeliveryPolicy.lease_duration_max:type_name -> google.protobuf.Duration
 	1,   // 8: spillway.v1.DeliveryPolicy.dead_letter_policy:type_name -> spillway.v1.DeadLetterPolicy
-	132, // 9: spillway.v1.DeliveryPolicy.ttl:type_name -> google.protobuf.Duration
+	133, // 9: spillway.v1.DeliveryPolicy.ttl:type_name -> google.protobuf.Duration
 	12,  // 10: spillway.v1.DeliveryPolicy.limit:type_name -> spillway.v1.Limit
 	12,  // 11: spillway.v1.DeliveryPolicy.tenant_limit:type_name -> spillway.v1.Limit
 	13,  // 12: spillway.v1.DeliveryPolicy.retention:type_name -> spillway.v1.Retention
 	13,  // 13: spillway.v1.DeliveryPolicy.tenant_retention:type_name -> spillway.v1.Retention
-	122, // 14: spillway.v1.DeliveryPolicy.tenants:type_name -> spillway.v1.DeliveryPolicy.TenantsEntry
+	123, // 14: spillway.v1.DeliveryPolicy.tenants:type_name -> spillway.v1.DeliveryPolicy.TenantsEntry
 	15,  // 15: spillway.v1.DeliveryPolicy.adaptive_limit:type_name -> spillway.v1.AdaptiveLimit
-	132, // 16: spillway.v1.DeliveryPolicy.dedup_window:type_name -> google.protobuf.Duration
-	132, // 17: spillway.v1.DeliveryPolicy.keep_delivered:type_name -> google.protobuf.Duration
-	132, // 18: spillway.v1.DeliveryPolicy.disable_after:type_name -> google.protobuf.Duration
-	132, // 19: spillway.v1.DeliveryPolicy.delivery_log_age:type_name -> google.protobuf.Duration
-	123, // 20: spillway.v1.DeliveryPolicy.needs:type_name -> spillway.v1.DeliveryPolicy.NeedsEntry
-	132, // 21: spillway.v1.Retention.age_max:type_name -> google.protobuf.Duration
+	133, // 16: spillway.v1.DeliveryPolicy.dedup_window:type_name -> google.protobuf.Duration
+	133, // 17: spillway.v1.DeliveryPolicy.keep_delivered:type_name -> google.protobuf.Duration
+	133, // 18: spillway.v1.DeliveryPolicy.disable_after:type_name -> google.protobuf.Duration
+	133, // 19: spillway.v1.DeliveryPolicy.delivery_log_age:type_name -> google.protobuf.Duration
+	124, // 20: spillway.v1.DeliveryPolicy.needs:type_name -> spillway.v1.DeliveryPolicy.NeedsEntry
+	133, // 21: spillway.v1.Retention.age_max:type_name -> google.protobuf.Duration
 	12,  // 22: spillway.v1.TenantPolicy.limit:type_name -> spillway.v1.Limit
 	13,  // 23: spillway.v1.TenantPolicy.retention:type_name -> spillway.v1.Retention
-	132, // 24: spillway.v1.Backoff.base:type_name -> google.protobuf.Duration
-	132, // 25: spillway.v1.Backoff.cap:type_name -> google.protobuf.Duration
-	132, // 26: spillway.v1.HttpTarget.timeout:type_name -> google.protobuf.Duration
-	124, // 27: spillway.v1.HttpTarget.headers:type_name -> spillway.v1.HttpTarget.HeadersEntry
-	125, // 28: spillway.v1.HttpTarget.statuses:type_name -> spillway.v1.HttpTarget.StatusesEntry
-	133, // 29: spillway.v1.HttpTarget.oauth2:type_name -> spillway.v1.OAuth2
-	134, // 30: spillway.v1.HttpTarget.tls:type_name -> spillway.v1.Certificates
-	126, // 31: spillway.v1.HttpTarget.secrets:type_name -> spillway.v1.HttpTarget.SecretsEntry
-	135, // 32: spillway.v1.HttpTarget.batch:type_name -> spillway.v1.Batch
-	127, // 33: spillway.v1.HttpTarget.signing_secret_ends:type_name -> spillway.v1.HttpTarget.SigningSecretEndsEntry
-	136, // 34: spillway.v1.HttpTarget.mapping:type_name -> spillway.v1.HttpMapping
-	128, // 35: spillway.v1.HttpTarget.values:type_name -> spillway.v1.HttpTarget.ValuesEntry
-	137, // 36: spillway.v1.HttpTarget.aws:type_name -> spillway.v1.AwsLogin
-	138, // 37: spillway.v1.HttpTarget.signature:type_name -> spillway.v1.Signature
+	133, // 24: spillway.v1.Backoff.base:type_name -> google.protobuf.Duration
+	133, // 25: spillway.v1.Backoff.cap:type_name -> google.protobuf.Duration
+	133, // 26: spillway.v1.HttpTarget.timeout:type_name -> google.protobuf.Duration
+	125, // 27: spillway.v1.HttpTarget.headers:type_name -> spillway.v1.HttpTarget.HeadersEntry
+	126, // 28: spillway.v1.HttpTarget.statuses:type_name -> spillway.v1.HttpTarget.StatusesEntry
+	134, // 29: spillway.v1.HttpTarget.oauth2:type_name -> spillway.v1.OAuth2
+	135, // 30: spillway.v1.HttpTarget.tls:type_name -> spillway.v1.Certificates
+	127, // 31: spillway.v1.HttpTarget.secrets:type_name -> spillway.v1.HttpTarget.SecretsEntry
+	136, // 32: spillway.v1.HttpTarget.batch:type_name -> spillway.v1.Batch
+	128, // 33: spillway.v1.HttpTarget.signing_secret_ends:type_name -> spillway.v1.HttpTarget.SigningSecretEndsEntry
+	137, // 34: spillway.v1.HttpTarget.mapping:type_name -> spillway.v1.HttpMapping
+	129, // 35: spillway.v1.HttpTarget.values:type_name -> spillway.v1.HttpTarget.ValuesEntry
+	138, // 36: spillway.v1.HttpTarget.aws:type_name -> spillway.v1.AwsLogin
+	139, // 37: spillway.v1.HttpTarget.signature:type_name -> spillway.v1.Signature
 	10,  // 38: spillway.v1.CreateDestinationRequest.destination:type_name -> spillway.v1.Destination
 	10,  // 39: spillway.v1.CreateDestinationResponse.destination:type_name -> spillway.v1.Destination
 	10,  // 40: spillway.v1.UpdateDestinationRequest.destination:type_name -> spillway.v1.Destination
@@ -10532,234 +10671,235 @@ var file_spillway_v1_admin_service_proto_depIdxs = []int32{
 	10,  // 46: spillway.v1.GetDestinationResponse.others:type_name -> spillway.v1.Destination
 	10,  // 47: spillway.v1.ListDestinationsResponse.destinations:type_name -> spillway.v1.Destination
 	33,  // 48: spillway.v1.GetDestinationStatsResponse.stats:type_name -> spillway.v1.DestinationStats
-	139, // 49: spillway.v1.DestinationStats.oldest_enqueue_time:type_name -> google.protobuf.Timestamp
-	139, // 50: spillway.v1.DestinationStats.parked_until_time:type_name -> google.protobuf.Timestamp
+	140, // 49: spillway.v1.DestinationStats.oldest_enqueue_time:type_name -> google.protobuf.Timestamp
+	140, // 50: spillway.v1.DestinationStats.parked_until_time:type_name -> google.protobuf.Timestamp
 	34,  // 51: spillway.v1.DestinationStats.last_failure:type_name -> spillway.v1.Failure
-	139, // 52: spillway.v1.DestinationStats.stuck_since_time:type_name -> google.protobuf.Timestamp
-	139, // 53: spillway.v1.DestinationStats.enqueue_floor_time:type_name -> google.protobuf.Timestamp
-	139, // 54: spillway.v1.DestinationStats.last_overflow_time:type_name -> google.protobuf.Timestamp
-	139, // 55: spillway.v1.Failure.fail_time:type_name -> google.protobuf.Timestamp
-	140, // 56: spillway.v1.Failure.outcome:type_name -> spillway.v1.Outcome
+	140, // 52: spillway.v1.DestinationStats.stuck_since_time:type_name -> google.protobuf.Timestamp
+	140, // 53: spillway.v1.DestinationStats.enqueue_floor_time:type_name -> google.protobuf.Timestamp
+	140, // 54: spillway.v1.DestinationStats.last_overflow_time:type_name -> google.protobuf.Timestamp
+	140, // 55: spillway.v1.Failure.fail_time:type_name -> google.protobuf.Timestamp
+	141, // 56: spillway.v1.Failure.outcome:type_name -> spillway.v1.Outcome
 	4,   // 57: spillway.v1.ListDestinationStatsRequest.order:type_name -> spillway.v1.DestinationOrder
 	37,  // 58: spillway.v1.ListDestinationStatsResponse.destinations:type_name -> spillway.v1.DestinationReport
 	38,  // 59: spillway.v1.ListDestinationStatsResponse.totals:type_name -> spillway.v1.DestinationTotals
 	33,  // 60: spillway.v1.DestinationReport.stats:type_name -> spillway.v1.DestinationStats
 	41,  // 61: spillway.v1.ListDeadLettersResponse.dead_letters:type_name -> spillway.v1.DeadLetter
-	139, // 62: spillway.v1.DeadLetter.enqueue_time:type_name -> google.protobuf.Timestamp
-	139, // 63: spillway.v1.DeadLetter.dead_time:type_name -> google.protobuf.Timestamp
-	141, // 64: spillway.v1.DeadLetter.message:type_name -> spillway.v1.Message
+	140, // 62: spillway.v1.DeadLetter.enqueue_time:type_name -> google.protobuf.Timestamp
+	140, // 63: spillway.v1.DeadLetter.dead_time:type_name -> google.protobuf.Timestamp
+	142, // 64: spillway.v1.DeadLetter.message:type_name -> spillway.v1.Message
 	44,  // 65: spillway.v1.SummarizeDeadLettersResponse.groups:type_name -> spillway.v1.DeadLetterGroup
 	41,  // 66: spillway.v1.SummarizeDeadLettersResponse.newest:type_name -> spillway.v1.DeadLetter
-	139, // 67: spillway.v1.DeadLetterGroup.first_time:type_name -> google.protobuf.Timestamp
-	139, // 68: spillway.v1.DeadLetterGroup.last_time:type_name -> google.protobuf.Timestamp
+	140, // 67: spillway.v1.DeadLetterGroup.first_time:type_name -> google.protobuf.Timestamp
+	140, // 68: spillway.v1.DeadLetterGroup.last_time:type_name -> google.protobuf.Timestamp
 	46,  // 69: spillway.v1.PurgeDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
 	46,  // 70: spillway.v1.RedriveDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
 	52,  // 71: spillway.v1.ListQueuesResponse.queues:type_name -> spillway.v1.WaitingQueue
-	139, // 72: spillway.v1.WaitingQueue.enqueue_time:type_name -> google.protobuf.Timestamp
+	140, // 72: spillway.v1.WaitingQueue.enqueue_time:type_name -> google.protobuf.Timestamp
 	55,  // 73: spillway.v1.ListStuckQueuesResponse.queues:type_name -> spillway.v1.StuckQueue
-	139, // 74: spillway.v1.StuckQueue.since_time:type_name -> google.protobuf.Timestamp
-	139, // 75: spillway.v1.StuckQueue.retry_time:type_name -> google.protobuf.Timestamp
+	140, // 74: spillway.v1.StuckQueue.since_time:type_name -> google.protobuf.Timestamp
+	140, // 75: spillway.v1.StuckQueue.retry_time:type_name -> google.protobuf.Timestamp
 	34,  // 76: spillway.v1.StuckQueue.last_failure:type_name -> spillway.v1.Failure
-	132, // 77: spillway.v1.DeadLetterStuckQueuesRequest.stuck_min:type_name -> google.protobuf.Duration
+	133, // 77: spillway.v1.DeadLetterStuckQueuesRequest.stuck_min:type_name -> google.protobuf.Duration
 	62,  // 78: spillway.v1.PeekMessagesResponse.messages:type_name -> spillway.v1.PeekedMessage
-	139, // 79: spillway.v1.PeekedMessage.enqueue_time:type_name -> google.protobuf.Timestamp
-	139, // 80: spillway.v1.PeekedMessage.deliver_time:type_name -> google.protobuf.Timestamp
-	139, // 81: spillway.v1.PeekedMessage.expire_time:type_name -> google.protobuf.Timestamp
-	141, // 82: spillway.v1.PeekedMessage.message:type_name -> spillway.v1.Message
+	140, // 79: spillway.v1.PeekedMessage.enqueue_time:type_name -> google.protobuf.Timestamp
+	140, // 80: spillway.v1.PeekedMessage.deliver_time:type_name -> google.protobuf.Timestamp
+	140, // 81: spillway.v1.PeekedMessage.expire_time:type_name -> google.protobuf.Timestamp
+	142, // 82: spillway.v1.PeekedMessage.message:type_name -> spillway.v1.Message
 	34,  // 83: spillway.v1.PeekedMessage.last_failure:type_name -> spillway.v1.Failure
 	5,   // 84: spillway.v1.FindMessageResponse.fate:type_name -> spillway.v1.MessageFate
-	139, // 85: spillway.v1.FindMessageResponse.enqueue_time:type_name -> google.protobuf.Timestamp
+	140, // 85: spillway.v1.FindMessageResponse.enqueue_time:type_name -> google.protobuf.Timestamp
 	83,  // 86: spillway.v1.FindMessageResponse.explanation:type_name -> spillway.v1.ExplainResponse
-	139, // 87: spillway.v1.FindMessageResponse.lease_end_time:type_name -> google.protobuf.Timestamp
-	139, // 88: spillway.v1.FindMessageResponse.dead_time:type_name -> google.protobuf.Timestamp
+	140, // 87: spillway.v1.FindMessageResponse.lease_end_time:type_name -> google.protobuf.Timestamp
+	140, // 88: spillway.v1.FindMessageResponse.dead_time:type_name -> google.protobuf.Timestamp
 	68,  // 89: spillway.v1.FindMessageResponse.ways_out:type_name -> spillway.v1.WayOut
-	139, // 90: spillway.v1.FindMessageResponse.deliver_time:type_name -> google.protobuf.Timestamp
+	140, // 90: spillway.v1.FindMessageResponse.deliver_time:type_name -> google.protobuf.Timestamp
 	67,  // 91: spillway.v1.SearchMessagesResponse.messages:type_name -> spillway.v1.FoundMessage
 	5,   // 92: spillway.v1.FoundMessage.fate:type_name -> spillway.v1.MessageFate
 	83,  // 93: spillway.v1.FoundMessage.explanation:type_name -> spillway.v1.ExplainResponse
-	139, // 94: spillway.v1.FoundMessage.enqueue_time:type_name -> google.protobuf.Timestamp
-	139, // 95: spillway.v1.FoundMessage.dead_time:type_name -> google.protobuf.Timestamp
-	141, // 96: spillway.v1.FoundMessage.message:type_name -> spillway.v1.Message
-	142, // 97: spillway.v1.FoundMessage.attempts:type_name -> spillway.v1.Attempt
-	143, // 98: spillway.v1.FoundMessage.delivery:type_name -> spillway.v1.Delivery
+	140, // 94: spillway.v1.FoundMessage.enqueue_time:type_name -> google.protobuf.Timestamp
+	140, // 95: spillway.v1.FoundMessage.dead_time:type_name -> google.protobuf.Timestamp
+	142, // 96: spillway.v1.FoundMessage.message:type_name -> spillway.v1.Message
+	143, // 97: spillway.v1.FoundMessage.attempts:type_name -> spillway.v1.Attempt
+	144, // 98: spillway.v1.FoundMessage.delivery:type_name -> spillway.v1.Delivery
 	6,   // 99: spillway.v1.WayOut.kind:type_name -> spillway.v1.WayOutKind
-	132, // 100: spillway.v1.ParkDeliveryRequest.duration:type_name -> google.protobuf.Duration
+	133, // 100: spillway.v1.ParkDeliveryRequest.duration:type_name -> google.protobuf.Duration
 	81,  // 101: spillway.v1.ListGatesResponse.gates:type_name -> spillway.v1.Gate
 	7,   // 102: spillway.v1.Gate.cause:type_name -> spillway.v1.GateCause
-	139, // 103: spillway.v1.Gate.until_time:type_name -> google.protobuf.Timestamp
+	140, // 103: spillway.v1.Gate.until_time:type_name -> google.protobuf.Timestamp
 	34,  // 104: spillway.v1.Gate.last_failure:type_name -> spillway.v1.Failure
 	8,   // 105: spillway.v1.ExplainResponse.cause:type_name -> spillway.v1.StallCause
-	139, // 106: spillway.v1.ExplainResponse.until_time:type_name -> google.protobuf.Timestamp
-	139, // 107: spillway.v1.ExplainResponse.drain_time:type_name -> google.protobuf.Timestamp
+	140, // 106: spillway.v1.ExplainResponse.until_time:type_name -> google.protobuf.Timestamp
+	140, // 107: spillway.v1.ExplainResponse.drain_time:type_name -> google.protobuf.Timestamp
 	34,  // 108: spillway.v1.ExplainResponse.last_failure:type_name -> spillway.v1.Failure
-	144, // 109: spillway.v1.ExplainResponse.problems:type_name -> spillway.v1.Problem
+	145, // 109: spillway.v1.ExplainResponse.problems:type_name -> spillway.v1.Problem
 	86,  // 110: spillway.v1.DescribeTenantResponse.destinations:type_name -> spillway.v1.TenantDestination
 	83,  // 111: spillway.v1.TenantDestination.explanation:type_name -> spillway.v1.ExplainResponse
-	142, // 112: spillway.v1.TenantDestination.last_attempt:type_name -> spillway.v1.Attempt
-	145, // 113: spillway.v1.TenantDestination.setup:type_name -> spillway.v1.Setup
-	146, // 114: spillway.v1.TenantDestination.login:type_name -> spillway.v1.LoginStatus
+	143, // 112: spillway.v1.TenantDestination.last_attempt:type_name -> spillway.v1.Attempt
+	146, // 113: spillway.v1.TenantDestination.setup:type_name -> spillway.v1.Setup
+	147, // 114: spillway.v1.TenantDestination.login:type_name -> spillway.v1.LoginStatus
 	89,  // 115: spillway.v1.ListTopTenantsResponse.tenants:type_name -> spillway.v1.TenantStats
-	147, // 116: spillway.v1.Tenant.http:type_name -> spillway.v1.Endpoint
+	148, // 116: spillway.v1.Tenant.http:type_name -> spillway.v1.Endpoint
 	14,  // 117: spillway.v1.Tenant.policy:type_name -> spillway.v1.TenantPolicy
-	129, // 118: spillway.v1.Tenant.subscriptions:type_name -> spillway.v1.Tenant.SubscriptionsEntry
-	139, // 119: spillway.v1.Tenant.disabled_time:type_name -> google.protobuf.Timestamp
-	147, // 120: spillway.v1.Subscription.http:type_name -> spillway.v1.Endpoint
+	130, // 118: spillway.v1.Tenant.subscriptions:type_name -> spillway.v1.Tenant.SubscriptionsEntry
+	140, // 119: spillway.v1.Tenant.disabled_time:type_name -> google.protobuf.Timestamp
+	148, // 120: spillway.v1.Subscription.http:type_name -> spillway.v1.Endpoint
 	90,  // 121: spillway.v1.PatchTenantsRequest.tenants:type_name -> spillway.v1.Tenant
 	93,  // 122: spillway.v1.PatchTenantsRequest.places:type_name -> spillway.v1.TenantPlace
-	130, // 123: spillway.v1.TenantPlace.refused:type_name -> spillway.v1.TenantPlace.RefusedEntry
+	131, // 123: spillway.v1.TenantPlace.refused:type_name -> spillway.v1.TenantPlace.RefusedEntry
 	97,  // 124: spillway.v1.PatchTenantsResponse.changes:type_name -> spillway.v1.TenantChange
 	90,  // 125: spillway.v1.UpdateTenantsRequest.tenants:type_name -> spillway.v1.Tenant
 	97,  // 126: spillway.v1.UpdateTenantsResponse.changes:type_name -> spillway.v1.TenantChange
-	131, // 127: spillway.v1.TenantChange.signing_secrets:type_name -> spillway.v1.TenantChange.SigningSecretsEntry
-	90,  // 128: spillway.v1.GetTenantResponse.tenant:type_name -> spillway.v1.Tenant
-	90,  // 129: spillway.v1.ListTenantsResponse.tenants:type_name -> spillway.v1.Tenant
-	105, // 130: spillway.v1.Route.targets:type_name -> spillway.v1.RouteTarget
-	132, // 131: spillway.v1.Route.dedup_window:type_name -> google.protobuf.Duration
-	9,   // 132: spillway.v1.RouteTarget.over_budget:type_name -> spillway.v1.OverBudget
-	104, // 133: spillway.v1.CreateRouteRequest.route:type_name -> spillway.v1.Route
-	104, // 134: spillway.v1.CreateRouteResponse.route:type_name -> spillway.v1.Route
-	104, // 135: spillway.v1.UpdateRouteRequest.route:type_name -> spillway.v1.Route
-	104, // 136: spillway.v1.UpdateRouteResponse.route:type_name -> spillway.v1.Route
-	10,  // 137: spillway.v1.ValidateDefinitionsRequest.destinations:type_name -> spillway.v1.Destination
-	104, // 138: spillway.v1.ValidateDefinitionsRequest.routes:type_name -> spillway.v1.Route
-	112, // 139: spillway.v1.ValidateDefinitionsResponse.verdicts:type_name -> spillway.v1.DefinitionVerdict
-	17,  // 140: spillway.v1.DefinitionVerdict.http:type_name -> spillway.v1.HttpTarget
-	104, // 141: spillway.v1.GetRouteResponse.route:type_name -> spillway.v1.Route
-	104, // 142: spillway.v1.ListRoutesResponse.routes:type_name -> spillway.v1.Route
-	121, // 143: spillway.v1.ColocateRouteResponse.colocations:type_name -> spillway.v1.Colocation
-	14,  // 144: spillway.v1.DeliveryPolicy.TenantsEntry.value:type_name -> spillway.v1.TenantPolicy
-	148, // 145: spillway.v1.DeliveryPolicy.NeedsEntry.value:type_name -> spillway.v1.Need
-	3,   // 146: spillway.v1.HttpTarget.StatusesEntry.value:type_name -> spillway.v1.StatusOutcome
-	91,  // 147: spillway.v1.Tenant.SubscriptionsEntry.value:type_name -> spillway.v1.Subscription
-	18,  // 148: spillway.v1.AdminService.CreateDestination:input_type -> spillway.v1.CreateDestinationRequest
-	20,  // 149: spillway.v1.AdminService.UpdateDestination:input_type -> spillway.v1.UpdateDestinationRequest
-	22,  // 150: spillway.v1.AdminService.UpdateDestinations:input_type -> spillway.v1.UpdateDestinationsRequest
-	25,  // 151: spillway.v1.AdminService.DeleteDestination:input_type -> spillway.v1.DeleteDestinationRequest
-	27,  // 152: spillway.v1.AdminService.GetDestination:input_type -> spillway.v1.GetDestinationRequest
-	29,  // 153: spillway.v1.AdminService.ListDestinations:input_type -> spillway.v1.ListDestinationsRequest
-	31,  // 154: spillway.v1.AdminService.GetDestinationStats:input_type -> spillway.v1.GetDestinationStatsRequest
-	35,  // 155: spillway.v1.AdminService.ListDestinationStats:input_type -> spillway.v1.ListDestinationStatsRequest
-	39,  // 156: spillway.v1.AdminService.ListDeadLetters:input_type -> spillway.v1.ListDeadLettersRequest
-	42,  // 157: spillway.v1.AdminService.SummarizeDeadLetters:input_type -> spillway.v1.SummarizeDeadLettersRequest
-	45,  // 158: spillway.v1.AdminService.PurgeDeadLetters:input_type -> spillway.v1.PurgeDeadLettersRequest
-	48,  // 159: spillway.v1.AdminService.RedriveDeadLetters:input_type -> spillway.v1.RedriveDeadLettersRequest
-	50,  // 160: spillway.v1.AdminService.ListQueues:input_type -> spillway.v1.ListQueuesRequest
-	53,  // 161: spillway.v1.AdminService.ListStuckQueues:input_type -> spillway.v1.ListStuckQueuesRequest
-	56,  // 162: spillway.v1.AdminService.RetryStuckQueues:input_type -> spillway.v1.RetryStuckQueuesRequest
-	58,  // 163: spillway.v1.AdminService.DeadLetterStuckQueues:input_type -> spillway.v1.DeadLetterStuckQueuesRequest
-	60,  // 164: spillway.v1.AdminService.PeekMessages:input_type -> spillway.v1.PeekMessagesRequest
-	63,  // 165: spillway.v1.AdminService.FindMessage:input_type -> spillway.v1.FindMessageRequest
-	65,  // 166: spillway.v1.AdminService.SearchMessages:input_type -> spillway.v1.SearchMessagesRequest
-	69,  // 167: spillway.v1.AdminService.PurgeMessages:input_type -> spillway.v1.PurgeMessagesRequest
-	71,  // 168: spillway.v1.AdminService.PauseDelivery:input_type -> spillway.v1.PauseDeliveryRequest
-	73,  // 169: spillway.v1.AdminService.ResumeDelivery:input_type -> spillway.v1.ResumeDeliveryRequest
-	75,  // 170: spillway.v1.AdminService.ParkDelivery:input_type -> spillway.v1.ParkDeliveryRequest
-	77,  // 171: spillway.v1.AdminService.UnparkDelivery:input_type -> spillway.v1.UnparkDeliveryRequest
-	79,  // 172: spillway.v1.AdminService.ListGates:input_type -> spillway.v1.ListGatesRequest
-	82,  // 173: spillway.v1.AdminService.Explain:input_type -> spillway.v1.ExplainRequest
-	87,  // 174: spillway.v1.AdminService.ListTopTenants:input_type -> spillway.v1.ListTopTenantsRequest
-	84,  // 175: spillway.v1.AdminService.DescribeTenant:input_type -> spillway.v1.DescribeTenantRequest
-	149, // 176: spillway.v1.AdminService.SearchTenants:input_type -> spillway.v1.SearchTenantsRequest
-	150, // 177: spillway.v1.AdminService.ListEventNames:input_type -> spillway.v1.ListEventNamesRequest
-	92,  // 178: spillway.v1.AdminService.PatchTenants:input_type -> spillway.v1.PatchTenantsRequest
-	95,  // 179: spillway.v1.AdminService.UpdateTenants:input_type -> spillway.v1.UpdateTenantsRequest
-	98,  // 180: spillway.v1.AdminService.DeleteTenants:input_type -> spillway.v1.DeleteTenantsRequest
-	100, // 181: spillway.v1.AdminService.GetTenant:input_type -> spillway.v1.GetTenantRequest
-	102, // 182: spillway.v1.AdminService.ListTenants:input_type -> spillway.v1.ListTenantsRequest
-	151, // 183: spillway.v1.AdminService.RecordAttempts:input_type -> spillway.v1.RecordAttemptsRequest
-	152, // 184: spillway.v1.AdminService.SwapLoginState:input_type -> spillway.v1.SwapLoginStateRequest
-	153, // 185: spillway.v1.AdminService.BeginLogin:input_type -> spillway.v1.BeginLoginRequest
-	154, // 186: spillway.v1.AdminService.FinishLogin:input_type -> spillway.v1.FinishLoginRequest
-	155, // 187: spillway.v1.AdminService.ListAttempts:input_type -> spillway.v1.ListAttemptsRequest
-	156, // 188: spillway.v1.AdminService.ListDeliveries:input_type -> spillway.v1.ListDeliveriesRequest
-	157, // 189: spillway.v1.AdminService.ListDeliveryCounts:input_type -> spillway.v1.ListDeliveryCountsRequest
-	158, // 190: spillway.v1.AdminService.GetHistory:input_type -> spillway.v1.GetHistoryRequest
-	159, // 191: spillway.v1.AdminService.ReplayMessages:input_type -> spillway.v1.ReplayMessagesRequest
-	160, // 192: spillway.v1.AdminService.SendTestEvent:input_type -> spillway.v1.SendTestEventRequest
-	161, // 193: spillway.v1.AdminService.Erase:input_type -> spillway.v1.EraseRequest
-	162, // 194: spillway.v1.AdminService.GetErasures:input_type -> spillway.v1.GetErasuresRequest
-	163, // 195: spillway.v1.AdminService.ListErasures:input_type -> spillway.v1.ListErasuresRequest
-	164, // 196: spillway.v1.AdminService.LiftSuppressions:input_type -> spillway.v1.LiftSuppressionsRequest
-	106, // 197: spillway.v1.AdminService.CreateRoute:input_type -> spillway.v1.CreateRouteRequest
-	108, // 198: spillway.v1.AdminService.UpdateRoute:input_type -> spillway.v1.UpdateRouteRequest
-	113, // 199: spillway.v1.AdminService.GetRoute:input_type -> spillway.v1.GetRouteRequest
-	115, // 200: spillway.v1.AdminService.ListRoutes:input_type -> spillway.v1.ListRoutesRequest
-	117, // 201: spillway.v1.AdminService.DeleteRoute:input_type -> spillway.v1.DeleteRouteRequest
-	119, // 202: spillway.v1.AdminService.ColocateRoute:input_type -> spillway.v1.ColocateRouteRequest
-	110, // 203: spillway.v1.AdminService.ValidateDefinitions:input_type -> spillway.v1.ValidateDefinitionsRequest
-	165, // 204: spillway.v1.AdminService.RotateSigningSecret:input_type -> spillway.v1.RotateSigningSecretRequest
-	166, // 205: spillway.v1.AdminService.CreateToken:input_type -> spillway.v1.CreateTokenRequest
-	167, // 206: spillway.v1.AdminService.CreatePortalLink:input_type -> spillway.v1.CreatePortalLinkRequest
-	168, // 207: spillway.v1.AdminService.ListTokens:input_type -> spillway.v1.ListTokensRequest
-	169, // 208: spillway.v1.AdminService.RevokeToken:input_type -> spillway.v1.RevokeTokenRequest
-	170, // 209: spillway.v1.AdminService.GetCaller:input_type -> spillway.v1.GetCallerRequest
-	19,  // 210: spillway.v1.AdminService.CreateDestination:output_type -> spillway.v1.CreateDestinationResponse
-	21,  // 211: spillway.v1.AdminService.UpdateDestination:output_type -> spillway.v1.UpdateDestinationResponse
-	23,  // 212: spillway.v1.AdminService.UpdateDestinations:output_type -> spillway.v1.UpdateDestinationsResponse
-	26,  // 213: spillway.v1.AdminService.DeleteDestination:output_type -> spillway.v1.DeleteDestinationResponse
-	28,  // 214: spillway.v1.AdminService.GetDestination:output_type -> spillway.v1.GetDestinationResponse
-	30,  // 215: spillway.v1.AdminService.ListDestinations:output_type -> spillway.v1.ListDestinationsResponse
-	32,  // 216: spillway.v1.AdminService.GetDestinationStats:output_type -> spillway.v1.GetDestinationStatsResponse
-	36,  // 217: spillway.v1.AdminService.ListDestinationStats:output_type -> spillway.v1.ListDestinationStatsResponse
-	40,  // 218: spillway.v1.AdminService.ListDeadLetters:output_type -> spillway.v1.ListDeadLettersResponse
-	43,  // 219: spillway.v1.AdminService.SummarizeDeadLetters:output_type -> spillway.v1.SummarizeDeadLettersResponse
-	47,  // 220: spillway.v1.AdminService.PurgeDeadLetters:output_type -> spillway.v1.PurgeDeadLettersResponse
-	49,  // 221: spillway.v1.AdminService.RedriveDeadLetters:output_type -> spillway.v1.RedriveDeadLettersResponse
-	51,  // 222: spillway.v1.AdminService.ListQueues:output_type -> spillway.v1.ListQueuesResponse
-	54,  // 223: spillway.v1.AdminService.ListStuckQueues:output_type -> spillway.v1.ListStuckQueuesResponse
-	57,  // 224: spillway.v1.AdminService.RetryStuckQueues:output_type -> spillway.v1.RetryStuckQueuesResponse
-	59,  // 225: spillway.v1.AdminService.DeadLetterStuckQueues:output_type -> spillway.v1.DeadLetterStuckQueuesResponse
-	61,  // 226: spillway.v1.AdminService.PeekMessages:output_type -> spillway.v1.PeekMessagesResponse
-	64,  // 227: spillway.v1.AdminService.FindMessage:output_type -> spillway.v1.FindMessageResponse
-	66,  // 228: spillway.v1.AdminService.SearchMessages:output_type -> spillway.v1.SearchMessagesResponse
-	70,  // 229: spillway.v1.AdminService.PurgeMessages:output_type -> spillway.v1.PurgeMessagesResponse
-	72,  // 230: spillway.v1.AdminService.PauseDelivery:output_type -> spillway.v1.PauseDeliveryResponse
-	74,  // 231: spillway.v1.AdminService.ResumeDelivery:output_type -> spillway.v1.ResumeDeliveryResponse
-	76,  // 232: spillway.v1.AdminService.ParkDelivery:output_type -> spillway.v1.ParkDeliveryResponse
-	78,  // 233: spillway.v1.AdminService.UnparkDelivery:output_type -> spillway.v1.UnparkDeliveryResponse
-	80,  // 234: spillway.v1.AdminService.ListGates:output_type -> spillway.v1.ListGatesResponse
-	83,  // 235: spillway.v1.AdminService.Explain:output_type -> spillway.v1.ExplainResponse
-	88,  // 236: spillway.v1.AdminService.ListTopTenants:output_type -> spillway.v1.ListTopTenantsResponse
-	85,  // 237: spillway.v1.AdminService.DescribeTenant:output_type -> spillway.v1.DescribeTenantResponse
-	171, // 238: spillway.v1.AdminService.SearchTenants:output_type -> spillway.v1.SearchTenantsResponse
-	172, // 239: spillway.v1.AdminService.ListEventNames:output_type -> spillway.v1.ListEventNamesResponse
-	94,  // 240: spillway.v1.AdminService.PatchTenants:output_type -> spillway.v1.PatchTenantsResponse
-	96,  // 241: spillway.v1.AdminService.UpdateTenants:output_type -> spillway.v1.UpdateTenantsResponse
-	99,  // 242: spillway.v1.AdminService.DeleteTenants:output_type -> spillway.v1.DeleteTenantsResponse
-	101, // 243: spillway.v1.AdminService.GetTenant:output_type -> spillway.v1.GetTenantResponse
-	103, // 244: spillway.v1.AdminService.ListTenants:output_type -> spillway.v1.ListTenantsResponse
-	173, // 245: spillway.v1.AdminService.RecordAttempts:output_type -> spillway.v1.RecordAttemptsResponse
-	174, // 246: spillway.v1.AdminService.SwapLoginState:output_type -> spillway.v1.SwapLoginStateResponse
-	175, // 247: spillway.v1.AdminService.BeginLogin:output_type -> spillway.v1.BeginLoginResponse
-	176, // 248: spillway.v1.AdminService.FinishLogin:output_type -> spillway.v1.FinishLoginResponse
-	177, // 249: spillway.v1.AdminService.ListAttempts:output_type -> spillway.v1.ListAttemptsResponse
-	178, // 250: spillway.v1.AdminService.ListDeliveries:output_type -> spillway.v1.ListDeliveriesResponse
-	179, // 251: spillway.v1.AdminService.ListDeliveryCounts:output_type -> spillway.v1.ListDeliveryCountsResponse
-	180, // 252: spillway.v1.AdminService.GetHistory:output_type -> spillway.v1.GetHistoryResponse
-	181, // 253: spillway.v1.AdminService.ReplayMessages:output_type -> spillway.v1.ReplayMessagesResponse
-	182, // 254: spillway.v1.AdminService.SendTestEvent:output_type -> spillway.v1.SendTestEventResponse
-	183, // 255: spillway.v1.AdminService.Erase:output_type -> spillway.v1.EraseResponse
-	184, // 256: spillway.v1.AdminService.GetErasures:output_type -> spillway.v1.GetErasuresResponse
-	185, // 257: spillway.v1.AdminService.ListErasures:output_type -> spillway.v1.ListErasuresResponse
-	186, // 258: spillway.v1.AdminService.LiftSuppressions:output_type -> spillway.v1.LiftSuppressionsResponse
-	107, // 259: spillway.v1.AdminService.CreateRoute:output_type -> spillway.v1.CreateRouteResponse
-	109, // 260: spillway.v1.AdminService.UpdateRoute:output_type -> spillway.v1.UpdateRouteResponse
-	114, // 261: spillway.v1.AdminService.GetRoute:output_type -> spillway.v1.GetRouteResponse
-	116, // 262: spillway.v1.AdminService.ListRoutes:output_type -> spillway.v1.ListRoutesResponse
-	118, // 263: spillway.v1.AdminService.DeleteRoute:output_type -> spillway.v1.DeleteRouteResponse
-	120, // 264: spillway.v1.AdminService.ColocateRoute:output_type -> spillway.v1.ColocateRouteResponse
-	111, // 265: spillway.v1.AdminService.ValidateDefinitions:output_type -> spillway.v1.ValidateDefinitionsResponse
-	187, // 266: spillway.v1.AdminService.RotateSigningSecret:output_type -> spillway.v1.RotateSigningSecretResponse
-	188, // 267: spillway.v1.AdminService.CreateToken:output_type -> spillway.v1.CreateTokenResponse
-	189, // 268: spillway.v1.AdminService.CreatePortalLink:output_type -> spillway.v1.CreatePortalLinkResponse
-	190, // 269: spillway.v1.AdminService.ListTokens:output_type -> spillway.v1.ListTokensResponse
-	191, // 270: spillway.v1.AdminService.RevokeToken:output_type -> spillway.v1.RevokeTokenResponse
-	192, // 271: spillway.v1.AdminService.GetCaller:output_type -> spillway.v1.GetCallerResponse
-	210, // [210:272] is the sub-list for method output_type
-	148, // [148:210] is the sub-list for method input_type
-	148, // [148:148] is the sub-list for extension type_name
-	148, // [148:148] is the sub-list for extension extendee
-	0,   // [0:148] is the sub-list for field type_name
+	132, // 127: spillway.v1.TenantChange.signing_secrets:type_name -> spillway.v1.TenantChange.SigningSecretsEntry
+	98,  // 128: spillway.v1.TenantChange.backlog:type_name -> spillway.v1.BacklogChange
+	90,  // 129: spillway.v1.GetTenantResponse.tenant:type_name -> spillway.v1.Tenant
+	90,  // 130: spillway.v1.ListTenantsResponse.tenants:type_name -> spillway.v1.Tenant
+	106, // 131: spillway.v1.Route.targets:type_name -> spillway.v1.RouteTarget
+	133, // 132: spillway.v1.Route.dedup_window:type_name -> google.protobuf.Duration
+	9,   // 133: spillway.v1.RouteTarget.over_budget:type_name -> spillway.v1.OverBudget
+	105, // 134: spillway.v1.CreateRouteRequest.route:type_name -> spillway.v1.Route
+	105, // 135: spillway.v1.CreateRouteResponse.route:type_name -> spillway.v1.Route
+	105, // 136: spillway.v1.UpdateRouteRequest.route:type_name -> spillway.v1.Route
+	105, // 137: spillway.v1.UpdateRouteResponse.route:type_name -> spillway.v1.Route
+	10,  // 138: spillway.v1.ValidateDefinitionsRequest.destinations:type_name -> spillway.v1.Destination
+	105, // 139: spillway.v1.ValidateDefinitionsRequest.routes:type_name -> spillway.v1.Route
+	113, // 140: spillway.v1.ValidateDefinitionsResponse.verdicts:type_name -> spillway.v1.DefinitionVerdict
+	17,  // 141: spillway.v1.DefinitionVerdict.http:type_name -> spillway.v1.HttpTarget
+	105, // 142: spillway.v1.GetRouteResponse.route:type_name -> spillway.v1.Route
+	105, // 143: spillway.v1.ListRoutesResponse.routes:type_name -> spillway.v1.Route
+	122, // 144: spillway.v1.ColocateRouteResponse.colocations:type_name -> spillway.v1.Colocation
+	14,  // 145: spillway.v1.DeliveryPolicy.TenantsEntry.value:type_name -> spillway.v1.TenantPolicy
+	149, // 146: spillway.v1.DeliveryPolicy.NeedsEntry.value:type_name -> spillway.v1.Need
+	3,   // 147: spillway.v1.HttpTarget.StatusesEntry.value:type_name -> spillway.v1.StatusOutcome
+	91,  // 148: spillway.v1.Tenant.SubscriptionsEntry.value:type_name -> spillway.v1.Subscription
+	18,  // 149: spillway.v1.AdminService.CreateDestination:input_type -> spillway.v1.CreateDestinationRequest
+	20,  // 150: spillway.v1.AdminService.UpdateDestination:input_type -> spillway.v1.UpdateDestinationRequest
+	22,  // 151: spillway.v1.AdminService.UpdateDestinations:input_type -> spillway.v1.UpdateDestinationsRequest
+	25,  // 152: spillway.v1.AdminService.DeleteDestination:input_type -> spillway.v1.DeleteDestinationRequest
+	27,  // 153: spillway.v1.AdminService.GetDestination:input_type -> spillway.v1.GetDestinationRequest
+	29,  // 154: spillway.v1.AdminService.ListDestinations:input_type -> spillway.v1.ListDestinationsRequest
+	31,  // 155: spillway.v1.AdminService.GetDestinationStats:input_type -> spillway.v1.GetDestinationStatsRequest
+	35,  // 156: spillway.v1.AdminService.ListDestinationStats:input_type -> spillway.v1.ListDestinationStatsRequest
+	39,  // 157: spillway.v1.AdminService.ListDeadLetters:input_type -> spillway.v1.ListDeadLettersRequest
+	42,  // 158: spillway.v1.AdminService.SummarizeDeadLetters:input_type -> spillway.v1.SummarizeDeadLettersRequest
+	45,  // 159: spillway.v1.AdminService.PurgeDeadLetters:input_type -> spillway.v1.PurgeDeadLettersRequest
+	48,  // 160: spillway.v1.AdminService.RedriveDeadLetters:input_type -> spillway.v1.RedriveDeadLettersRequest
+	50,  // 161: spillway.v1.AdminService.ListQueues:input_type -> spillway.v1.ListQueuesRequest
+	53,  // 162: spillway.v1.AdminService.ListStuckQueues:input_type -> spillway.v1.ListStuckQueuesRequest
+	56,  // 163: spillway.v1.AdminService.RetryStuckQueues:input_type -> spillway.v1.RetryStuckQueuesRequest
+	58,  // 164: spillway.v1.AdminService.DeadLetterStuckQueues:input_type -> spillway.v1.DeadLetterStuckQueuesRequest
+	60,  // 165: spillway.v1.AdminService.PeekMessages:input_type -> spillway.v1.PeekMessagesRequest
+	63,  // 166: spillway.v1.AdminService.FindMessage:input_type -> spillway.v1.FindMessageRequest
+	65,  // 167: spillway.v1.AdminService.SearchMessages:input_type -> spillway.v1.SearchMessagesRequest
+	69,  // 168: spillway.v1.AdminService.PurgeMessages:input_type -> spillway.v1.PurgeMessagesRequest
+	71,  // 169: spillway.v1.AdminService.PauseDelivery:input_type -> spillway.v1.PauseDeliveryRequest
+	73,  // 170: spillway.v1.AdminService.ResumeDelivery:input_type -> spillway.v1.ResumeDeliveryRequest
+	75,  // 171: spillway.v1.AdminService.ParkDelivery:input_type -> spillway.v1.ParkDeliveryRequest
+	77,  // 172: spillway.v1.AdminService.UnparkDelivery:input_type -> spillway.v1.UnparkDeliveryRequest
+	79,  // 173: spillway.v1.AdminService.ListGates:input_type -> spillway.v1.ListGatesRequest
+	82,  // 174: spillway.v1.AdminService.Explain:input_type -> spillway.v1.ExplainRequest
+	87,  // 175: spillway.v1.AdminService.ListTopTenants:input_type -> spillway.v1.ListTopTenantsRequest
+	84,  // 176: spillway.v1.AdminService.DescribeTenant:input_type -> spillway.v1.DescribeTenantRequest
+	150, // 177: spillway.v1.AdminService.SearchTenants:input_type -> spillway.v1.SearchTenantsRequest
+	151, // 178: spillway.v1.AdminService.ListEventNames:input_type -> spillway.v1.ListEventNamesRequest
+	92,  // 179: spillway.v1.AdminService.PatchTenants:input_type -> spillway.v1.PatchTenantsRequest
+	95,  // 180: spillway.v1.AdminService.UpdateTenants:input_type -> spillway.v1.UpdateTenantsRequest
+	99,  // 181: spillway.v1.AdminService.DeleteTenants:input_type -> spillway.v1.DeleteTenantsRequest
+	101, // 182: spillway.v1.AdminService.GetTenant:input_type -> spillway.v1.GetTenantRequest
+	103, // 183: spillway.v1.AdminService.ListTenants:input_type -> spillway.v1.ListTenantsRequest
+	152, // 184: spillway.v1.AdminService.RecordAttempts:input_type -> spillway.v1.RecordAttemptsRequest
+	153, // 185: spillway.v1.AdminService.SwapLoginState:input_type -> spillway.v1.SwapLoginStateRequest
+	154, // 186: spillway.v1.AdminService.BeginLogin:input_type -> spillway.v1.BeginLoginRequest
+	155, // 187: spillway.v1.AdminService.FinishLogin:input_type -> spillway.v1.FinishLoginRequest
+	156, // 188: spillway.v1.AdminService.ListAttempts:input_type -> spillway.v1.ListAttemptsRequest
+	157, // 189: spillway.v1.AdminService.ListDeliveries:input_type -> spillway.v1.ListDeliveriesRequest
+	158, // 190: spillway.v1.AdminService.ListDeliveryCounts:input_type -> spillway.v1.ListDeliveryCountsRequest
+	159, // 191: spillway.v1.AdminService.GetHistory:input_type -> spillway.v1.GetHistoryRequest
+	160, // 192: spillway.v1.AdminService.ReplayMessages:input_type -> spillway.v1.ReplayMessagesRequest
+	161, // 193: spillway.v1.AdminService.SendTestEvent:input_type -> spillway.v1.SendTestEventRequest
+	162, // 194: spillway.v1.AdminService.Erase:input_type -> spillway.v1.EraseRequest
+	163, // 195: spillway.v1.AdminService.GetErasures:input_type -> spillway.v1.GetErasuresRequest
+	164, // 196: spillway.v1.AdminService.ListErasures:input_type -> spillway.v1.ListErasuresRequest
+	165, // 197: spillway.v1.AdminService.LiftSuppressions:input_type -> spillway.v1.LiftSuppressionsRequest
+	107, // 198: spillway.v1.AdminService.CreateRoute:input_type -> spillway.v1.CreateRouteRequest
+	109, // 199: spillway.v1.AdminService.UpdateRoute:input_type -> spillway.v1.UpdateRouteRequest
+	114, // 200: spillway.v1.AdminService.GetRoute:input_type -> spillway.v1.GetRouteRequest
+	116, // 201: spillway.v1.AdminService.ListRoutes:input_type -> spillway.v1.ListRoutesRequest
+	118, // 202: spillway.v1.AdminService.DeleteRoute:input_type -> spillway.v1.DeleteRouteRequest
+	120, // 203: spillway.v1.AdminService.ColocateRoute:input_type -> spillway.v1.ColocateRouteRequest
+	111, // 204: spillway.v1.AdminService.ValidateDefinitions:input_type -> spillway.v1.ValidateDefinitionsRequest
+	166, // 205: spillway.v1.AdminService.RotateSigningSecret:input_type -> spillway.v1.RotateSigningSecretRequest
+	167, // 206: spillway.v1.AdminService.CreateToken:input_type -> spillway.v1.CreateTokenRequest
+	168, // 207: spillway.v1.AdminService.CreatePortalLink:input_type -> spillway.v1.CreatePortalLinkRequest
+	169, // 208: spillway.v1.AdminService.ListTokens:input_type -> spillway.v1.ListTokensRequest
+	170, // 209: spillway.v1.AdminService.RevokeToken:input_type -> spillway.v1.RevokeTokenRequest
+	171, // 210: spillway.v1.AdminService.GetCaller:input_type -> spillway.v1.GetCallerRequest
+	19,  // 211: spillway.v1.AdminService.CreateDestination:output_type -> spillway.v1.CreateDestinationResponse
+	21,  // 212: spillway.v1.AdminService.UpdateDestination:output_type -> spillway.v1.UpdateDestinationResponse
+	23,  // 213: spillway.v1.AdminService.UpdateDestinations:output_type -> spillway.v1.UpdateDestinationsResponse
+	26,  // 214: spillway.v1.AdminService.DeleteDestination:output_type -> spillway.v1.DeleteDestinationResponse
+	28,  // 215: spillway.v1.AdminService.GetDestination:output_type -> spillway.v1.GetDestinationResponse
+	30,  // 216: spillway.v1.AdminService.ListDestinations:output_type -> spillway.v1.ListDestinationsResponse
+	32,  // 217: spillway.v1.AdminService.GetDestinationStats:output_type -> spillway.v1.GetDestinationStatsResponse
+	36,  // 218: spillway.v1.AdminService.ListDestinationStats:output_type -> spillway.v1.ListDestinationStatsResponse
+	40,  // 219: spillway.v1.AdminService.ListDeadLetters:output_type -> spillway.v1.ListDeadLettersResponse
+	43,  // 220: spillway.v1.AdminService.SummarizeDeadLetters:output_type -> spillway.v1.SummarizeDeadLettersResponse
+	47,  // 221: spillway.v1.AdminService.PurgeDeadLetters:output_type -> spillway.v1.PurgeDeadLettersResponse
+	49,  // 222: spillway.v1.AdminService.RedriveDeadLetters:output_type -> spillway.v1.RedriveDeadLettersResponse
+	51,  // 223: spillway.v1.AdminService.ListQueues:output_type -> spillway.v1.ListQueuesResponse
+	54,  // 224: spillway.v1.AdminService.ListStuckQueues:output_type -> spillway.v1.ListStuckQueuesResponse
+	57,  // 225: spillway.v1.AdminService.RetryStuckQueues:output_type -> spillway.v1.RetryStuckQueuesResponse
+	59,  // 226: spillway.v1.AdminService.DeadLetterStuckQueues:output_type -> spillway.v1.DeadLetterStuckQueuesResponse
+	61,  // 227: spillway.v1.AdminService.PeekMessages:output_type -> spillway.v1.PeekMessagesResponse
+	64,  // 228: spillway.v1.AdminService.FindMessage:output_type -> spillway.v1.FindMessageResponse
+	66,  // 229: spillway.v1.AdminService.SearchMessages:output_type -> spillway.v1.SearchMessagesResponse
+	70,  // 230: spillway.v1.AdminService.PurgeMessages:output_type -> spillway.v1.PurgeMessagesResponse
+	72,  // 231: spillway.v1.AdminService.PauseDelivery:output_type -> spillway.v1.PauseDeliveryResponse
+	74,  // 232: spillway.v1.AdminService.ResumeDelivery:output_type -> spillway.v1.ResumeDeliveryResponse
+	76,  // 233: spillway.v1.AdminService.ParkDelivery:output_type -> spillway.v1.ParkDeliveryResponse
+	78,  // 234: spillway.v1.AdminService.UnparkDelivery:output_type -> spillway.v1.UnparkDeliveryResponse
+	80,  // 235: spillway.v1.AdminService.ListGates:output_type -> spillway.v1.ListGatesResponse
+	83,  // 236: spillway.v1.AdminService.Explain:output_type -> spillway.v1.ExplainResponse
+	88,  // 237: spillway.v1.AdminService.ListTopTenants:output_type -> spillway.v1.ListTopTenantsResponse
+	85,  // 238: spillway.v1.AdminService.DescribeTenant:output_type -> spillway.v1.DescribeTenantResponse
+	172, // 239: spillway.v1.AdminService.SearchTenants:output_type -> spillway.v1.SearchTenantsResponse
+	173, // 240: spillway.v1.AdminService.ListEventNames:output_type -> spillway.v1.ListEventNamesResponse
+	94,  // 241: spillway.v1.AdminService.PatchTenants:output_type -> spillway.v1.PatchTenantsResponse
+	96,  // 242: spillway.v1.AdminService.UpdateTenants:output_type -> spillway.v1.UpdateTenantsResponse
+	100, // 243: spillway.v1.AdminService.DeleteTenants:output_type -> spillway.v1.DeleteTenantsResponse
+	102, // 244: spillway.v1.AdminService.GetTenant:output_type -> spillway.v1.GetTenantResponse
+	104, // 245: spillway.v1.AdminService.ListTenants:output_type -> spillway.v1.ListTenantsResponse
+	174, // 246: spillway.v1.AdminService.RecordAttempts:output_type -> spillway.v1.RecordAttemptsResponse
+	175, // 247: spillway.v1.AdminService.SwapLoginState:output_type -> spillway.v1.SwapLoginStateResponse
+	176, // 248: spillway.v1.AdminService.BeginLogin:output_type -> spillway.v1.BeginLoginResponse
+	177, // 249: spillway.v1.AdminService.FinishLogin:output_type -> spillway.v1.FinishLoginResponse
+	178, // 250: spillway.v1.AdminService.ListAttempts:output_type -> spillway.v1.ListAttemptsResponse
+	179, // 251: spillway.v1.AdminService.ListDeliveries:output_type -> spillway.v1.ListDeliveriesResponse
+	180, // 252: spillway.v1.AdminService.ListDeliveryCounts:output_type -> spillway.v1.ListDeliveryCountsResponse
+	181, // 253: spillway.v1.AdminService.GetHistory:output_type -> spillway.v1.GetHistoryResponse
+	182, // 254: spillway.v1.AdminService.ReplayMessages:output_type -> spillway.v1.ReplayMessagesResponse
+	183, // 255: spillway.v1.AdminService.SendTestEvent:output_type -> spillway.v1.SendTestEventResponse
+	184, // 256: spillway.v1.AdminService.Erase:output_type -> spillway.v1.EraseResponse
+	185, // 257: spillway.v1.AdminService.GetErasures:output_type -> spillway.v1.GetErasuresResponse
+	186, // 258: spillway.v1.AdminService.ListErasures:output_type -> spillway.v1.ListErasuresResponse
+	187, // 259: spillway.v1.AdminService.LiftSuppressions:output_type -> spillway.v1.LiftSuppressionsResponse
+	108, // 260: spillway.v1.AdminService.CreateRoute:output_type -> spillway.v1.CreateRouteResponse
+	110, // 261: spillway.v1.AdminService.UpdateRoute:output_type -> spillway.v1.UpdateRouteResponse
+	115, // 262: spillway.v1.AdminService.GetRoute:output_type -> spillway.v1.GetRouteResponse
+	117, // 263: spillway.v1.AdminService.ListRoutes:output_type -> spillway.v1.ListRoutesResponse
+	119, // 264: spillway.v1.AdminService.DeleteRoute:output_type -> spillway.v1.DeleteRouteResponse
+	121, // 265: spillway.v1.AdminService.ColocateRoute:output_type -> spillway.v1.ColocateRouteResponse
+	112, // 266: spillway.v1.AdminService.ValidateDefinitions:output_type -> spillway.v1.ValidateDefinitionsResponse
+	188, // 267: spillway.v1.AdminService.RotateSigningSecret:output_type -> spillway.v1.RotateSigningSecretResponse
+	189, // 268: spillway.v1.AdminService.CreateToken:output_type -> spillway.v1.CreateTokenResponse
+	190, // 269: spillway.v1.AdminService.CreatePortalLink:output_type -> spillway.v1.CreatePortalLinkResponse
+	191, // 270: spillway.v1.AdminService.ListTokens:output_type -> spillway.v1.ListTokensResponse
+	192, // 271: spillway.v1.AdminService.RevokeToken:output_type -> spillway.v1.RevokeTokenResponse
+	193, // 272: spillway.v1.AdminService.GetCaller:output_type -> spillway.v1.GetCallerResponse
+	211, // [211:273] is the sub-list for method output_type
+	149, // [149:211] is the sub-list for method input_type
+	149, // [149:149] is the sub-list for extension type_name
+	149, // [149:149] is the sub-list for extension extendee
+	0,   // [0:149] is the sub-list for field type_name
 }
 
 func init() { file_spillway_v1_admin_service_proto_init() }
@@ -10807,7 +10947,7 @@ func file_spillway_v1_admin_service_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_spillway_v1_admin_service_proto_rawDesc), len(file_spillway_v1_admin_service_proto_rawDesc)),
 			NumEnums:      10,
-			NumMessages:   122,
+			NumMessages:   123,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -578,3 +578,21 @@ def test_a_tenant_without_a_route_has_ticks_too_and_its_new_signing_secret_is_sh
     page.keyboard.press("Escape")
     change(page, "Edit", "This changes", "Saved", verb="Save", **{"http.headers": "X-Team: a"})
     assert secret not in page.content()
+
+
+def test_a_new_filter_says_what_it_deletes_and_can_apply_to_later_events_only(page, server):
+    server.call("CreateDestination", destination={"name": "backlog"})
+    send(server, "backlog", "stark", "Signed Up", "Order Completed", "Signed Out")
+    page.visit("show", destination="backlog", tenant="stark")
+    dialog = page.get_by_role("dialog")
+    button(page, "Edit").click()
+    dialog.get_by_label("Names that are not listed").fill("Order Completed")
+    command = command_in(dialog, "This deletes 2 of the 3 waiting events")
+    expect(button(dialog, "Save and delete events")).to_be_visible()
+    inspect(page, "deletes-backlog")
+    assert '"removed_max": 2' in shell(server, f"{command} --dry-run -o json")
+
+    dialog.get_by_label("Apply it to later events only").check()
+    command = command_in(dialog, "They are still delivered")
+    assert command.endswith("--later-events-only") and "1 created" in shell(server, command)
+    assert "Signed Up" in str(server.call("receive", destination="backlog", messages_max=10, wait="10s"))

@@ -1,6 +1,7 @@
 """Uses the customers' page in Chromium, by a link. tests/integration has what each call does with a link's token."""
 from __future__ import annotations
 
+import json
 import re
 import threading
 from contextlib import contextmanager
@@ -254,3 +255,49 @@ def test_only_the_allowed_site_embeds_it_and_none_embeds_the_console(browser, se
             assert [server.address in frame.url for frame in page.main_frame.child_frames] == shown
             if shown[0]:
                 expect(page.frame_locator("iframe").first.get_by_role("link", name="analytics")).to_be_visible()
+
+
+def test_choosing_events_keeps_the_backlog_unless_the_customer_says_otherwise(page, server):
+    def send(*names):
+        server.call("send", records=[{"destination": "direct", "tenant": "stark", "key": f"{name} {n}", "message": {
+            "text": json.dumps({"event": name})}} for n, name in enumerate(names)])
+
+    def waiting():
+        return int(server.call("GetDestinationStats", name="direct")["stats"]["messages"])
+
+    def choose(name):
+        button(page, "Choose events").click()
+        dialog.get_by_text("More options").click()
+        dialog.get_by_label("Further names").fill(name)
+
+    server.call("CreateDestination", destination={"name": "direct", "http": {"url_per_tenant": True, "allow_private_addresses": True}})
+    server.call("PatchTenants", destination="direct", tenants=[{"name": "stark", "disabled": True, "http": {"url": server.tools}}])
+    send(*["Order Completed"] * 5, "Signed Up")
+    enter(page, server, "stark", destinations=["direct"])
+    follow(page, "direct")
+    dialog = page.get_by_role("dialog")
+    choose("Signed Up")
+    expect(dialog.get_by_label("Apply it to later events only")).to_be_checked()
+    expect(dialog).to_contain_text("This leaves out 5 of the 6 waiting events. They are still delivered")
+    in_its_words(page)
+    inspect(page, "portal-keep-backlog")
+    button(dialog, "Save").click()
+    expect(dialog).to_contain_text("Saved")
+    page.keyboard.press("Escape")
+    sent = {one["event_name"] for one in server.call("ListDeliveries", tenant="stark")["deliveries"]}
+    send("Later")
+    block_until(lambda: server.call("ListDeliveries", tenant="stark", event_name="Later")["deliveries"])
+    assert (sent, waiting()) == (set(), 6)
+
+    button(page, "Edit").click()
+    dialog.locator("summary", has_text="Filter").click()
+    dialog.get_by_label("Filter").fill('key == "u0"')
+    expect(dialog).to_contain_text("This leaves out 6 of the 6 waiting events")
+    page.keyboard.press("Escape")
+
+    choose("Refunded")
+    dialog.get_by_label("Apply it to later events only").uncheck()
+    expect(dialog).to_contain_text("This deletes 5 of the 6 waiting events")
+    inspect(page, "portal-delete-backlog")
+    button(dialog, "Save and delete events").click()
+    block_until(lambda: waiting() == 1)

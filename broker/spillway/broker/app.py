@@ -35,12 +35,19 @@ from spillway.broker.services.peer.erasure import ErasureService
 from spillway.broker.services.peer.moves import MoveService
 from spillway.broker.services.peer.process import ProcessService
 from spillway.broker.services.peer.reports import ShareService
-from spillway.broker.services.peer.tenant_settings import SettingsService
 from spillway.broker.services.rpc.idle_connections import keep_room
 from spillway.broker.services.rpc.intercept import Wrappers
 from spillway.broker.services.rpc.parsing import with_parse_errors
 from spillway.broker.services.rpc.principal import TOKEN_CHARACTERS_MAX, AdminFile, Authenticator, Limits
-from spillway.broker.serving import admin_service, cluster_service, incident_service, member_service, queue_service, simple_service
+from spillway.broker.serving import (
+    admin_service,
+    cluster_service,
+    incident_service,
+    member_service,
+    queue_service,
+    settings_service,
+    simple_service,
+)
 from spillway.cluster.errors import StorageFailed, StoreRefused
 from spillway.cluster.placement import place
 from spillway.cluster.raft.host import RaftHost
@@ -271,7 +278,7 @@ class App:
         self.peer_server.add_generic_rpc_handlers((forwarded.handler(), forwarded.forward_handler()))
         admin_service(self.node, peer=True).add_to(self.peer_server)
         add_ClusterServiceServicer_to_server(cluster_service(self.node, peer=True), self.peer_server)
-        add_SettingsServiceServicer_to_server(SettingsService(self.node.settings.promises, self.node.meta), self.peer_server)
+        add_SettingsServiceServicer_to_server(settings_service(self.node), self.peer_server)
         add_ErasureServiceServicer_to_server(ErasureService(self.node.erasure_steps, self.node.erasure_feed, self.node.meta),
                                              self.peer_server)
         add_MoveServiceServicer_to_server(MoveService(self.node.move_steps, self.node.meta), self.peer_server)

@@ -9,6 +9,7 @@ from spillway.broker.runtime.jobs.skipped_copies import SkippedCopies
 from spillway.broker.runtime.jobs.tenant_watch import TenantWatch
 from spillway.broker.runtime.node import Node
 from spillway.broker.services.admin.attempts import Attempts
+from spillway.broker.services.admin.backlog_changes import BacklogChanges
 from spillway.broker.services.admin.cluster import ClusterService, View
 from spillway.broker.services.admin.convert.aws_roles import AwsRoles
 from spillway.broker.services.admin.convert.sealing import Sealer
@@ -46,8 +47,10 @@ from spillway.broker.services.diagnosis.progress import Progress
 from spillway.broker.services.diagnosis.search import Search
 from spillway.broker.services.diagnosis.tenant_names import TenantNames
 from spillway.broker.services.diagnosis.tenant_overview import TenantOverview
+from spillway.broker.services.peer.filter_trials import FilterTrials
 from spillway.broker.services.peer.incidents import IncidentService
 from spillway.broker.services.peer.member import MemberService
+from spillway.broker.services.peer.tenant_settings import SettingsService
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.broker.services.traffic.acks import Acks
@@ -106,7 +109,8 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
     tenants = Tenants(leader, shards, store)
     sealer = Sealer(node.context.config.seal_public_key, node.meta.require,
                     AwsRoles(lambda: node.meta.directory, node.context.config.aws_principal))
-    changes = TenantChanges(leader, shards, store, sealer, node.mapping_checks)
+    trials = FilterTrials(node.context, shards, node.links)
+    changes = TenantChanges(leader, shards, store, sealer, node.mapping_checks, BacklogChanges(node.meta, trials))
     return AdminService(
         shards, SigningSecrets(leader, shards, store, sealer, now_ms),
         Destinations(leader, sealer, node.context.config.payload_bytes_max, destination_list.report, tenants.exist, node.erasure_steps,
@@ -132,6 +136,11 @@ def cluster_service(node: Node, peer: bool = False) -> ClusterService:
     view = View(node.members, node.topology, node.placement, node.leaders, node.status)
     return ClusterService(MetaLeader(node.meta, node.leaders, node.links, peer), view, node.placement, node.joining, node.levels,
                           node.status, node.leaders, node.links, node.backups)
+
+
+def settings_service(node: Node) -> SettingsService:
+    """Returns SettingsService, which is for other nodes only."""
+    return SettingsService(node.settings.promises, node.meta, FilterTrials(node.context, _leaders(node, True)[1], node.links))
 
 
 def incident_service(node: Node) -> IncidentService:

@@ -69,6 +69,7 @@ if TYPE_CHECKING:
     from spillway.client.leases import LeasedMessage, LeasedRun, Settlement
     from spillway.client.model import (
         Attempt,
+        BacklogChange,
         BackupProgress,
         BulkRecord,
         ClusterStatus,
@@ -176,6 +177,7 @@ __all__ = [
     "AlreadyExists",
     "Attempt",
     "AwsLogin",
+    "BacklogChange",
     "BackupError",
     "BackupProgress",
     "Batch",

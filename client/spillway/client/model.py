@@ -94,6 +94,17 @@ class Tenant:
 
 
 @dataclass(frozen=True, slots=True)
+class BacklogChange:
+    """Counts the waiting messages that a change of a tenant would remove. Of a large backlog, nodes read only a part."""
+
+    waiting: int  # with those that are leased, and those that a route still holds
+    removed_min: int
+    removed_max: int
+    incomplete: bool  # some shards did not respond
+    can_be_kept: bool  # by `later_events_only`
+
+
+@dataclass(frozen=True, slots=True)
 class TenantChange:
     """Says what `update_tenants` or `patch_tenants` did with one tenant."""
 
@@ -104,6 +115,7 @@ class TenantChange:
     etag: str = field(default="", compare=False)  # of the settings after the call
     # Made for each new URL of a customer, by destination or subscription. The customer can never read them again.
     signing_secrets: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
+    backlog: BacklogChange | None = field(default=None, compare=False)  # in a dry run, if the change decides which messages are delivered
 
 
 @dataclass(frozen=True, slots=True)

@@ -4322,6 +4322,7 @@ class PatchTenantsRequest(_message.Message):
     AS_CUSTOMER_FIELD_NUMBER: _builtins.int
     EXISTING_ONLY_FIELD_NUMBER: _builtins.int
     KEEP_SHARED_URL_FIELD_NUMBER: _builtins.int
+    LATER_EVENTS_ONLY_FIELD_NUMBER: _builtins.int
     PLACES_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The name of a destination, or the source of a route."""
@@ -4338,6 +4339,11 @@ class PatchTenantsRequest(_message.Message):
     keep_shared_url: _builtins.bool
     """Refuses a URL for a tenant that has none yet, if its destination has one. Always so for the
     token of a link.
+    """
+    later_events_only: _builtins.bool
+    """A new `events` or `filter` of a tenant removes none of the messages that wait now. Without this
+    field it applies to them, too. A subscription's choice never does. Needs feature level 7; older
+    nodes ignore it, so see `BacklogChange.can_be_kept` first. Since 0.7.0.
     """
     @_builtins.property
     def tenants(self) -> _containers.RepeatedCompositeFieldContainer[Global___Tenant]:
@@ -4366,11 +4372,12 @@ class PatchTenantsRequest(_message.Message):
         as_customer: _builtins.bool = ...,
         existing_only: _builtins.bool = ...,
         keep_shared_url: _builtins.bool = ...,
+        later_events_only: _builtins.bool = ...,
         places: _abc.Iterable[Global___TenantPlace] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_customer", b"as_customer", "destination", b"destination", "existing_only", b"existing_only", "keep_shared_url", b"keep_shared_url", "places", b"places", "tenants", b"tenants", "update_mask", b"update_mask", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_customer", b"as_customer", "destination", b"destination", "existing_only", b"existing_only", "keep_shared_url", b"keep_shared_url", "later_events_only", b"later_events_only", "places", b"places", "tenants", b"tenants", "update_mask", b"update_mask", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4406,12 +4413,17 @@ class TenantPlace(_message.Message):
     FIELD_FIELD_NUMBER: _builtins.int
     CHECKED_AT_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
+    BACKLOG_END_MS_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The name of a destination, or the source of a route."""
     field: _builtins.str
     """The tenant's path in the client's request, for errors."""
     checked_at: _builtins.int
     """On a route: the index in the meta group's log as of which its subscriptions were checked."""
+    backlog_end_ms: _builtins.int
+    """With `later_events_only`: all of the tenant's waiting messages were stored before this time, in
+    ms since 1970. 0: none waits.
+    """
     @_builtins.property
     def refused(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Subscriptions that may only stay as they are stored, each with why it cannot be made."""
@@ -4423,10 +4435,11 @@ class TenantPlace(_message.Message):
         field: _builtins.str = ...,
         checked_at: _builtins.int = ...,
         refused: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        backlog_end_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checked_at", b"checked_at", "destination", b"destination", "field", b"field", "refused", b"refused"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog_end_ms", b"backlog_end_ms", "checked_at", b"checked_at", "destination", b"destination", "field", b"field", "refused", b"refused"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4465,10 +4478,13 @@ class UpdateTenantsRequest(_message.Message):
     DESTINATION_FIELD_NUMBER: _builtins.int
     TENANTS_FIELD_NUMBER: _builtins.int
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
+    LATER_EVENTS_ONLY_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The name of a destination, or the source of a route."""
     validate_only: _builtins.bool
     """Only checks and compares, and changes nothing."""
+    later_events_only: _builtins.bool
+    """As in PatchTenantsRequest. Since 0.7.0."""
     @_builtins.property
     def tenants(self) -> _containers.RepeatedCompositeFieldContainer[Global___Tenant]:
         """1 to 1000 different tenants, each of at most 32 KiB."""
@@ -4479,10 +4495,11 @@ class UpdateTenantsRequest(_message.Message):
         destination: _builtins.str = ...,
         tenants: _abc.Iterable[Global___Tenant] | None = ...,
         validate_only: _builtins.bool = ...,
+        later_events_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "tenants", b"tenants", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "later_events_only", b"later_events_only", "tenants", b"tenants", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4543,6 +4560,7 @@ class TenantChange(_message.Message):
     WARNINGS_FIELD_NUMBER: _builtins.int
     ETAG_FIELD_NUMBER: _builtins.int
     SIGNING_SECRETS_FIELD_NUMBER: _builtins.int
+    BACKLOG_FIELD_NUMBER: _builtins.int
     created: _builtins.bool
     """The tenant had no settings before."""
     etag: _builtins.str
@@ -4564,6 +4582,12 @@ class TenantChange(_message.Message):
         Empty with `validate_only`. Since 0.6.0.
         """
 
+    @_builtins.property
+    def backlog(self) -> Global___BacklogChange:
+        """What the change does to the tenant's waiting messages. Set only with `validate_only`, and only
+        if it changes `events`, `filter`, or what the filter of the mapping reads. Since 0.7.0.
+        """
+
     def __init__(
         self,
         *,
@@ -4572,14 +4596,57 @@ class TenantChange(_message.Message):
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         etag: _builtins.str = ...,
         signing_secrets: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        backlog: Global___BacklogChange | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["backlog", b"backlog"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "differences", b"differences", "etag", b"etag", "signing_secrets", b"signing_secrets", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog", b"backlog", "created", b"created", "differences", b"differences", "etag", b"etag", "signing_secrets", b"signing_secrets", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TenantChange: _TypeAlias = TenantChange  # noqa: Y015
+
+@_typing.final
+class BacklogChange(_message.Message):
+    """Counts the waiting messages that a change of a tenant would remove. Nodes read only a part of a
+    large backlog, so the number lies between two bounds. Since 0.7.0.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WAITING_FIELD_NUMBER: _builtins.int
+    REMOVED_MIN_FIELD_NUMBER: _builtins.int
+    REMOVED_MAX_FIELD_NUMBER: _builtins.int
+    INCOMPLETE_FIELD_NUMBER: _builtins.int
+    CAN_BE_KEPT_FIELD_NUMBER: _builtins.int
+    waiting: _builtins.int
+    """Messages that wait or are leased, with those that a route still holds."""
+    removed_min: _builtins.int
+    """At least this many of them would be removed."""
+    removed_max: _builtins.int
+    """At most this many of them would be removed."""
+    incomplete: _builtins.bool
+    """Some shards did not respond. Their messages are in none of the numbers."""
+    can_be_kept: _builtins.bool
+    """`later_events_only` would keep them. It cannot below feature level 7, nor if the filter of a
+    mapping is what removes them.
+    """
+    def __init__(
+        self,
+        *,
+        waiting: _builtins.int = ...,
+        removed_min: _builtins.int = ...,
+        removed_max: _builtins.int = ...,
+        incomplete: _builtins.bool = ...,
+        can_be_kept: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_be_kept", b"can_be_kept", "incomplete", b"incomplete", "removed_max", b"removed_max", "removed_min", b"removed_min", "waiting", b"waiting"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BacklogChange: _TypeAlias = BacklogChange  # noqa: Y015
 
 @_typing.final
 class DeleteTenantsRequest(_message.Message):

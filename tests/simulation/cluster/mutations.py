@@ -29,6 +29,7 @@ from spillway.broker.runtime.replica.erasing import Erasing
 from spillway.broker.runtime.replica.fanning import Fanning
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.admin import replay
+from spillway.broker.services.admin.convert import changed_tenant
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.traffic import by_shard
 from spillway.client.consumer.consumer import Consumer as ClientConsumer
@@ -213,6 +214,12 @@ def _old_backup() -> Any:
     return patch.object(Backups, "_export", export)
 
 
+def _one_earlier_filter() -> Any:
+    """A second change for later events forgets the filter that the first one kept."""
+    kept = changed_tenant.earlier_filters
+    return patch.object(changed_tenant, "earlier_filters", lambda *given: kept(*given)[-1:])
+
+
 def _unknown_settings() -> Any:
     """A tenant whose settings a node has not fetched yet counts as having none."""
     of = TenantCache.of
@@ -274,6 +281,7 @@ SEEN = {
     "a change is answered too early": Mutation(_behind, "read back", "bug"),
     "I1, a backup of the last checkpoint": Mutation(_old_backup, "backup", "I1"),
     "unknown settings count as none": Mutation(_unknown_settings, "disabled tenant", "settings"),
+    "a second choice forgets the first": Mutation(_one_earlier_filter, "later events", "later events"),
     "marks block nothing": Mutation(_let_in, "suppressed user", "erasure"),
     "a switch is confirmed at once": Mutation(_confirm_at_once, "switch off", "switch"),
     "I5, a replay without dedup ids": Mutation(_replay_again, "two replays", "I5"),

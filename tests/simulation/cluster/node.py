@@ -33,9 +33,16 @@ from spillway.broker.services.peer.erasure import ErasureService
 from spillway.broker.services.peer.moves import MoveService
 from spillway.broker.services.peer.process import ProcessService
 from spillway.broker.services.peer.reports import ShareService
-from spillway.broker.services.peer.tenant_settings import SettingsService
 from spillway.broker.services.traffic import consumers, produce, send_test_event, workers
-from spillway.broker.serving import admin_service, cluster_service, incident_service, member_service, queue_service, simple_service
+from spillway.broker.serving import (
+    admin_service,
+    cluster_service,
+    incident_service,
+    member_service,
+    queue_service,
+    settings_service,
+    simple_service,
+)
 from spillway.cluster import regroup, snapshots, state_store
 from spillway.cluster.errors import StorageFailed, StoreRefused
 from spillway.cluster.machine import Role
@@ -356,7 +363,7 @@ class SimNode:
         peers.add_generic_rpc_handlers((forwarded.handler(), forwarded.forward_handler()))
         admin_service(node, peer=True).add_to(peers)
         add_ClusterServiceServicer_to_server(cluster_service(node, peer=True), peers)
-        add_SettingsServiceServicer_to_server(SettingsService(node.settings.promises, node.meta), peers)
+        add_SettingsServiceServicer_to_server(settings_service(node), peers)
         add_MoveServiceServicer_to_server(MoveService(node.move_steps, node.meta), peers)
         add_ErasureServiceServicer_to_server(ErasureService(node.erasure_steps, node.erasure_feed, node.meta), peers)
         add_ShareServiceServicer_to_server(ShareService(node.reports), peers)

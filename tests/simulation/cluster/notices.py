@@ -128,6 +128,9 @@ class _Customers(Operator):
     paused_early = has_url = False
     began = 0.0
 
+    def check_kept(self) -> None:
+        """Stands in for TenantOperator's. These customers change no filter for later events only."""
+
     async def prepare(self) -> None:
         """Creates destinations and tenants. Two have no URL, and one of those wants nothing."""
         policy: dict[str, Any] = {"backoff": {"base": {"nanos": 400_000_000}, "cap": {"seconds": 1}}, "lease_duration": {"seconds": 2},

@@ -39,6 +39,7 @@ class Observer:
         self.history: list[Event] = []
         self.bodies: dict[int, tuple[bytes, bytes]] = {}  # sequence -> (queue, body) of everything that was ever stored
         self.stored: Counter[tuple[str, int]] = Counter()  # (producer, number) -> how often it was stored
+        self.filtered: set[int] = set()  # sequences that their tenant's filter removed
         self.gone: dict[int, str] = {}  # sequence -> how it left: acked, skipped, dead, discarded, purged
         self.outcomes: dict[int, list[tuple[int, str]]] = {}  # sequence -> when it failed, and when and how it left, unless by a purge
         self.cramped_ms = 0  # when a full disk last left the log of deliveries little room, so that it may have dropped records
@@ -187,6 +188,7 @@ class Observer:
             elif trim.fate == e.FILTERED:
                 self.gone.update((sequence, "discarded") for sequence in trimmed)
                 self._note(trimmed, "skipped")
+                self.filtered.update(trimmed)
                 self.history.append(Filtered(trim.queue, tuple(trimmed)))
             else:
                 self._drop(trim.queue, trimmed, "dead" if trim.fate in (e.DEAD, e.SHED_DEAD) else "discarded")

@@ -258,6 +258,16 @@ async def _disabled_tenant(stage: ClusterStage) -> None:
     await stage.tenants.run()  # which only removes the settings, in a calm world
 
 
+async def _later_events(stage: ClusterStage) -> None:
+    """A tenant with a backlog changes its filter twice, for later events only."""
+    stage.tenants.careful = "a", TENANT
+    await stage.send("a", 3)
+    for wanted in 'key != "k0"', 'key != "k0" && key != "k1"':
+        await stage.tenants.choose_for_later(wanted, disabled=False)
+        await stage.send("a", 2, key="k1")
+    await asyncio.sleep(2.0)
+
+
 async def _two_replays(stage: ClusterStage) -> None:
     """One replay is asked for twice."""
     await _two_runs(stage)
@@ -341,6 +351,7 @@ SCENES = {
     "lost lease": Scene(_lost_lease),
     "credit for one": Scene(_credit_for_one, SPREAD),
     "read back": Scene(_read_back, THREE),
+    "later events": Scene(_later_events, SPREAD),
     "disabled tenant": Scene(_disabled_tenant, SPREAD),
     "two replays": Scene(_two_replays),
     "lost copies": Scene(_lost_copies, replace(SPREAD, routes=True)),

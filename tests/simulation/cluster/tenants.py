@@ -3,6 +3,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import re
 from typing import TYPE_CHECKING
 
 from spillway.v1 import admin_service_pb2 as admin
@@ -17,12 +18,15 @@ if TYPE_CHECKING:
 
 TENANTS = ("t0", "t1", "t2")
 FILTERS = ("", "", 'key != "k1"', "false", 'headers["missing"] == "x"')
+LATER_FILTERS = ('key != "k0"', 'key != "k1"', 'key != "k0" && key != "k1"', 'key != "k2"', "")
 SPREAD_SECONDS = 2.0  # within which the first settings hold on all nodes
 
 
 class TenantOperator(Operator):
     """Bars one tenant before the faults begin, wholly or one of its keys. No restart or new leader may deliver what is barred. The other
-    tenants' settings change all the time. In the end all are removed, so everything must be delivered."""
+    tenants' settings change all the time. In the end all are removed, so everything must be delivered.
+
+    One tenant changes its filter only for later events. None of those changes may remove a message that was acknowledged before it."""
 
     RATE = 3.0
 
@@ -30,6 +34,8 @@ class TenantOperator(Operator):
         super().__init__(world, name, random.Random(f"tenants {world.seed}"))
         self.finished = not world.options.tenants
         self.barred: tuple[str, admin.Tenant] | None = None
+        self.careful: tuple[str, str] | None = None  # destination and tenant
+        self._unwanted_from: dict[str, int] = {}  # key -> how many records were acknowledged when a filter first left it out
 
     async def prepare(self) -> None:
         """Bars the tenant."""
@@ -39,11 +45,22 @@ class TenantOperator(Operator):
             await asyncio.sleep(0.1)
         await asyncio.sleep(SPREAD_SECONDS)
         self.barred = destination, tenant
+        self.careful = destination, self.rnd.choice([name for name in TENANTS[:2] if name != tenant.name])
 
     def check(self, run: LeasedRun) -> None:
         """Checks that a lease is not of what is barred."""
         if self._is_barred(run.destination, run.tenant) and (self.barred[1].disabled or run.key == "k0"):
             raise Violation("settings", f"{run.destination}/{run.tenant}/{run.key} is delivered in spite of {self.barred[1]}")
+
+    def check_kept(self) -> None:
+        """Checks that no filter has removed a message of the careful tenant that was acknowledged before the filter was set."""
+        for position, (_, sent, sequence) in enumerate(self.world.acks):
+            record, observer = sent.record, self.world.observers[sent.shard]
+            if (record.destination, record.tenant) == self.careful and position < self._unwanted_from.get(record.key, 0):
+                self.world.counts["messages from before a filter for later events"] += 1
+                was_dead = any(how == "dead" for _, how in observer.outcomes.get(sequence, ()))  # a redrive makes it a later event
+                if sequence in observer.filtered and not was_dead:
+                    raise Violation("later events", f"a filter for later events has removed message {sequence} of shard {sent.shard}")
 
     def _is_barred(self, destination: str, tenant: str) -> bool:
         return self.barred is not None and (destination, tenant) == (self.barred[0], self.barred[1].name)
@@ -55,7 +72,9 @@ class TenantOperator(Operator):
             await asyncio.sleep(rnd.expovariate(self.RATE))
             destination, tenant = rnd.choice(world.destinations).name, rnd.choice(TENANTS)
             act = rnd.choice((self._update, self._update, self._patch, self._delete, self._record, self._replay))
-            if not self._is_barred(destination, tenant):
+            if (destination, tenant) == self.careful or (self.careful and rnd.random() < 0.1):
+                await self.choose_for_later(rnd.choice(LATER_FILTERS), disabled=rnd.random() < 0.5)
+            elif not self._is_barred(destination, tenant):
                 await act(destination, tenant)
 
         self.barred = None
@@ -70,6 +89,21 @@ class TenantOperator(Operator):
             tenant.policy.limit.CopyFrom(admin.Limit(messages_per_second=rnd.choice((0, 5)), leases_max=1))
         if await self._call("UpdateTenants", admin.UpdateTenantsRequest(destination=destination, tenants=[tenant])) is not None:
             self.world.counts["settings of tenants changed"] += 1
+
+    async def choose_for_later(self, wanted: str, disabled: bool) -> None:
+        """Changes the filter of the careful tenant, after a dry run. While the tenant is disabled, its backlog grows."""
+        assert self.careful is not None
+        request = admin.PatchTenantsRequest(destination=self.careful[0], update_mask=["filter", "disabled"], validate_only=True,
+                                            tenants=[admin.Tenant(name=self.careful[1], filter=wanted, disabled=disabled)])
+        if (tried := await self._call("PatchTenants", request)) is not None:
+            backlog = tried.changes[0].backlog
+            if backlog.removed_min > backlog.removed_max:
+                raise Violation("later events", f"a dry run contradicts itself: {backlog}")
+        for key in re.findall(r"k\d", wanted):
+            self._unwanted_from.setdefault(key, len(self.world.acks))
+        request.validate_only, request.later_events_only = False, True
+        if await self._call("PatchTenants", request) is not None:
+            self.world.counts["filters changed for later events"] += 1
 
     async def _patch(self, destination: str, name: str) -> None:
         """Changes a tenant as its customer, who tries to change its weight, too. Whichever node leads must refuse that."""

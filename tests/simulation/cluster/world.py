@@ -738,6 +738,7 @@ class World:
             if wrong:
                 raise Violation("I2", f"shard {number}: {wrong[0]}")
         self._fates()
+        self.tenants.check_kept()
         self._orders()
         self.trier.check()
         self.histories.check(self)

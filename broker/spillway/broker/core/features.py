@@ -34,7 +34,7 @@ LEVELS = {
                       "holding queues and shared bodies; destinations in Segment's terms, and counts of opt-outs; the whole language of "
                       "mappings in filters and batches, and its new variables; erasures that redact the answers to batches; the log of "
                       "deliveries"),
-    7: Level("0.7.0", "counts of dropped events by reason"),
+    7: Level("0.7.0", "counts of dropped events by reason; filters of tenants for later events only"),
 }
 LEVEL_MIN, LEVEL_MAX = 1, 7  # at which this version can work
 # The level from which on something may be written:
@@ -78,6 +78,7 @@ REDACTIONS = 6  # the operation `erasure.Redact`
 DROPS = 7  # entries of shards of version 6, and the rows that count drops by reason
 PATTERNS = 7  # among the names of events in stored filters
 TENANT_CONSENT = 7  # `consent_categories` in rows of tenant settings of version 3, and their trait
+LATER_EVENTS = 7  # rows of tenant settings of version 3, with earlier filters
 SEARCHES = 5  # older leaders do not know SearchMessages
 
 

@@ -24,6 +24,13 @@ class Subscription(msgspec.Struct, array_like=True, frozen=True, gc=False, forbi
     disabled: bool = False
 
 
+class EarlierFilter(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
+    """Is a filter that was replaced for later messages only. Those that it takes are still delivered if they were stored before a time."""
+
+    end_ms: Time
+    filter: str
+
+
 class TenantSettings(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
     """Is the row of a tenant's settings, in a destination or on the source of a route. `rows.encode_settings` sets the version."""
 
@@ -43,6 +50,7 @@ class TenantSettings(msgspec.Struct, array_like=True, frozen=True, gc=False, for
     disabled_reason: str = ""
     # Version 3:
     consent_categories: tuple[str, ...] = ()  # replace those of the destination
+    earlier: tuple[EarlierFilter, ...] = ()  # oldest first; see `earlier_filters`
 
     def stops(self, tenancy: Tenancy) -> bool:
         """Returns whether nothing may be delivered to the tenant."""

@@ -27,11 +27,11 @@ _FIELD = re.compile(r'tenants\[(\d+)\]\.?(?:policy\.)?(subscriptions\[(".*?")\](
 
 
 async def apply_file(admin: Admin, destination: str, path: Path, delimiter: str, merge: bool | None,
-                     dry_run: bool) -> AsyncIterator[TenantChange]:
+                     dry_run: bool, later_only: bool = False) -> AsyncIterator[TenantChange]:
     """Has the broker check the whole file first, so that an error at its end leaves nothing half done.
 
     If `merge` is None, rows with one subscription are merged, and whole tenants are replaced."""
-    sender = _Sender(admin, destination, merge)
+    sender = _Sender(admin, destination, merge, later_only)
     try:
         with _copy_of(path) as file:
             if not dry_run:
@@ -63,8 +63,8 @@ def _copy_of(path: Path) -> Iterator[IO[bytes]]:
 
 
 class _Sender:
-    def __init__(self, admin: Admin, destination: str, merge: bool | None) -> None:
-        self._admin, self._destination, self._merge = admin, destination, merge
+    def __init__(self, admin: Admin, destination: str, merge: bool | None, later_only: bool) -> None:
+        self._admin, self._destination, self._merge, self._later_only = admin, destination, merge, later_only
         self._count: int | None = None  # of the file's tenants, once it has been read
 
     async def send(self, file: IO[bytes], delimiter: str, dry_run: bool) -> AsyncGenerator[TenantChange, None]:
@@ -99,8 +99,10 @@ class _Sender:
             tenants = [one.tenant for one in some]
             try:
                 changes.update((change.name, change) for change in await (
-                    self._admin.update_tenants(self._destination, tenants, dry_run=dry_run, timeout=CALL_SECONDS) if mask is None else
-                    self._admin.patch_tenants(self._destination, tenants, mask, dry_run=dry_run, timeout=CALL_SECONDS)))
+                    self._admin.update_tenants(self._destination, tenants, dry_run=dry_run, later_events_only=self._later_only,
+                                               timeout=CALL_SECONDS) if mask is None else
+                    self._admin.patch_tenants(self._destination, tenants, mask, dry_run=dry_run, later_events_only=self._later_only,
+                                              timeout=CALL_SECONDS)))
             except InvalidArgument as error:
                 raise InvalidArgument(_place(error.field, some), error.description) from None
         return [changes[one.tenant.name] for one in entries]

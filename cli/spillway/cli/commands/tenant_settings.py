@@ -67,6 +67,9 @@ async def apply(
     event: EventNames = None,
     category: Annotated[list[str] | None, typer.Option("--consent-category", metavar="ID", help=(
         "Require consent to this category in place of the destination's; repeatable. '' takes the destination's again."))] = None,
+    later_only: Annotated[bool, typer.Option("--later-events-only", help=(
+        "Keep the messages that wait now. Without this, a new filter or choice of events deletes those that it leaves out; "
+        "--dry-run says how many."))] = False,
     disabled: Annotated[bool | None, typer.Option("--disable/--enable", help="Stop or resume its deliveries.")] = None,
     etag: Annotated[str | None, typer.Option(help="Fail if the tenant has changed since `tenant show` printed this etag.")] = None,
     dry_run: DryRun = False,
@@ -100,18 +103,19 @@ async def apply(
 
     one, paths = with_texts(given, texts), mask + update_mask(texts)
     async with connect(connection) as client:
-        await _report(_apply_one(client, destination, one, paths, dry_run) if file is None else
-                      apply_file(client.admin, destination, file, delimiter, merge, dry_run), dry_run, output)
+        await _report(_apply_one(client, destination, one, paths, dry_run, later_only) if file is None else
+                      apply_file(client.admin, destination, file, delimiter, merge, dry_run, later_only), dry_run, output)
 
 
-async def _apply_one(client: Client, destination: str, given: Tenant, mask: list[str], dry_run: bool) -> AsyncIterator[TenantChange]:
+async def _apply_one(client: Client, destination: str, given: Tenant, mask: list[str], dry_run: bool,
+                     later_only: bool) -> AsyncIterator[TenantChange]:
     from spillway.client import Conflict, Endpoint, InvalidArgument, Tenant
 
     admin = client.admin
     try:
-        only_by_patch = given.etag or not {"http.url", "filter", "disabled"}.issuperset(mask)
+        only_by_patch = given.etag or later_only or not {"http.url", "filter", "disabled"}.issuperset(mask)
         if only_by_patch or await client.cluster.feature_level() >= PATCHES_LEVEL:
-            yield (await admin.patch_tenants(destination, [given], mask, dry_run=dry_run))[0]
+            yield (await admin.patch_tenants(destination, [given], mask, dry_run=dry_run, later_events_only=later_only))[0]
             return
         old = await admin.get_tenant(destination, given.name) or Tenant(given.name)
         new = dataclasses.replace(old, **{name: getattr(given, name) for name in mask if name != "http.url"})
@@ -136,6 +140,8 @@ async def _report(changes: AsyncIterator[TenantChange], dry_run: bool, output: O
             warned += 1
             remark(f"spillway: warning: {name}: {warning}")
         lines, made = new_secrets(one)
+        if one.backlog is not None:
+            made = {**made, "backlog": dataclasses.asdict(one.backlog)}
         if output is Output.JSON:
             printed.add({"tenant": one.name, "result": result, "dry_run": dry_run, "changes": list(one.differences),
                          "warnings": list(one.warnings), "etag": one.etag, **made})

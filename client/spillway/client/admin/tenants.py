@@ -30,7 +30,7 @@ from spillway.client.errors import (
     Unavailable,
     texts,
 )
-from spillway.client.model import Attempt, DeliveryCount, History, Replayed, Subscription, Tenant, TenantChange
+from spillway.client.model import Attempt, BacklogChange, DeliveryCount, History, Replayed, Subscription, Tenant, TenantChange
 from spillway.contract.http.sealed import listed_secrets
 from spillway.contract.ids import unique_id
 from spillway.contract.limits import FRAME_BYTES_SOFT_MAX, TENANTS_PER_REQUEST_MAX
@@ -43,7 +43,7 @@ SECRETS_PER_CALL_MAX = 1000  # nodes that seal them need a few seconds for that 
 MAPPINGS_PER_CALL_MAX = 200  # nodes check one at a time, in a third of their time
 SUBSCRIPTIONS_PER_CALL_MAX = 1500  # each may change a tenant in its target, too; a call should take a second or so
 
-_Changing = Callable[[list[pb.Tenant]], Awaitable[pb.UpdateTenantsResponse | pb.PatchTenantsResponse]]
+_Changed = pb.UpdateTenantsResponse | pb.PatchTenantsResponse
 
 
 class TenantCalls(Calls):
@@ -51,15 +51,23 @@ class TenantCalls(Calls):
     route."""
 
     async def update_tenants(self, destination: str, tenants: Iterable[Tenant], *, dry_run: bool = False,
-                             timeout: float = TIMEOUT_SECONDS) -> list[TenantChange]:
+                             later_events_only: bool = False, timeout: float = TIMEOUT_SECONDS) -> list[TenantChange]:
         """Creates or replaces the settings of tenants, and returns what changed for each. `dry_run` only checks and compares.
 
+        New `events` or a new `filter` delete the waiting messages that they leave out, and a dry run says how many (`backlog`). With
+        `later_events_only`, those are still delivered. That raises Unavailable until all nodes run 0.7.0.
+
         Sends up to a thousand in each call; `timeout` is for one call. After an error, those of earlier calls are stored."""
-        return await self._change(destination, tenants, timeout, lambda some: self._call(
-            pb.UpdateTenantsRequest(destination=destination, tenants=some, validate_only=dry_run), timeout, _attempt_seconds(timeout)))
+        def call(some: list[pb.Tenant], validate_only: bool) -> Awaitable[_Changed]:
+            request = pb.UpdateTenantsRequest(destination=destination, tenants=some, validate_only=validate_only,
+                                              later_events_only=later_events_only)
+            return self._call(request, timeout, _attempt_seconds(timeout))
+
+        return await self._change(destination, tenants, timeout, call, dry_run, later_events_only)
 
     async def patch_tenants(self, destination: str, tenants: Iterable[Tenant], update_mask: Iterable[str] = (), *, dry_run: bool = False,
-                            as_customer: bool = False, timeout: float = TIMEOUT_SECONDS) -> list[TenantChange]:
+                            as_customer: bool = False, later_events_only: bool = False,
+                            timeout: float = TIMEOUT_SECONDS) -> list[TenantChange]:
         """Works as `update_tenants`, but changes only some fields, and keeps the others.
 
         `update_mask` names them, as in "disabled", "http.url", "http.headers.X-Key" or "subscriptions.crm". One that a tenant does not set
@@ -69,14 +77,24 @@ class TenantCalls(Calls):
         Raises Conflict if a tenant's etag is set and outdated. Raises OutcomeUnknown instead if an earlier attempt of this call got no
         response, and so may be what changed the tenant. Raises Unavailable until all nodes run 0.5.0."""
         mask = texts("update_mask", update_mask)
-        return await self._change(destination, tenants, timeout, lambda some: self._patch(pb.PatchTenantsRequest(
-            destination=destination, tenants=some, update_mask=mask, validate_only=dry_run, as_customer=as_customer), timeout))
 
-    async def _change(self, destination: str, tenants: Iterable[Tenant], timeout: float, call: _Changing) -> list[TenantChange]:
-        async def checked(some: list[pb.Tenant]) -> pb.UpdateTenantsResponse | pb.PatchTenantsResponse:
+        def call(some: list[pb.Tenant], validate_only: bool) -> Awaitable[_Changed]:
+            return self._patch(pb.PatchTenantsRequest(destination=destination, tenants=some, update_mask=mask, validate_only=validate_only,
+                                                      as_customer=as_customer, later_events_only=later_events_only), timeout)
+
+        return await self._change(destination, tenants, timeout, call, dry_run, later_events_only)
+
+    async def _change(self, destination: str, tenants: Iterable[Tenant], timeout: float,
+                      call: Callable[[list[pb.Tenant], bool], Awaitable[_Changed]], dry_run: bool,
+                      later_events_only: bool) -> list[TenantChange]:
+        async def checked(some: list[pb.Tenant]) -> _Changed:
             if chooser := next((one for one in some if one.events or any(to.events for to in one.subscriptions.values())), None):
                 await self._check_events_known(destination, chooser.name, timeout)
-            return await call(some)
+            if later_events_only:
+                _check_backlog_kept(tried := await call(some, True))
+                if dry_run:
+                    return tried
+            return await call(some, dry_run)
 
         return await _change(tenants, checked)
 
@@ -245,7 +263,14 @@ def _attempt_seconds(timeout: float) -> float:
     return max(ATTEMPT_SECONDS_MAX, timeout / 2)
 
 
-async def _change(tenants: Iterable[Tenant], call: _Changing) -> list[TenantChange]:
+def _check_backlog_kept(tried: _Changed) -> None:
+    """Raises Unavailable if a dry run shows that a node ignores `later_events_only`. A newer one answers once there are none such."""
+    for change in tried.changes:
+        if not change.HasField("backlog") and any(line.startswith(("events: ", "filter: ")) for line in change.differences):
+            raise Unavailable("later_events_only: the nodes are older than 0.7.0, and would delete waiting events; upgrade them")
+
+
+async def _change(tenants: Iterable[Tenant], call: Callable[[list[pb.Tenant]], Awaitable[_Changed]]) -> list[TenantChange]:
     """Makes as many calls as the tenants need. An error names a tenant by its position among all."""
     changes: list[TenantChange] = []
     for some in _in_calls(tenants):
@@ -255,7 +280,8 @@ async def _change(tenants: Iterable[Tenant], call: _Changing) -> list[TenantChan
             raise InvalidArgument(_shifted(error.field, len(changes)), error.description) from None
         except Conflict as error:
             raise Conflict(_shifted(str(error), len(changes))) from None
-        changes += [TenantChange(sent.name, one.created, tuple(one.differences), tuple(one.warnings), one.etag, dict(one.signing_secrets))
+        changes += [TenantChange(sent.name, one.created, tuple(one.differences), tuple(one.warnings), one.etag, dict(one.signing_secrets),
+                                 from_pb(BacklogChange, one.backlog) if one.HasField("backlog") else None)
                     for sent, one in zip(some, response.changes, strict=False)]
     return changes
 

@@ -398,15 +398,19 @@ class Admin:
         return self._loop.run(self._admin.rotate_signing_secret(destination, tenant, overlap=overlap, signing_secret=signing_secret,
                                                                 timeout=timeout))
 
-    def update_tenants(self, destination: str, tenants: Iterable[Tenant], *, dry_run: bool = False,
+    def update_tenants(self, destination: str, tenants: Iterable[Tenant], *, dry_run: bool = False, later_events_only: bool = False,
                        timeout: float = TIMEOUT_SECONDS) -> list[TenantChange]:
         """Creates or replaces the settings of tenants, and returns what changed for each. `dry_run` only checks and compares.
 
+        New `events` or a new `filter` delete the waiting messages that they leave out, and a dry run says how many (`backlog`). With
+        `later_events_only`, those are still delivered. That raises Unavailable until all nodes run 0.7.0.
+
         Sends up to a thousand in each call; `timeout` is for one call. After an error, those of earlier calls are stored."""
-        return self._loop.run(self._admin.update_tenants(destination, list(tenants), dry_run=dry_run, timeout=timeout))
+        return self._loop.run(self._admin.update_tenants(destination, list(tenants), dry_run=dry_run, later_events_only=later_events_only,
+                                                         timeout=timeout))
 
     def patch_tenants(self, destination: str, tenants: Iterable[Tenant], update_mask: Iterable[str] = (), *, dry_run: bool = False,
-                      as_customer: bool = False, timeout: float = TIMEOUT_SECONDS) -> list[TenantChange]:
+                      as_customer: bool = False, later_events_only: bool = False, timeout: float = TIMEOUT_SECONDS) -> list[TenantChange]:
         """Works as `update_tenants`, but changes only some fields, and keeps the others.
 
         `update_mask` names them, as in "disabled", "http.url", "http.headers.X-Key" or "subscriptions.crm". One that a tenant does not set
@@ -417,7 +421,7 @@ class Admin:
         response, and so may be what changed the tenant. Raises Unavailable until all nodes run 0.5.0."""
         return self._loop.run(self._admin.patch_tenants(destination, list(tenants),
                                                         update_mask if isinstance(update_mask, str) else list(update_mask), dry_run=dry_run,
-                                                        as_customer=as_customer, timeout=timeout))
+                                                        as_customer=as_customer, later_events_only=later_events_only, timeout=timeout))
 
     def subscribe(self, source: str, tenant: str, target: str, *, filter: str | None = None, http: Endpoint | None = None,
                   events: Sequence[str] | None = None, dry_run: bool = False, as_customer: bool = False,

@@ -190,3 +190,125 @@ class AddTraitsResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AddTraitsResponse: _TypeAlias = AddTraitsResponse  # noqa: Y015
+
+@_typing.final
+class TryFiltersRequest(_message.Message):
+    """Request of TryFilters."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARDS_FIELD_NUMBER: _builtins.int
+    TRIALS_FIELD_NUMBER: _builtins.int
+    EXACT_FIELD_NUMBER: _builtins.int
+    exact: _builtins.bool
+    """Commits an entry in each shard first, so that a deposed leader cannot miss a message."""
+    @_builtins.property
+    def shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The shards to look in. The node must lead them all."""
+
+    @_builtins.property
+    def trials(self) -> _containers.RepeatedCompositeFieldContainer[Global___FilterTrial]:
+        """Up to 20,000, each of another tenant."""
+
+    def __init__(
+        self,
+        *,
+        shards: _abc.Iterable[_builtins.int] | None = ...,
+        trials: _abc.Iterable[Global___FilterTrial] | None = ...,
+        exact: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exact", b"exact", "shards", b"shards", "trials", b"trials"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TryFiltersRequest: _TypeAlias = TryFiltersRequest  # noqa: Y015
+
+@_typing.final
+class FilterTrial(_message.Message):
+    """Asks about one tenant of a destination."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SUBJECT_FIELD_NUMBER: _builtins.int
+    FILTER_FIELD_NUMBER: _builtins.int
+    ROW_FIELD_NUMBER: _builtins.int
+    subject: _builtins.bytes
+    """`destination NUL tenant`."""
+    filter: _builtins.str
+    """The new filter, as it would be stored. If empty, messages are only counted."""
+    row: _builtins.bytes
+    """A row of settings with the filters that apply now."""
+    def __init__(
+        self,
+        *,
+        subject: _builtins.bytes = ...,
+        filter: _builtins.str = ...,
+        row: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter", "row", b"row", "subject", b"subject"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FilterTrial: _TypeAlias = FilterTrial  # noqa: Y015
+
+@_typing.final
+class TryFiltersResponse(_message.Message):
+    """Response of TryFilters."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RESULTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___FilterResult]:
+        """One for each trial."""
+
+    def __init__(
+        self,
+        *,
+        results: _abc.Iterable[Global___FilterResult] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["results", b"results"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TryFiltersResponse: _TypeAlias = TryFiltersResponse  # noqa: Y015
+
+@_typing.final
+class FilterResult(_message.Message):
+    """Says what a filter would do."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WAITING_FIELD_NUMBER: _builtins.int
+    END_MS_FIELD_NUMBER: _builtins.int
+    EXAMINED_FIELD_NUMBER: _builtins.int
+    REMOVED_FIELD_NUMBER: _builtins.int
+    waiting: _builtins.int
+    """Messages that wait, are held or are leased."""
+    end_ms: _builtins.int
+    """All of them were stored before this time, in ms since 1970."""
+    examined: _builtins.int
+    """How many of them were read."""
+    removed: _builtins.int
+    """How many of those the present filters take, and the new one does not."""
+    def __init__(
+        self,
+        *,
+        waiting: _builtins.int = ...,
+        end_ms: _builtins.int = ...,
+        examined: _builtins.int = ...,
+        removed: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_ms", b"end_ms", "examined", b"examined", "removed", b"removed", "waiting", b"waiting"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FilterResult: _TypeAlias = FilterResult  # noqa: Y015

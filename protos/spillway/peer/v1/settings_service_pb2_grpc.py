@@ -45,6 +45,11 @@ class SettingsServiceStub:
                 request_serializer=spillway_dot_peer_dot_v1_dot_settings__service__pb2.AddTraitsRequest.SerializeToString,
                 response_deserializer=spillway_dot_peer_dot_v1_dot_settings__service__pb2.AddTraitsResponse.FromString,
                 _registered_method=True)
+        self.TryFilters = channel.unary_unary(
+                '/spillway.peer.v1.SettingsService/TryFilters',
+                request_serializer=spillway_dot_peer_dot_v1_dot_settings__service__pb2.TryFiltersRequest.SerializeToString,
+                response_deserializer=spillway_dot_peer_dot_v1_dot_settings__service__pb2.TryFiltersResponse.FromString,
+                _registered_method=True)
 
 
 class SettingsServiceServicer:
@@ -65,6 +70,13 @@ class SettingsServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def TryFilters(self, request, context):
+        """Tries filters that are not stored yet on the waiting messages of tenants. Since 0.7.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_SettingsServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -77,6 +89,11 @@ def add_SettingsServiceServicer_to_server(servicer, server):
                     servicer.AddTraits,
                     request_deserializer=spillway_dot_peer_dot_v1_dot_settings__service__pb2.AddTraitsRequest.FromString,
                     response_serializer=spillway_dot_peer_dot_v1_dot_settings__service__pb2.AddTraitsResponse.SerializeToString,
+            ),
+            'TryFilters': grpc.unary_unary_rpc_method_handler(
+                    servicer.TryFilters,
+                    request_deserializer=spillway_dot_peer_dot_v1_dot_settings__service__pb2.TryFiltersRequest.FromString,
+                    response_serializer=spillway_dot_peer_dot_v1_dot_settings__service__pb2.TryFiltersResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -134,6 +151,33 @@ class SettingsService:
             '/spillway.peer.v1.SettingsService/AddTraits',
             spillway_dot_peer_dot_v1_dot_settings__service__pb2.AddTraitsRequest.SerializeToString,
             spillway_dot_peer_dot_v1_dot_settings__service__pb2.AddTraitsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def TryFilters(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.peer.v1.SettingsService/TryFilters',
+            spillway_dot_peer_dot_v1_dot_settings__service__pb2.TryFiltersRequest.SerializeToString,
+            spillway_dot_peer_dot_v1_dot_settings__service__pb2.TryFiltersResponse.FromString,
             options,
             channel_credentials,
             insecure,

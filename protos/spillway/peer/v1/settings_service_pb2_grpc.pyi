@@ -37,6 +37,8 @@ class SettingsServiceStub:
     """Returns settings from the shards that this node leads, and which others have changed there."""
     AddTraits: _grpc.UnaryUnaryMultiCallable[_settings_service_pb2.AddTraitsRequest, _settings_service_pb2.AddTraitsResponse]
     """Notes in a destination what kinds of settings its tenants have. For the meta group's leader."""
+    TryFilters: _grpc.UnaryUnaryMultiCallable[_settings_service_pb2.TryFiltersRequest, _settings_service_pb2.TryFiltersResponse]
+    """Tries filters that are not stored yet on the waiting messages of tenants. Since 0.7.0."""
 
 @_typing.type_check_only
 class SettingsServiceAsyncStub(SettingsServiceStub):
@@ -47,6 +49,8 @@ class SettingsServiceAsyncStub(SettingsServiceStub):
     """Returns settings from the shards that this node leads, and which others have changed there."""
     AddTraits: _aio.UnaryUnaryMultiCallable[_settings_service_pb2.AddTraitsRequest, _settings_service_pb2.AddTraitsResponse]  # type: ignore[assignment]
     """Notes in a destination what kinds of settings its tenants have. For the meta group's leader."""
+    TryFilters: _aio.UnaryUnaryMultiCallable[_settings_service_pb2.TryFiltersRequest, _settings_service_pb2.TryFiltersResponse]  # type: ignore[assignment]
+    """Tries filters that are not stored yet on the waiting messages of tenants. Since 0.7.0."""
 
 class SettingsServiceServicer(metaclass=_abc_1.ABCMeta):
     """Lets nodes follow the settings of tenants, each of which is stored in one shard."""
@@ -66,5 +70,13 @@ class SettingsServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_settings_service_pb2.AddTraitsResponse, _abc.Awaitable[_settings_service_pb2.AddTraitsResponse]]:
         """Notes in a destination what kinds of settings its tenants have. For the meta group's leader."""
+
+    @_abc_1.abstractmethod
+    def TryFilters(
+        self,
+        request: _settings_service_pb2.TryFiltersRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_settings_service_pb2.TryFiltersResponse, _abc.Awaitable[_settings_service_pb2.TryFiltersResponse]]:
+        """Tries filters that are not stored yet on the waiting messages of tenants. Since 0.7.0."""
 
 def add_SettingsServiceServicer_to_server(servicer: SettingsServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

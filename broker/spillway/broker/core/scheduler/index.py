@@ -253,9 +253,10 @@ class Index:
 
     def _follow(self, tenant: Tenant) -> None:
         """Applies a tenant's settings and its destination's policy. If it may want fewer of its messages now, they are sifted."""
-        sifted, shed, wanted = tenant.sifts(), tenant.sheds, tenant.settings.filter
+        sifted, shed, wanted, earlier = tenant.sifts(), tenant.sheds, tenant.settings.filter, tenant.settings.earlier
         tenant.follow(self._now_ms)
-        if tenant.sifts() and (not sifted or shed != tenant.sheds or wanted != tenant.settings.filter):
+        if tenant.sifts() and (not sifted or shed != tenant.sheds or wanted != tenant.settings.filter
+                               or earlier != tenant.settings.earlier):
             self.unsifted.add_ready(tenant)
 
     def set_limit_fraction(self, name: bytes, fraction: float, tenants: TenantFractions | None = None) -> None:

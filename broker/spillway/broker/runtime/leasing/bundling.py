@@ -62,7 +62,7 @@ class Bundling:
 
     def _gather(self, pick: Pick, demand: BundleDemand, now: int) -> tuple[list[_Part], bool]:
         """Takes queues of the pick's tenant. Returns what could be leased of each, and whether it is no use to wait for more."""
-        runs, policy, wanted = self._runs, pick.tenant.destination.policy, pick.tenant.settings.filter
+        runs, policy, settings = self._runs, pick.tenant.destination.policy, pick.tenant.settings
         messages_max = _messages_max(pick, demand)
         depth = max(1, messages_max // demand.messages) if demand.one_per_queue else messages_max
         bytes_max = max(demand.size, min(demand.size * demand.batches, BUNDLE_BYTES))
@@ -77,7 +77,7 @@ class Bundling:
             if shard is not None and name not in parts and (queue := shard.open_stored(name)) is not None:
                 # With one message of each queue in a batch, the first queues must leave room for the others.
                 room = bytes_max // demand.messages if demand.one_per_queue else bytes_max - size
-                count, length = runs.of(shard, queue, policy, wanted, min(depth, messages_max - messages), room, now)
+                count, length = runs.of(shard, queue, policy, settings, min(depth, messages_max - messages), room, now)
                 if count:
                     parts[name] = _Part(shard, queue, count, length)
                     messages += count

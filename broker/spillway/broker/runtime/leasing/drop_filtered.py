@@ -46,7 +46,7 @@ class DropFiltered:
             return False
         policy = tenant.destination.policy
         if not tenant.sheds:
-            messages, _ = self._runs.of(shard, queue, policy, tenant.settings.filter, 1, BYTES_MAX, now)
+            messages, _ = self._runs.of(shard, queue, policy, tenant.settings, 1, BYTES_MAX, now)
             if queue.granting:
                 self._count(queue)
             return messages > 0

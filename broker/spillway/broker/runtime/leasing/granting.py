@@ -218,8 +218,8 @@ class Granting:
             want = min(want, consumer.messages)
         bytes_max = min(consumer.bytes, FRAME_BYTES_SOFT_MAX)
 
-        arrival, wanted = shard.arrivals.get(name), pick.tenant.settings.filter
-        if arrival is not None and not wanted:
+        arrival, settings = shard.arrivals.get(name), pick.tenant.settings
+        if arrival is not None and not settings.filter:
             if arrival.granting:
                 return
             arrival.granting = True
@@ -228,7 +228,7 @@ class Granting:
             queue = shard.open_stored(name)
             if queue is None:
                 return
-            messages, size = self._runs.of(shard, queue, policy, wanted, want, bytes_max, now)
+            messages, size = self._runs.of(shard, queue, policy, settings, want, bytes_max, now)
             if not messages:
                 return
             queue.granting = True

@@ -5,10 +5,11 @@ from spillway.broker.core.entry import DEAD, Head
 from spillway.broker.core.message import count_before
 from spillway.broker.core.policy import Policy
 from spillway.broker.core.queue import Queue
+from spillway.broker.core.tenant_settings import TenantSettings
 from spillway.broker.runtime.base.timers import Timers
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.contract.event_names import name_of_message
-from spillway.contract.filters import FilterError, compile_filter
+from spillway.contract.filters import Filter, FilterError, compile_filter
 from spillway.contract.hashing import PART
 from spillway.contract.limits import FRAME_BYTES_SOFT_MAX
 from spillway.contract.text import printable
@@ -28,12 +29,13 @@ class Runs:
         self.work = 0
         """What this turn has cost so far, counted in picks."""
 
-    def of(self, shard: ShardRuntime, queue: Queue, policy: Policy, wanted: str, want: int, bytes_max: int, now: int) -> tuple[int, int]:
-        """Returns how many messages go out together, from 0 up to `want`, and their size. `wanted` is the tenant's filter."""
+    def of(self, shard: ShardRuntime, queue: Queue, policy: Policy, settings: TenantSettings, want: int, bytes_max: int,
+           now: int) -> tuple[int, int]:
+        """Returns how many messages go out together, from 0 up to `want`, and their size."""
         if queue.token or queue.granting or not self._is_due(shard, queue, policy, want, now):
             return 0, 0
-        if wanted:
-            want = self._passing(shard, queue, wanted, want, policy.discard)
+        if settings.filter:
+            want = self._passing(shard, queue, settings, want, policy.discard)
         return _run(queue, want, bytes_max, now) if want else (0, 0)
 
     def _is_due(self, shard: ShardRuntime, queue: Queue, policy: Policy, want: int, now: int) -> bool:
@@ -50,27 +52,25 @@ class Runs:
             self._timers.add(due, shard.number, queue.key)
         return due <= now
 
-    def _passing(self, shard: ShardRuntime, queue: Queue, wanted: str, want: int, discard: bool) -> int:
+    def _passing(self, shard: ShardRuntime, queue: Queue, settings: TenantSettings, want: int, discard: bool) -> int:
         """Returns how many of the first `want` messages pass a filter in a row. Proposes to remove those at the head that do not."""
         _, tenant, key = queue.key.partition(PART)[0].decode().split("\0")
         passing = unwanted = 0
         try:
-            test = compile_filter(wanted)
+            test = compile_filter(settings.filter)
             self.work += test.unpaid // PICK_MICROSECONDS
             test.unpaid = 0
             for stored in queue.front:
                 message = Message.FromString(stored.body)
-                event = ""
-                if test.events:  # nobody ticks the name of test events. End users choose their keys, so the header must mark one, too
-                    is_test = key.startswith(TEST_KEY_PREFIX) and TEST_HEADER in message.headers
-                    event = min(test.events) if is_test else name_of_message(message)
-                passes = test.matches(message.headers, tenant, key, message.id, event)
+                event = name_for(test, message, key)
+                passes = (self._passes_earlier(settings, stored.enqueue_ms, message, tenant, key)
+                          or test.matches(message.headers, tenant, key, message.id, event))
                 self.work += test.cost // PICK_MICROSECONDS + (len(stored.body) // PICK_NAME_BYTES if test.events else 0)
                 if unwanted if passes else passing:
                     break
                 passing += passes
                 unwanted += not passes
-                if passing == want or unwanted == UNWANTED_MAX:
+                if passing == want or unwanted * (1 + len(settings.earlier)) >= UNWANTED_MAX:
                     break
         except FilterError as error:
             if not passing and discard:
@@ -81,6 +81,28 @@ class Runs:
         if unwanted:
             shard.chores.filter_out(queue, unwanted)
         return passing
+
+    def _passes_earlier(self, settings: TenantSettings, enqueue_ms: int, message: Message, tenant: str, key: str) -> bool:
+        """Returns whether a filter takes a message that waited when that filter was replaced. Raises FilterError."""
+        for earlier in settings.earlier:
+            if enqueue_ms < earlier.end_ms:
+                if not earlier.filter:
+                    return True
+                test = compile_filter(earlier.filter)
+                self.work += (test.unpaid + test.cost) // PICK_MICROSECONDS + len(message.payload) // PICK_NAME_BYTES
+                test.unpaid = 0
+                if test.matches(message.headers, tenant, key, message.id, name_for(test, message, key)):
+                    return True
+        return False
+
+
+def name_for(test: Filter, message: Message, key: str) -> str:
+    """Returns the name by which a tenant's filter judges a message; "" if it chooses no names."""
+    if not test.events:
+        return ""
+    # Nobody ticks the name of test events. End users choose their keys, so the header must mark one, too.
+    is_test = key.startswith(TEST_KEY_PREFIX) and TEST_HEADER in message.headers
+    return min(test.events) if is_test else name_of_message(message)
 
 
 def _run(queue: Queue, want: int, bytes_max: int, now: int) -> tuple[int, int]:

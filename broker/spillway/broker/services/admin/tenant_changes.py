@@ -12,11 +12,12 @@ from typing import Any, NamedTuple
 
 from spillway.broker.core import features
 from spillway.broker.core.access import ADMIN
-from spillway.broker.core.bounds import NUMBER_MAX
+from spillway.broker.core.bounds import NUMBER_MAX, TIME_MS_MAX
 from spillway.broker.core.directory import Destination, Route
 from spillway.broker.core.rows import decode_settings
 from spillway.broker.errors import RequestError
 from spillway.broker.runtime.base.mapping_checks import Check, MappingChecks
+from spillway.broker.services.admin.backlog_changes import BacklogChanges
 from spillway.broker.services.admin.convert.changed_tenant import Item, described, new_settings, stored_settings, stores_spare_secret
 from spillway.broker.services.admin.convert.http_target import http_proto
 from spillway.broker.services.admin.convert.patches import ALL, WHOLE, Path, parse_mask, patched, subscriptions_in
@@ -53,17 +54,19 @@ class Beside(NamedTuple):
 class TenantChanges:
     """Handles the calls."""
 
-    def __init__(self, leader: MetaLeader, shards: ShardLeaders, store: TenantStore, sealer: Sealer, mappings: MappingChecks) -> None:
+    def __init__(self, leader: MetaLeader, shards: ShardLeaders, store: TenantStore, sealer: Sealer, mappings: MappingChecks,
+                 backlogs: BacklogChanges) -> None:
         self._leader = leader
         self._shards = shards
         self._store = store
         self._sealer = sealer
         self._mappings = mappings
+        self._backlogs = backlogs
 
     async def UpdateTenants(self, request: pb.UpdateTenantsRequest, context: Any) -> pb.UpdateTenantsResponse:
         """See admin_service.proto."""
         patch = pb.PatchTenantsRequest(destination=request.destination, tenants=request.tenants, update_mask=[ALL],
-                                       validate_only=request.validate_only)
+                                       validate_only=request.validate_only, later_events_only=request.later_events_only)
         for tenant in patch.tenants:
             tenant.etag = ""
         return pb.UpdateTenantsResponse(changes=await self._patch(patch, features.NOTES))
@@ -83,7 +86,8 @@ class TenantChanges:
         for place, tenant in zip(request.places, request.tenants, strict=True):
             check_name(f"{place.field}.name", tenant.name, empty=True)
             items.append(Item(place.field, await self._leader.destination_or_route("destination", place.destination), tenant,
-                              count("places", place.checked_at, NUMBER_MAX), place.refused))
+                              count("places", place.checked_at, NUMBER_MAX), place.refused,
+                              backlog_end_ms=count("places", place.backlog_end_ms, TIME_MS_MAX)))
         if len({item.subject for item in items}) < len(items):
             raise RequestError("tenants", "has a tenant twice")
         return pb.PatchTenantsResponse(changes=await self._at_leaders(items, request, request.validate_only))
@@ -103,6 +107,8 @@ class TenantChanges:
             self._leader.meta.require(features.NAMES, "events: ")
         if any(one.consent_categories for one in tenants):
             self._leader.meta.require(features.TENANT_CONSENT, "consent_categories: ")
+        if request.later_events_only:
+            self._leader.meta.require(features.LATER_EVENTS, "later_events_only: ")
         items = [Item(f"tenants[{i}]", place, one) for i, one in enumerate(tenants)]
         request.as_customer |= is_customer(request.destination)
         request.keep_shared_url |= current().link is not None
@@ -117,7 +123,11 @@ class TenantChanges:
             if not request.validate_only and (traits or len(items) > 1):
                 await self._try(items, request, paths)
                 await self._store.add_traits(traits)
+            if request.later_events_only and not request.validate_only:
+                items = await self._backlogs.sparing(items)
             changes = await self._at_leaders(items, request, request.validate_only)
+            if request.validate_only and not self._shards.peer:
+                await self._backlogs.describe(items, changes, paths, request.later_events_only)
         changed = [f"{tenants[i].name}: {'; '.join(one.differences)}" for i, one in enumerate(changes) if one.differences]
         note(tenants=len(changed), changed=changed)
         return changes
@@ -160,6 +170,8 @@ class TenantChanges:
         merge.ClearField("update_mask")
         written = [one.item for one in besides if one.item.given.http.ByteSize()]
         told = await self._at_leaders([one.item for one in besides], merge, True)
+        if request.validate_only:
+            await self._backlogs.describe([one.item for one in besides], told, [], False)
         stored: dict[bytes, pb.TenantChange] = {}
         if not request.validate_only and (written or len(items) > 1):
             await self._try(items, request, paths)
@@ -236,7 +248,8 @@ class TenantChanges:
         async def there(leader: str, positions: list[int]) -> None:
             tenants = [items[i].given for i in positions]
             if self._leader.meta.feature(features.PATCHES):
-                places = [pb.TenantPlace(destination=one.place_name, field=one.field, checked_at=one.checked_at, refused=one.refused)
+                places = [pb.TenantPlace(destination=one.place_name, field=one.field, checked_at=one.checked_at, refused=one.refused,
+                                         backlog_end_ms=one.backlog_end_ms)
                           for one in (items[i] for i in positions)]
                 answer = await self._shards.at(leader, "PatchTenants", pb.PatchTenantsRequest(
                     tenants=tenants, places=places, update_mask=request.update_mask, validate_only=validate_only,

@@ -6,6 +6,7 @@ from typing import Any
 from spillway.broker.core.tenant_settings import ALL_TRAITS
 from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.peers.settings_promises import Promises
+from spillway.broker.services.peer.filter_trials import TRIALS_MAX, FilterTrials
 from spillway.broker.services.rpc.fields import check_destination, count
 from spillway.broker.services.rpc.status import guard
 from spillway.contract.limits import SHARDS_MAX
@@ -16,10 +17,11 @@ from spillway.peer.v1.settings_service_pb2_grpc import SettingsServiceServicer
 class SettingsService(SettingsServiceServicer):
     """Handles the calls."""
 
-    def __init__(self, promises: Promises, meta: MetaRuntime) -> None:
+    def __init__(self, promises: Promises, meta: MetaRuntime, trials: FilterTrials) -> None:
         self._promises = promises
         self._meta = meta
-        guard(self, "ReadSettings", "AddTraits")
+        self._trials = trials
+        guard(self, "ReadSettings", "AddTraits", "TryFilters")
 
     async def ReadSettings(self, request: pb.ReadSettingsRequest, context: Any) -> pb.ReadSettingsResponse:
         """See settings_service.proto."""
@@ -31,3 +33,9 @@ class SettingsService(SettingsServiceServicer):
         check_destination("destination", request.destination)
         await self._meta.add_traits(request.destination, count("traits", request.traits, ALL_TRAITS))
         return pb.AddTraitsResponse()
+
+    async def TryFilters(self, request: pb.TryFiltersRequest, context: Any) -> pb.TryFiltersResponse:
+        """See settings_service.proto."""
+        count("shards", len(request.shards), SHARDS_MAX)
+        count("trials", len(request.trials), TRIALS_MAX)
+        return await self._trials.answer(request)

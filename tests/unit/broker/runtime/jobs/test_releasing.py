@@ -192,3 +192,22 @@ async def test_an_import_is_confirmed_before_it_is_copied_and_live_events_pass_i
     held = hub.totals("a").held
     await hub.put("s", b"live", key="1999")
     assert not call.errors and 2000 - 1.5 * releasing.READY_ALONE < held == hub.totals("a").held
+
+
+async def test_a_new_filter_counts_held_messages_without_releasing_them_and_can_spare_them(hub, time, receipts):
+    patch = pb.PatchTenantsRequest(destination="a", tenants=[{"name": "t", "filter": 'id == "m1"'}], validate_only=True)
+    backlog = (await hub.ask("PatchTenants", patch)).changes[0].backlog
+    assert (backlog.waiting, backlog.removed_min, backlog.removed_max, hub.totals("a").held) == (4, 3, 3, 3)
+    patch.validate_only, patch.later_events_only = False, True
+    await hub.ask("PatchTenants", patch)
+    for shard in hub.node.shards.values():
+        shard.checkpoint()
+        shard.reload()
+    hub.host.lead()
+    await time.run(0.1)
+    await hub.put("s", b"later", key=KEY)
+    consumer, runs = hub.consumer(100, 1 << 20, "a"), []
+    for _ in range(3):
+        runs += await time.finish(hub.drain(consumer))
+        await time.run(0.1)
+    assert sorted(payloads(runs)) == [b"first", *HELD] and hub.totals("a").messages == 0

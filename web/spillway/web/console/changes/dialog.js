@@ -7,7 +7,7 @@
 //   fields         see form.js. A `quiet` one does not change what it will do
 //   method, request, command
 //   make, title, verbOf    in place of the call, the heading and the verb, where those are not so simple
-//   check          makes a dry run, whose answer goes to `says` and `ready`
+//   check          makes a dry run, whose answer goes to `says`, `ready`, `request`, `command`, `verbOf` and `did`
 //   says, did      what it will do, and what it has done
 //
 // Functions get the form: what `read` in form.js returns, and `known`.
@@ -78,7 +78,7 @@ function usePlan(change, fields, form, loading, typing) {
     if (checked.error && checked.fresh) return { error: checked.error };
     if (!checked.answer) return { text: "Checking …", command, busy: true };
     const ready = checked.fresh && (change.ready?.(form, checked.answer) ?? true);
-    return { text: change.says(form, checked.answer), command, ready, busy: !checked.fresh };
+    return { text: change.says(form, checked.answer), command, ready, busy: !checked.fresh, answer: checked.answer };
   } catch (error) {
     if (!error.field) throw error;
     return { error };
@@ -108,8 +108,9 @@ function Dialog({ change, closed }) {
     if (!plan.ready || made?.working) return;
     event.currentTarget.elements.close.focus();
     setMade({ working: true, text: "Working … Closing this stops what is not done yet." });
-    const answer = change.make?.(form, { signal: stop.signal }) ?? call(change.method, change.request(form), { signal: stop.signal });
-    await answer.then((done) => setMade({ text: change.did(done, form) }), (error) => setMade({ error }));
+    const options = { signal: stop.signal };
+    const answer = change.make?.(form, options) ?? call(change.method, change.request(form, plan.answer), options);
+    await answer.then((done) => setMade({ text: change.did(done, form, plan.answer) }), (error) => setMade({ error }));
     refresh();
   }
 
@@ -137,7 +138,7 @@ function Dialog({ change, closed }) {
           <button type="button" name="close" autofocus onClick=${() => dialog.current.close()}>${confirms ? "Cancel" : "Close"}</button>
           ${confirms && html`
             <button class=${change.final ? "main danger" : "main"} aria-disabled=${!plan.ready}>
-              ${change.verbOf?.(form) ?? change.verb ?? change.label}
+              ${change.verbOf?.(form, plan.answer) ?? change.verb ?? change.label}
             </button>`}
         </div>
       </form>

@@ -5,6 +5,7 @@ import { FIELDS } from "../fields.js";
 import { Copyable } from "../parts.js";
 import { html } from "../ui.js";
 import { subjectName, time } from "../words.js";
+import { backlogNotice, keepField, keeps, otherWarnings, saving } from "./backlog.js";
 import { command, wordsOf } from "./command.js";
 import { dryRun } from "./dialog.js";
 import { maskedPairs, missingIn, needFields, needsOf } from "./needs.js";
@@ -49,7 +50,7 @@ function edited(form) {
 }
 
 export const edit = (subject) => ({
-  label: "Edit", verb: "Save", allowed: viewer.access.may("manage", subject), wide: true, method: "PatchTenants",
+  label: "Edit", verbOf: saving, allowed: viewer.access.may("manage", subject), wide: true, method: "PatchTenants",
   async load(_, options) {
     const [{ tenant = {} }, use] = await Promise.all([call("GetTenant", subject, options), described(subject, options)]);
     // With a subscription, events are chosen there, so that the others are not even copied.
@@ -57,10 +58,11 @@ export const edit = (subject) => ({
     const sent = ticks ? await sentNames(customerOf(use), use, options) : undefined;
     return { etag: tenant.etag, values: textsOf(tenant), use, sent, events: tenant.events };
   },
-  fields: (_, { use, values, sent, events }) =>
-    [...endpointFields(subject, use, values), ...(sent ? tickFields(sent, events) : []), ...formOf([FILTER], values, [])],
-  request: (form) => ({
-    destination: subject.destination, update_mask: edited(form).mask,
+  fields: (typed, { use, values, sent, events }) => [
+    ...endpointFields(subject, use, values), ...(sent ? tickFields(sent, events) : []), ...formOf([FILTER], values, []),
+    ...(["events", "other_names", "filter"].some((key) => key in typed) ? [keepField()] : [])],
+  request: (form, tried) => ({
+    destination: subject.destination, update_mask: edited(form).mask, later_events_only: keeps(form, tried) || undefined,
     tenants: [{ ...edited(form).tenant, name: subject.tenant, etag: form.known.etag }],
   }),
   async check(form, options) {
@@ -68,12 +70,13 @@ export const edit = (subject) => ({
     return { differences: [], warnings: missingIn(form.known.use).map((one) => `Nothing is delivered without: ${one}.`) };
   },
   ready: (_, answer) => answer.created || answer.differences.length > 0,
-  says: (form, answer) => differences(
+  says: (form, answer) => html`${backlogNotice(form, answer)}${differences(
     answer.created || answer.differences.length ? `This changes ${subjectName(subject)}:` : "Nothing is changed yet.",
-    { ...answer, warnings: [...unsent(form), ...answer.warnings] }),
-  command: (form) => edited(form).mask.length > 0
-    && command("tenant apply", wordsOf(subject), { "--with": maskedPairs(form), "--event": eventOption(form) }),
-  did: (answer) => outcome("Saved. It applies to waiting messages, too.", answer),
+    { ...answer, warnings: [...unsent(form), ...otherWarnings(answer)] })}`,
+  command: (form, tried) => edited(form).mask.length > 0 && command("tenant apply", wordsOf(subject), {
+    "--with": maskedPairs(form), "--event": eventOption(form), "--later-events-only": keeps(form, tried) }),
+  did: (answer, form, tried) =>
+    outcome(keeps(form, tried) ? "Saved. No waiting message is deleted." : "Saved. It applies to waiting messages, too.", answer),
 });
 
 export const disabling = (subject, disabled) => ({

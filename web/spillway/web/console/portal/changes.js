@@ -1,5 +1,6 @@
 // Gives the changes that customers may make their own words, and shorter forms; see ../changes/dialog.js.
 import { viewer } from "../access.js";
+import { backlogNotice, keeps } from "../changes/backlog.js";
 import * as deliveries from "../changes/deliveries.js";
 import { unsubscribe } from "../changes/subscriptions.js";
 import * as tenants from "../changes/tenants.js";
@@ -26,9 +27,11 @@ function labelOf(key, use) {
 export const edit = (subject) => ({
   ...tenants.edit(subject), wide: false,
   fields: (typed, known) => customersFields(tenants.edit(subject).fields(typed, known), known.use, known.values),
-  says(form) {
-    const parts = Object.entries(form.changed()).map(([key, text]) => `${text ? "sets" : "removes"} ${labelOf(key, form.known.use)}`);
-    return parts.length ? `This ${visible(parts.join(", "))}. It applies to waiting events, too.` : "Nothing is changed yet.";
+  says(form, tried) {
+    const parts = Object.entries({ ...form.changed("http."), ...form.changed("filter") })
+      .map(([key, text]) => `${text ? "sets" : "removes"} ${labelOf(key, form.known.use)}`);
+    const waiting = keeps(form, tried) ? "No waiting event is deleted." : "It applies to waiting events, too.";
+    return parts.length ? html`${backlogNotice(form, tried)}This ${visible(parts.join(", "))}. ${waiting}` : "Nothing is changed yet.";
   },
   did: (answer, form) =>
     html`<p>Saved.</p>${signingSecrets(answer)}${form.changed()["http.aws.role_arn"] && html`<${ExternalId} subject=${subject} />`}`,

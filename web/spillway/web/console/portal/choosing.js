@@ -1,5 +1,6 @@
 // Lets a customer tick the events that a tool gets; see ../changes/dialog.js.
 import { viewer } from "../access.js";
+import { backlogNotice, keepField, keeps, saving } from "../changes/backlog.js";
 import { dryRun } from "../changes/dialog.js";
 import { html } from "../ui.js";
 import { plural, visible } from "../words.js";
@@ -35,25 +36,33 @@ export const tickedIn = ({ events, further }) =>
 export function choose(customer, use) {
   const target = use.destination + use.tenant.slice(customer.length);
   return {
-    label: "Choose events", verb: "Save", allowed: viewer.access.may("manage", use), method: "PatchTenants", check: dryRun,
+    label: "Choose events", verbOf: saving, allowed: viewer.access.may("manage", use), method: "PatchTenants",
+    async check(form, options) {
+      return (await dryRun.call(this, form, options)).changes[0];
+    },
     async load(_, options) {
       const [sent, choice] = await Promise.all([sentNames(customer, use, options), choiceOf(customer, use, options)]);
       return { sent, ...choice };
     },
     fields: (_, { sent, events, filter }) => [...tickFields(sent, events), {
       key: "filter", label: "Filter", initial: filter, folded: "More options",
-      help: 'Events must also make this CEL expression true, such as `headers.type == "track"`' }],
-    request({ values }) {
+      help: 'Events must also make this CEL expression true, such as `headers.type == "track"`' }, ...(use.source ? [] : [keepField()])],
+    request(form, tried) {
+      const { values } = form;
       const choice = { events: tickedIn(values), filter: values.filter.trim() };
       return use.source
         ? { destination: use.source, tenants: [{ name: customer, subscriptions: { [target]: { ...choice, disabled: !use.subscribed } } }],
           update_mask: Object.keys(choice).map((one) => `subscriptions.\`${target}\`.${one}`) }
-        : { destination: use.destination, tenants: [{ name: use.tenant, ...choice }], update_mask: Object.keys(choice) };
+        : { destination: use.destination, tenants: [{ name: use.tenant, ...choice }], update_mask: Object.keys(choice),
+          later_events_only: keeps(form, tried) || undefined };
     },
-    says({ values }) {
-      const count = tickedIn(values).length;
-      return `It gets ${count ? `only events with ${count === 1 ? "this name" : `these ${plural(count, "name")}`}` : "all your events"}`
-        + `${values.filter.trim() ? ", if they pass the filter" : ""}.`;
+    says(form, tried) {
+      const count = tickedIn(form.values).length;
+      const which = count ? `only events with ${count === 1 ? "this name" : `these ${plural(count, "name")}`}` : "all your events";
+      return html`
+        ${backlogNotice(form, tried)}
+        It gets ${which}${form.values.filter.trim() && ", if they pass the filter"}.
+        ${use.source && use.messages > 0 && " Events that wait now are still delivered."}`;
     },
     did: () => "Saved.",
   };

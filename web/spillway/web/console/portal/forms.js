@@ -41,7 +41,7 @@ export function customersFields(fields, use, stored = {}) {
     if (key.startsWith("http.oauth2.")) return key in LABELS && !logsIn(use) && (!needs.length || asks("oauth2"));
     if (key === "http.headers") return !(needs.length || logsIn(use)) || (use.url_per_tenant && !asks("headers."));
     if (key === "filter") return !needs.length || initial;
-    return key in LABELS || key === "endpoint" || (label && key.startsWith("http.values."));
+    return key in LABELS || ["endpoint", "keep_waiting"].includes(key) || (label && key.startsWith("http.values."));
   }
   const plain = fields.filter(wanted).map((field) => ({
     ...field, label: LABELS[field.key] ?? field.label, range: undefined,

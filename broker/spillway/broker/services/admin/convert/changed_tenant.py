@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 from spillway.broker.core.directory import Destination, Route
+from spillway.broker.core.earlier_filters import earlier_filters
 from spillway.broker.core.policy import owner_of, suffixes_of
 from spillway.broker.core.rows import decode_settings
 from spillway.broker.core.tenant_settings import UNSET, TenantSettings
@@ -45,6 +46,7 @@ class Item(NamedTuple):
     checked_at: int = 0  # see TenantPlace, also for the next
     refused: Mapping[str, str] = MappingProxyType({})
     spare_secret: str = ""  # signs for its URL, if that is a customer's new one
+    backlog_end_ms: int = 0  # see TenantPlace
 
     @property
     def place_name(self) -> str:
@@ -120,7 +122,7 @@ def new_settings(item: Item, request: pb.PatchTenantsRequest, paths: list[Path],
                                             "or url_per_tenant (--url-per-tenant)")
     if place.http is not None and (borrows_client(tenant.http) or borrows_client(before.http)):
         check_lender(f"{field}.http.oauth2", before.http, tenant.http, http_proto(place.http, secrets=True), request.as_customer)
-    return settings
+    return replace(settings, earlier=earlier_filters(old or UNSET, settings.filter, item.backlog_end_ms))
 
 
 def stores_spare_secret(item: Item, row: bytes) -> bool:
