@@ -114,7 +114,8 @@ class Scene:
         self.confirmed.append((due, time.monotonic()))
 
     async def post(self, path: str, body: bytes) -> bool:
-        """Makes a troublemaker's request, and returns whether it was taken. After a refusal, it waits as told."""
+        """Makes a troublemaker's request, and returns whether it was taken. After a refusal, it waits as told, or else a second.
+        Segment's paths never tell, as that would make its libraries give up sooner."""
         try:
             with self.call():
                 async with asyncio.timeout(TIMEOUT_SECONDS):
@@ -124,7 +125,7 @@ class Scene:
         if status != 200:
             wait = _RETRY_AFTER.search(head)
             self.calls[{429: "throttled", 504: "timeouts"}.get(status, "other_errors")] += 1
-            self.calls["without_retry_after"] += status == 429 and wait is None
+            self.calls["without_retry_after"] += status == 429 and wait is None and not path.startswith("/segment/")
             await asyncio.sleep(int(wait[1]) if wait else 1)
         return status == 200
 

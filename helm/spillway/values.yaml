@@ -402,6 +402,10 @@ web:
   tlsSecret: ""
   # -- Your gateway, mesh or port-forward terminates TLS. Requires tokens.
   behindProxy: false
+  # -- Networks of further proxies, such as a CDN, whose X-Forwarded-For counts for `context.ip`.
+  trustedProxies: []
+  # -- Store the sender's IP address as `context.ip` in Segment events from browsers and apps.
+  contextIp: true
   # -- CORS origins, such as https://shop.example, https://*.shop.example or "*".
   allowOrigins: []
   # -- Incoming webhooks (docs/deliver/incoming.md): a list of {name, destination, tenant, keyField, sender, secrets}. `secrets` lists Kubernetes secrets as {name, key}.

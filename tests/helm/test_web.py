@@ -82,6 +82,17 @@ def test_the_program_takes_the_allowed_origins() -> None:
         render(with_web({}, allowOrigins=["shop.example"]))
 
 
+def test_the_program_is_told_whose_address_to_store() -> None:
+    """Behind an Ingress, the caller is the controller even if the pods have their own certificate."""
+    plain, off = options_of(render(with_web({}))), options_of(render(with_web({}, contextIp=False)))
+    assert (plain.no_context_ip, plain.behind_proxy, plain.trusted_proxy, off.no_context_ip) == (False, False, [], True)
+    networks, ingress = ["198.51.100.0/24", "2001:db8::/32"], {"enabled": True, "host": "queue.example.com", "tlsSecret": "public"}
+    proxied = options_of(render(with_web(SECURE, tlsSecret="own", ingress=ingress, trustedProxies=networks)))
+    assert (proxied.behind_proxy, proxied.trusted_proxy) == (True, networks)
+    with pytest.raises(helm_python.HelmValuesError, match="trustedProxies"):
+        render(with_web({}, trustedProxies=["cdn.example"]))
+
+
 def test_the_program_takes_the_hooks(tmp_path: Path) -> None:
     """The program reads each hook as the values give it, with the right secrets. A changed hook restarts the pods."""
     odd = 'a "b" \\ <ü>: #'

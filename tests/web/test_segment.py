@@ -2,14 +2,11 @@
 from __future__ import annotations
 
 import json
-import shutil
-import subprocess
 import sys
 from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.client import HTTPConnection
-from pathlib import Path
 
 import pytest
 from playwright.sync_api import sync_playwright
@@ -20,11 +17,11 @@ from spillway.web.incoming.segment_api import TYPES
 from demo.ports import free_ports
 from tests.golden import golden
 from tests.web.browser import CHROMIUM
+from tests.web.segment_libraries import SENDERS, installed, run
 from tests.web.server import SECONDS_MAX, running, serving
 
 pytestmark = pytest.mark.xdist_group("web-segment")
 
-SENDERS = Path(__file__).with_name("segment_senders")
 SHOP = "https://shop.example"
 
 
@@ -38,17 +35,7 @@ def for_pages(server):
 @pytest.fixture(scope="module")
 def libraries(tmp_path_factory):
     """Provides a folder with the versions of Segment's libraries that the lock file pins."""
-    if not shutil.which("npm"):
-        pytest.skip("node and npm are not installed")
-    folder = shutil.copytree(SENDERS, tmp_path_factory.mktemp("segment") / "senders")
-    run("npm", "ci", "--no-audit", "--no-fund", "--prefer-offline", "--ignore-scripts", cwd=folder)
-    return folder
-
-
-def run(*command, cwd=None):
-    done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=120, check=False)
-    assert not done.returncode, done.stderr
-    return done.stdout
+    return installed(tmp_path_factory.mktemp("segment"), "npm")
 
 
 def basic(key):
@@ -59,12 +46,13 @@ def key_for(server, destination):
     return server.make_token("produce", destinations=destination, tenants="acme")
 
 
-def check_one_of_each_type(server, destination):
+def check_one_of_each_type(server, destination, ip=None):
     got = server.take(destination, len(TYPES))
     events = [json.loads(one["message"]["text"]) for one in got]
     assert sorted(one["type"] for one in events) == sorted(one["message"]["headers"]["type"] for one in got) == sorted(TYPES)
     assert {(one["tenant"], one["key"]) for one in got} == {("acme", "u1")}
     assert all(one["timestamp"] <= one["receivedAt"] and one["messageId"] and "writeKey" not in one for one in events)
+    assert {one.get("context", {}).get("ip") for one in events} == {ip}
     return [one["type"] for one in events]
 
 
@@ -102,7 +90,7 @@ def test_the_library_for_browsers_sends_from_a_page_of_another_site(server, for_
             for (const type of ["track", "page", "screen", "group"]) await analytics[type]("a name");
             await analytics.alias("u1", "before");
         }""", {"writeKey": key_for(server, "browser"), "cdnURL": f"http://{for_pages.address}"})
-        check_one_of_each_type(server, "browser")
+        check_one_of_each_type(server, "browser", ip="127.0.0.1")
 
 
 @pytest.mark.parametrize(("name", "prefix", "length"), [("long", "", None), ("short", "", 1), ("named", "/segment/named/acme", 1)])
@@ -127,6 +115,16 @@ def test_a_batch_becomes_messages_in_the_queues_of_its_users_once(server):
     assert got.keys() == {"17", "anon"} and server.stats("track")["enqueued_total"] == "2"
     assert json.loads(got["17"]["text"]).items() > (first | {"context": {"ip": "own", "locale": "de"}}).items()
     assert got["17"]["headers"] == {"type": "track", "event": "Paid"}
+
+
+@pytest.mark.parametrize(("flags", "ip"), [
+    ([], "127.0.0.1"), (["--behind-proxy"], "198.51.100.9"), (["--behind-proxy", "--no-context-ip"], None),
+    (["--trusted-proxy=127.0.0.1", "--trusted-proxy=198.51.100.0/24"], "203.0.113.7")])
+def test_the_flags_say_which_address_an_event_from_a_device_gets(server, flags, ip):
+    with serving(server.nodes, *flags) as flagged:
+        assert flagged.request("/v1/t", {"context": {"direct": True}}, {"X-Forwarded-For": "192.0.2.66, 203.0.113.7, 198.51.100.9"},
+                               token=key_for(server, "devices"))[0] == 200
+    assert json.loads(server.take("devices", 1)[0]["message"]["text"])["context"].get("ip") == ip
 
 
 def test_a_token_must_say_where_events_go(server):

@@ -14,6 +14,7 @@ from unittest.mock import Mock
 import pytest
 from aiohttp import ClientSession, StreamReader, web
 from aiohttp.test_utils import make_mocked_request
+from spillway.v1.message_pb2 import ERROR_CODE_RESOURCE_EXHAUSTED
 from spillway.v1.simple_service_pb2 import SendRequest, SendResponse
 from spillway.web.api import coalescing
 from spillway.web.application import application
@@ -33,6 +34,7 @@ class FakeNodes:
     def __init__(self):
         self.node, self.trouble = Node("", None), ""
         self.waiting, self.go_on = asyncio.Event(), asyncio.Event()
+        self.too_fast = 0  # so many Send calls are refused as admission does it
 
     async def call(self, method, request, token, seconds=0, at=None):
         if token in ("", "wrong"):
@@ -42,7 +44,11 @@ class FakeNodes:
         if token == "limited":
             self.waiting.set()
             await self.go_on.wait()
-        return SendResponse(receipts=[{} for _ in SendRequest.FromString(request).records]).SerializeToString()
+        response = SendResponse(receipts=[{} for _ in SendRequest.FromString(request).records])
+        if self.too_fast:
+            self.too_fast -= 1
+            response.errors.add(code=ERROR_CODE_RESOURCE_EXHAUSTED, field="records[0]")
+        return response.SerializeToString()
 
 
 class Served:
@@ -193,6 +199,22 @@ async def test_stalled_uploads_of_strangers_make_room_for_honest_ones(monkeypatc
         assert b" 429 " in await stalled[0].readline()
         body = BODY if "hooks" in path else json.dumps({"batch": [{}], "writeKey": "good"}).encode()
         assert (await served.post(path, body, "", signed("github"))).status == 200
+
+
+@pytest.mark.parametrize("path", ["/hooks/signed", SEGMENT])
+async def test_a_sender_whose_upload_stalls_gets_a_status_after_which_it_keeps_the_events(monkeypatch, path):
+    monkeypatch.setattr(bodies, "STALL_SECONDS", 0.05)
+    async with serving() as served:
+        head = await (await served.begin(upload(path, 10))).readuntil(b"\r\n\r\n")
+        assert b" 503 " in head and b"Retry-After" not in head
+
+
+@pytest.mark.parametrize("path", ["/hooks/signed", SEGMENT])
+async def test_a_sender_hears_nothing_of_a_brief_refusal_by_admission(path):
+    async with serving() as served:
+        served.nodes.too_fast = 1
+        body = BODY if "hooks" in path else json.dumps({"batch": [{"messageId": "m1"}]}).encode()
+        assert ((await served.post(path, body, headers=signed("github"))).status, served.nodes.too_fast) == (200, 0)
 
 
 async def test_a_stalled_upload_and_half_a_head_are_ended_but_not_an_idle_connection(monkeypatch):

@@ -1,7 +1,7 @@
 {{/* The values under `web`, as JSON. `helm upgrade --reuse-values` from a release without them brings no defaults, so they stand here, too. */}}
 {{- define "spillway.webValues" -}}
 {{- $given := deepCopy (default dict .Values.web) }}
-{{- $defaults := dict "replicas" 2 "graceSeconds" 15 "service" (dict "type" "ClusterIP" "port" 8070) "ingress" (dict "paths" (list "/")) "httpRoute" (dict "paths" (list "/")) }}
+{{- $defaults := dict "replicas" 2 "graceSeconds" 15 "contextIp" true "service" (dict "type" "ClusterIP" "port" 8070) "ingress" (dict "paths" (list "/")) "httpRoute" (dict "paths" (list "/")) }}
 {{- if not (hasKey $given "resources") }}
 {{- $_ := set $given "resources" (dict "requests" (dict "cpu" "250m" "memory" "128Mi") "limits" (dict "memory" "1Gi")) }}
 {{- end }}
@@ -43,8 +43,15 @@ args:
   {{- range list "" ".svc" (printf ".svc.%s" .Values.clusterDomain) }}
   - --host={{ $name }}.{{ $.Release.Namespace }}{{ . }}
   {{- end }}
-  {{- else if not $w.tlsSecret }}
+  {{- end }}
+  {{- if or $w.behindProxy $w.ingress.enabled $w.httpRoute.enabled (and (ne .Values.auth.mode "none") (not $w.tlsSecret)) }}
   - --behind-proxy
+  {{- end }}
+  {{- range $w.trustedProxies }}
+  - {{ printf "--trusted-proxy=%s" . | quote }}
+  {{- end }}
+  {{- if not $w.contextIp }}
+  - --no-context-ip
   {{- end }}
   {{- range $w.allowOrigins }}
   - {{ printf "--allow-origin=%s" . | quote }}

@@ -90,3 +90,25 @@ def test_what_can_be_no_message_is_listed_and_the_rest_is_kept():
 def test_what_a_batch_says_for_all_is_not_copied_without_end(field, size):
     with pytest.raises(Refusal, match="split it"):
         made({"batch": [{}] * 4000, field: {"big": "x" * size}})
+
+
+ADDRESS, BROWSER = "203.0.113.7", {"library": {"name": "analytics.js"}}
+
+
+@pytest.mark.parametrize(("own", "shared", "ip"), [
+    (BROWSER, None, ADDRESS), (None, BROWSER, ADDRESS), ({"locale": "de"}, {"library": {"name": "analytics-swift"}}, ADDRESS),
+    ({"library": {"name": "@segment/analytics-react-native"}}, None, ADDRESS), (BROWSER | {"ip": None}, None, ADDRESS),
+    ({"direct": True}, None, ADDRESS), ({"library": {"name": "analytics-go"}}, {"direct": True}, ADDRESS),
+    (BROWSER | {"ip": "0.0.0.0"}, None, "0.0.0.0"), ({"direct": True}, {"ip": "given"}, "given"), (BROWSER | {"direct": False}, None, None),
+    ({"library": {"name": "analytics-python"}, "campaign": {"source": "direct"}}, None, None), ({"library": "analytics.js"}, None, None),
+    ({"locale": "de"}, {"app": "analytics.js"}, None), (None, None, None)])
+def test_only_an_event_from_a_device_gets_the_senders_address(own, shared, ip):
+    body = json.dumps({"batch": [{"context": own}] * 2, "context": shared}).encode()
+    for record in records(read(body, ""), "d", "t", NOW, ADDRESS).request.records:
+        assert (json.loads(record.message.payload)["context"] or {}) == (shared or {}) | (own or {}) | ({"ip": ip} if ip else {})
+
+
+@pytest.mark.parametrize("context", ["direct", ["direct"], 7])
+def test_a_context_that_is_no_object_gets_no_address(context):
+    record, = records(read(json.dumps({"context": context}).encode(), "track"), "d", "t", NOW, ADDRESS).request.records
+    assert json.loads(record.message.payload)["context"] == context

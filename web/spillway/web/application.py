@@ -19,7 +19,9 @@ from spillway.web.guards.memory_shares import Customer
 from spillway.web.guards.parse_time import ParseTime, Work
 from spillway.web.guards.requests import CONSOLE_HEADER, check_origin, check_url, token_of
 from spillway.web.guards.tokens import Tokens
+from spillway.web.incoming.client_address import ClientAddresses
 from spillway.web.incoming.cors import Cors
+from spillway.web.incoming.holding import Holding
 from spillway.web.incoming.hook_file import Hook
 from spillway.web.incoming.hooks import Hooks
 from spillway.web.incoming.segment_api import CALL_PATH, PREFIXES, SETTINGS_PATH, Segment, is_call
@@ -31,13 +33,13 @@ STOP = web.AppKey[Callable[[], None]]("stop")  # ends the requests that only wai
 
 
 def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[], str], hosts: Sequence[str] | None,
-                origins: Sequence[str] = (), portal: Portal | None = None) -> web.Application:
+                origins: Sequence[str] = (), portal: Portal | None = None, addresses: ClientAddresses | None = None) -> web.Application:
     """Makes the server. `hosts` are the names by which it may be called; None allows all, because callers need tokens. Pages of
-    `origins` may send events. Raises InvalidArgument."""
+    `origins` may send events. With `addresses`, Segment events from devices get a `context.ip`. Raises InvalidArgument."""
     tokens, parse_time = Tokens(nodes), ParseTime()
     joining = Joining(nodes, leaders := Leaders(nodes, tokens))
-    receiving, bodies = Receiving(nodes, joining), Bodies(parse_time)
-    messages, segment, cors = Messages(receiving, joining), Segment(joining, tokens, bodies, parse_time), Cors(origins)
+    receiving, bodies, holding = Receiving(nodes, joining), Bodies(parse_time), Holding(joining)
+    messages, segment, cors = Messages(receiving, joining), Segment(holding, tokens, bodies, parse_time, addresses), Cors(origins)
     administration, previewer = Administration(nodes), Previewer()
     forms = Forms(nodes, administration.recent.forget, previewer)
 
@@ -45,7 +47,7 @@ def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[],
         if hosts is not None:
             check_origin(request, hosts, for_pages and cors.allows(request))
 
-    webhooks = Hooks(hooks, joining, parse_time, own_token, check)
+    webhooks = Hooks(hooks, holding, parse_time, own_token, check)
 
     async def admit(request: web.Request) -> tuple[bytes, Customer]:
         """Returns the body of a request, and whose it is. A token in a header is checked before the body is read. Raises Refusal."""
@@ -77,7 +79,7 @@ def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[],
             except Refusal as refusal:
                 # A future that has the refusal makes a cycle with these frames, which would keep the body until a garbage collection.
                 refusal.__traceback__ = refusal.__context__ = None
-                response = refusal.response(is_call(request.path))
+                response = refusal.response(is_call(request.path), for_hook="name" in request.match_info)
                 if response.status == 401 and CONSOLE_HEADER in request.headers and "Authorization" in request.headers:
                     response.set_status(403)  # after a 401, the browser would forget the password of the proxy
                 return response

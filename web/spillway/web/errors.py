@@ -18,6 +18,9 @@ STATUSES = {
     "TOO_SLOW": 408, "ALREADY_EXISTS": 409, "ABORTED": 409, "FAILED_PRECONDITION": 409, "TOO_LARGE": 413, "RESOURCE_EXHAUSTED": 429,
     "UNIMPLEMENTED": 501, "UNAVAILABLE": 503, "CANCELLED": 503, "DEADLINE_EXCEEDED": 504}
 _HEADERS = {401: {"WWW-Authenticate": "Bearer"}, 405: {"Allow": "POST"}, 429: {"Retry-After": "1"}, 503: {"Retry-After": "1"}}
+_PASSING = (429, 503, 504)
+# These are not the fault of the events. But some of Segment's libraries drop a batch after any 4xx other than 429, and after a 501.
+_STATUS_FOR_SENDERS = {408: 503, 501: 503}
 
 
 class Refusal(SpillwayError):
@@ -30,14 +33,26 @@ class Refusal(SpillwayError):
         self.field = field
         self.retry_seconds = retry_seconds  # 0: as usual for its status
 
+    @property
+    def may_pass(self) -> bool:
+        """Whether the same request may succeed in a moment."""
+        return STATUSES.get(self.code) in _PASSING
+
     def content(self) -> dict[str, Any]:
         """Returns the body of the answer."""
         return {"error": {"code": self.code, "field": _shown(self.field), "message": _shown(str(self))}}
 
-    def response(self, for_segment: bool = False) -> web.Response:
-        """Returns the answer. Segment's and RudderStack's libraries read `code` and `message` at its top."""
+    def response(self, for_segment: bool = False, for_hook: bool = False) -> web.Response:
+        """Returns the answer. Segment's and RudderStack's libraries read `code` and `message` at its top.
+
+        These libraries and the senders of webhooks get no Retry-After. They have a fixed number of tries, which their own backoff spreads
+        over minutes or days, and a short wait would use those up in seconds. With any wait, the library for Python also puts the batch
+        behind its later events."""
         status, content = STATUSES.get(self.code, 500), self.content()
         headers = {"Retry-After": str(self.retry_seconds)} if self.retry_seconds else _HEADERS.get(status)
+        if for_segment or for_hook:
+            status = _STATUS_FOR_SENDERS.get(status, status)
+            headers = None if status in _PASSING else headers
         if for_segment:
             content |= {"success": False, "code": self.code, "message": content["error"]["message"]}
         return json_response(content, status, headers)

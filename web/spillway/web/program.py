@@ -26,6 +26,7 @@ from spillway.system.open_files import allow_most_files
 from spillway.web import portal
 from spillway.web.application import STOP, application
 from spillway.web.guards.connections import accepting, close_late, drain
+from spillway.web.incoming.client_address import ClientAddresses
 from spillway.web.incoming.hook_file import load_hooks
 from spillway.web.monitor.telemetry import Telemetry
 from spillway.web.native import LIBRARY
@@ -49,7 +50,12 @@ def parser() -> argparse.ArgumentParser:
     out.add_argument("--hooks", type=Path, metavar="FILE", help="accept the incoming webhooks that this TOML file lists")
     out.add_argument("--https-cert", metavar="FILE", help="serve HTTPS with this certificate (PEM)")
     out.add_argument("--https-key", metavar="FILE", help="private key of that certificate (PEM)")
-    out.add_argument("--behind-proxy", action="store_true", help="a reverse proxy terminates TLS; callers still need tokens")
+    out.add_argument("--behind-proxy", action="store_true",
+                     help="a reverse proxy terminates TLS, and names its caller in X-Forwarded-For; callers still need tokens")
+    out.add_argument("--trusted-proxy", metavar="NETWORK", action="append", default=[],
+                     help="also believe the X-Forwarded-For of proxies in this network, such as a CDN's: 10.0.0.0/8; repeatable")
+    out.add_argument("--no-context-ip", action="store_true",
+                     help="do not store the sender's IP address as context.ip in Segment events from browsers and apps")
     out.add_argument("--allow-insecure", action="store_true", help="listen beyond loopback even without HTTPS or authentication")
     out.add_argument("--allow-origin", metavar="ORIGIN", action="append", default=[],
                      help="let pages of this site send events (CORS): https://shop.example, https://*.shop.example or *; repeatable")
@@ -90,7 +96,9 @@ async def serve(options: argparse.Namespace, stopped: asyncio.Event) -> None:
     nodes = Nodes(connection.address, channels, needs_tokens=public)
 
     hooks = load_hooks(options.hooks) if options.hooks else {}
-    made = application(nodes, hooks, own.token, None if public else options.host, options.allow_origin, portal.from_arguments(options))
+    addresses = ClientAddresses(options.behind_proxy, options.trusted_proxy)
+    made = application(nodes, hooks, own.token, None if public else options.host, options.allow_origin, portal.from_arguments(options),
+                       None if options.no_context_ip else addresses)
     telemetry = Telemetry(nodes, hooks)
     if options.metrics_listen or options.otlp_endpoint:
         made.middlewares.append(telemetry.measure)

@@ -70,25 +70,29 @@ class ParseTime:
 class Work:
     """Charges a customer for each `with` block, which must not await. If `checked`, entering raises Refusal beyond its part."""
 
-    __slots__ = ("_began", "_checked", "_customer", "_time")
+    __slots__ = ("_began", "_checked", "_time", "customer")
 
     def __init__(self, parse_time: ParseTime, customer: Customer, checked: bool = True) -> None:
         self._time = parse_time
-        self._customer = customer
+        self.customer = customer
         self._checked = checked
         self._began = 0.0
 
     def continued(self) -> Work:
         """Returns the same for a later step of a request that was let in, which is not refused halfway."""
-        return Work(self._time, self._customer, checked=False)
+        return Work(self._time, self.customer, checked=False)
+
+    def check(self) -> None:
+        """Raises Refusal if entering would."""
+        if self._checked:
+            self._time.check(self.customer)
 
     def __enter__(self) -> None:
-        if self._checked:
-            self._time.check(self._customer)
+        self.check()
         self._began = time.thread_time()
 
     def __exit__(self, *_: object) -> None:
-        self._time.charge(self._customer, time.thread_time() - self._began)
+        self._time.charge(self.customer, time.thread_time() - self._began)
 
 
 def used_up(seconds: float) -> Refusal:

@@ -13,13 +13,13 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 from spillway.contract.limits import FRAME_BYTES_MAX
 from spillway.v1.simple_service_pb2 import SendRequest
-from spillway.web.api.coalescing import Joining
 from spillway.web.api.messages import answer_for_one
 from spillway.web.api.records import header_text
 from spillway.web.errors import Refusal, json_response
 from spillway.web.guards.memory_shares import Customer
 from spillway.web.guards.parse_time import STRANGERS, ParseTime, Work
 from spillway.web.guards.requests import token_of
+from spillway.web.incoming.holding import Hold, Holding
 from spillway.web.incoming.hook_file import Hook
 from spillway.web.incoming.hook_headers import is_kept
 from spillway.web.incoming.keys_and_ids import Fields, as_name, fields_of, text_in
@@ -34,10 +34,10 @@ _array = msgspec.json.Decoder(list[msgspec.Raw]).decode
 class Hooks:
     """Handles the requests."""
 
-    def __init__(self, hooks: Mapping[str, Hook], joining: Joining, parse_time: ParseTime, own_token: Callable[[], str],
+    def __init__(self, hooks: Mapping[str, Hook], holding: Holding, parse_time: ParseTime, own_token: Callable[[], str],
                  check_origin: Callable[[web.Request], None]) -> None:
         self._hooks = hooks
-        self._joining = joining
+        self._holding = holding
         self._unchecked = Work(parse_time, STRANGERS, checked=False)
         self._own_token = own_token
         self._check_origin = check_origin
@@ -74,7 +74,9 @@ class Hooks:
         hook = self._hooks[request.match_info["name"]]
         if not hook.secrets:
             self._check_origin(request)
-        with work:
+        hold = self._holding.begin(work.customer, len(body))
+        await hold.within_share(work)
+        with work.continued():
             event = _event(body) if hook.sender or hook.key_field else b""
             field = partial(_text, event, fields_of(event) if event else None)
             if hook.sender == "slack" and field("type") == "url_verification":
@@ -82,16 +84,16 @@ class Hooks:
             wanted = _request(hook, _headers(request, hook), body, field)
             carry_trace(request, wanted)
         if hook.secrets:
-            response = await self._store_signed(hook, wanted)
+            response = await self._store_signed(hook, wanted, hold)
         else:
-            response = answer_for_one(await self._joining.send(wanted, token_of(request, basic=True)))
+            response = answer_for_one(await hold.send(wanted, token_of(request, basic=True)))
         # Slack sends commands and clicks as forms, and shows the response to its user.
         return web.Response() if hook.sender == "slack" and not body.startswith(b"{") else response
 
-    async def _store_signed(self, hook: Hook, wanted: SendRequest) -> web.Response:
+    async def _store_signed(self, hook: Hook, wanted: SendRequest, hold: Hold) -> web.Response:
         """If the nodes refuse this program's token, that is the operator's to mend, and the sender should try again."""
         try:
-            response = answer_for_one(await self._joining.send(wanted, self._own_token()))
+            response = answer_for_one(await hold.send(wanted, self._own_token()))
         except Refusal as refusal:
             if refusal.code not in ("UNAUTHENTICATED", "PERMISSION_DENIED"):
                 raise

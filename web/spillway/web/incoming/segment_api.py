@@ -1,10 +1,12 @@
 """Serves Segment's HTTP API, so that its libraries can send here. The write key is a token."""
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
 import re
 import time
+from contextlib import suppress
 from datetime import UTC, datetime
 
 from aiohttp import web
@@ -12,7 +14,6 @@ from spillway.client.net.addresses import is_loopback
 from spillway.contract.item_errors import deciding
 from spillway.contract.text import printable
 from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT
-from spillway.web.api.coalescing import Joining
 from spillway.web.errors import REJECTED_HEADER, Refusal, invalid, json_response, of_item
 from spillway.web.guards.bodies import Bodies
 from spillway.web.guards.memory_shares import Customer
@@ -20,6 +21,8 @@ from spillway.web.guards.parse_time import STRANGERS, ParseTime, Work
 from spillway.web.guards.requests import checked_token, token_of
 from spillway.web.guards.tokens import Place, Tokens
 from spillway.web.incoming import segment_events
+from spillway.web.incoming.client_address import ClientAddresses
+from spillway.web.incoming.holding import Holding
 from spillway.web.incoming.segment_body import SegmentBody
 from spillway.web.monitor.traces import carry_trace
 
@@ -31,6 +34,7 @@ CALLS = {"batch": "", "b": "", "import": "", **{call: one for one in TYPES for c
 PREFIXES = ("", "/segment/{destination:[^/]+}/{tenant:[^/]+}")
 CALL_PATH, SETTINGS_PATH = f"/v1/{{call:(?:{'|'.join(CALLS)})/?}}", "/v1/projects/{key:.+}/settings"
 LOG_SECONDS = 10.0  # between warnings about rejected events
+SETTINGS_SECONDS = 1.0  # for checking the write key of a library that starts; until it has its settings, it keeps events only in memory
 
 _WRITE_KEY = re.compile(rb'"writeKey"\s*+:\s*+"([!#-~]{0,7000})"')
 
@@ -43,8 +47,9 @@ def is_call(path: str) -> bool:
 class Segment:
     """Handles the requests. `admit` and `take` raise Refusal."""
 
-    def __init__(self, joining: Joining, tokens: Tokens, bodies: Bodies, parse_time: ParseTime) -> None:
-        self._joining = joining
+    def __init__(self, holding: Holding, tokens: Tokens, bodies: Bodies, parse_time: ParseTime, addresses: ClientAddresses | None) -> None:
+        self._holding = holding
+        self._addresses = addresses
         self._tokens = tokens
         self._bodies = bodies
         self._unchecked = Work(parse_time, STRANGERS)
@@ -77,16 +82,18 @@ class Segment:
 
     async def take(self, request: web.Request, body: bytes, work: Work) -> web.Response:
         """Stores each event as a message. An event that can never be stored is left out and listed, unless all are."""
-        with work:
+        hold = self._holding.begin(work.customer, len(body))
+        await hold.within_share(work)
+        with work.continued():
             given = _read(request, body)
         key = token_of(request, basic=True) or checked_token(given.write_key or "")
         place, count = await self._place(request, key), len(given.batch)
         with work.continued():
-            wanted, positions, rejected = segment_events.records(given, *place, datetime.now(UTC))
+            wanted, positions, rejected = segment_events.records(given, *place, datetime.now(UTC), self._address(request))
             carry_trace(request, wanted)
         del given  # it is larger than the body, and counts towards no share
 
-        errors = (await self._joining.send(wanted, key)).errors if positions else []
+        errors = (await hold.send(wanted, key)).errors if positions else []
         for error in errors:
             error.index = positions[error.index]
             if error.code == ERROR_CODE_INVALID_ARGUMENT:
@@ -105,11 +112,18 @@ class Segment:
                              headers={REJECTED_HEADER: str(len(rejected))})
 
     async def settings(self, request: web.Request) -> web.Response:
-        """Answers what the libraries for browsers and apps ask Segment's CDN before they start: where to send."""
+        """Answers what the libraries for browsers and apps ask Segment's CDN before they start: where to send.
+
+        A browser asks only once, and after an error it sends none of the page's events. So the answer is also given while no node can
+        check the write key; it has no secret. It has no `httpConfig` either, which would replace the retry settings of the site."""
+        key = request.match_info["key"]
         try:
-            await self._place(request, key := checked_token(request.match_info["key"]))
+            with suppress(TimeoutError):
+                async with asyncio.timeout(SETTINGS_SECONDS):
+                    await self._place(request, checked_token(key))
         except Refusal as refusal:
-            return refusal.response(for_segment=True)
+            if not refusal.may_pass:
+                return refusal.response(for_segment=True)
         host = request.headers.get("X-Forwarded-Host", request.host).partition(",")[0]
         own = {"apiKey": key, "apiHost": f"{host}{request.rel_url.raw_path.partition('/v1/projects/')[0]}/v1",
                "protocol": "http" if not request.secure and is_loopback(host) else "https"}
@@ -123,6 +137,9 @@ class Segment:
                                       "(spillway token create NAME --produce DESTINATION --tenant TENANT), or DESTINATION/TENANT if the "
                                       "cluster has no authentication; or send to /segment/DESTINATION/TENANT/v1/batch")
         return place
+
+    def _address(self, request: web.Request) -> str:
+        return self._addresses.of(request.remote or "", request.headers.getall("X-Forwarded-For", ())) if self._addresses else ""
 
     def _warn(self, place: Place, count: int, why: str) -> None:
         """Libraries do not read the body of a success, so the operator must hear of it."""

@@ -4,6 +4,7 @@ Values stay exactly as they were written. Libraries drop a batch that is refused
 """
 from __future__ import annotations
 
+import re
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 from uuid import uuid4
@@ -19,6 +20,9 @@ from spillway.web.incoming.segment_body import OddBody, SegmentBody
 
 EVENT_BYTES_MAX = FRAME_BYTES_MAX // 2  # no node takes a larger payload
 HEADER_BYTES_MAX = 2048  # of an event's name; even percent-encoded, it then fits into the 8 KiB of headers that receivers take
+# Segment's libraries for browsers and apps, by their `context.library.name`. Whoever connects with one of them is the user's device.
+DEVICE_LIBRARIES = ("analytics.js", "analytics-android", "analytics-flutter", "analytics-ios", "analytics-kotlin", "analytics-react-native",
+                    "@segment/analytics-react-native", "analytics-swift")
 
 
 class Records(NamedTuple):
@@ -33,6 +37,8 @@ _BATCH, _ODD_BATCH = msgspec.json.Decoder(SegmentBody), msgspec.json.Decoder(Odd
 _encode, _string = msgspec.json.Encoder().encode, msgspec.json.Decoder(str).decode
 _NO_OBJECT: Fields = {}  # stands in a batch for any other value
 _NOTHING = (b"", b"null", b'""', b"[]")  # PHP writes an empty object as []
+_DEVICE_NAMES = frozenset([_encode(name) for name in DEVICE_LIBRARIES])
+_DEVICE_HINT = re.compile(b"|".join([b'"direct"', *map(re.escape, sorted(_DEVICE_NAMES))]))  # saves parsing the contexts of servers
 
 
 def read(body: bytes, event_type: str) -> SegmentBody:
@@ -59,8 +65,9 @@ def _single(body: bytes, event_type: str) -> SegmentBody:
     return SegmentBody([event | {"type": msgspec.Raw(_encode(event_type))}], write_key=text_in(event, "writeKey"))
 
 
-def records(given: SegmentBody, destination: str, tenant: str, now: datetime) -> Records:
-    """Returns a record for each event, in the queue of its user. `now` is in UTC. Raises Refusal."""
+def records(given: SegmentBody, destination: str, tenant: str, now: datetime, address: str = "") -> Records:
+    """Returns a record for each event, in the queue of its user. `now` is in UTC. `address` is the sender's, or "" to store none.
+    Raises Refusal."""
     made, size = Records(SendRequest(), [], {}), 0
     add, clock = made.request.records.add, _Clock(now, given.sent_at)
     shared = [(name, value, fields_of(value)) for name, value in (("context", given.context), ("integrations", given.integrations))
@@ -78,6 +85,8 @@ def records(given: SegmentBody, destination: str, tenant: str, now: datetime) ->
             elif fields and (own_fields := fields_of(own)) is not None:
                 event[name] = fields | own_fields
         clock.stamp(event)
+        if address:
+            _add_address(event, address)
         event_id = dedup_id = name_in(event, "messageId")
         if not event_id:
             event_id = event["messageId"] = str(uuid4())  # no dedup_id: a repetition gets another
@@ -97,6 +106,22 @@ def records(given: SegmentBody, destination: str, tenant: str, now: datetime) ->
         message.id, message.payload, headers = event_id, payload, message.headers
         headers["type"], headers["event"] = _header(event, "type"), _header(event, "event")
     return made
+
+
+def _add_address(event: dict[str, Any], address: str) -> None:
+    """Fills in `context.ip` if the event comes straight from a device. A server's address would say nothing about the user."""
+    context = event.get("context")
+    if isinstance(context, msgspec.Raw):  # otherwise it is missing, or was merged with that of the batch
+        context = fields_of(context) if _DEVICE_HINT.search(bytes(context)) else None
+    if context and _given(context, "ip") is None and _is_from_device(context):
+        event["context"] = context | {"ip": address}
+
+
+def _is_from_device(context: Fields) -> bool:
+    if (direct := bytes(context.get("direct", b""))) in (b"true", b"false"):
+        return direct == b"true"
+    library = fields_of(context.get("library", b""))
+    return library is not None and bytes(library.get("name", b"")) in _DEVICE_NAMES
 
 
 def _header(event: Fields, field: str) -> str:

@@ -1,0 +1,9 @@
+<project>
+  <modelVersion>4.0.0</modelVersion>
+  <groupId>example</groupId>
+  <artifactId>senders</artifactId>
+  <version>1</version>
+  <dependencies>
+    <dependency><groupId>com.segment.analytics.java</groupId><artifactId>analytics</artifactId><version>3.5.4</version></dependency>
+  </dependencies>
+</project>
