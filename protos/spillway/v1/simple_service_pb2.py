@@ -28,7 +28,7 @@ from spillway.v1 import message_pb2 as spillway_dot_v1_dot_message__pb2
 from spillway.v1 import queue_service_pb2 as spillway_dot_v1_dot_queue__service__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n spillway/v1/simple_service.proto\x12\x0bspillway.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19spillway/v1/message.proto\x1a\x1fspillway/v1/queue_service.proto\"d\n\x0bSendRequest\x12+\n\x07records\x18\x01 \x03(\x0b\x32\x1a.spillway.v1.ProduceRecord\x12\x13\n\x0blist_errors\x18\x02 \x01(\x08\x12\x13\n\x0bprompt_only\x18\x03 \x01(\x08\"p\n\x0cSendResponse\x12&\n\x08receipts\x18\x01 \x03(\x0b\x32\x14.spillway.v1.Receipt\x12&\n\x06\x65rrors\x18\x02 \x03(\x0b\x32\x16.spillway.v1.ItemError\x12\x10\n\x08\x64\x65\x66\x65rred\x18\x03 \x03(\r\"=\n\x07Receipt\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x10\n\x08sequence\x18\x02 \x01(\x06\x12\x11\n\tduplicate\x18\x03 \x01(\x08\"\xc1\x01\n\x0eReceiveRequest\x12\x13\n\x0b\x64\x65stination\x18\x01 \x01(\t\x12\x14\n\x0cmessages_max\x18\x02 \x01(\r\x12\'\n\x04wait\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x31\n\x0elease_duration\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x0e\n\x06worker\x18\x05 \x01(\t\x12\x18\n\x10run_messages_max\x18\x06 \x01(\r\"A\n\x0fReceiveResponse\x12.\n\x08messages\x18\x01 \x03(\x0b\x32\x1c.spillway.v1.ReceivedMessage\"\xda\x02\n\x0fReceivedMessage\x12\x0e\n\x06handle\x18\x01 \x01(\t\x12\x13\n\x0b\x64\x65stination\x18\x02 \x01(\t\x12\x0e\n\x06tenant\x18\x03 \x01(\t\x12\x0b\n\x03key\x18\x04 \x01(\t\x12\x1f\n\x04lane\x18\x05 \x01(\x0e\x32\x11.spillway.v1.Lane\x12%\n\x07message\x18\x06 \x01(\x0b\x32\x14.spillway.v1.Message\x12\x0f\n\x07\x61ttempt\x18\x07 \x01(\r\x12\x10\n\x08sequence\x18\x08 \x01(\x06\x12\x15\n\rfencing_token\x18\t \x01(\x06\x12\x30\n\x0c\x65nqueue_time\x18\n \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x32\n\x0elease_end_time\x18\x0b \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x1d\n\x03gap\x18\x0c \x01(\x0b\x32\x10.spillway.v1.Gap\"\xa6\x01\n\rSettleRequest\x12\x0f\n\x07handles\x18\x01 \x03(\t\x12%\n\x07outcome\x18\x02 \x01(\x0e\x32\x14.spillway.v1.Outcome\x12(\n\x05\x64\x65lay\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x13\n\x0blist_errors\x18\x05 \x01(\x08\x12\x0e\n\x06status\x18\x06 \x01(\r\"8\n\x0eSettleResponse\x12&\n\x06\x65rrors\x18\x01 \x03(\x0b\x32\x16.spillway.v1.ItemError\"s\n\x17SettleAndReceiveRequest\x12*\n\x06settle\x18\x01 \x03(\x0b\x32\x1a.spillway.v1.SettleRequest\x12,\n\x07receive\x18\x02 \x01(\x0b\x32\x1b.spillway.v1.ReceiveRequest\"r\n\x18SettleAndReceiveResponse\x12.\n\x08messages\x18\x01 \x03(\x0b\x32\x1c.spillway.v1.ReceivedMessage\x12&\n\x06\x65rrors\x18\x02 \x03(\x0b\x32\x16.spillway.v1.ItemError2\xb6\x02\n\rSimpleService\x12;\n\x04Send\x12\x18.spillway.v1.SendRequest\x1a\x19.spillway.v1.SendResponse\x12\x44\n\x07Receive\x12\x1b.spillway.v1.ReceiveRequest\x1a\x1c.spillway.v1.ReceiveResponse\x12\x41\n\x06Settle\x12\x1a.spillway.v1.SettleRequest\x1a\x1b.spillway.v1.SettleResponse\x12_\n\x10SettleAndReceive\x12$.spillway.v1.SettleAndReceiveRequest\x1a%.spillway.v1.SettleAndReceiveResponseB\x1aP\x01Z\x16spillway/v1;spillwayv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n spillway/v1/simple_service.proto\x12\x0bspillway.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19spillway/v1/message.proto\x1a\x1fspillway/v1/queue_service.proto\"{\n\x0bSendRequest\x12+\n\x07records\x18\x01 \x03(\x0b\x32\x1a.spillway.v1.ProduceRecord\x12\x13\n\x0blist_errors\x18\x02 \x01(\x08\x12\x13\n\x0bprompt_only\x18\x03 \x01(\x08\x12\x15\n\rrequest_sizes\x18\x04 \x03(\r\"p\n\x0cSendResponse\x12&\n\x08receipts\x18\x01 \x03(\x0b\x32\x14.spillway.v1.Receipt\x12&\n\x06\x65rrors\x18\x02 \x03(\x0b\x32\x16.spillway.v1.ItemError\x12\x10\n\x08\x64\x65\x66\x65rred\x18\x03 \x03(\r\"=\n\x07Receipt\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x10\n\x08sequence\x18\x02 \x01(\x06\x12\x11\n\tduplicate\x18\x03 \x01(\x08\"\xc1\x01\n\x0eReceiveRequest\x12\x13\n\x0b\x64\x65stination\x18\x01 \x01(\t\x12\x14\n\x0cmessages_max\x18\x02 \x01(\r\x12\'\n\x04wait\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x31\n\x0elease_duration\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x0e\n\x06worker\x18\x05 \x01(\t\x12\x18\n\x10run_messages_max\x18\x06 \x01(\r\"A\n\x0fReceiveResponse\x12.\n\x08messages\x18\x01 \x03(\x0b\x32\x1c.spillway.v1.ReceivedMessage\"\xda\x02\n\x0fReceivedMessage\x12\x0e\n\x06handle\x18\x01 \x01(\t\x12\x13\n\x0b\x64\x65stination\x18\x02 \x01(\t\x12\x0e\n\x06tenant\x18\x03 \x01(\t\x12\x0b\n\x03key\x18\x04 \x01(\t\x12\x1f\n\x04lane\x18\x05 \x01(\x0e\x32\x11.spillway.v1.Lane\x12%\n\x07message\x18\x06 \x01(\x0b\x32\x14.spillway.v1.Message\x12\x0f\n\x07\x61ttempt\x18\x07 \x01(\r\x12\x10\n\x08sequence\x18\x08 \x01(\x06\x12\x15\n\rfencing_token\x18\t \x01(\x06\x12\x30\n\x0c\x65nqueue_time\x18\n \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x32\n\x0elease_end_time\x18\x0b \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x1d\n\x03gap\x18\x0c \x01(\x0b\x32\x10.spillway.v1.Gap\"\xa6\x01\n\rSettleRequest\x12\x0f\n\x07handles\x18\x01 \x03(\t\x12%\n\x07outcome\x18\x02 \x01(\x0e\x32\x14.spillway.v1.Outcome\x12(\n\x05\x64\x65lay\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x13\n\x0blist_errors\x18\x05 \x01(\x08\x12\x0e\n\x06status\x18\x06 \x01(\r\"8\n\x0eSettleResponse\x12&\n\x06\x65rrors\x18\x01 \x03(\x0b\x32\x16.spillway.v1.ItemError\"s\n\x17SettleAndReceiveRequest\x12*\n\x06settle\x18\x01 \x03(\x0b\x32\x1a.spillway.v1.SettleRequest\x12,\n\x07receive\x18\x02 \x01(\x0b\x32\x1b.spillway.v1.ReceiveRequest\"r\n\x18SettleAndReceiveResponse\x12.\n\x08messages\x18\x01 \x03(\x0b\x32\x1c.spillway.v1.ReceivedMessage\x12&\n\x06\x65rrors\x18\x02 \x03(\x0b\x32\x16.spillway.v1.ItemError2\xb6\x02\n\rSimpleService\x12;\n\x04Send\x12\x18.spillway.v1.SendRequest\x1a\x19.spillway.v1.SendResponse\x12\x44\n\x07Receive\x12\x1b.spillway.v1.ReceiveRequest\x1a\x1c.spillway.v1.ReceiveResponse\x12\x41\n\x06Settle\x12\x1a.spillway.v1.SettleRequest\x1a\x1b.spillway.v1.SettleResponse\x12_\n\x10SettleAndReceive\x12$.spillway.v1.SettleAndReceiveRequest\x1a%.spillway.v1.SettleAndReceiveResponseB\x1aP\x01Z\x16spillway/v1;spillwayv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,25 +37,25 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'P\001Z\026spillway/v1;spillwayv1'
   _globals['_SENDREQUEST']._serialized_start=174
-  _globals['_SENDREQUEST']._serialized_end=274
-  _globals['_SENDRESPONSE']._serialized_start=276
-  _globals['_SENDRESPONSE']._serialized_end=388
-  _globals['_RECEIPT']._serialized_start=390
-  _globals['_RECEIPT']._serialized_end=451
-  _globals['_RECEIVEREQUEST']._serialized_start=454
-  _globals['_RECEIVEREQUEST']._serialized_end=647
-  _globals['_RECEIVERESPONSE']._serialized_start=649
-  _globals['_RECEIVERESPONSE']._serialized_end=714
-  _globals['_RECEIVEDMESSAGE']._serialized_start=717
-  _globals['_RECEIVEDMESSAGE']._serialized_end=1063
-  _globals['_SETTLEREQUEST']._serialized_start=1066
-  _globals['_SETTLEREQUEST']._serialized_end=1232
-  _globals['_SETTLERESPONSE']._serialized_start=1234
-  _globals['_SETTLERESPONSE']._serialized_end=1290
-  _globals['_SETTLEANDRECEIVEREQUEST']._serialized_start=1292
-  _globals['_SETTLEANDRECEIVEREQUEST']._serialized_end=1407
-  _globals['_SETTLEANDRECEIVERESPONSE']._serialized_start=1409
-  _globals['_SETTLEANDRECEIVERESPONSE']._serialized_end=1523
-  _globals['_SIMPLESERVICE']._serialized_start=1526
-  _globals['_SIMPLESERVICE']._serialized_end=1836
+  _globals['_SENDREQUEST']._serialized_end=297
+  _globals['_SENDRESPONSE']._serialized_start=299
+  _globals['_SENDRESPONSE']._serialized_end=411
+  _globals['_RECEIPT']._serialized_start=413
+  _globals['_RECEIPT']._serialized_end=474
+  _globals['_RECEIVEREQUEST']._serialized_start=477
+  _globals['_RECEIVEREQUEST']._serialized_end=670
+  _globals['_RECEIVERESPONSE']._serialized_start=672
+  _globals['_RECEIVERESPONSE']._serialized_end=737
+  _globals['_RECEIVEDMESSAGE']._serialized_start=740
+  _globals['_RECEIVEDMESSAGE']._serialized_end=1086
+  _globals['_SETTLEREQUEST']._serialized_start=1089
+  _globals['_SETTLEREQUEST']._serialized_end=1255
+  _globals['_SETTLERESPONSE']._serialized_start=1257
+  _globals['_SETTLERESPONSE']._serialized_end=1313
+  _globals['_SETTLEANDRECEIVEREQUEST']._serialized_start=1315
+  _globals['_SETTLEANDRECEIVEREQUEST']._serialized_end=1430
+  _globals['_SETTLEANDRECEIVERESPONSE']._serialized_start=1432
+  _globals['_SETTLEANDRECEIVERESPONSE']._serialized_end=1546
+  _globals['_SIMPLESERVICE']._serialized_start=1549
+  _globals['_SIMPLESERVICE']._serialized_end=1859
 # @@protoc_insertion_point(module_scope)

@@ -31,6 +31,7 @@ class SendRequest(_message.Message):
     RECORDS_FIELD_NUMBER: _builtins.int
     LIST_ERRORS_FIELD_NUMBER: _builtins.int
     PROMPT_ONLY_FIELD_NUMBER: _builtins.int
+    REQUEST_SIZES_FIELD_NUMBER: _builtins.int
     list_errors: _builtins.bool
     """Lists refused records in the response. Otherwise the call fails with one of their errors.
     Either way, the other records are stored.
@@ -43,16 +44,24 @@ class SendRequest(_message.Message):
     def records(self) -> _containers.RepeatedCompositeFieldContainer[_queue_service_pb2.ProduceRecord]:
         """1 to 4096 records, in order, of 4 MiB in all. Their `producer_sequence` is ignored."""
 
+    @_builtins.property
+    def request_sizes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For callers that join several requests into one call: how many records each of them has, in
+        order. If the call runs out of time while it waits for its tenant's turn, the earlier requests
+        are stored whole and the later ones not at all. Since 0.7.0; older nodes ignore it.
+        """
+
     def __init__(
         self,
         *,
         records: _abc.Iterable[_queue_service_pb2.ProduceRecord] | None = ...,
         list_errors: _builtins.bool = ...,
         prompt_only: _builtins.bool = ...,
+        request_sizes: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["list_errors", b"list_errors", "prompt_only", b"prompt_only", "records", b"records"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["list_errors", b"list_errors", "prompt_only", b"prompt_only", "records", b"records", "request_sizes", b"request_sizes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

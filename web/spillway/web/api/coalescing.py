@@ -123,7 +123,10 @@ class Joining:
         held, now = call.requests, asyncio.get_running_loop().time
         began = now()
         try:
-            data = b"".join([*[one.data for one in call.requests], kind.ending, _PROMPT_ONLY if mixed else b""])
+            ending = kind.ending + _PROMPT_ONLY if mixed else kind.ending
+            if kind is _SEND and not mixed and len(call.requests) > 1:  # these may have to wait, and each must be stored whole
+                ending += SendRequest(request_sizes=[one.items for one in call.requests]).SerializeToString()
+            data = b"".join([*[one.data for one in call.requests], ending])
             response = kind.response.FromString(await self._nodes.call(kind.method, data, token, at=leader))
             if kind is _SEND:
                 self._leaders.succeeded(token)

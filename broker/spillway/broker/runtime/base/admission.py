@@ -7,7 +7,7 @@ where it enters, accounts in turn, and goes in slices under one rate and one win
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from math import inf
 
 from spillway.broker.core.admission.accounts import JOB, Accounts
@@ -38,6 +38,7 @@ UNFELT_SECONDS, COPY_REST_TIMES, COPY_REST_MAX = 0.01, 3, 0.1
 PAID_SECONDS = 1.0  # then its price counts as paid; at a low rate, it would stop all elastic work for many seconds
 HEARD_SECONDS = 0.5  # for which a dispatcher's load counts
 AHEAD_SECONDS = 0.02  # of the rate, so that late timers waste none of it
+STORING_SECONDS = 0.5  # after its last record has waited, a tenant still counts as sending; senders pause while they read a response
 IDLE_WORK = 0.02  # in a second
 
 
@@ -54,11 +55,14 @@ class Admission:
         self.refused = 0  # calls so far
         self.busy = 0.0
         """The part of the last step in which the event loop ran, or waited for a core."""
+        self.in_turn: Container[bytes] = ()
+        """The accounts with Send calls that have not entered whole. Between two slices, those calls are in no line."""
         self._on = on
         self._clock = clock
         self._lines = Lines()
         self._entered: dict[Waiter, float] = {}  # what takes up the window, and since when
         self._in_window = 0.0
+        self._storing: dict[bytes, tuple[float, float]] = {}  # by account that has lately had to wait: until when that counts, its weight
         self._debt = self._paid = 0.0  # what has entered and the rate has yet to pay for; what it has paid so far
         self._paid_at = clock.monotonic()
         self._timer: asyncio.TimerHandle | None = None
@@ -95,11 +99,18 @@ class Admission:
         """Returns how many slices of an account wait."""
         return len(self._lines.waiting.get(account, ()))
 
+    def weight_while_storing(self, account: bytes) -> float:
+        """Returns the weight of a tenant's account if it sends faster than its records may enter, and otherwise 0."""
+        if line := self._lines.waiting.get(account):
+            return line[0].weight
+        until, weight = self._storing.get(account, (0.0, 0.0))
+        return weight if until > self._clock.monotonic() else 0.0
+
     # Records
 
     def is_prompt(self, tenant: bytes, price: float) -> bool:
         """Charges a tenant for live work, and returns whether that goes in at once."""
-        if self._on and (not self.accounts.take(tenant, price, self._clock.monotonic()) or self.waiting(tenant)):
+        if self._on and (not self.accounts.take(tenant, price, self._clock.monotonic()) or self.waiting(tenant) or tenant in self.in_turn):
             return False
         self.prompt += price
         return True
@@ -129,7 +140,9 @@ class Admission:
         self._lines.add(waiter, begun)
         self._serve()
         try:
-            await turn.wait()
+            if not turn.is_set():
+                await turn.wait()
+                self._storing[account] = self._clock.monotonic() + STORING_SECONDS, weight
         except asyncio.CancelledError:
             if turn.is_set():
                 self.leave(waiter, price)
@@ -259,6 +272,7 @@ class Admission:
             self._note_leases(seconds, now)
             self.accounts.sweep(now)
             self._lines.sweep()
+            self._storing = {account: one for account, one in self._storing.items() if one[0] > now}
             self.controller.step(seconds, self.busy, self._dispatcher[0] if now - self._dispatcher[1] < HEARD_SECONDS else 0.0,
                                  self.prompt - prompt, self._paid - elastic)
             for waiter in [one for one, since in self._entered.items() if now - since > STUCK_SECONDS]:

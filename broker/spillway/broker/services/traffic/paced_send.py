@@ -1,8 +1,15 @@
-"""Takes a Send call through admission. Its prompt records are stored at once, and those of each elastic tenant slice by slice."""
+"""Takes a Send call through admission. Its prompt records are stored at once, and those of each elastic tenant slice by slice.
+
+A sender repeats a whole request if any of it is refused. If all of a tenant's requests made progress together, then under overload none
+would be confirmed. So a tenant's calls enter one after the other, in the order of their arrival, and a request that has begun is finished
+if there is any way to.
+"""
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_right
 from collections import Counter
+from itertools import accumulate
 
 from spillway.broker.core.access import Grants
 from spillway.broker.core.admission import prices
@@ -11,11 +18,59 @@ from spillway.broker.services.traffic.pricing import Part, slice_end
 from spillway.broker.services.traffic.send import Outcome, Sending, Sent
 from spillway.v1.message_pb2 import ERROR_CODE_RESOURCE_EXHAUSTED, ItemError
 
-# Both lie below the timeouts of Segment's libraries and of webhook senders. A call that began later would mostly be stored in part.
+# A call must begin and end within these times after its arrival. Both lie below the usual timeout of senders, which is 10 s.
 BEGIN_SECONDS, END_SECONDS = 6.0, 9.0
+# A request that would not end in time is refused whole, unless it has waited less than this. Then it is too large for any call, and gets
+# in only because each repetition stores some more.
+FRESH_SECONDS = 1.0
+PACE_MEMORY = 0.7  # weight of earlier slices in the estimate of how fast a tenant's records enter
 ACCOUNT_BYTES_MAX, BYTES_MAX = 32 << 20, 128 << 20  # of the calls that wait
 SMALL_BYTES = 16 << 10  # an account may have this much waiting when all is taken
 TOO_FAST = "the tenant sends faster than its share of this node allows; this record was not stored, so retry"
+
+
+class _Waiting:
+    """The calls of one account that have records waiting."""
+
+    def __init__(self) -> None:
+        self.size = 0  # in bytes
+        self.first = asyncio.Lock()  # is held by the oldest call until its last slice has entered; the others get it in order
+        self._seconds = self._price = 0.0  # of the last slices: how long they took to enter, and their work
+
+    def note_slice(self, seconds: float, price: float) -> None:
+        """Notes that a slice has entered, so many seconds after the one before it."""
+        self._seconds = PACE_MEMORY * self._seconds + seconds
+        self._price = PACE_MEMORY * self._price + price
+
+    def seconds_for(self, price: float) -> float:
+        """Returns how long some work will probably take to enter."""
+        return price * self._seconds / self._price if self._price else 0.0
+
+
+class _Plan:
+    """Cuts the elastic records of one call into slices. A slice has whole requests, or a piece of one that is larger than a slice."""
+
+    def __init__(self, positions: list[int], costs: list[float], shards: list[int], request_sizes: list[int]) -> None:
+        ends = list(accumulate(request_sizes))
+        # Within a request, they are sorted by shard, so that a slice needs few entries.
+        order = sorted([(bisect_right(ends, i), shards[i], i) for i in positions])
+        self.positions = [i for _, _, i in order]
+        self.costs = [costs[i] for i in self.positions]
+        self._starts = [at for at in range(len(order)) if not at or order[at][0] != order[at - 1][0]] + [len(order)]
+
+    def begins_request(self, at: int) -> bool:
+        """Returns whether a request begins at a place, or the call ends there."""
+        return self._starts[bisect_right(self._starts, at) - 1] == at
+
+    def request_end(self, at: int) -> int:
+        """Returns where the request ends that has the record at a place."""
+        return self._starts[bisect_right(self._starts, at)]
+
+    def slice_end(self, start: int, most: float) -> int:
+        """Returns where a slice of about that price ends."""
+        end = slice_end(self.costs, start, most)
+        last_start = self._starts[bisect_right(self._starts, end) - 1]
+        return last_start if last_start > start else end
 
 
 class PacedSending:
@@ -24,8 +79,10 @@ class PacedSending:
     def __init__(self, sending: Sending, admission: Admission) -> None:
         self._sending = sending
         self._admission = admission
-        self._waiting: Counter[bytes] = Counter()  # bytes, by account
+        self._waiting: dict[bytes, _Waiting] = {}  # by account
         self._waiting_bytes = 0
+        self._entering: Counter[bytes] = Counter()  # by account: the calls that have not entered whole
+        admission.in_turn = self._entering
 
     async def send(self, sent: Sent, grants: Grants | None, elastic: list[Part], costs: list[float]) -> tuple[bytes, list[ItemError]]:
         """Is like `Sending.send`. `costs` has the price of each record."""
@@ -40,45 +97,72 @@ class PacedSending:
         return self._sending.response(outcome)
 
     async def _in_turn(self, sent: Sent, grants: Grants | None, part: Part, costs: list[float], outcome: Outcome, size: int) -> None:
-        own = self._waiting[part.account] + size
+        waiting = self._waiting.get(part.account) or _Waiting()
+        own = waiting.size + size
         if own > ACCOUNT_BYTES_MAX or (own > SMALL_BYTES and self._waiting_bytes + size > BYTES_MAX):
             self._refuse(part.positions, outcome)
             return
-        self._waiting[part.account] = own
+
+        self._waiting[part.account], waiting.size = waiting, own
         self._waiting_bytes += size
         try:
-            await self._in_slices(sent, grants, part, costs, outcome)
+            plan = _Plan(part.positions, costs, outcome.shards, list(sent.request_sizes))
+            if left := plan.positions[await self._in_slices(sent, grants, part, plan, outcome, waiting):]:
+                self._refuse(left, outcome)
         finally:
             self._waiting_bytes -= size
-            if left := self._waiting.pop(part.account, 0) - size:
-                self._waiting[part.account] = left
+            waiting.size -= size
+            if not waiting.size:
+                self._waiting.pop(part.account, None)
 
-    async def _in_slices(self, sent: Sent, grants: Grants | None, part: Part, costs: list[float], outcome: Outcome) -> None:
-        admission, came = self._admission, asyncio.get_running_loop().time()
-        positions = sorted(part.positions, key=lambda i: (outcome.shards[i], i))  # so that a slice needs few entries
-        own, start, repeated = [costs[i] for i in positions], 0, 1
-        while start < len(positions):
-            end = slice_end(own, start, admission.slice * repeated)
-            try:
+    async def _in_slices(self, sent: Sent, grants: Grants | None, part: Part, plan: _Plan, outcome: Outcome, waiting: _Waiting) -> int:
+        """Stores the records of a plan until the time is up. Returns how many it got through."""
+        admission, now = self._admission, asyncio.get_running_loop().time
+        came, costs = now(), plan.costs
+        start, repeated, is_first, has_entered = 0, 1, False, False
+        self._entering[part.account] += 1
+        try:
+            async with asyncio.timeout_at(came + BEGIN_SECONDS):
+                is_first = await waiting.first.acquire()
+            last_entered = now()
+            while start < len(costs) and now() <= came + END_SECONDS:
+                end, waited = plan.slice_end(start, admission.slice * repeated), now() - came
+                if plan.begins_request(start) and not plan.begins_request(end) and waited > FRESH_SECONDS and (
+                        waited + waiting.seconds_for(sum(costs[start:plan.request_end(start)])) > END_SECONDS):
+                    break
+
                 async with asyncio.timeout_at(came + (END_SECONDS if start else BEGIN_SECONDS)):
-                    entered = await admission.enter(part.account, sum(own[start:end]), sum(own[start:]), part.weight, start > 0)
-            except TimeoutError:
-                break
+                    entered = await admission.enter(part.account, sum(costs[start:end]), sum(costs[start:]), part.weight, start > 0)
+                end = min(end, plan.slice_end(start, admission.slice * repeated))  # slices are smaller once a quiet tenant has come
+                admission.shrink(entered, sum(costs[start:end]))
+                waiting.note_slice(now() - last_entered, sum(costs[start:end]))
+                last_entered = now()
+                if end == len(costs):  # the next call need not wait until this one is committed
+                    has_entered = True
+                    self._make_way(part.account, waiting, is_first)
 
-            end = min(end, slice_end(own, start, admission.slice * repeated))
-            admission.shrink(entered, sum(own[start:end]))
-            some, unused = positions[start:end], 0.0
-            try:
-                await self._sending.store(sent, some, grants, outcome)
-                # Duplicates make no copies. So the retry of a call that was stored in part gets further.
-                unused = sum([max(0.0, costs[i] - 2 * prices.MESSAGE) for i in some if i in outcome.duplicates])
-            finally:
-                admission.leave(entered, unused, single=len(some) == 1)
-            start, repeated = end, 2 if outcome.duplicates.issuperset(some) else 1
-            if asyncio.get_running_loop().time() > came + END_SECONDS:
-                break
-        if start < len(positions):
-            self._refuse(positions[start:], outcome)
+                some, unused = plan.positions[start:end], 0.0
+                try:
+                    await self._sending.store(sent, sorted(some), grants, outcome)
+                    # Duplicates make no copies. So the retry of a call that was stored in part gets further.
+                    unused = sum([max(0.0, cost - 2 * prices.MESSAGE) for i, cost in zip(some, costs[start:end], strict=True)
+                                  if i in outcome.duplicates])
+                finally:
+                    admission.leave(entered, unused, single=len(some) == 1)
+                start, repeated = end, 2 if outcome.duplicates.issuperset(some) else 1
+        except TimeoutError:
+            pass
+        finally:
+            if not has_entered:
+                self._make_way(part.account, waiting, is_first)
+        return start
+
+    def _make_way(self, account: bytes, waiting: _Waiting, is_first: bool) -> None:
+        """Takes a call out of its account's order, so that the next one can begin."""
+        if left := self._entering.pop(account) - 1:
+            self._entering[account] = left
+        if is_first:
+            waiting.first.release()
 
     def _refuse(self, positions: list[int], outcome: Outcome) -> None:
         self._admission.refused += 1

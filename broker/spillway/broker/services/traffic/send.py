@@ -35,13 +35,14 @@ class Sent(NamedTuple):
     size: int
     list_errors: bool
     prompt_only: bool = False
+    request_sizes: Sequence[int] = ()
 
     @staticmethod
     def parse(data: bytes) -> Sent:
         """Raises DecodeError."""
         request = SendRequest.FromString(data)
         views = SendRequestView.FromString(data).records if len(request.records) <= RECORDS_PER_REQUEST_MAX else ()  # else it is refused
-        return Sent(request.records, list(views), len(data), request.list_errors, request.prompt_only)
+        return Sent(request.records, list(views), len(data), request.list_errors, request.prompt_only, request.request_sizes)
 
     def only(self, indexes: list[int]) -> Sent:
         """Returns some of the records."""

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import grpc
 from spillway.broker.core.access import LEASE, PRODUCE
-from spillway.broker.errors import TooMuch, Unavailable
+from spillway.broker.errors import RequestError, TooMuch, Unavailable
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.load import Load
 from spillway.broker.runtime.peers.leaders import Leaders
@@ -72,6 +72,8 @@ class SimpleService:
     async def Send(self, request: Sent, context: Any) -> bytes:
         """See simple_service.proto."""
         check_some("records", len(records := request.records), limits.RECORDS_PER_REQUEST_MAX)
+        if request.request_sizes and (len(request.request_sizes) > len(records) or sum(request.request_sizes) != len(records)):
+            raise RequestError("request_sizes", f"must add up to the number of records, {len(records)}; or leave it out")
         bill = self._bill(request.views, grants := restricted(PRODUCE))
         if not bill.ready:
             await bill.read()

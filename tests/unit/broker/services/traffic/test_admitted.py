@@ -19,7 +19,7 @@ from spillway.v1 import message_pb2 as codes
 from spillway.v1.queue_service_pb2 import LANE_BULK, ProduceRequest
 from spillway.v1.simple_service_pb2 import SendRequest, SendResponse
 
-from tests.unit.broker.node_world import Context
+from tests.unit.broker.node_world import Context, Refused
 from tests.unit.broker.services.traffic.test_route_targets import hub, subscribe  # noqa: F401
 
 PRICE = prices.of_records(1, 5, 1)
@@ -123,6 +123,42 @@ async def test_what_cannot_enter_is_refused_before_callers_give_up(leader, admis
         assert stored(response) + [error.index for error in response.errors] == list(range(12 * RATE))
         assert {error.code for error in response.errors} == {codes.ERROR_CODE_RESOURCE_EXHAUSTED}
     assert 0 < leader.totals("d").messages == sum(len(stored(one)) for one in responses) and not admission.waiting(b"t")
+
+
+@pytest.mark.parametrize("size", [SLICE // 2, 3 * SLICE, 4 * RATE])
+async def test_under_overload_the_first_calls_are_stored_whole_and_the_others_not_at_all(send, time, size):
+    calls = [send(records(size, keys=7)) for _ in range(15 * RATE // size + 1)]
+    counts = [len(stored(one)) for one in await time.finish(asyncio.gather(*calls), 9.9)]
+    assert set(counts) == {0, size} and counts == sorted(counts, reverse=True)
+    assert sum(counts) >= paced_send.BEGIN_SECONDS * RATE
+
+
+async def test_a_tenants_calls_are_stored_in_the_order_of_their_arrival(send, time):
+    calls = [send(records(3 * SLICE)) for _ in range(5)]
+    sequences = [receipt.sequence for one in await time.finish(asyncio.gather(*calls)) for receipt in one.receipts]
+    assert sequences == sorted(set(sequences))
+
+
+async def test_a_small_call_does_not_pass_one_of_its_tenant_that_is_between_two_slices(send, time):
+    large, small = send(records(3 * RATE)), []
+    for _ in range(100):
+        await time.run(0.021)
+        small.append(send(records(1)))
+    last = max(receipt.sequence for receipt in (await time.finish(large)).receipts)
+    assert all(one.receipts[0].sequence > last for one in await time.finish(asyncio.gather(*small)))
+
+
+@pytest.mark.parametrize("size", [3, 3 * SLICE])
+async def test_a_joined_call_that_runs_out_of_time_ends_between_two_requests(send, time, size):
+    requests = 12 * RATE // size
+    response = await time.finish(send(records(requests * size, keys=7), request_sizes=[size] * requests), 9.9)
+    count = len(stored(response))
+    assert stored(response) == list(range(count)) and 0 < count < requests * size and count % size == 0
+
+
+async def test_request_sizes_must_fit_the_records(send, time):
+    with pytest.raises(Refused, match="request_sizes: must add up to the number of records, 5"):
+        await time.finish(send(records(5), request_sizes=[2, 2]))
 
 
 @pytest.mark.parametrize(("bound", "tenant"), [("ACCOUNT_BYTES_MAX", "t"), ("BYTES_MAX", "another")])
