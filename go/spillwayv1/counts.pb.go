@@ -36,7 +36,7 @@ const (
 	// A filter left it out: that of a route, a subscription, a tenant or a mapping. This includes
 	// the messages that a consumer skipped.
 	DropReason_DROP_REASON_FILTER DropReason = 2
-	// The filter of a route or subscription failed on it.
+	// The filter of a route, a subscription or a tenant failed on it.
 	DropReason_DROP_REASON_FILTER_ERROR DropReason = 3
 	// Its user has not consented to a category that the destination needs.
 	DropReason_DROP_REASON_CONSENT DropReason = 4
@@ -46,7 +46,8 @@ const (
 	DropReason_DROP_REASON_BUDGET DropReason = 6
 	// Its time to live ran out, and the policy keeps no dead letter of that.
 	DropReason_DROP_REASON_TTL DropReason = 7
-	// It was rejected or failed too often, and the policy keeps no dead letter of that.
+	// It was rejected, it failed too often or its tenant was disabled, and the policy keeps no dead
+	// letter of that.
 	DropReason_DROP_REASON_GIVEN_UP DropReason = 8
 	// An operator purged its queue.
 	DropReason_DROP_REASON_PURGE DropReason = 9

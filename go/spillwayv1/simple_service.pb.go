@@ -33,7 +33,11 @@ type SendRequest struct {
 	ListErrors bool `protobuf:"varint,2,opt,name=list_errors,json=listErrors,proto3" json:"list_errors,omitempty"`
 	// Stores only the records that need not wait for their tenant's turn, and lists the others in
 	// `deferred`. For callers that join the records of many tenants. Since 0.6.0.
-	PromptOnly    bool `protobuf:"varint,3,opt,name=prompt_only,json=promptOnly,proto3" json:"prompt_only,omitempty"`
+	PromptOnly bool `protobuf:"varint,3,opt,name=prompt_only,json=promptOnly,proto3" json:"prompt_only,omitempty"`
+	// For callers that join several requests into one call: how many records each of them has, in
+	// order. If the call runs out of time while it waits for its tenant's turn, the earlier requests
+	// are stored whole and the later ones not at all. Since 0.7.0; older nodes ignore it.
+	RequestSizes  []uint32 `protobuf:"varint,4,rep,packed,name=request_sizes,json=requestSizes,proto3" json:"request_sizes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -87,6 +91,13 @@ func (x *SendRequest) GetPromptOnly() bool {
 		return x.PromptOnly
 	}
 	return false
+}
+
+func (x *SendRequest) GetRequestSizes() []uint32 {
+	if x != nil {
+		return x.RequestSizes
+	}
+	return nil
 }
 
 // Response of Send.
@@ -763,13 +774,14 @@ var File_spillway_v1_simple_service_proto protoreflect.FileDescriptor
 
 const file_spillway_v1_simple_service_proto_rawDesc = "" +
 	"\n" +
-	" spillway/v1/simple_service.proto\x12\vspillway.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19spillway/v1/message.proto\x1a\x1fspillway/v1/queue_service.proto\"\x85\x01\n" +
+	" spillway/v1/simple_service.proto\x12\vspillway.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19spillway/v1/message.proto\x1a\x1fspillway/v1/queue_service.proto\"\xaa\x01\n" +
 	"\vSendRequest\x124\n" +
 	"\arecords\x18\x01 \x03(\v2\x1a.spillway.v1.ProduceRecordR\arecords\x12\x1f\n" +
 	"\vlist_errors\x18\x02 \x01(\bR\n" +
 	"listErrors\x12\x1f\n" +
 	"\vprompt_only\x18\x03 \x01(\bR\n" +
-	"promptOnly\"\x8c\x01\n" +
+	"promptOnly\x12#\n" +
+	"\rrequest_sizes\x18\x04 \x03(\rR\frequestSizes\"\x8c\x01\n" +
 	"\fSendResponse\x120\n" +
 	"\breceipts\x18\x01 \x03(\v2\x14.spillway.v1.ReceiptR\breceipts\x12.\n" +
 	"\x06errors\x18\x02 \x03(\v2\x16.spillway.v1.ItemErrorR\x06errors\x12\x1a\n" +

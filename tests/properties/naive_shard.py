@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from spillway.broker.core import drops
 from spillway.broker.core.entry import (
     ACK,
     DEAD,
@@ -17,8 +18,10 @@ from spillway.broker.core.entry import (
     DOWN,
     EXPIRED,
     EXTEND,
+    FILTER_FAILED,
     FILTERED,
     GONE,
+    NOT_CHOSEN,
     REJECT,
     RELEASE,
     RETRY,
@@ -115,6 +118,12 @@ def fans_of(entry: Entry, number: int) -> list[Fan | None]:
     return [None if one < 0 else notes.fans[one] for one in notes.fanned.get(number, [-1] * len(entry.enqueues[number].queues))]
 
 
+def subject_of_target(target: str, tenant: bytes) -> bytes:
+    """Returns `destination NUL tenant` of a fan's target."""
+    destination, _, suffix = target.encode().removesuffix(b"\1").partition(b"\0")
+    return destination + b"\0" + tenant + suffix
+
+
 class NaiveShard:
     """A naive shard; see the module."""
 
@@ -135,6 +144,8 @@ class NaiveShard:
         self.excused: set[int] = set()  # sequences that were dead once: after a redrive they come later than they were produced
         self.totals: Counter[tuple[bytes, str]] = Counter()  # (destination, counter)
         self.happened: Counter[tuple[bytes, int, str]] = Counter()  # (`destination NUL tenant`, ms, counter), from version 4 on
+        self.dropped: Counter[tuple[bytes, int, int]] = Counter()  # (`destination NUL tenant`, ms, reason), from version 6 on
+        self.erased: set[bytes] = set()  # those of the present entry's purges that stand for an erasure
         self.version = 0
         self.accounts_since = 0  # index of the first entry of version 5
         self.early: set[bytes] = set()  # queues with long names that had messages then
@@ -215,6 +226,18 @@ class NaiveShard:
         if self.version >= 4 and counter in ("delivered", "failed", "dead", "discarded"):
             self.happened[b"\0".join(name.split(b"\0")[:2]), self.now, counter] += by
 
+    def _count_drop(self, name: bytes, reason: int, by: int = 1) -> None:
+        if self.version >= 6:
+            self.dropped[b"\0".join(name.split(b"\0")[:2]), self.now, reason] += by
+
+    def hourly_drops(self, hour_ms: int, kept_hours: int) -> dict[bytes, dict[int, int]]:
+        """Returns the counts of drops that are kept: tenant -> hour * 32 + reason -> how many."""
+        found: dict[bytes, Counter[int]] = {}
+        for (subject, ms, reason), count in self.dropped.items():
+            if ms // hour_ms >= self.now // hour_ms - kept_hours:
+                found.setdefault(subject, Counter())[ms // hour_ms * 32 + reason] += count
+        return {subject: dict(slots) for subject, slots in found.items()}
+
     def wrong_accounts(self, held: Callable[[bytes], tuple[int, int, int]]) -> list[bytes]:
         """Returns the destinations and tenants for which `Shard.held` differs from what they store. Where messages came before accounts
         began, long keys may count for less."""
@@ -276,7 +299,7 @@ class NaiveShard:
             if position < skip:
                 continue
             if name.startswith(b"\3"):  # kept out by an erasure
-                self.totals.update([(name[1:], "enqueued"), (name[1:], "discarded")])
+                self._keep_out(name[1:], fans[position])
                 continue
             option, sequence, fan = (batch.options or {}).get(position, NO_OPTION), out.sequences[-1][position], fans[position]
             if option.digest:
@@ -296,13 +319,23 @@ class NaiveShard:
                 else:
                     self._enter(copy, message, out)
 
+    def _keep_out(self, subject: bytes, fan: Fan | None) -> None:
+        destination, _, tenant = subject.partition(b"\0")
+        self.totals.update([(destination, "enqueued"), (destination, "discarded")])
+        if fan is None:
+            self._count_drop(subject, drops.ERASURE)
+            return
+        for target in (*fan.here, *fan.away):
+            self._count_drop(subject_of_target(target, tenant), drops.ERASURE)
+        for one in fan.left_out:
+            self._count_drop(subject_of_target(one.target, tenant), one.reason)
+
     def _fan_out(self, fan: Fan, name: bytes, body: bytes, sequence: int, option: Option, out: Outcome) -> tuple[list[bytes], bytes]:
         """Returns the queues of the copies in this shard, and their holding queue."""
         _, tenant, key = name.removesuffix(b"\1").split(b"\0")
 
         def subject(target: str) -> bytes:
-            destination, _, suffix = target.encode().removesuffix(b"\1").partition(b"\0")
-            return destination + b"\0" + tenant + suffix
+            return subject_of_target(target, tenant)
 
         if fan.away:
             promise = Promise(list(fan.away), [], tenant + b"\0" + key, body, option.deliver_ms, option.expire_ms)
@@ -312,6 +345,8 @@ class NaiveShard:
             self._overflow(subject(target), 1)
         for target in fan.opted_out:
             self.happened[subject(target), self.now, "discarded"] += 1
+        for one in fan.left_out:
+            self._count_drop(subject(one.target), one.reason)
         tenant = re.sub(rb"#\d\d?$", b"", tenant) if fan.holding else tenant
         return ([subject(target) + b"\0" + key + b"\1" * target.endswith("\1") for target in fan.here],
                 fan.holding and b"\2%b\0%b\0%b" % (fan.holding, tenant, key))
@@ -346,7 +381,7 @@ class NaiveShard:
             if position <= lease.acked:
                 return ALREADY
             if outcome == SKIP:
-                self._filter_out(lease.queue, position - lease.acked)
+                self._filter_out(lease.queue, position - lease.acked, drops.FILTER)
             else:
                 self._count(lease.queue, "acked", position - lease.acked)
                 self._count(lease.queue, "delivered", position - lease.acked)
@@ -385,15 +420,18 @@ class NaiveShard:
         if last > queue.between[1]:
             queue.missing.clear()
 
-    def _filter_out(self, name: bytes, count: int) -> None:
+    def _filter_out(self, name: bytes, count: int, reason: int) -> None:
         """Nobody misses these messages, and what was missing before them is still told."""
         queue = self.queues[name]
         self.excused.update(m.sequence for m in queue.left[:count])
         del queue.left[:count]
         queue.attempts = queue.not_before = 0
         self._count(name, "discarded", count)
+        self._count_drop(name, reason, count)
 
     def _bury_leased(self, lease: NaiveLease, fate: int, reason: str) -> None:
+        if fate == GONE:
+            self._count_drop(lease.queue, drops.GIVEN_UP)
         self._bury(lease.queue, fate, self.queues[lease.queue].attempts + 1, reason)
         lease.acked += 1
 
@@ -416,10 +454,12 @@ class NaiveShard:
             self._count(name, "acked", count)
             self._tidy(queue)
             return True
-        if fate == FILTERED:
-            self._filter_out(name, count)
+        if reason := {FILTERED: drops.FILTER, NOT_CHOSEN: drops.NOT_CHOSEN, FILTER_FAILED: drops.FILTER_ERROR}.get(fate):
+            self._filter_out(name, count, reason)
             self._tidy(queue)
             return True
+        if reason := {GONE: drops.TTL, SHED_GONE: drops.GIVEN_UP}.get(fate):
+            self._count_drop(name, reason, count)
         attempts = queue.attempts
         for _ in range(count):
             self._bury(name, {SHED_DEAD: DEAD, SHED_GONE: GONE}.get(fate, fate), attempts, trim.reason)
@@ -446,6 +486,7 @@ class NaiveShard:
             return 0
         count = len(queue.left)
         self._count(name, "purged", count)
+        self._count_drop(name, drops.ERASURE if name in self.erased else drops.PURGE, count)
         queue.left.clear()
         if queue.lease:
             self._end(queue.lease, RELEASE, out)

@@ -186,6 +186,30 @@ class _NotGiven(int):
 _NOT_GIVEN: Any = _NotGiven()
 
 
+class DropReason(enum.Enum):
+    """Tells why an event did not reach a destination, and is no dead letter there."""
+
+    UNKNOWN = 0  # the broker is newer than this client
+    NOT_CHOSEN = 1  # its name is not among the events that the tenant or its subscription has chosen
+    FILTER = 2  # the filter of a route, a subscription, a tenant or a mapping left it out, or a consumer skipped it
+    FILTER_ERROR = 3  # a filter failed on it
+    CONSENT = 4  # its user has not consented to a category that the destination needs
+    OPT_OUT = 5  # its `integrations` refuse the destination
+    BUDGET = 6  # it did not fit the destination's budget or size limit
+    TTL = 7  # its time to live ran out, and the policy keeps no dead letters
+    GIVEN_UP = 8  # it was rejected, failed too often or its tenant was disabled, and the policy keeps no dead letters
+    PURGE = 9  # an operator purged its queue
+    ERASURE = 10  # its user or tenant was erased
+
+
+@dataclass(frozen=True, slots=True)
+class DroppedCount:
+    """Counts the events that were dropped for one reason."""
+
+    reason: DropReason
+    count: int
+
+
 @dataclass(frozen=True, slots=True)
 class DeliveryCount:
     """Says what became of a tenant's messages in one hour."""
@@ -196,6 +220,7 @@ class DeliveryCount:
     failed: int  # deliveries; a message counts each time
     dead_lettered: int
     discarded: int  # dropped by the tenant's filter or the policy, without a dead letter
+    dropped: tuple[DroppedCount, ...] = ()  # every event that was neither delivered nor dead-lettered, by reason; needs feature level 7
 
 
 class DeliveryOutcome(enum.Enum):

@@ -37,7 +37,7 @@ class _DropReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_DropReason
     the messages that a consumer skipped.
     """
     DROP_REASON_FILTER_ERROR: _DropReason.ValueType  # 3
-    """The filter of a route or subscription failed on it."""
+    """The filter of a route, a subscription or a tenant failed on it."""
     DROP_REASON_CONSENT: _DropReason.ValueType  # 4
     """Its user has not consented to a category that the destination needs."""
     DROP_REASON_OPT_OUT: _DropReason.ValueType  # 5
@@ -47,7 +47,9 @@ class _DropReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_DropReason
     DROP_REASON_TTL: _DropReason.ValueType  # 7
     """Its time to live ran out, and the policy keeps no dead letter of that."""
     DROP_REASON_GIVEN_UP: _DropReason.ValueType  # 8
-    """It was rejected or failed too often, and the policy keeps no dead letter of that."""
+    """It was rejected, it failed too often or its tenant was disabled, and the policy keeps no dead
+    letter of that.
+    """
     DROP_REASON_PURGE: _DropReason.ValueType  # 9
     """An operator purged its queue."""
     DROP_REASON_ERASURE: _DropReason.ValueType  # 10
@@ -65,7 +67,7 @@ DROP_REASON_FILTER: DropReason.ValueType  # 2
 the messages that a consumer skipped.
 """
 DROP_REASON_FILTER_ERROR: DropReason.ValueType  # 3
-"""The filter of a route or subscription failed on it."""
+"""The filter of a route, a subscription or a tenant failed on it."""
 DROP_REASON_CONSENT: DropReason.ValueType  # 4
 """Its user has not consented to a category that the destination needs."""
 DROP_REASON_OPT_OUT: DropReason.ValueType  # 5
@@ -75,7 +77,9 @@ DROP_REASON_BUDGET: DropReason.ValueType  # 6
 DROP_REASON_TTL: DropReason.ValueType  # 7
 """Its time to live ran out, and the policy keeps no dead letter of that."""
 DROP_REASON_GIVEN_UP: DropReason.ValueType  # 8
-"""It was rejected or failed too often, and the policy keeps no dead letter of that."""
+"""It was rejected, it failed too often or its tenant was disabled, and the policy keeps no dead
+letter of that.
+"""
 DROP_REASON_PURGE: DropReason.ValueType  # 9
 """An operator purged its queue."""
 DROP_REASON_ERASURE: DropReason.ValueType  # 10

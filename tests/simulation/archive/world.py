@@ -121,6 +121,10 @@ class ArchiveWorld(World):
         if not self._run_until(REST_SECONDS, lambda: self.scrubs.finished and self._same()):
             raise Violation("progress", f"the last replay and scrub take over {REST_SECONDS:.0f} s: {self._restless()}")
 
+    def received(self) -> set[tuple[int, int]]:
+        """Adds the events that the store has had."""
+        return super().received() | set(self.store.ever)
+
     def _orders(self) -> None:
         """Checks the programs' promises instead."""
         checkers.ingested(self)

@@ -131,6 +131,7 @@ class Eraser(Operator):
 
     def for_model(self, observer: Observer, index: int, entry: Entry) -> Entry:
         """Follows an entry that is committed. Returns it with purges in place of what it erases, as the naive shard knows those."""
+        observer.naive.erased = set()
         if not isinstance(entry, HeadsEntry) or entry.notes is None or not entry.notes.erasures:
             return entry
         entry = replace(entry, purges=list(entry.purges), dead_purges=list(entry.dead_purges))
@@ -146,6 +147,7 @@ class Eraser(Operator):
             if isinstance(step, x.Remove) and self._blocking.get((observer.shard, step.tenant, step.order.digest)) == (
                     step.order.number, True):
                 self._note_removed(observer, entry, step)
+                observer.naive.erased |= {*step.queues} - {*entry.purges}
                 entry.purges += step.queues
                 entry.dead_purges += step.dead
         return entry

@@ -18,6 +18,7 @@ from spillway.broker.core.tenant_settings import UNSET
 from spillway.broker.runtime.base.calls import RecordBatch
 from spillway.broker.runtime.base.lease_frames import run_parts
 from spillway.broker.runtime.jobs.backup import Backups
+from spillway.broker.runtime.jobs.releasing import Releasing
 from spillway.broker.runtime.leasing.granting import Granting
 from spillway.broker.runtime.peers.copies import CopyRequest
 from spillway.broker.runtime.peers.lease_proxy import LeaseProxy
@@ -28,10 +29,11 @@ from spillway.broker.runtime.replica import shard as shard_module
 from spillway.broker.runtime.replica.erasing import Erasing
 from spillway.broker.runtime.replica.fanning import Fanning
 from spillway.broker.runtime.replica.shard import ShardRuntime
-from spillway.broker.services.admin import replay
+from spillway.broker.services.admin import counts, replay
 from spillway.broker.services.admin.convert import changed_tenant
 from spillway.broker.services.rpc.meta_leader import MetaLeader
-from spillway.broker.services.traffic import by_shard
+from spillway.broker.services.traffic import by_shard, fanout
+from spillway.broker.services.traffic.fanout import Fanout
 from spillway.client.consumer.consumer import Consumer as ClientConsumer
 from spillway.client.consumer.lease_streams import LeaseStream as ClientStream
 from spillway.client.consumer.settlements import Settlement
@@ -39,6 +41,8 @@ from spillway.client.net.retry import Verdict
 from spillway.client.producer.producer import Producer as ClientProducer
 from spillway.client.producer.sequencing import Track
 from spillway.cluster.raft import wire
+from spillway.contract.event_names import name_of_message
+from spillway.v1.message_pb2 import Message
 
 from tests.properties import test_shard_mutants as shards
 from tests.simulation.cluster.violation import Violation
@@ -261,6 +265,24 @@ def _shard(mutant: type[Shard]) -> Patch:
     return mutate
 
 
+def _leave_out_silently() -> Any:
+    """A target that a subscription leaves out gets no copy, and no count."""
+    return patch.object(Fanout, "_left_out", lambda *_: [])
+
+
+def _strict_names() -> Any:
+    """An event that a strict parser refuses has no name."""
+    def name_of(message: Message) -> str:
+        return "" if b"\\ud83d" in message.payload or b"NaN" in message.payload else name_of_message(message)
+    return patch.object(fanout, "name_of_message", name_of)
+
+
+def _hide_drops() -> Any:
+    """The shards count drops, and the call that operators use does not tell them."""
+    widened = counts._widened
+    return patch.object(counts, "_widened", lambda found, kinds, offset: {} if offset else widened(found, kinds, offset))
+
+
 SEEN = {
     "I1, answered before it is replicated": Mutation(_answer_early, "slow followers", "I1"),
     "I2, a run backwards": Mutation(_deliver_backwards, "two runs", "I2"),
@@ -288,6 +310,11 @@ SEEN = {
     "I1, copies are not sent again": Mutation(_lose_copies, "lost copies", "I1"),
     "I2, copies overtake held ones": Mutation(lambda: patch.object(Fanning, "_is_behind_held", lambda *_: False), "held copies", "I2"),
     "a rest without end": Mutation(_rest_for_ever, "steady route", "progress"),
+    "events that are not chosen leave no trace": Mutation(_leave_out_silently, "chosen names", "balance"),
+    "half an emoji hides an event's name": Mutation(_strict_names, "chosen names", "switch"),
+    "purged events leave no trace": Mutation(_hide_drops, "purge", "balance"),
+    "a new leader does not ask what it holds": Mutation(lambda: patch.object(Releasing, "inherit", lambda *_: None),
+                                                        "held over a restart", "held"),
 }
 
 # These have their tests nearer to the rule: of the shard, of the client's numbering, and of Raft.

@@ -21,6 +21,7 @@ from spillway.v1.message_pb2 import Message
 
 from tests.properties.naive_shard import OK, NaiveLease, NaiveShard, Outcome, fans_of
 from tests.properties.order_history import Acked, Back, Dropped, Event, Filtered, Leased, Over, Produced, Purged
+from tests.simulation.cluster.balance import Ledger
 from tests.simulation.cluster.violation import Violation
 
 if TYPE_CHECKING:
@@ -36,6 +37,7 @@ class Observer:
         self.naive = NaiveShard()
         self.log: dict[int, tuple[int, bytes]] = {}
         self.last = 0
+        self.ledger = Ledger()
         self.history: list[Event] = []
         self.bodies: dict[int, tuple[bytes, bytes]] = {}  # sequence -> (queue, body) of everything that was ever stored
         self.stored: Counter[tuple[str, int]] = Counter()  # (producer, number) -> how often it was stored
@@ -89,6 +91,7 @@ class Observer:
             self.cramped_ms = naive.now
         for token, *_ in out.released:
             self.live.pop(token, None)
+        self.ledger.follow(entry, out)
         self._enqueued(index, entry, out)
         self._settled(entry, out, leases)
         for name in there:
@@ -185,7 +188,7 @@ class Observer:
             trimmed = [s for s in there[trim.queue] if s <= trim.last and s not in self.gone]
             if trim.fate == e.DONE:
                 self.gone.update((sequence, "acked") for sequence in trimmed)
-            elif trim.fate == e.FILTERED:
+            elif trim.fate in (e.FILTERED, e.NOT_CHOSEN, e.FILTER_FAILED):
                 self.gone.update((sequence, "discarded") for sequence in trimmed)
                 self._note(trimmed, "skipped")
                 self.filtered.update(trimmed)
@@ -249,6 +252,8 @@ class Observer:
                             "or too few")
         if (counted := shard.counts.kept(shard.now_ms)) != (hourly := naive.hourly(counts.HOUR_MS, counts.KEPT_HOURS)):
             raise Violation("I7", f"shard {self.shard} on {node} has the hourly counts {counted}, must be {hourly}")
+        if (counted := shard.drop_counts.kept(shard.now_ms)) != (hourly := naive.hourly_drops(counts.HOUR_MS, counts.KEPT_HOURS)):
+            raise Violation("I7", f"shard {self.shard} on {node} has the hourly counts of drops {counted}, must be {hourly}")
         if wrong := naive.wrong_accounts(shard.held):
             raise Violation("I7", f"shard {self.shard} on {node} has wrong storage accounts of {wrong}")
         left: Counter[bytes] = Counter()

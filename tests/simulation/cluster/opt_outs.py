@@ -24,6 +24,8 @@ SAYINGS = (
     ({"context": {"consent": {"categoryPreferences": {"Advertising": True}}}}, ""),
     ({"context": {"consent": {"categoryPreferences": {"Analytics": True}}}, "integrations": {"a": True}}, "a"),
 )
+NAMES = ("Order Completed", "Page Viewed")
+NOTES = ("fine", "fine", "cut \ud83d", float("nan"))  # senders write these, and strict JSON parsers refuse the last two
 
 
 def describe(name: str, policy: admin.DeliveryPolicy) -> None:
@@ -37,8 +39,15 @@ def describe(name: str, policy: admin.DeliveryPolicy) -> None:
 
 def as_event(seed: int, name: str) -> bytes:
     """Returns a payload that has a record's name."""
-    return json.dumps({"messageId": name, "saying": (number := random.Random(f"event {seed} {name}").randrange(len(SAYINGS))),
+    rnd = random.Random(f"event {seed} {name}")
+    number = rnd.randrange(len(SAYINGS))
+    return json.dumps({"messageId": name, "saying": number, "event": rnd.choice(NAMES), "note": rnd.choice(NOTES),
                        **SAYINGS[number][0]}).encode()
+
+
+def event_name_of(payload: bytes) -> str:
+    """Returns the name of the event in a payload, or ""."""
+    return json.loads(payload)["event"] if payload.startswith(b"{") else ""
 
 
 def name_in(payload: bytes) -> str:

@@ -15,7 +15,7 @@ from spillway.v1 import admin_service_pb2 as admin
 from tests.simulation.cluster import clients, opt_outs
 from tests.simulation.cluster.applications import ConsumingApplication, OperatingApplication, ProducingApplication
 from tests.simulation.cluster.clients import Consumer, Producer, Sent
-from tests.simulation.cluster.switches import OFF, ON
+from tests.simulation.cluster.switches import OFF, ON, ONE_NAME
 from tests.simulation.cluster.world import Options, _ms
 from tests.simulation.stage import Script, Stage
 
@@ -67,13 +67,21 @@ class ClusterStage(Stage):
         producer.queues, producer.left = [(destination, TENANT, key)], records
         await producer.run()
 
-    def record(self, destination: str, padding: int = 0) -> Sent:
+    def record(self, destination: str, padding: int = 0, key: str = "k0") -> Sent:
         """Returns the next record of the application."""
-        self.application.queues, self.application.left = [(destination, TENANT, "k0")], 1
+        self.application.queues, self.application.left = [(destination, TENANT, key)], 1
         sent = self.application._next()
         sent.record.message.payload += b"." * padding
         sent.body = sent.record.message.SerializeToString()
         return sent
+
+    def record_refusing(self, refused: list[str], key: str = "k0") -> Sent:
+        """Returns a record of the application for the route, which opts out of exactly these targets."""
+        while True:
+            sent = self.record("all", key=key)
+            if [name for name in "ab" if opt_outs.refuses(sent.record.message.payload, name)] == refused:
+                return sent
+            self.application.pending.remove(sent)
 
     def stored(self) -> int:
         """Returns how many messages the shards have ever stored."""
@@ -303,11 +311,7 @@ async def _held_copies(stage: ClusterStage) -> None:
     await stage.until(lambda: len(stage.nodes["n1"].node.context.colocation.records) == 2)
     async with _client() as client, client.producer() as producer:
         for refused in [], [], ["b"]:
-            sent = stage.record("all")
-            while [name for name in "ab" if opt_outs.refuses(sent.record.message.payload, name)] != refused:
-                stage.application.pending.remove(sent)
-                sent = stage.record("all")
-            await stage.application._send(producer, sent, None)
+            await stage.application._send(producer, stage.record_refusing(refused), None)
 
 
 async def _steady_route(stage: ClusterStage) -> None:
@@ -336,6 +340,33 @@ async def _switch_off(stage: ClusterStage) -> None:
         await stage.send("all")
 
 
+async def _chosen_names(stage: ClusterStage) -> None:
+    """A tenant chooses one name for a target. It sends events with that name and with another, some of which have half an emoji."""
+    await stage.switcher._switch(TENANT, "a", ONE_NAME)
+    await stage.send("all", 40)
+
+
+async def _held_over_a_restart(stage: ClusterStage) -> None:
+    """Both targets have a backlog, so an import is held. Only its last event is for "b". Then the node restarts."""
+    await stage.until(lambda: len(stage.nodes["n1"].node.context.colocation.records) == 2)
+    stage.application.lane = "bulk"
+    async with _client() as client, client.producer() as producer:
+        for number, refused in enumerate([[], *[["b"]] * 20, []]):
+            await stage.application._send(producer, stage.record_refusing(refused, f"k{number:02}"), None)
+    assert any(name.startswith(b"b\0") for _, _, name, _ in stage.observers[1].naive.held)
+    node = stage.nodes["n1"]
+    stage.later(0, lambda: (node.stop(), node.recover()))
+    await asyncio.sleep(5.0)
+
+
+async def _purge(stage: ClusterStage) -> None:
+    """An operator purges waiting messages."""
+    await stage.send("a", 3)
+    stage.purged.add("a")
+    async with _client() as client:
+        await client.admin.purge("a")
+
+
 SCENES = {
     "two runs": Scene(_two_runs),
     "two runs on three nodes": Scene(_two_runs, THREE),
@@ -359,6 +390,9 @@ SCENES = {
     "steady route": Scene(_steady_route, replace(ONE, shards=2, routes=True, busy=True)),
     "suppressed user": Scene(_suppressed_user, replace(ONE, erasures=True)),
     "switch off": Scene(_switch_off, replace(THREE, routes=True, subscriptions=True)),
+    "chosen names": Scene(_chosen_names, replace(ONE, routes=True, subscriptions=True, opt_outs=True)),
+    "held over a restart": Scene(_held_over_a_restart, replace(ONE, routes=True, opt_outs=True, moves=True)),
+    "purge": Scene(_purge),
 }
 
 

@@ -8,15 +8,16 @@ from contextlib import suppress
 from math import inf
 from typing import TYPE_CHECKING
 
-from spillway.broker.core import features
+from spillway.broker.core import drops, features
 from spillway.broker.core.access import Link
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.peers.settings_promises import UNDER_WAY_SECONDS
 from spillway.v1 import admin_service_pb2 as admin
+from spillway.v1.queue_service_pb2 import ProduceRecord
 
 from tests.simulation.cluster.clients import Operator, Sent
-from tests.simulation.cluster.opt_outs import refuses
+from tests.simulation.cluster.opt_outs import NAMES, event_name_of, refuses
 from tests.simulation.cluster.tenants import TENANTS
 from tests.simulation.cluster.violation import Violation
 
@@ -25,7 +26,8 @@ if TYPE_CHECKING:
 
 SOURCE = "all"
 OFF, ON, ONE_KEY = None, admin.Subscription(), admin.Subscription(filter='key == "k0"')
-STATES = (OFF, ON, ON, ONE_KEY, admin.Subscription(disabled=True))
+DISABLED, ONE_NAME = admin.Subscription(disabled=True), admin.Subscription(events=[NAMES[0]])
+STATES = (OFF, ON, ON, ONE_KEY, DISABLED, ONE_NAME)
 
 
 class Switcher(Operator):
@@ -91,19 +93,36 @@ class Switcher(Operator):
         return await self._call("PatchTenants", admin.PatchTenantsRequest(
             destination=SOURCE, tenants=[tenant], update_mask=[f"subscriptions.{target}"])) is not None
 
-    def check(self, sent: Sent, stored: Container[tuple[bytes, bytes]]) -> None:
+    def check(self, sent: Sent, stored: Container[tuple[bytes, bytes]], left_out: dict[tuple[str, bytes], int] | None) -> None:
         """Checks a record against each switch that was confirmed before it was acknowledged, and not touched until then. If it was under
-        way for long, it must have been sent after the confirmation. `stored` has (destination, payload)."""
+        way for long, it must have been sent after the confirmation. `stored` has (destination, payload). `left_out` has the
+        reason that the leader has counted for (destination, payload), or is None if the feature level was too low for that."""
         slow = sent.acknowledged_at - sent.drawn_at >= UNDER_WAY_SECONDS
         record = sent.record
         for target in self.world.targets[SOURCE]:
             for state, confirmed, touched in self.spans[record.tenant, target]:
                 if confirmed < (sent.drawn_at if slow else sent.acknowledged_at) and sent.acknowledged_at < touched:
-                    wanted = (state == ON or (state == ONE_KEY and record.key == "k0")) and not refuses(record.message.payload, target)
+                    reasons = _reasons(state, record, target)
+                    wanted = state is not OFF and state != DISABLED and not reasons
                     self.world.counts[f"copies {'wanted' if wanted else 'unwanted'} by a switch"] += 1
                     if wanted != ((target.encode(), record.message.payload) in stored):
                         raise Violation("switch", f"{target!r} {'lacks' if wanted else 'has'} {record.message.payload[:20]!r}, which was "
                                         f"acknowledged {sent.acknowledged_at - confirmed:.3f} s after its switch was confirmed")
+                    if left_out is not None and (told := left_out.get((target, record.message.payload))) not in (
+                            reasons or (None, drops.BUDGET)):
+                        raise Violation("balance" if told is None else "switch", f"{record.message.payload[:30]!r} is counted with the "
+                                        f"reason {told} at {target!r}, not with one of {reasons}")
+
+
+def _reasons(state: admin.Subscription | None, record: ProduceRecord, target: str) -> tuple[int, ...]:
+    """Returns the reasons that a subscribed target may have for getting no copy. There are none if it gets one, or is not subscribed."""
+    if state is OFF or state == DISABLED:
+        return ()
+    if state == ONE_KEY and record.key != "k0":
+        return (drops.FILTER,)
+    if state == ONE_NAME and event_name_of(record.message.payload) != NAMES[0]:
+        return (drops.NOT_CHOSEN,)
+    return (drops.CONSENT, drops.OPT_OUT) if refuses(record.message.payload, target) else ()
 
 
 async def _store(meta: MetaRuntime, link: Link) -> None:

@@ -16,7 +16,7 @@ from typing import Any
 
 from google.protobuf.duration_pb2 import Duration
 from spillway.broker.core.admission import prices
-from spillway.broker.core.features import DELIVERY_LOG, PROCESSES
+from spillway.broker.core.features import DELIVERY_LOG, DROPS, PROCESSES
 from spillway.broker.core.outbox import OUTBOX
 from spillway.broker.core.shard.kept import REPLAYED
 from spillway.broker.core.subjects import destination_of
@@ -33,7 +33,7 @@ from spillway.v1.message_pb2 import Message
 from spillway.v1.queue_service_pb2 import OUTCOME_ACK, LeasedRun
 
 from tests.properties.order_history import violations
-from tests.simulation.cluster import applications, budgets, opt_outs
+from tests.simulation.cluster import applications, budgets, held_targets, opt_outs
 from tests.simulation.cluster.applications import (
     ConsumingApplication,
     DrainingApplication,
@@ -41,6 +41,7 @@ from tests.simulation.cluster.applications import (
     OperatingApplication,
     ProducingApplication,
 )
+from tests.simulation.cluster.balance import Auditor
 from tests.simulation.cluster.clients import Client, Consumer, Drainer, Operator, Producer, Sent, Source
 from tests.simulation.cluster.dispatching import DispatchingApplication
 from tests.simulation.cluster.erasures import Eraser
@@ -176,6 +177,13 @@ class Options:
     logs: bool = False
     """Whether destinations keep a log of deliveries, which is read and checked in the end."""
 
+    counted: bool = False
+    """Whether clients begin only at the feature level at which drops are counted. The balance of outcomes cannot be checked otherwise."""
+
+    def with_counts(self, seed: int) -> Options:
+        """Adds that from 1,000,000 on, in most seeds. The others have records under way while the level rises."""
+        return replace(self, counted=seed >= 1_000_000 and not self.changes and random.Random(f"with counts {seed}").random() < 0.9)
+
     def with_logs(self, seed: int) -> Options:
         """Adds that from 1,000,000 on: in half of the seeds, and in all with erasures."""
         wanted = self.erasures or random.Random(f"with logs {seed}").random() < 1 / 2
@@ -304,7 +312,7 @@ class World:
         self.rnd = random.Random(seed)
         self.options = options or (
             Options.draw(self.rnd).with_members(seed).with_applications(seed).with_ids(seed).with_processes(seed).with_tenants(seed).with_busy(seed)
-            .with_subscriptions(seed).with_searches(seed).with_scarcity(seed))
+            .with_subscriptions(seed).with_searches(seed).with_scarcity(seed).with_counts(seed))
         if options is None and self.MEDDLES:
             self.options = self.options.with_erasures(seed).with_trials(seed).with_budgets(seed).with_moves(seed).with_opt_outs(seed)
             self.options = self.options.with_logs(seed)
@@ -591,6 +599,8 @@ class World:
         async def prepare() -> None:
             while any(one.policy.delivery_log for one in self.destinations) and not self.can_log():
                 await asyncio.sleep(0.05)
+            while self.options.counted and not all(node.started and node.level >= DROPS for node in self.nodes.values()):
+                await asyncio.sleep(0.05)
             await self.operator.create(self.destinations, self.routes)
             if self.options.tenants:
                 await self.tenants.prepare()
@@ -623,6 +633,8 @@ class World:
             self.trier.start(self.trier.run())
         if self.options.drains:
             self.drainer.start(self.drainer.run())
+        if self.options.routes:
+            held_targets.watch(self)
         if not self.calm:
             self.faults.begin()
         if self.options.changes:
@@ -745,8 +757,23 @@ class World:
         self.configurations.final()
         if self.options.logs:
             self._check_log()
+        if self._counts_drops():
+            self._check_balance()
         self.counts["runs"] += 1
         self.trace("end", "", f"{sorted(self.counts.items())}")
+
+    def received(self) -> set[tuple[int, int]]:
+        """Returns (shard, sequence) of the messages that have reached whoever they are for."""
+        return {(shard, sequence) for shard, token in self.given for sequence in self.observers[shard].naive.leases[token].run}
+
+    def _counts_drops(self) -> bool:
+        return not any(observer.ledger.too_early for observer in self.observers.values())
+
+    def _check_balance(self) -> None:
+        auditor = Auditor(self)
+        auditor.start(auditor.run())
+        if not self._run_until(REST_SECONDS, lambda: auditor.finished):
+            raise Violation("progress", f"the counts of deliveries are not read after {REST_SECONDS:.0f} s")
 
     def _check_log(self) -> list[Delivery]:
         """Reads the log of deliveries, and holds it against what was committed. Returns its records."""
@@ -810,11 +837,13 @@ class World:
         if self.options.opt_outs:
             opt_outs.check(self, stored)
         stored.update(budgets.skipped(self, stored))
+        left_out = {(one.target, Message.FromString(body).payload): one.reason for observer in self.observers.values()
+                    for _, body, fan in observer.fanned.values() for one in fan.left_out}
         for producer, sent, _ in self.acks:
             if self.eraser.may_lose(sent):
                 continue
             if self.options.subscriptions and sent.record.destination in self.targets:
-                self.switcher.check(sent, stored)
+                self.switcher.check(sent, stored, left_out if self._counts_drops() else None)
                 continue
             for target in self.targets.get(sent.record.destination, (sent.record.destination,)):
                 if not stored[target.encode(), sent.record.message.payload] and not opt_outs.refuses(sent.record.message.payload, target):

@@ -183,6 +183,11 @@ class DispatcherWorld(World):
                          f"{dict(Counter(self.fate(name) or 'waiting' for name in names))}; responses {dict(statuses)}")
         return "\n".join(lines)
 
+    def received(self) -> set[tuple[int, int]]:
+        """Returns the events that a receiver has taken."""
+        return {(one.shard, sequence) for one in self._observers.values() for event, sequence in one.sequences.items()
+                if event in self.receivers.taken}
+
     def _fates(self) -> None:
         checkers.no_loss(self)
         checkers.skipped(self)

@@ -14,6 +14,7 @@ from typing import Annotated, Final
 
 import msgspec
 from spillway.broker.core.bounds import Count, Number, Time, Unsigned, version_of
+from spillway.broker.core.drops import LeftOut
 from spillway.broker.core.erasure import Step
 from spillway.broker.core.errors import CorruptEntry, newer
 
@@ -23,7 +24,9 @@ VERSION_OF_HEADS = 3  # of entries with heads or notes; written from feature lev
 VERSION_OF_SHARES = 4
 # The same again, but it counts in `shard.accounts`, and its overflows name tenants; from `features.ACCOUNTS` on.
 VERSION_OF_ACCOUNTS = 5
-VERSIONS_READ = (1, 2, 3, 4, 5)  # version 1 had no trims, purges, redrives, options and copies
+# The same again, but it counts what it drops by reason. Its fans, trims and erased records say more for that. From `features.DROPS` on.
+VERSION_OF_DROPS = 6
+VERSIONS_READ = (1, 2, 3, 4, 5, 6)  # version 1 had no trims, purges, redrives, options and copies
 _Version = Annotated[int, msgspec.Meta(ge=VERSIONS_READ[0], le=VERSIONS_READ[-1])]
 
 # Outcomes of settlements, with the numbers of the public protocol; `outcomes` says what each means.
@@ -40,6 +43,7 @@ SKIP: Final = 10  # has another number in the public protocol; from `features.SK
 # What becomes of a message: it stays, goes to the dead letters, is discarded, counts as acknowledged, or is filtered out.
 KEEP, DEAD, GONE, DONE, FILTERED = range(5)
 SHED_DEAD, SHED_GONE = 5, 6  # as DEAD and GONE in a Trim, but not because of a time to live; from `features.HEALTH` on
+NOT_CHOSEN, FILTER_FAILED = 7, 8  # as FILTERED in a Trim, but counted under other reasons; from VERSION_OF_DROPS on
 
 
 class Operation(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -72,7 +76,7 @@ class Trim(Operation):
     queue: bytes
     count: Unsigned
     last: Unsigned  # sequence of the last of them
-    fate: Annotated[int, msgspec.Meta(ge=DEAD, le=SHED_GONE)]
+    fate: Annotated[int, msgspec.Meta(ge=DEAD, le=FILTER_FAILED)]
     reason: str
 
 
@@ -172,6 +176,7 @@ class Fan(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown
     holding: bytes  # the source in whose holding queue the copies of `here` wait; empty: they do not
     routed: bool  # the record names a route's source, or a destination that it opts out of
     opted_out: tuple[str, ...] = ()  # get none, as the message refuses them; their tenant counts that as discarded
+    left_out: tuple[LeftOut, ...] = ()  # every target that gets none, also those in `skipped` and `opted_out`; from VERSION_OF_DROPS on
 
 
 class Placed(Operation):
@@ -245,7 +250,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Entry).decode
 _decode_heads = msgspec.msgpack.Decoder(HeadsEntry).decode
 # The second byte of a HeadsEntry; the first one is the array's.
-_HEADS = bytes((VERSION_OF_HEADS,)), bytes((VERSION_OF_SHARES,)), bytes((VERSION_OF_ACCOUNTS,))
+_HEADS = tuple(bytes((version,)) for version in VERSIONS_READ if version >= VERSION_OF_HEADS)
 
 
 def encode_entry(entry: Entry) -> bytes:

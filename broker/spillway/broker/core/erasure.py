@@ -23,7 +23,9 @@ from spillway.broker.core.bounds import Number, Time
 from spillway.contract.hashing import DIGEST_BYTES
 
 WHOLE = b""  # in place of a key or its digest: the tenant itself
-DROPPED = b"\3"  # with a destination, replaces the queue of a dropped message, which still uses up its producer's number
+# With a destination, this replaces the queue of a dropped message, which still uses up its producer's number. From
+# `entry.VERSION_OF_DROPS` on, NUL and the tenant follow.
+DROPPED = b"\3"
 MESSAGES, DEAD_LETTERS, KEPT, ATTEMPTS, SETTINGS = range(5)  # the places in `Counts`
 Counts = Annotated[list[Number], msgspec.Meta(min_length=5, max_length=5)]
 Digest = Annotated[bytes, msgspec.Meta(max_length=DIGEST_BYTES)]

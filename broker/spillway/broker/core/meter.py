@@ -12,11 +12,12 @@ TOTALS = 11  # counters of shards that are added up; telemetry.meters says which
 class Meter:
     """Measures one destination, or all that have no meter of their own. The shard's `Counters` hold it while this node leads the shard."""
 
-    __slots__ = ("end_to_end", "leased", "opted_out", "outcomes", "parked_ms", "redelivered", "totals", "wait")
+    __slots__ = ("dropped", "end_to_end", "leased", "opted_out", "outcomes", "parked_ms", "redelivered", "totals", "wait")
 
     def __init__(self) -> None:
         self.totals = [0] * TOTALS
         self.leased = self.opted_out = self.redelivered = self.parked_ms = 0
+        self.dropped: dict[int, int] = {}  # by the reasons in `drops`
         self.outcomes = [0] * len(OUTCOMES)  # leases that ended, by outcome
         self.wait = Histogram()  # ms until a message is leased
         self.end_to_end = Histogram()  # ms until it is acknowledged

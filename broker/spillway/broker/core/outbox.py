@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 from spillway.broker.core.bounds import decoded
+from spillway.broker.core.drops import LeftOut
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.message import Promise as Promise
 from spillway.contract.hashing import PART, digest_of
@@ -33,8 +34,8 @@ class CopyTo(NamedTuple):
     skip_over_budget: bool
 
 
-Choice = tuple[list[CopyTo], list[str], list[str]]
-"""Where copies of a message go, each destination once; the destinations whose filter failed on it; and those that it opts out of."""
+Choice = tuple[list[CopyTo], list[LeftOut]]
+"""Where copies of a message go, and which of its tenant's other targets get none. Each target is named once."""
 
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -139,14 +139,14 @@ class CountsDayRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     """What became of a tenant's messages on one day; see shard.counts."""
 
     version: _Version
-    slots: dict[Count, Number]  # hour of the day * KINDS + kind -> how many
+    slots: dict[Count, Number]  # hour of the day * kinds + kind -> how many
 
 
 class CountsJournalRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     """Counts that are still to be added to CountsDayRows."""
 
     version: _Version
-    slots: dict[Number, dict[bytes, Number]]  # hour since 1970 * KINDS + kind -> `destination NUL tenant` -> how many
+    slots: dict[Number, dict[bytes, Number]]  # hour since 1970 * kinds + kind -> `destination NUL tenant` -> how many
 
 
 class Owed(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):

@@ -38,6 +38,9 @@
     b <subject> NUL <day>     a tenant's hourly counts
     b NUL <part> <turn>     counts of many tenants that are not in those rows yet
     b \\1 <subject> NUL      what is known of a tenant that fails
+    R <subject> NUL <day>     a tenant's hourly counts of dropped events, by reason
+    R NUL <part> <turn>     such counts of many tenants that are not in those rows yet
+    V                       the highest version of an entry so far, if that is at least 6
     yp <tenant> NUL <digest>    an erasure that has steps left; see `erasure`
     yr <tenant> NUL <digest>    one that is finished
     zm <tenant> NUL <digest>    its mark
@@ -111,9 +114,9 @@ ATTEMPTS: Final[bytes] = b"a"
 LOG: Final[bytes] = b"D"
 LOG_IDS: Final[bytes] = b"I"
 COUNTS: Final = b"b"
-COUNTS_JOURNAL: Final = b"b\0"
 HEALTH: Final = b"b\1"
-COUNTS_DAYS: Final = b"b\2"  # rows of days come after this key, as names have no control characters
+DROP_COUNTS: Final = b"R"
+ENTRY_VERSION: Final = b"V"
 KEPT: Final[bytes] = b"k"
 KEPT_ORDER: Final = b"j"
 KEPT_SPAN: Final = b"h"

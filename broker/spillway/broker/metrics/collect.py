@@ -11,6 +11,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
+from spillway.broker.core import drops
 from spillway.broker.core.meter import OUTCOMES, Meter
 from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.core.scheduler.flows import INTERNAL
@@ -235,12 +236,14 @@ class Collector:
         tell(r.FOLDED, folded)
 
     def _happened(self, tell: Callable[..., None], name: str, meter: Meter) -> None:
-        if name == r.OTHER and not meter.totals[0] and not meter.leased and not meter.opted_out:
+        if name == r.OTHER and not meter.totals[0] and not meter.leased and not meter.dropped:
             return  # every destination has a series of its own
         for field, total in zip(FIELDS, meter.totals, strict=True):
             tell(_TOTALS[field], total, name)
         tell(r.LEASED, meter.leased, name)
         tell(r.OPTED_OUT, meter.opted_out, name)
+        for reason, count in meter.dropped.items():
+            tell(r.DROPPED, count, name, drops.NAMES[reason])
         tell(r.REDELIVERED, meter.redelivered, name)
         tell(r.PARKED_SECONDS, meter.parked_ms / 1000, name)
         for outcome in _TOLD_OUTCOMES:

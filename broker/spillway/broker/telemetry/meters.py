@@ -78,6 +78,12 @@ class Meters:
         for target in targets:
             self.of(place_of(target)[0].encode()).opted_out += 1
 
+    def dropped(self, dropped: list[tuple[bytes, int, int]]) -> None:
+        """Counts what an entry has dropped; see `Effects.dropped`."""
+        for subject, reason, count in dropped:
+            counts = self.of(subject[:subject.index(b"\0")]).dropped
+            counts[reason] = counts.get(reason, 0) + count
+
     # The shards' counters
 
     def took_over(self, shard: int, state: Shard) -> None:

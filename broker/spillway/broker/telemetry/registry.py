@@ -51,6 +51,8 @@ OVERFLOWED = _counter("spillway_messages_overflowed_total", "{message}", "Route 
                       "destination")
 OPTED_OUT = _counter("spillway_messages_opted_out_total", "{message}", "Segment events not stored, by their integrations or consent.",
                      "destination")
+DROPPED = _counter("spillway_messages_dropped_total", "{message}", "Events that were neither delivered nor dead-lettered, by reason.",
+                   "destination", "reason")
 PURGED = _counter("spillway_messages_purged_total", "{message}", "Messages purged by operators.", "destination")
 REDRIVEN = _counter("spillway_messages_redriven_total", "{message}", "Dead letters redriven.", "destination")
 EXPIRATIONS = _counter("spillway_lease_expirations_total", "{lease}", "Leases that expired.", "destination")

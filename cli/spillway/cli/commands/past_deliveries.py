@@ -138,13 +138,13 @@ async def counts(
     total: Annotated[bool, typer.Option("--total", help="Show one sum for each tenant.")] = False,
     output: Format = Output.TABLE,
 ) -> None:
-    """Shows hourly counts of each tenant's deliveries. They cover what was delivered, failed, dead-lettered or discarded in the last 40
-    days."""
+    """Shows hourly counts of each tenant's deliveries. They cover what was delivered, failed, dead-lettered or dropped in the last 40
+    days, and say why events were dropped."""
     found = [one async for one in admin.delivery_counts(destination, tenant, since=since, until=until, total=total)]
-    rows = ((one.tenant or "''", when(one.start_time), *map(str, (one.delivered, one.failed, one.dead_lettered, one.discarded)))
-            for one in found)
-    print_list(found, output, ("tenant", "from" if total else "hour", "delivered", "failed", "dead-lettered", "discarded"), rows,
-               f"{subject(destination, tenant)} has no counts in that time")
+    rows = ((one.tenant or "''", when(one.start_time), *map(str, (one.delivered, one.failed, one.dead_lettered, one.discarded)),
+             ", ".join(f"{part.reason.name.lower().replace('_', ' ')}: {part.count}" for part in one.dropped)) for one in found)
+    columns = ("tenant", "from" if total else "hour", "delivered", "failed", "dead-lettered", "discarded", "dropped")
+    print_list(found, output, columns, rows, f"{subject(destination, tenant)} has no counts in that time")
 
 
 @command(app, examples=("spillway replay billing acme --id evt-17 --yes", "spillway replay billing acme --since 2h --until 30m --dry-run",

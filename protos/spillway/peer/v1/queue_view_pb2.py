@@ -26,7 +26,7 @@ from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!spillway/peer/v1/queue_view.proto\x12\x10spillway.peer.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xce\x01\n\x12ProduceRequestView\x12\x13\n\x0bproducer_id\x18\x01 \x01(\t\x12\x34\n\x07records\x18\x02 \x03(\x0b\x32#.spillway.peer.v1.ProduceRecordView\x12\x12\n\ncopy_epoch\x18\x0e \x01(\x06\x12\x15\n\rcopy_previous\x18\x0f \x01(\x06\x12.\n\x07\x63hoices\x18\x10 \x03(\x0b\x32\x1d.spillway.peer.v1.RouteChoice\x12\x12\n\ncopy_shard\x18\x1b \x01(\r\"q\n\x0fSendRequestView\x12\x34\n\x07records\x18\x01 \x03(\x0b\x32#.spillway.peer.v1.ProduceRecordView\x12\x13\n\x0blist_errors\x18\x02 \x01(\x08\x12\x13\n\x0bprompt_only\x18\x03 \x01(\x08\"S\n\x0bRouteChoice\x12\x0f\n\x07targets\x18\x01 \x03(\t\x12\x10\n\x08skipping\x18\x02 \x03(\t\x12\x0e\n\x06\x66\x61iled\x18\x03 \x03(\t\x12\x11\n\topted_out\x18\x04 \x03(\t\" \n\x08\x41\x63kScope\x12\x14\n\x0c\x64\x65stinations\x18\x0f \x03(\t\"\x83\x03\n\x06\x43opies\x12\x0e\n\x06\x63ounts\x18\x11 \x03(\r\x12\x0f\n\x07\x63opiers\x18\x12 \x03(\t\x12\x0e\n\x06\x65pochs\x18\x13 \x03(\x06\x12\x10\n\x08previous\x18\x14 \x03(\x06\x12\x0e\n\x06queues\x18\x15 \x03(\x0c\x12\x10\n\x08messages\x18\x16 \x03(\x0c\x12\x0f\n\x07numbers\x18\x17 \x03(\x06\x12\x44\n\x0f\x64\x65liver_unix_ms\x18\x18 \x03(\x0b\x32+.spillway.peer.v1.Copies.DeliverUnixMsEntry\x12\x42\n\x0e\x65xpire_unix_ms\x18\x19 \x03(\x0b\x32*.spillway.peer.v1.Copies.ExpireUnixMsEntry\x12\x0e\n\x06shards\x18\x1a \x03(\r\x1a\x34\n\x12\x44\x65liverUnixMsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x06:\x02\x38\x01\x1a\x33\n\x11\x45xpireUnixMsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x06:\x02\x38\x01\"\xac\x03\n\x11ProduceRecordView\x12\x13\n\x0b\x64\x65stination\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x19\n\x11producer_sequence\x18\x04 \x01(\x06\x12(\n\x05\x64\x65lay\x18\x05 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x0f\n\x07message\x18\x06 \x01(\x0c\x12&\n\x03ttl\x18\x07 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x10\n\x08\x64\x65\x64up_id\x18\x08 \x01(\t\x12.\n\ndeliver_at\x18\t \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0c\n\x04lane\x18\n \x01(\x05\x12\x15\n\rcopy_sequence\x18\x0f \x01(\x06\x12\x17\n\x0f\x64\x65liver_unix_ms\x18\x10 \x01(\x06\x12\x16\n\x0e\x65xpire_unix_ms\x18\x11 \x01(\x06\x12\x14\n\x0c\x64\x65\x64up_digest\x18\x12 \x01(\x0c\x12\x1b\n\x13\x64\x65\x64up_until_unix_ms\x18\x13 \x01(\x06\x12\x0e\n\x06\x63hoice\x18\x14 \x01(\r\x12\x0c\n\x04held\x18\x15 \x01(\x08\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!spillway/peer/v1/queue_view.proto\x12\x10spillway.peer.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xce\x01\n\x12ProduceRequestView\x12\x13\n\x0bproducer_id\x18\x01 \x01(\t\x12\x34\n\x07records\x18\x02 \x03(\x0b\x32#.spillway.peer.v1.ProduceRecordView\x12\x12\n\ncopy_epoch\x18\x0e \x01(\x06\x12\x15\n\rcopy_previous\x18\x0f \x01(\x06\x12.\n\x07\x63hoices\x18\x10 \x03(\x0b\x32\x1d.spillway.peer.v1.RouteChoice\x12\x12\n\ncopy_shard\x18\x1b \x01(\r\"\x88\x01\n\x0fSendRequestView\x12\x34\n\x07records\x18\x01 \x03(\x0b\x32#.spillway.peer.v1.ProduceRecordView\x12\x13\n\x0blist_errors\x18\x02 \x01(\x08\x12\x13\n\x0bprompt_only\x18\x03 \x01(\x08\x12\x15\n\rrequest_sizes\x18\x04 \x03(\r\"\x86\x01\n\x0bRouteChoice\x12\x0f\n\x07targets\x18\x01 \x03(\t\x12\x10\n\x08skipping\x18\x02 \x03(\t\x12\x0e\n\x06\x66\x61iled\x18\x03 \x03(\t\x12\x11\n\topted_out\x18\x04 \x03(\t\x12\x31\n\x08left_out\x18\x05 \x03(\x0b\x32\x1f.spillway.peer.v1.LeftOutTarget\"A\n\rLeftOutTarget\x12\x0e\n\x06target\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\r\x12\x10\n\x08sentence\x18\x03 \x01(\t\" \n\x08\x41\x63kScope\x12\x14\n\x0c\x64\x65stinations\x18\x0f \x03(\t\"\x83\x03\n\x06\x43opies\x12\x0e\n\x06\x63ounts\x18\x11 \x03(\r\x12\x0f\n\x07\x63opiers\x18\x12 \x03(\t\x12\x0e\n\x06\x65pochs\x18\x13 \x03(\x06\x12\x10\n\x08previous\x18\x14 \x03(\x06\x12\x0e\n\x06queues\x18\x15 \x03(\x0c\x12\x10\n\x08messages\x18\x16 \x03(\x0c\x12\x0f\n\x07numbers\x18\x17 \x03(\x06\x12\x44\n\x0f\x64\x65liver_unix_ms\x18\x18 \x03(\x0b\x32+.spillway.peer.v1.Copies.DeliverUnixMsEntry\x12\x42\n\x0e\x65xpire_unix_ms\x18\x19 \x03(\x0b\x32*.spillway.peer.v1.Copies.ExpireUnixMsEntry\x12\x0e\n\x06shards\x18\x1a \x03(\r\x1a\x34\n\x12\x44\x65liverUnixMsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x06:\x02\x38\x01\x1a\x33\n\x11\x45xpireUnixMsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x06:\x02\x38\x01\"\xac\x03\n\x11ProduceRecordView\x12\x13\n\x0b\x64\x65stination\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x19\n\x11producer_sequence\x18\x04 \x01(\x06\x12(\n\x05\x64\x65lay\x18\x05 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x0f\n\x07message\x18\x06 \x01(\x0c\x12&\n\x03ttl\x18\x07 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x10\n\x08\x64\x65\x64up_id\x18\x08 \x01(\t\x12.\n\ndeliver_at\x18\t \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0c\n\x04lane\x18\n \x01(\x05\x12\x15\n\rcopy_sequence\x18\x0f \x01(\x06\x12\x17\n\x0f\x64\x65liver_unix_ms\x18\x10 \x01(\x06\x12\x16\n\x0e\x65xpire_unix_ms\x18\x11 \x01(\x06\x12\x14\n\x0c\x64\x65\x64up_digest\x18\x12 \x01(\x0c\x12\x1b\n\x13\x64\x65\x64up_until_unix_ms\x18\x13 \x01(\x06\x12\x0e\n\x06\x63hoice\x18\x14 \x01(\r\x12\x0c\n\x04held\x18\x15 \x01(\x08\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -39,18 +39,20 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_COPIES_EXPIREUNIXMSENTRY']._serialized_options = b'8\001'
   _globals['_PRODUCEREQUESTVIEW']._serialized_start=121
   _globals['_PRODUCEREQUESTVIEW']._serialized_end=327
-  _globals['_SENDREQUESTVIEW']._serialized_start=329
-  _globals['_SENDREQUESTVIEW']._serialized_end=442
-  _globals['_ROUTECHOICE']._serialized_start=444
-  _globals['_ROUTECHOICE']._serialized_end=527
-  _globals['_ACKSCOPE']._serialized_start=529
-  _globals['_ACKSCOPE']._serialized_end=561
-  _globals['_COPIES']._serialized_start=564
-  _globals['_COPIES']._serialized_end=951
-  _globals['_COPIES_DELIVERUNIXMSENTRY']._serialized_start=846
-  _globals['_COPIES_DELIVERUNIXMSENTRY']._serialized_end=898
-  _globals['_COPIES_EXPIREUNIXMSENTRY']._serialized_start=900
-  _globals['_COPIES_EXPIREUNIXMSENTRY']._serialized_end=951
-  _globals['_PRODUCERECORDVIEW']._serialized_start=954
-  _globals['_PRODUCERECORDVIEW']._serialized_end=1382
+  _globals['_SENDREQUESTVIEW']._serialized_start=330
+  _globals['_SENDREQUESTVIEW']._serialized_end=466
+  _globals['_ROUTECHOICE']._serialized_start=469
+  _globals['_ROUTECHOICE']._serialized_end=603
+  _globals['_LEFTOUTTARGET']._serialized_start=605
+  _globals['_LEFTOUTTARGET']._serialized_end=670
+  _globals['_ACKSCOPE']._serialized_start=672
+  _globals['_ACKSCOPE']._serialized_end=704
+  _globals['_COPIES']._serialized_start=707
+  _globals['_COPIES']._serialized_end=1094
+  _globals['_COPIES_DELIVERUNIXMSENTRY']._serialized_start=989
+  _globals['_COPIES_DELIVERUNIXMSENTRY']._serialized_end=1041
+  _globals['_COPIES_EXPIREUNIXMSENTRY']._serialized_start=1043
+  _globals['_COPIES_EXPIREUNIXMSENTRY']._serialized_end=1094
+  _globals['_PRODUCERECORDVIEW']._serialized_start=1097
+  _globals['_PRODUCERECORDVIEW']._serialized_end=1525
 # @@protoc_insertion_point(module_scope)

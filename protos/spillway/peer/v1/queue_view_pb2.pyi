@@ -85,6 +85,7 @@ class SendRequestView(_message.Message):
     RECORDS_FIELD_NUMBER: _builtins.int
     LIST_ERRORS_FIELD_NUMBER: _builtins.int
     PROMPT_ONLY_FIELD_NUMBER: _builtins.int
+    REQUEST_SIZES_FIELD_NUMBER: _builtins.int
     list_errors: _builtins.bool
     """As in spillway.v1."""
     prompt_only: _builtins.bool
@@ -93,16 +94,21 @@ class SendRequestView(_message.Message):
     def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___ProduceRecordView]:
         """As in spillway.v1."""
 
+    @_builtins.property
+    def request_sizes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """As in spillway.v1."""
+
     def __init__(
         self,
         *,
         records: _abc.Iterable[Global___ProduceRecordView] | None = ...,
         list_errors: _builtins.bool = ...,
         prompt_only: _builtins.bool = ...,
+        request_sizes: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["list_errors", b"list_errors", "prompt_only", b"prompt_only", "records", b"records"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["list_errors", b"list_errors", "prompt_only", b"prompt_only", "records", b"records", "request_sizes", b"request_sizes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -118,6 +124,7 @@ class RouteChoice(_message.Message):
     SKIPPING_FIELD_NUMBER: _builtins.int
     FAILED_FIELD_NUMBER: _builtins.int
     OPTED_OUT_FIELD_NUMBER: _builtins.int
+    LEFT_OUT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def targets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Destinations that must get a copy."""
@@ -136,6 +143,12 @@ class RouteChoice(_message.Message):
         destination has a choice only if it refuses that one.
         """
 
+    @_builtins.property
+    def left_out(self) -> _containers.RepeatedCompositeFieldContainer[Global___LeftOutTarget]:
+        """Every target of the tenant that gets no copy, including those in `failed` and `opted_out`. Nodes
+        before 0.7.0 leave it empty.
+        """
+
     def __init__(
         self,
         *,
@@ -143,14 +156,45 @@ class RouteChoice(_message.Message):
         skipping: _abc.Iterable[_builtins.str] | None = ...,
         failed: _abc.Iterable[_builtins.str] | None = ...,
         opted_out: _abc.Iterable[_builtins.str] | None = ...,
+        left_out: _abc.Iterable[Global___LeftOutTarget] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["failed", b"failed", "opted_out", b"opted_out", "skipping", b"skipping", "targets", b"targets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failed", b"failed", "left_out", b"left_out", "opted_out", b"opted_out", "skipping", b"skipping", "targets", b"targets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RouteChoice: _TypeAlias = RouteChoice  # noqa: Y015
+
+@_typing.final
+class LeftOutTarget(_message.Message):
+    """Says that a target of a route gets no copy of a message, and why."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TARGET_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    SENTENCE_FIELD_NUMBER: _builtins.int
+    target: _builtins.str
+    """As in `targets` of RouteChoice."""
+    reason: _builtins.int
+    """A spillway.v1.DropReason."""
+    sentence: _builtins.str
+    """For the delivery log, if there is more to say than the reason."""
+    def __init__(
+        self,
+        *,
+        target: _builtins.str = ...,
+        reason: _builtins.int = ...,
+        sentence: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reason", b"reason", "sentence", b"sentence", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LeftOutTarget: _TypeAlias = LeftOutTarget  # noqa: Y015
 
 @_typing.final
 class AckScope(_message.Message):

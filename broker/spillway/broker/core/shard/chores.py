@@ -1,8 +1,11 @@
 """What removes messages from queues without a lease: their time to live, filters, the outbox's copier, and operators."""
 from __future__ import annotations
 
+from typing import Final
+
+from spillway.broker.core import drops
 from spillway.broker.core.bounds import TIME_MS_MAX
-from spillway.broker.core.entry import DEAD, DONE, FILTERED, GONE, RELEASE, SHED_DEAD, SHED_GONE, Head, Trim
+from spillway.broker.core.entry import DEAD, DONE, FILTER_FAILED, FILTERED, GONE, NOT_CHOSEN, RELEASE, SHED_DEAD, SHED_GONE, Head, Trim
 from spillway.broker.core.shard.dead_letters import DeadLetters
 from spillway.broker.core.shard.deliveries import records
 from spillway.broker.core.shard.deliveries.log import DeliveryLog
@@ -11,6 +14,9 @@ from spillway.broker.core.shard.leases import Leases
 from spillway.broker.core.shard.queues import Queues
 
 PURGING_MS = 30_000
+# For each fate of a message that its tenant does not want: the reason in the counts, and the sentence in the delivery log.
+_UNWANTED: Final = {FILTERED: (drops.FILTER, records.FILTERED), NOT_CHOSEN: (drops.NOT_CHOSEN, records.NOT_CHOSEN),
+                    FILTER_FAILED: (drops.FILTER_ERROR, records.FILTER_FAILED)}
 
 
 class Chores:
@@ -34,19 +40,25 @@ class Chores:
         if trim.fate == DONE:
             queue.counters.acked += count
             self._queues.remove_head(queue, count)
-        elif trim.fate == FILTERED:
+        elif trim.fate in _UNWANTED:
+            reason, sentence = _UNWANTED[trim.fate]
+            effects.dropped.append((queue.tenant.subject, reason, count))
             queue.counters.discarded += count
             effects.counted.append((queue.tenant.subject, DISCARDED, count))
             if self._log.labels:
                 for i in range(count):
-                    self._log.add(queue.key, queue.front[i].sequence, records.SKIPPED, 0 if i else queue.attempts, records.FILTERED)
+                    self._log.add(queue.key, queue.front[i].sequence, records.SKIPPED, 0 if i else queue.attempts, sentence)
             gap = queue.gap  # is still to be reported with the next delivery
             self._queues.remove_head(queue, count)
             queue.gap = gap
         elif trim.fate in (SHED_DEAD, SHED_GONE):
+            if trim.fate == SHED_GONE:
+                effects.dropped.append((queue.tenant.subject, drops.GIVEN_UP, count))
             self._dead_letters.drop(queue, count, DEAD if trim.fate == SHED_DEAD else GONE, queue.attempts, trim.reason, effects)
         else:
             queue.counters.ttl_expired += count
+            if trim.fate == GONE:
+                effects.dropped.append((queue.tenant.subject, drops.TTL, count))
             self._dead_letters.drop(queue, count, trim.fate, queue.attempts, trim.reason, effects)
         self._queues.head_changed(queue, effects)
         return True
@@ -67,12 +79,13 @@ class Chores:
         self._queues.head_changed(queue, effects)
         return True
 
-    def purge(self, name: bytes, effects: Effects) -> int:
+    def purge(self, name: bytes, reason: int, effects: Effects) -> int:
         """Removes all messages of a queue, and ends its lease. Returns how many there were. Where bodies are shared, each row has to be
-        read. So a long queue loses only a part, and rests until the next purge."""
+        read. So a long queue loses only a part, and rests until the next purge. `reason` is one of those in `drops`."""
         queue = self._queues.open(name)
         if queue is None:
             return 0
+        subject = queue.tenant.subject
         if queue.token:
             self._leases.end(queue, RELEASE, effects)
         if queue.counters.shares:
@@ -82,4 +95,5 @@ class Chores:
         else:
             count = self._queues.remove_all(queue)
         queue.counters.purged += count
+        effects.dropped.append((subject, reason, count))
         return count

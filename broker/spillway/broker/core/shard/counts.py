@@ -1,4 +1,4 @@
-"""Counts by the hour what became of each tenant's messages in a shard.
+"""Counts by the hour what became of each tenant's messages in a shard. A shard has two such tables: outcomes, and drops by reason.
 
 A tenant has a row for each day. To update that at every checkpoint would cost a read and a write for nearly every message, because many
 tenants have only one between two checkpoints. So a checkpoint appends its counts to a journal, with many tenants in a row. The journal has
@@ -18,21 +18,18 @@ from zlib import crc32
 from spillway.broker.core import rows
 from spillway.broker.core.bounds import check_subject
 from spillway.broker.core.row_values import CountsDayRow, CountsJournalRow
-from spillway.broker.core.shard.effects import DELIVERED, KINDS, Effects
 from spillway.broker.core.shard.overlay import Overlay
 from spillway.broker.core.view import Checkpoint, View
 
 HOUR_MS = 3_600_000
 KEPT_HOURS = 40 * 24  # a month, and time to bill it
-DAY_SLOTS = 24 * KINDS
 PARTS = 32  # part of the format. With more, a checkpoint writes more rows; with fewer, merging one takes longer
 PART_COUNTS_MAX = 4096  # above this, a merge also moves out the current hour, which bounds the journal and a merge's time
 SWEPT_MIN = 8  # rows of days that each checkpoint with new counts looks at
-_TURN = rows.COUNTS_JOURNAL + bytes((PARTS,))  # the row that says which part is merged next
 _DAY_BYTES = 4
 
 Slots = dict[int, dict[bytes, int]]
-"""hour * KINDS + kind -> `destination NUL tenant` -> how many."""
+"""hour * kinds + kind -> `destination NUL tenant` -> how many."""
 Counted = dict[bytes, dict[int, int]]
 """The same by tenant first."""
 
@@ -45,7 +42,14 @@ def first_hour(now_ms: int) -> int:
 class Counts:
     """Holds the counts of the last checkpoint in rows, and newer ones in memory."""
 
-    def __init__(self) -> None:
+    def __init__(self, letter: bytes, kinds: int) -> None:
+        """The keys of its rows begin with `letter`. `kinds` is how many counts an hour has room for. Both are part of the format."""
+        self.kinds = kinds
+        self._day_slots = 24 * kinds
+        self._letter = letter
+        self._journal = letter + b"\0"
+        self._turn_key = self._journal + bytes((PARTS,))  # of the row that says which part is merged next
+        self._days = letter + b"\2"  # rows of days come after this key, as names have no control characters
         self._rows = Overlay()
 
     def load(self, view: View) -> None:
@@ -53,17 +57,19 @@ class Counts:
         self._rows.load(view)
         self._view = view
         self._new: Slots = {}
-        self._turn = rows.sequence_of(view.get(_TURN) or b"") % PARTS
+        self._turn = rows.sequence_of(view.get(self._turn_key) or b"") % PARTS
         self._swept = b""  # key at which the next sweep goes on
 
-    def add(self, effects: Effects) -> None:
-        """Counts what an entry did."""
-        hour = effects.now_ms // HOUR_MS * KINDS
-        if effects.acked:
-            _add(self._new, hour + DELIVERED, effects.acked)
-        for subject, kind, count in effects.counted:
+    def add(self, counted: list[tuple[bytes, int, int]], now_ms: int) -> None:
+        """Adds some counts, each as (`destination NUL tenant`, kind, how many)."""
+        hour = now_ms // HOUR_MS * self.kinds
+        for subject, kind, count in counted:
             known = self._new.setdefault(hour + kind, {})
             known[subject] = known.get(subject, 0) + count
+
+    def add_kind(self, kind: int, counts: dict[bytes, int], now_ms: int) -> None:
+        """Adds counts of one kind, by `destination NUL tenant`. This is quicker for many tenants."""
+        _add(self._new, now_ms // HOUR_MS * self.kinds + kind, counts)
 
     def forget(self, destination: bytes) -> None:
         """Removes the counts of all tenants of a destination."""
@@ -74,9 +80,9 @@ class Counts:
                     if (left := {subject: count for subject, count in counts.items() if not subject.startswith(prefix)})}
 
         self._new = others(self._new)
-        self._rows.drop(rows.COUNTS + prefix)
-        for key, value in list(self._rows.scan(rows.COUNTS_JOURNAL)):
-            if key != _TURN and prefix in value:
+        self._rows.drop(self._letter + prefix)
+        for key, value in list(self._rows.scan(self._journal)):
+            if key != self._turn_key and prefix in value:
                 left = others(rows.decode_row(CountsJournalRow, value).slots)
                 self._rows.put(key, rows.encode_row(CountsJournalRow(rows.VERSION, left)) if left else b"")
 
@@ -100,12 +106,12 @@ class Counts:
             for number, part in enumerate(parts):
                 self._put(number, turn, part)  # the part has been merged since this key was last used
             self._turn = (turn + 1) % PARTS
-            self._rows.put(_TURN, self._turn.to_bytes(8, "big"))
+            self._rows.put(self._turn_key, self._turn.to_bytes(8, "big"))
         self._rows.save(checkpoint)
 
     def _take(self, part: int, total: Slots) -> Slots:
         """Removes a part from the journal, and adds it to `total`, which it returns."""
-        for key, value in list(self._rows.scan(rows.COUNTS_JOURNAL + bytes((part,)))):
+        for key, value in list(self._rows.scan(self._journal + bytes((part,)))):
             self._rows.put(key, b"")
             for slot, counts in rows.decode_row(CountsJournalRow, value).slots.items():
                 _add(total, slot, counts)
@@ -113,16 +119,16 @@ class Counts:
 
     def _put(self, part: int, turn: int, slots: Slots) -> None:
         if slots:
-            self._rows.put(rows.COUNTS_JOURNAL + bytes((part, turn)), rows.encode_row(CountsJournalRow(rows.VERSION, slots)))
+            self._rows.put(self._journal + bytes((part, turn)), rows.encode_row(CountsJournalRow(rows.VERSION, slots)))
 
     def _move(self, slots: Slots, now_ms: int) -> int:
         """Moves past hours out of `slots`, into the rows of their tenants. Returns how many rows that has created."""
-        present = now_ms // HOUR_MS * KINDS
+        present = now_ms // HOUR_MS * self.kinds
         crowded = sum([len(counts) for slot, counts in slots.items() if slot >= present]) > PART_COUNTS_MAX
         days: defaultdict[bytes, dict[int, int]] = defaultdict(dict)
         for slot in [slot for slot in slots if slot < present or crowded]:
             for subject, count in slots.pop(slot).items():
-                days[_day_key(subject, slot)][slot % DAY_SLOTS] = count
+                days[self._day_key(subject, slot)][slot % self._day_slots] = count
 
         created = 0
         for key, new in days.items():
@@ -136,7 +142,7 @@ class Counts:
 
     def _sweep(self, count: int, now_ms: int) -> None:
         """Looks at some rows of days, and deletes those that are too old."""
-        found = [key for key, _ in islice(self._rows.scan(rows.COUNTS, self._swept or rows.COUNTS_DAYS), count)]
+        found = [key for key, _ in islice(self._rows.scan(self._letter, self._swept or self._days), count)]
         self._swept = found[-1] if len(found) == count else b""
         first_day = first_hour(now_ms) // 24
         for key in found:
@@ -147,20 +153,20 @@ class Counts:
 
     def of(self, subject: bytes, hours: range) -> Counted:
         """Returns a tenant's counts in some hours."""
-        slots = range(hours.start * KINDS, hours.stop * KINDS)
+        slots = range(hours.start * self.kinds, hours.stop * self.kinds)
         found: Counted = {}
-        for key, value in self._rows.scan(rows.COUNTS + subject + b"\0", _day_key(subject, slots.start)[:-1]):
-            _add_day(found, key, value, slots)
-        for slot, counts in self._unmoved(rows.COUNTS_JOURNAL + bytes((crc32(subject) % PARTS,)), subject, slots):
+        for key, value in self._rows.scan(self._letter + subject + b"\0", self._day_key(subject, slots.start)[:-1]):
+            self._add_day(found, key, value, slots)
+        for slot, counts in self._unmoved(self._journal + bytes((crc32(subject) % PARTS,)), subject, slots):
             if subject in counts:
                 _add_one(found, subject, slot, counts[subject])
         return found
 
     def among(self, subjects: list[bytes], tenant: bytes) -> set[bytes]:
         """Returns those of some sorted subjects that have counts. The name of each one's tenant must begin with `tenant`."""
-        found = {prefix[1:-1] for prefix in self._view.having([b"%b%b\0" % (rows.COUNTS, subject) for subject in subjects])}
+        found = {prefix[1:-1] for prefix in self._view.having([b"%b%b\0" % (self._letter, subject) for subject in subjects])}
         parts = {crc32(subject) % PARTS for subject in subjects}
-        journals = [rows.COUNTS_JOURNAL + bytes((part,)) for part in parts] if len(parts) < PARTS // 4 else [rows.COUNTS_JOURNAL]
+        journals = [self._journal + bytes((part,)) for part in parts] if len(parts) < PARTS // 4 else [self._journal]
         wanted = set(subjects)
         for journal in journals:
             for _, counts in self._unmoved(journal, b"\0" + tenant, range(1 << 62)):
@@ -170,17 +176,17 @@ class Counts:
     def between(self, prefix: bytes, after: bytes, hours: range, most: int) -> tuple[Counted, bytes]:
         """Returns the counts of the first tenants whose subjects have a prefix and come after `after`. Reads about `most` rows of days,
         and returns at most as many tenants. Also returns the subject up to which the result is complete; b"" if it has all."""
-        slots = range(hours.start * KINDS, hours.stop * KINDS)
+        slots = range(hours.start * self.kinds, hours.stop * self.kinds)
         found: Counted = {}
         last = seen = b""
-        for i, (key, value) in enumerate(self._rows.scan(rows.COUNTS + prefix, rows.COUNTS + after + b"\1" if after else rows.COUNTS_DAYS)):
+        for i, (key, value) in enumerate(self._rows.scan(self._letter + prefix, self._letter + after + b"\1" if after else self._days)):
             if i >= most and _subject_of(key) != seen:
                 last = seen
                 break
             seen = _subject_of(key)
-            _add_day(found, key, value, slots)
+            self._add_day(found, key, value, slots)
 
-        for slot, counts in self._unmoved(rows.COUNTS_JOURNAL, prefix, slots):
+        for slot, counts in self._unmoved(self._journal, prefix, slots):
             for subject in [subject for subject in counts if subject > after and subject.startswith(prefix)]:
                 if subject <= last or not last:
                     _add_one(found, subject, slot, counts[subject])
@@ -193,12 +199,12 @@ class Counts:
 
     def tenants_from(self, destination: bytes, start: bytes, now_ms: int) -> Iterator[bytes]:
         """Yields the tenants of a destination that have rows of days, from `start` on, sorted. Takes one seek for each."""
-        prefix, first_slot = rows.COUNTS + destination + b"\0", first_hour(now_ms) * KINDS
+        prefix, first_slot = self._letter + destination + b"\0", first_hour(now_ms) * self.kinds
         start = prefix + start
         while found := list(self._view.scan(start, rows.prefix_end(prefix), 1)):
             key, subject = found[0][0], _subject_of(found[0][0])
-            if key >= (start := _day_key(subject, first_slot)):
-                start = rows.COUNTS + subject + b"\1"
+            if key >= (start := self._day_key(subject, first_slot)):
+                start = self._letter + subject + b"\1"
                 if not self._rows.deletes(key):
                     yield subject[len(destination) + 1:]
 
@@ -207,20 +213,29 @@ class Counts:
         not begin with `tenant`."""
         found = [self._new] if part is None else [
             rows.decode_row(CountsJournalRow, value).slots
-            for _, value in self._rows.scan(rows.COUNTS_JOURNAL + bytes((part,))) if b"\0" + tenant in value]
-        first_slot = first_hour(now_ms) * KINDS
+            for _, value in self._rows.scan(self._journal + bytes((part,))) if b"\0" + tenant in value]
+        first_slot = first_hour(now_ms) * self.kinds
         return set[bytes]().union(*[counts for slots in found for slot, counts in slots.items() if slot >= first_slot])
 
     def _unmoved(self, journal: bytes, wanted: bytes, slots: range) -> Iterator[tuple[int, dict[bytes, int]]]:
         """Yields (slot, counts) from memory, and from those rows of the journal that have the prefix `journal` and may name `wanted`."""
         yield from [one for one in self._new.items() if one[0] in slots]
         for key, value in self._rows.scan(journal):
-            if key != _TURN and wanted in value:
+            if key != self._turn_key and wanted in value:
                 yield from [one for one in rows.decode_row(CountsJournalRow, value).slots.items() if one[0] in slots]
 
     def kept(self, now_ms: int) -> Counted:
         """Returns all counts that are kept. Reads all of them: for proofs."""
         return self.between(b"", b"", range(first_hour(now_ms), now_ms // HOUR_MS + 1), 1 << 62)[0]
+
+    def _add_day(self, found: Counted, key: bytes, value: bytes, slots: range) -> None:
+        first = int.from_bytes(key[-_DAY_BYTES:], "big") * self._day_slots
+        if slots.start < first + self._day_slots and first < slots.stop and (day := {
+                first + slot: count for slot, count in rows.decode_row(CountsDayRow, value).slots.items() if first + slot in slots}):
+            found.setdefault(_subject_of(key), {}).update(day)
+
+    def _day_key(self, subject: bytes, slot: int) -> bytes:
+        return b"%b%b\0%b" % (self._letter, subject, (slot // self._day_slots).to_bytes(_DAY_BYTES, "big"))
 
 
 def _add(total: Slots, slot: int, counts: dict[bytes, int]) -> None:
@@ -235,17 +250,6 @@ def _add(total: Slots, slot: int, counts: dict[bytes, int]) -> None:
 def _add_one(found: Counted, subject: bytes, slot: int, count: int) -> None:
     known = found.setdefault(subject, {})
     known[slot] = known.get(slot, 0) + count
-
-
-def _add_day(found: Counted, key: bytes, value: bytes, slots: range) -> None:
-    first = int.from_bytes(key[-_DAY_BYTES:], "big") * DAY_SLOTS
-    if slots.start < first + DAY_SLOTS and first < slots.stop and (day := {
-            first + slot: count for slot, count in rows.decode_row(CountsDayRow, value).slots.items() if first + slot in slots}):
-        found.setdefault(_subject_of(key), {}).update(day)
-
-
-def _day_key(subject: bytes, slot: int) -> bytes:
-    return b"%b%b\0%b" % (rows.COUNTS, subject, (slot // DAY_SLOTS).to_bytes(_DAY_BYTES, "big"))
 
 
 def _subject_of(key: bytes) -> bytes:

@@ -26,9 +26,9 @@ class SettleStatus:
 class Effects:
     """What one entry did. The leader may act on it at once, as an entry is applied only after it is committed."""
 
-    __slots__ = ("acked", "base", "counted", "delayed", "duplicates", "enqueued", "gates", "granted", "heads", "history", "index", "now_ms",
-                 "overflows", "purged", "ready", "redriven", "released", "removed_bytes", "sequences", "settled", "skipped", "trimmed",
-                 "version")
+    __slots__ = ("acked", "base", "counted", "delayed", "dropped", "duplicates", "enqueued", "gates", "granted", "heads", "history",
+                 "index", "now_ms", "overflows", "purged", "ready", "redriven", "released", "removed_bytes", "sequences", "settled",
+                 "skipped", "trimmed", "version")
 
     def __init__(self, history: History | None = None) -> None:
         self.history = history  # counts what the entry does, in the process that proposed it
@@ -43,6 +43,7 @@ class Effects:
         self.acked: dict[bytes, int] = {}  # `destination NUL tenant` -> messages that were acknowledged
         self.skipped: list[tuple[int, int]] = []  # (token, how many messages of that lease were skipped)
         self.counted: list[tuple[bytes, int, int]] = []  # (`destination NUL tenant`, kind, how many), except for `acked`
+        self.dropped: list[tuple[bytes, int, int]] = []  # (`destination NUL tenant`, one of the reasons in `drops`, how many)
         self.ready: list[bytes] = []  # queues that may be leased now
         self.delayed: list[tuple[int, bytes]] = []  # (ms since 1970, queue): ready then
         self.granted: list[Queue | None] = []  # per Grant: the queue, freshly leased; None if refused

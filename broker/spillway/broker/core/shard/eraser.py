@@ -1,8 +1,8 @@
 """Applies the operations of `core.erasure` to the parts of a shard."""
 from __future__ import annotations
 
+from spillway.broker.core import drops, rows
 from spillway.broker.core import erasure as x
-from spillway.broker.core import rows
 from spillway.broker.core.bounds import check_queue, check_subject
 from spillway.broker.core.diagnosis.last_failures import Failures
 from spillway.broker.core.errors import CorruptEntry
@@ -26,8 +26,8 @@ class Eraser:
     """Has no state of its own."""
 
     def __init__(self, erasures: Erasures, queues: Queues, chores: Chores, dead_letters: DeadLetters, kept: Kept, attempts: Attempts,
-                 failures: Failures, usage: Usage, counts: Counts, health: StoredHealth, logins: StoredLogins, skips: Skips,
-                 log: DeliveryLog) -> None:
+                 failures: Failures, usage: Usage, counts: tuple[Counts, ...], health: StoredHealth, logins: StoredLogins,
+                 skips: Skips, log: DeliveryLog) -> None:
         self._log = log
         self._erasures = erasures
         self._queues = queues
@@ -85,7 +85,7 @@ class Eraser:
             check_queue(name)
             if (queue := self._queues.open(name)) is not None and queue.token:
                 mark.ended_ms = max(mark.ended_ms, queue.deadline)
-            counts[x.MESSAGES] += self._chores.purge(name, effects)
+            counts[x.MESSAGES] += self._chores.purge(name, drops.ERASURE, effects)
         for key in step.dead:
             rows.check_dead(key)
             counts[x.DEAD_LETTERS] += self._dead_letters.purge(key)
@@ -121,7 +121,9 @@ class Eraser:
             self._usage.reset(counters)
         self._kept.forget(destination)
         self._attempts.forget(destination)
-        self._counts.forget(destination)
+        for counts in self._counts:
+            counts.forget(destination)
+        effects.dropped = [one for one in effects.dropped if not one[0].startswith(destination + b"\0")]  # they are counted after this step
         self._logins.remove(destination)
         self._health.forget(lambda subject: subject.partition(b"\0")[0] == destination)
         self._failures.forget(lambda queue: queue.partition(b"\0")[0] == destination)

@@ -40,6 +40,8 @@ class Fans:
             effects.overflows += [(copy[:copy.rfind(b"\0")], 1) for copy in names_of_copies(fan.skipped, rest_of(name))]
         if fan.opted_out:
             effects.counted += [(copy[:copy.rfind(b"\0")], DISCARDED, 1) for copy in names_of_copies(fan.opted_out, rest_of(name))]
+        if fan.left_out:
+            count_left_out(fan, name.split(b"\0")[1], effects)
         if fan.holding:
             holding = holding_of(fan.holding, name)
             promise = Promise(list(fan.here), [], rest_of(holding), body, deliver, expire)
@@ -85,13 +87,24 @@ class Fans:
         tenants = []
         owner = promise.rest.partition(b"\0")[0]
         for target in promise.targets:
-            before, between, _ = parts_of_target(target)
-            tenant = self._usage.tenants.get(subject := before + owner + between[:-1])
+            tenant = self._usage.tenants.get(subject := subject_of_copy(target, owner))
             if tenant is None:
                 check_queue(subject + b"\0")
                 tenant = self._usage.of_tenant(subject)
             tenants.append(tenant)
         return tenants
+
+
+def count_left_out(fan: Fan, tenant: bytes, effects: Effects) -> None:
+    """Counts a drop for each target that gets no copy of a tenant's record."""
+    for one in fan.left_out:
+        effects.dropped.append((subject_of_copy(one.target, tenant), one.reason, 1))
+
+
+def subject_of_copy(target: str, tenant: bytes) -> bytes:
+    """Returns `destination NUL tenant` of the copy that a target gets of a tenant's record."""
+    before, between, _ = parts_of_target(target)
+    return before + tenant + between[:-1]
 
 
 def rest_of(name: bytes) -> bytes:

@@ -1,8 +1,9 @@
 """How batches of messages come into a shard: what is there already is left out."""
 from __future__ import annotations
 
+from spillway.broker.core import drops
 from spillway.broker.core.bounds import check_queue, check_subject, check_time
-from spillway.broker.core.entry import Enqueue, Fan, Option, label_of_record
+from spillway.broker.core.entry import VERSION_OF_DROPS, Enqueue, Fan, Option, label_of_record
 from spillway.broker.core.erasure import DROPPED
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.message import Message
@@ -14,7 +15,7 @@ from spillway.broker.core.shard.deliveries import records
 from spillway.broker.core.shard.deliveries.log import DeliveryLog
 from spillway.broker.core.shard.effects import Effects
 from spillway.broker.core.shard.erasures import Erasures
-from spillway.broker.core.shard.fans import Fans, names_of_copies, rest_of
+from spillway.broker.core.shard.fans import Fans, count_left_out, names_of_copies, rest_of, subject_of_copy
 from spillway.broker.core.shard.queues import Queues
 from spillway.broker.core.shard.routed.copiers import Copiers
 from spillway.broker.core.shard.usage import Usage
@@ -73,10 +74,11 @@ class Intake:
 
     def _log_uncopied(self, number: int, fan: Fan, name: bytes, sequence: int) -> None:
         if (label := self._log.labels.get(number)) is not None:
-            for queue in names_of_copies(fan.opted_out, rest_of(name)):
-                self._log.add_labelled(label, queue, sequence, records.SKIPPED, 0, records.OPTED_OUT)
-            for queue in names_of_copies(fan.skipped, rest_of(name)):
-                self._log.add_labelled(label, queue, sequence, records.DISCARDED, 0, records.NOT_COPIED)
+            sentences = {one.target: one.sentence for one in fan.left_out}
+            for targets, outcome, usual in ((fan.opted_out, records.SKIPPED, records.OPTED_OUT),
+                                            (fan.skipped, records.DISCARDED, records.NOT_COPIED)):
+                for target, queue in zip(targets, names_of_copies(targets, rest_of(name)), strict=True):
+                    self._log.add_labelled(label, queue, sequence, outcome, 0, sentences.get(target) or usual)
 
     def _known(self, batch: Enqueue, base: int) -> int:
         """Returns how many messages of a batch were stored before; -1 if an earlier one is missing."""
@@ -96,10 +98,7 @@ class Intake:
     def _enqueue_one(self, name: bytes, body: bytes, sequence: int, option: Option, fan: Fan | None, effects: Effects) -> None:
         """Appends a message of a batch in which some have a fan, a delay, a time to live or a dedup id, or are dropped."""
         if not body and name.startswith(DROPPED):
-            check_subject(b"\0" + name)
-            counters = self._usage.of(name[1:])
-            counters.enqueued += 1
-            counters.discarded += 1
+            self._count_erased(name[1:], fan, effects)
             return
         check_queue(name)
         for time_ms in (option.deliver_ms, option.expire_ms, option.remember_ms):
@@ -118,3 +117,20 @@ class Intake:
             self._queues.append(name, Message(sequence, effects.now_ms, option.deliver_ms, body, option.expire_ms), effects)
         else:
             self._fans.store(fan, name, body, sequence, option, effects)
+
+    def _count_erased(self, subject: bytes, fan: Fan | None, effects: Effects) -> None:
+        """Counts a record that the leader has kept out because of an erasure. Older entries name only its destination."""
+        by_tenant = effects.version >= VERSION_OF_DROPS
+        check_subject(subject if by_tenant else b"\0" + DROPPED + subject)
+        destination, _, tenant = subject.partition(b"\0")
+        counters = self._usage.of(destination)
+        counters.enqueued += 1
+        counters.discarded += 1
+        if not by_tenant:
+            return
+
+        if fan is None:
+            effects.dropped.append((subject, drops.ERASURE, 1))
+        else:
+            effects.dropped += [(subject_of_copy(target, tenant), drops.ERASURE, 1) for target in fan.here + fan.away]
+            count_left_out(fan, tenant, effects)

@@ -3,11 +3,11 @@ from __future__ import annotations
 
 from collections import deque
 
-from spillway.broker.core import rows
+from spillway.broker.core import drops, rows
 from spillway.broker.core.bounds import check_time
 from spillway.broker.core.diagnosis.history import History
 from spillway.broker.core.diagnosis.last_failures import Failures
-from spillway.broker.core.entry import ACK, EXPIRED, EXTEND, KEEP, SKIP, VERSION_OF_ACCOUNTS, Expire, Grant, Settle
+from spillway.broker.core.entry import ACK, EXPIRED, EXTEND, GONE, KEEP, SKIP, VERSION_OF_ACCOUNTS, Expire, Grant, Settle
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.outcomes import OUTCOMES
 from spillway.broker.core.queue import Queue
@@ -136,6 +136,7 @@ class Leases:
         else:
             counters.discarded += count
             effects.counted.append((subject, DISCARDED, count))
+            effects.dropped.append((subject, drops.FILTER, count))
             effects.skipped.append((queue.token, count))
         counters.leased -= count
         queue.lease_acked += count
@@ -243,6 +244,8 @@ class Leases:
         """Makes a dead letter of the first message that is left, or discards it. It leaves the lease, as an acknowledged one does."""
         queue.counters.leased -= 1
         queue.lease_acked += 1
+        if fate == GONE:
+            effects.dropped.append((queue.tenant.subject, drops.GIVEN_UP, 1))
         self._dead_letters.drop(queue, 1, fate, queue.attempts + 1, reason, effects)
 
     def end(self, queue: Queue, outcome: int, effects: Effects) -> None:

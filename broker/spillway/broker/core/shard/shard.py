@@ -10,10 +10,10 @@ from __future__ import annotations
 
 import zlib
 
-from spillway.broker.core import rows
+from spillway.broker.core import drops, rows
 from spillway.broker.core.bounds import check_subject
 from spillway.broker.core.diagnosis.last_failures import Failures
-from spillway.broker.core.entry import VERSION_OF_ACCOUNTS, VERSION_OF_SHARES, Entry, HeadsEntry, Notes
+from spillway.broker.core.entry import VERSION_OF_ACCOUNTS, VERSION_OF_DROPS, VERSION_OF_SHARES, Entry, HeadsEntry, Notes
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.producers import Producers
 from spillway.broker.core.queue import Queue
@@ -24,7 +24,7 @@ from spillway.broker.core.shard.counts import Counts
 from spillway.broker.core.shard.dead_letters import DeadLetters
 from spillway.broker.core.shard.dedup import DedupIds
 from spillway.broker.core.shard.deliveries.log import DeliveryLog
-from spillway.broker.core.shard.effects import DEAD_LETTERED, DISCARDED, FAILED, Effects
+from spillway.broker.core.shard.effects import DEAD_LETTERED, DELIVERED, DISCARDED, FAILED, KINDS, Effects
 from spillway.broker.core.shard.eraser import Eraser
 from spillway.broker.core.shard.erasures import Erasures
 from spillway.broker.core.shard.fans import Fans
@@ -55,6 +55,7 @@ class Shard:
     def __init__(self, view: View) -> None:
         self.view = view
         self.now_ms = 0
+        self.version = 0  # the highest of an applied entry; 0 until one has VERSION_OF_DROPS
         self.placed = 0  # see entry.Placed
         self.ahead = 0  # of the log's index, so that the sequences of a queue go on growing in another shard
         self.failures = Failures()
@@ -68,7 +69,8 @@ class Shard:
         self.logins = StoredLogins(self._overlay)
         self.attempts = Attempts(self._overlay)
         self.kept = Kept(self._overlay, self._indexes)
-        self.counts = Counts()
+        self.counts = Counts(rows.COUNTS, KINDS)
+        self.drop_counts = Counts(rows.DROP_COUNTS, drops.SLOTS)
         self.erasures = Erasures()
         self.health = StoredHealth(self._indexes)
         self._dedup_ids = DedupIds()
@@ -83,7 +85,7 @@ class Shard:
         self._chores = Chores(self._queues, self._leases, self._dead_letters, self.log)
         self._heads = Heads(self._queues)
         self._eraser = Eraser(self.erasures, self._queues, self._chores, self._dead_letters, self.kept, self.attempts, self.failures,
-                              self._usage, self.counts, self.health, self.logins, self.skips, self.log)
+                              self._usage, (self.counts, self.drop_counts), self.health, self.logins, self.skips, self.log)
 
         # What others call. These are the methods of the parts, as another call in between would only cost time.
         self.queues, self.leases = self._queues.memory, self._leases.live
@@ -111,7 +113,9 @@ class Shard:
         placed = rows.PlacedRow(rows.VERSION, 0, 0) if value is None else rows.decode_row(rows.PlacedRow, value)
         self.placed, self.ahead = placed.revision, placed.ahead
         self.failures.clear()
+        self.version = rows.sequence_of(self.view.get(rows.ENTRY_VERSION) or b"")
         self.counts.load(self.view)
+        self.drop_counts.load(self.view)
         self.uid_tags.load(self.view)
         self.log.load(self.view)
         for part in (self._usage, self.producers, self.copiers, self.gates, self._dedup_ids, self._dead_letters, self._heads, self.erasures,
@@ -163,6 +167,9 @@ class Shard:
         effects.base = sequence = self.base(index)
         if not self.accounts.since and entry.version >= VERSION_OF_ACCOUNTS:
             self.accounts.begin(index)
+        if entry.version >= VERSION_OF_DROPS and entry.version > self.version:
+            self.version = entry.version
+            self._overlay.put(rows.ENTRY_VERSION, self.version.to_bytes(8, "big"))
         if self.accounts.lapse_ms <= self.now_ms:
             self.accounts.lapse(self.now_ms)
         if self.log.lapse_ms <= self.now_ms:
@@ -196,7 +203,7 @@ class Shard:
             for head in entry.heads:
                 effects.heads.append(self._chores.treat_head(head, effects))
         for name in entry.purges:
-            effects.purged.append(self._chores.purge(name, effects))
+            effects.purged.append(self._chores.purge(name, drops.PURGE, effects))
         if entry.redrives:
             self._dead_letters.redrive(entry.redrives, effects, [] if notes is None else notes.marked)
         for key in entry.dead_purges:
@@ -210,8 +217,11 @@ class Shard:
             if name != counters.name:
                 effects.counted.append((name, DISCARDED, copies))
                 self.skips.add(name, self.now_ms)
-        if entry.version >= VERSION_OF_SHARES and (effects.acked or effects.counted):
-            self.counts.add(effects)
+        if entry.version >= VERSION_OF_SHARES:
+            if effects.acked:
+                self.counts.add_kind(DELIVERED, effects.acked, self.now_ms)
+            if effects.counted:
+                self.counts.add(effects.counted, self.now_ms)
         if effects.history is not None:
             for subject, kind, count in effects.counted:
                 if kind != DISCARDED:
@@ -220,6 +230,8 @@ class Shard:
             self._note(index, notes, entry.version)
             for step in notes.erasures:
                 self._eraser.apply(step, effects)
+        if effects.dropped and entry.version >= VERSION_OF_DROPS:
+            self.drop_counts.add(effects.dropped, self.now_ms)
 
         # Last, so that leases are of what the other operations left.
         if entry.grants:
@@ -277,6 +289,7 @@ class Shard:
         self.attempts.sweep(self.now_ms)
         made.attempted = self.attempts.take_unsaved()
         self.counts.save(made, self.now_ms)
+        self.drop_counts.save(made, self.now_ms)
         self._overlay.save(made)
         self._indexes.save(made)
         self.log.save(made)
@@ -322,8 +335,11 @@ class Shard:
         if self.uid_tags.all:
             total = zlib.crc32(repr(self.uid_tags.all).encode(), total)
         total = zlib.crc32(repr(self.health.all()).encode(), total)
-        for subject, slots in sorted(self.counts.kept(self.now_ms).items()):
-            total = zlib.crc32(repr((subject, sorted(slots.items()))).encode(), total)
+        for counts in (self.counts, self.drop_counts):
+            for subject, slots in sorted(counts.kept(self.now_ms).items()):
+                total = zlib.crc32(repr((subject, sorted(slots.items()))).encode(), total)
+        if self.version:
+            total = zlib.crc32(b"%d" % self.version, total)
         for kind in rows.ERASURE_KINDS:
             for key, value in self.erasures.rows.scan(kind):
                 total = zlib.crc32(key + value, total)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 
 from spillway.broker.core.access import Grants
+from spillway.broker.core.drops import LeftOut
 from spillway.broker.core.entry import Fan, Option
 from spillway.broker.core.outbox import Choice
 from spillway.contract.text import brief
@@ -16,8 +17,8 @@ RECORD_BYTES: Final = 48  # roughly what a message takes in memory and log besid
 REPETITION: Final = 1  # in the place of a sequence: the producer's number was stored before
 # (index in the request, spillway.v1.ErrorCode, field, description)
 Error = tuple[int, int, str, str]
-# Of a message to a route: those that get a copy, those that are skipped, and those that it opts out of.
-Targets = tuple[tuple[str, ...], tuple[str, ...], tuple[str, ...]]
+# Of a message to a route: the targets that get a copy, and those that get none.
+Targets = tuple[tuple[str, ...], tuple[LeftOut, ...]]
 
 
 class Call:
@@ -158,6 +159,9 @@ class Releases(Protocol):
 
     def add(self, shard: int, name: bytes) -> None:
         """Takes a holding queue that is new, or has messages left after a release."""
+
+    def inherit(self, shard: int, name: bytes) -> None:
+        """Notes that a holding queue is from an earlier leader, so that `expect` was never called for its messages."""
 
     def expect(self, name: bytes, targets: Iterable[str], expires: bool) -> None:
         """Notes that a holding queue has got a message for some targets. `expires`: it has a time to live of its own."""

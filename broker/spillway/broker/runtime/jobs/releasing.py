@@ -33,7 +33,9 @@ SLICE_MAX = 0.04
 SLICE_DRAINING = 0.12  # without quiet tenants, once the burst has ended
 SATURATED, SATURATED_PART = 0.75, 0.03  # above this load, only that part of a burst is released meanwhile: queueing it comes first
 SLICE_MIN, TURNS_MAX = 0.008, 0.4  # the slices of many lines are smaller, so that each has its turn soon
-WEIGHT = 2.0  # beside the tenant's new records, which cost a seventh as much and would far outrun them
+# A tenant's share of CPU time goes to storing first: a sender gives up after some seconds, whereas a stored event can wait. While the
+# tenant has records waiting for admission, its releases keep this part of the share, so that its deliveries never stop.
+PART_WHILE_STORING = 0.1
 CHORE_SECONDS, LOOKS_MAX = 1.0, 256  # it looks at the lines of this many tenants each time
 
 
@@ -44,6 +46,7 @@ class _Line:
         self.key, self.tenant, self.bulk = key, tenant, key[1]
         self.names: dict[int, NameQueue] = {}  # by shard; the first one is next
         self.targets: set[str] = set()  # as far as they were seen
+        self.inherited: set[int] = set()  # the shards that were asked what an earlier leader has held here
         self.expires = False  # a message has a time to live of its own
         self.price = 0.0  # of a queue in the last slice
         self.arrived = 0  # messages since then
@@ -76,10 +79,21 @@ class Releasing:
             names[shard] = NameQueue()
         names[shard].append(name)
 
+    def inherit(self, shard: int, name: bytes) -> None:
+        """See calls.Releases."""
+        line = self._line(name)
+        if shard not in line.inherited:
+            line.inherited.add(shard)
+            holding = self._shards[shard].holding
+            self._learn(line, holding.possible_targets(name, line.targets), holding.head_expires(name))
+
     def expect(self, name: bytes, targets: Iterable[str], expires: bool) -> None:
         """See calls.Releases."""
         line = self._line(name)
         line.arrived += 1
+        self._learn(line, targets, expires)
+
+    def _learn(self, line: _Line, targets: Iterable[str], expires: bool) -> None:
         if expires or not line.targets.issuperset(targets):
             line.targets.update(targets)
             line.expires |= expires
@@ -94,6 +108,7 @@ class Releasing:
         """See calls.Releases."""
         for line in self._lines.values():
             line.names.pop(shard, None)
+            line.inherited.discard(shard)
             self._start(line)  # the scheduler loses that shard's queues
 
     def is_behind(self, tenant: bytes, bulk: bool, targets: Iterable[str]) -> bool:
@@ -143,8 +158,8 @@ class Releasing:
             self._chore = self._context.start(self._do_chore())
 
     async def _do_chore(self) -> None:
-        """Notices what no lease tells of, such as a new policy. Releases a slice now and then, as a new leader knows the targets of
-        held messages only from those that it has released."""
+        """Notices what no lease tells of, such as a new policy. Releases a slice now and then, because a new leader has looked at
+        only one message of each line for a time to live."""
         while self._resting:
             await asyncio.sleep(CHORE_SECONDS)
             tenants = list(islice(self._resting, LOOKS_MAX))
@@ -212,7 +227,11 @@ class Releasing:
         if not line.price and len(self._lines) * SLICE_MIN > TURNS_MAX:  # a turn takes long, so a new line begins with one message
             most = likely = prices.ENTRY
         line.arrived = 0
-        waiter = await admission.enter(line.tenant + (IMPORTS if line.bulk else b"") + HELD, most, likely, WEIGHT)
+        account, weight = line.tenant + (IMPORTS if line.bulk else b""), 1.0
+        if storing := admission.weight_while_storing(account):
+            # A small slice, because it may enter at a moment when no record waits, and the next one then waits until it is paid for.
+            most, weight = min(most, SLICE_MIN), storing * PART_WHILE_STORING / (1 - PART_WHILE_STORING)
+        waiter = await admission.enter(account + HELD, most, likely, weight)
 
         most, price, applied = min(waiter.price, admission.slice), 0.0, []
         for number in list(line.names):

@@ -252,7 +252,7 @@ class Granting:
                 if not_before > now:
                     self._timers.add(not_before, shard.number, name)
                 else:
-                    shard.schedule(name)
+                    shard.schedule_inherited(name)
                 budget -= 1
                 if not budget:
                     break

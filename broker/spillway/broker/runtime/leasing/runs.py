@@ -1,7 +1,7 @@
 """Decides which messages at the head of a picked queue may go out together, by their times and by their tenant's filter."""
 from __future__ import annotations
 
-from spillway.broker.core.entry import DEAD, Head
+from spillway.broker.core.entry import DEAD, FILTER_FAILED, FILTERED, NOT_CHOSEN, Head
 from spillway.broker.core.message import count_before
 from spillway.broker.core.policy import Policy
 from spillway.broker.core.queue import Queue
@@ -56,6 +56,7 @@ class Runs:
         """Returns how many of the first `want` messages pass a filter in a row. Proposes to remove those at the head that do not."""
         _, tenant, key = queue.key.partition(PART)[0].decode().split("\0")
         passing = unwanted = 0
+        fate = FILTERED  # of the unwanted messages, which are counted together and so must have the same reason
         try:
             test = compile_filter(settings.filter)
             self.work += test.unpaid // PICK_MICROSECONDS
@@ -68,18 +69,23 @@ class Runs:
                 self.work += test.cost // PICK_MICROSECONDS + (len(stored.body) // PICK_NAME_BYTES if test.events else 0)
                 if unwanted if passes else passing:
                     break
+                if not passes:
+                    own_fate = FILTERED if test.chooses(event) else NOT_CHOSEN
+                    if unwanted and own_fate != fate:
+                        break
+                    fate = own_fate
                 passing += passes
                 unwanted += not passes
                 if passing == want or unwanted * (1 + len(settings.earlier)) >= UNWANTED_MAX:
                     break
         except FilterError as error:
-            if not passing and discard:
-                unwanted += 1
+            if not passing and not unwanted and discard:
+                unwanted, fate = 1, FILTER_FAILED
             elif not passing and not unwanted:
                 shard.chores.treat_head(Head(queue.key, DEAD, queue.front[0].sequence, printable(f"the tenant's filter fails: {error}")))
 
         if unwanted:
-            shard.chores.filter_out(queue, unwanted)
+            shard.chores.filter_out(queue, unwanted, fate)
         return passing
 
     def _passes_earlier(self, settings: TenantSettings, enqueue_ms: int, message: Message, tenant: str, key: str) -> bool:

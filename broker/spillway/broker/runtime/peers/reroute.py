@@ -19,13 +19,14 @@ from spillway.broker.core.features import PARCELS
 from spillway.broker.runtime.base.calls import Call, RecordBatch, Release
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.peers.answers import NOT_LEADER, check_answer, parsed
+from spillway.broker.runtime.peers.choices import encode_choice
 from spillway.broker.runtime.peers.copies import CopyRequest
 from spillway.broker.runtime.peers.leaders import POLL_SECONDS, WAIT_SECONDS, Leaders
 from spillway.broker.runtime.peers.links import Links
 from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.contract.hashing import BULK, PART
-from spillway.peer.v1.queue_view_pb2 import AckScope, ProduceRecordView, ProduceRequestView, RouteChoice
+from spillway.peer.v1.queue_view_pb2 import AckScope, ProduceRecordView, ProduceRequestView
 from spillway.v1.message_pb2 import ERROR_CODE_UNAVAILABLE, ItemError
 from spillway.v1.queue_service_pb2 import (
     LANE_BULK,
@@ -319,11 +320,10 @@ def _encode(shard: int, batch: RecordBatch) -> bytes:
             record.producer_sequence = batch.first + i
         if batch.choices and i in batch.choices:
             if batch.choices[i] is not last:  # the messages of a tenant often share one
-                chosen, failed, opted_out = last = batch.choices[i]
-                choice = RouteChoice(targets=[c.destination for c in chosen if not c.skip_over_budget],
-                                     skipping=[c.destination for c in chosen if c.skip_over_budget], failed=failed, opted_out=opted_out)
+                choice = encode_choice(last := batch.choices[i])
                 number = told.get(key := choice.SerializeToString(), 0)
-                if not number and (len(key) <= room or opted_out == names[:1]):  # the receiver reads only messages to routes again
+                # Without a choice, the receiver decides again. But it reads opt-outs only in messages to routes.
+                if not number and (len(key) <= room or choice.opted_out == names[:1]):
                     request.choices.append(choice)
                     number = told[key] = len(told) + 1
                     room -= len(key)

@@ -110,10 +110,11 @@ class Chores:
         self._trims.append(Trim(queue.key, count, last, e.GONE if policy.discard else e.DEAD, "its time to live has passed"))
         return True
 
-    def filter_out(self, queue: Queue, count: int) -> None:
-        """Proposes to remove the first messages of an unleased queue, which its tenant does not want."""
+    def filter_out(self, queue: Queue, count: int, fate: int) -> None:
+        """Proposes to remove the first messages of an unleased queue, which its tenant does not want. `fate` says why: FILTERED,
+        NOT_CHOSEN or FILTER_FAILED."""
         queue.granting = True
-        self._trims.append(Trim(queue.key, count, queue.front[count - 1].sequence, e.FILTERED, ""))
+        self._trims.append(Trim(queue.key, count, queue.front[count - 1].sequence, fate, ""))
 
     def shed(self, queue: Queue, count: int, dead: bool) -> None:
         """Proposes to make dead letters of the first messages of an unleased queue, or to discard them, as its tenant is disabled."""
@@ -195,6 +196,8 @@ class Chores:
             logged += trim.count * self._policy(destination_of(trim.queue)).logs
             if logged > TRIM_MESSAGES_MAX:  # each takes a label in the entry
                 break
+            if entry.version < e.VERSION_OF_DROPS and trim.fate in (e.NOT_CHOSEN, e.FILTER_FAILED):
+                trim.fate = e.FILTERED
             entry.trims.append(trim)
         del self._trims[:len(entry.trims)]
         if self._copied is not None:

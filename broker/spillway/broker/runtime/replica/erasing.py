@@ -9,7 +9,7 @@ from math import inf
 
 from spillway.broker.core import rows
 from spillway.broker.core.diagnosis.sent_names import SentNames
-from spillway.broker.core.entry import Attempted, Enqueue, Entry, Notes, Option
+from spillway.broker.core.entry import VERSION_OF_DROPS, Attempted, Enqueue, Entry, Notes, Option
 from spillway.broker.core.erasure import DROPPED, WHOLE, Block, Mark, Step, Unblock
 from spillway.broker.core.outbox import DESTINATION
 from spillway.broker.core.policy import Policy, owner_of
@@ -77,7 +77,7 @@ class Erasing:
         """Takes blocked messages and redrives out of an entry. All keep their places, so that their results can be told."""
         for enqueue, batch in zip(entry.enqueues, batches, strict=True):
             if dropped := self._dropped(batch):
-                _drop(enqueue, dropped, batch)
+                _drop(enqueue, dropped, batch, entry.version)
         for i, key in enumerate(entry.redrives):
             if (letter := self._state.dead_letter(key)) is not None and self.blocks(letter.queue):
                 entry.redrives[i] = rows.DEAD
@@ -138,9 +138,11 @@ def redacted(data: bytes, until_ms: float = inf) -> bytes:
     return attempt.SerializeToString()
 
 
-def _drop(enqueue: Enqueue, positions: list[int], batch: RecordBatch) -> None:
+def _drop(enqueue: Enqueue, positions: list[int], batch: RecordBatch, version: int) -> None:
     """The batch keeps its own lists, as it may have to go to another leader."""
     enqueue.queues, enqueue.bodies, enqueue.options = list(enqueue.queues), list(enqueue.bodies), dict(enqueue.options or {})
     for i in positions:
         counted = DESTINATION if batch.promised and i in batch.promised else destination_of(batch.names[i])
+        if version >= VERSION_OF_DROPS:
+            counted += b"\0" + batch.names[i].split(b"\0")[1]
         enqueue.queues[i], enqueue.bodies[i], enqueue.options[i] = DROPPED + counted, b"", _NO_OPTION

@@ -8,9 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from spillway.broker.core import features
+from msgspec.structs import replace
+from spillway.broker.core import drops, features
 from spillway.broker.core.admission import prices
-from spillway.broker.core.entry import Enqueue, Fan, Notes, Option
+from spillway.broker.core.entry import VERSION_OF_DROPS, Enqueue, Fan, Notes, Option
 from spillway.broker.core.outbox import (
     DESTINATION,
     OUTBOX,
@@ -56,7 +57,7 @@ class Fanning:
         """Returns whether a batch has a new message for a destination that is being moved."""
         closed = self._colocation.closed
         return batch.copies is None and (any(destination_of(name) in closed for name in batch.names) or any(
-            parts_of_target(target)[0][:-1] in closed for copied, _, _ in set((batch.promised or {}).values()) for target in copied))
+            parts_of_target(target)[0][:-1] in closed for copied, _ in set((batch.promised or {}).values()) for target in copied))
 
     def is_astray(self, batch: RecordBatch) -> bool:
         """Returns whether a batch has copies that belong elsewhere, as far as this process knows. Their sender may know of a later move."""
@@ -113,7 +114,8 @@ class Fanning:
         if self._state.erasures.marked and any("#" in target for target in fan.here):  # an endpoint may be erased alone
             copies = names_of_copies(fan.here, rest_of(name))
             left = tuple([target for i, target in enumerate(fan.here) if not self._blocks(copies[i])])
-            return Fan(left, fan.away, fan.skipped, fan.holding if left else b"", True, fan.opted_out)
+            erased = tuple([drops.LeftOut(target, drops.ERASURE, "") for target in fan.here if target not in left])
+            return replace(fan, here=left, holding=fan.holding if left else b"", left_out=fan.left_out + erased)
         return fan
 
     def _divided(self, subject: bytes, bulk: bool, targets: Targets) -> tuple[Fan, Fan]:
@@ -124,16 +126,18 @@ class Fanning:
                 here.append(target if self._context.policy(parts_of_target(target)[0][:-1]).ordered else target + UNORDERED)
             else:
                 away.append(target)
-        waiting = Fan(tuple(here), tuple(away), targets[1], source, True, targets[2])
+        left_out = targets[1]
+        skipped, opted_out = (drops.not_copyable(left_out), drops.refused_by_event(left_out)) if left_out else ((), ())
+        waiting = Fan(tuple(here), tuple(away), skipped, source, True, opted_out, left_out)
         if len(here) > 1 and self._releases.is_behind(tenant, bulk, here):
             return waiting, waiting
-        return Fan(waiting.here, waiting.away, waiting.skipped, b"", True, waiting.opted_out), waiting
+        return Fan(waiting.here, waiting.away, skipped, b"", True, opted_out, left_out), waiting
 
     def _is_behind_held(self, source: bytes, name: bytes) -> bool:
         return self._holds and ((holding := holding_of(source, name)) in self._holdings or self._state.open(holding) is not None)
 
-    def add_to(self, notes: Notes | None, enqueues: list[Enqueue], batches: list[RecordBatch]) -> Notes | None:
-        """Returns an entry's notes with the fans of its batches."""
+    def add_to(self, notes: Notes | None, enqueues: list[Enqueue], batches: list[RecordBatch], version: int) -> Notes | None:
+        """Returns the notes of an entry of this version, with the fans of its batches."""
         numbers: dict[Fan, int] = {}
         for i, batch in enumerate(batches):
             if batch.copies is not None and self._colocation.records:
@@ -146,7 +150,7 @@ class Fanning:
             notes = notes or Notes([], [], [])
             notes.fanned[i] = [-1 if fan is None else numbers.setdefault(fan, len(numbers)) for fan in batch.fans]
         if notes is not None:
-            notes.fans = list(numbers)
+            notes.fans = list(numbers) if version >= VERSION_OF_DROPS else [replace(fan, left_out=()) for fan in numbers]
         return notes
 
     def _trace(self, enqueue: Enqueue, copies: list[int]) -> None:

@@ -2,13 +2,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Final
 
 from spillway.broker.core.admission import prices
 from spillway.broker.core.admission.controller import SLICE_MAX
 from spillway.broker.core.entry import Notes
 from spillway.broker.core.outbox import decode_promise, holding_of
+from spillway.broker.core.policy import suffixes_of
 from spillway.broker.core.shard import Shard
 from spillway.broker.core.shard.fans import LOADED_BYTES, names_of_copies
 from spillway.broker.errors import Unavailable
@@ -94,6 +95,26 @@ class Holding:
         """Drops all that waits, and returns the futures that must fail."""
         waiting, self.waiting = self.waiting, []
         return [done for _, done in waiting]
+
+    def possible_targets(self, name: bytes, known: Container[str]) -> list[str]:
+        """Returns the targets for which the tenant of a holding queue may have held messages in this shard, except those that are `known`.
+
+        It reads counters and no messages. A tenant's counter includes the copies in its queues, so the result may name too many."""
+        holding, tenant, _ = name.split(b"\0")
+        found = []
+        for counters in self._state.counters.values():
+            if counters.held and holding + b"\0" in self.prefixes(counters.name, None, None):
+                destination = counters.name.decode()
+                for suffix in ("", *suffixes_of(self._context.policy(counters.name))):
+                    target = f"{destination}\0{suffix}" if suffix else destination
+                    if target not in known and self._state.tenant(b"%b\0%b%b" % (counters.name, tenant, suffix.encode()))[0]:
+                        found.append(target)
+        return found
+
+    def head_expires(self, name: bytes) -> bool:
+        """Returns whether the first message of a holding queue has a time to live of its own."""
+        queue = self._state.open(name)
+        return queue is not None and decode_promise(self._state.first_messages(queue, 1, LOADED_BYTES)[0].body).expire > 0
 
     def count(self, queue: bytes) -> int:
         """Returns how many messages are held that may have a copy for a queue."""

@@ -16,9 +16,10 @@ from spillway.broker.core import features
 from spillway.broker.core.admission import prices
 from spillway.broker.core.diagnosis.history import History
 from spillway.broker.core.diagnosis.last_deliveries import Deliveries
+from spillway.broker.core.drops import refused_by_event
 from spillway.broker.core.entry import Enqueue, Entry, HeadsEntry, decode_entry, encode_entry
 from spillway.broker.core.erasure import Remove
-from spillway.broker.core.outbox import OUTBOX, holding_of
+from spillway.broker.core.outbox import OUTBOX, holding_of, is_holding
 from spillway.broker.core.outcomes import OUTCOMES
 from spillway.broker.core.producers import id_of
 from spillway.broker.core.queue import Queue
@@ -266,6 +267,12 @@ class ShardRuntime:
         else:
             self._shared.releases.add(self.number, name)
 
+    def schedule_inherited(self, name: bytes) -> None:
+        """Does the same for a queue that this leader has found when it took over."""
+        if is_holding(name):
+            self._shared.releases.inherit(self.number, name)
+        self.schedule(name)
+
     def foresee(self) -> None:
         """Tells the scheduler now of the queues that the staged messages will create, so that their entry can lease them."""
         if not self.chores.urgent and not self.erasing.waiting:  # they may change the same queues
@@ -352,16 +359,14 @@ class ShardRuntime:
         grants, picks, consumers = self._take_grants()
         enqueues = [Enqueue(b.producer, b.first, b.names, b.bodies, None, b.options, b.copies, b.epoch) for b in batches]
         expired = self.leases.expired
-        notes = self.fanning.add_to(self._notes(settles), enqueues, batches)
+        version = self._counting_version()
+        notes = self.fanning.add_to(self._notes(settles), enqueues, batches, version)
         if enqueues and not self.state.uid_tags.all:
             notes = self._with_first_tag(notes, now)
 
-        kind, version = (HeadsEntry, e.VERSION_OF_HEADS) if self.chores.heads_wait or notes is not None else (Entry, e.VERSION)
-        # A node that has lost its disk may lead a shard before it knows the cluster's level. Its entries must be counted all the same.
-        if self.state.accounts.since or self._context.feature(features.ACCOUNTS):
-            kind, version = HeadsEntry, e.VERSION_OF_ACCOUNTS
-        elif self._context.feature(features.COUNTS):
-            kind, version = HeadsEntry, e.VERSION_OF_SHARES
+        if not version:
+            version = e.VERSION_OF_HEADS if self.chores.heads_wait or notes is not None else e.VERSION
+        kind = HeadsEntry if version >= e.VERSION_OF_HEADS else Entry
         made = kind(version, now, enqueues, settles, expired[:EXPIRES_PER_ENTRY_MAX], self._gate_changes, grants, consumers)
         if isinstance(made, HeadsEntry):
             made.notes = notes
@@ -381,6 +386,16 @@ class ShardRuntime:
             made.notes.labels, made.notes.logs = {}, []
             command = encode_entry(stored)
         return command
+
+    def _counting_version(self) -> int:
+        """Returns the version that every entry must have so that it is counted, or 0 if the cluster's level has no counts.
+
+        A node that has lost its disk may lead a shard before it knows the cluster's level, so the shard's own state is asked, too."""
+        if self.state.version >= e.VERSION_OF_DROPS or self._context.feature(features.DROPS):
+            return e.VERSION_OF_DROPS
+        if self.state.accounts.since or self._context.feature(features.ACCOUNTS):
+            return e.VERSION_OF_ACCOUNTS
+        return e.VERSION_OF_SHARES if self._context.feature(features.COUNTS) else 0
 
     def _notes(self, settles: list[e.Settle]) -> e.Notes | None:
         notes = self.side_rows.take(settles, self._barriers)
@@ -453,6 +468,8 @@ class ShardRuntime:
         self._context.admission.controller.committed(took := self._context.clock.monotonic() - self._proposed_at)
         if meters is not None:
             meters.commits.add(int(took * 1e6))
+            if effects.dropped:
+                meters.dropped(effects.dropped)
 
         self._answer_producers(effects, batches)
         self.settling.answer(effects, proposed.settlers)
@@ -641,8 +658,8 @@ class ShardRuntime:
                 results[position] = REPETITION
         if batch.promised and (meters := self._instruments.meters) is not None:
             for i, targets in batch.promised.items():
-                if targets[2] and i >= skipped and sequences[i] not in effects.duplicates:
-                    meters.opted_out(targets[2])
+                if targets[1] and i >= skipped and sequences[i] not in effects.duplicates:
+                    meters.opted_out(refused_by_event(targets[1]))
         if batch.options:
             for i, option in batch.options.items():
                 if option.digest and (first := effects.duplicates.get(sequences[i])):

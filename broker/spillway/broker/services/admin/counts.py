@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable
 from typing import Any
 
-from spillway.broker.core import features
+from spillway.broker.core import drops, features
 from spillway.broker.core.bounds import TIME_MS_MAX
 from spillway.broker.core.shard import counts
 from spillway.broker.core.shard.effects import KINDS
@@ -22,6 +22,7 @@ from spillway.v1 import counts_pb2 as pb
 
 ROWS_MAX = 512  # that a page reads in each shard, roughly; each has up to 24 hours
 LEADER_SECONDS = 60.0  # for another leader's part of a page
+WIDTH = KINDS + drops.SLOTS  # of an hour in a page, where the counts of drops follow those of outcomes
 
 
 class _Page:
@@ -42,10 +43,10 @@ class _Page:
     @staticmethod
     def _summed(slots: dict[int, int]) -> dict[int, int]:
         """Returns counts as if all were of their first hour."""
-        first, sums = min(slots) // KINDS * KINDS, [0] * KINDS
+        first, sums = min(slots) // WIDTH * WIDTH, Counter[int]()
         for slot, count in slots.items():
-            sums[slot % KINDS] += count
-        return dict(enumerate(sums, first))
+            sums[first + slot % WIDTH] += count
+        return sums
 
     async def response(self, size: int) -> pb.ListDeliveryCountsResponse:
         """Returns up to `size` tenants, and about as many hours as a shard's rows can have."""
@@ -56,10 +57,13 @@ class _Page:
                 response.next_page_token = token(subjects[i - 1])
                 break
             slots = self._summed(self._tenants[subject]) if self._total else self._tenants[subject]
-            for hour in sorted({slot // KINDS for slot in slots}):
+            for hour in sorted({slot // WIDTH for slot in slots}):
                 one = response.counts.add(tenant=subject.partition(b"\0")[2].decode())
                 one.start_time.FromMilliseconds(hour * counts.HOUR_MS)
-                one.delivered, one.failed, one.dead_lettered, one.discarded = [slots.get(hour * KINDS + kind, 0) for kind in range(KINDS)]
+                one.delivered, one.failed, one.dead_lettered, one.discarded = [slots.get(hour * WIDTH + kind, 0) for kind in range(KINDS)]
+                for reason in drops.NAMES:
+                    if count := slots.get(hour * WIDTH + KINDS + reason):
+                        one.dropped.add(reason=reason, count=count)
             await asyncio.sleep(0)
         return response
 
@@ -92,12 +96,15 @@ class DeliveryCounts:
 
         async def add(runtime: ShardRuntime) -> None:
             await runtime.barrier()
-            async with self._shards.page():
-                stored = self._shards.led_here(runtime.number).state.counts
-                if request.HasField("tenant"):
-                    page.add(stored.of(gate_of(request), hours), b"")
-                else:
-                    page.add(*stored.between(request.destination.encode() + b"\0", after, hours, ROWS_MAX))
+            for offset in (0, KINDS):
+                async with self._shards.page():
+                    state = self._shards.led_here(runtime.number).state
+                    table = state.drop_counts if offset else state.counts
+                    if request.HasField("tenant"):
+                        found, last = table.of(gate_of(request), hours), b""
+                    else:
+                        found, last = table.between(request.destination.encode() + b"\0", after, hours, ROWS_MAX)
+                    page.add(_widened(found, table.kinds, offset), last)
 
         await asyncio.gather(*map(add, local.whole()))
         return await page.response(size)
@@ -119,9 +126,17 @@ class DeliveryCounts:
         return range(max(min(start, TIME_MS_MAX) // counts.HOUR_MS, counts.first_hour(self._now_ms())), -(-end // counts.HOUR_MS))
 
 
+def _widened(found: counts.Counted, kinds: int, offset: int) -> counts.Counted:
+    """Returns the counts of a table that has `kinds` for each hour, with the slots of a page. Its first kind gets the place `offset`."""
+    return {subject: {slot // kinds * WIDTH + offset + slot % kinds: count for slot, count in slots.items()}
+            for subject, slots in found.items()}
+
+
 def _counted(destination: str, answer: pb.ListDeliveryCountsResponse) -> counts.Counted:
     found: counts.Counted = {}
     for one in answer.counts:
-        found.setdefault(f"{destination}\0{one.tenant}".encode(), {}).update(enumerate(
-            (one.delivered, one.failed, one.dead_lettered, one.discarded), one.start_time.ToMilliseconds() // counts.HOUR_MS * KINDS))
+        first = one.start_time.ToMilliseconds() // counts.HOUR_MS * WIDTH
+        slots = found.setdefault(f"{destination}\0{one.tenant}".encode(), {})
+        slots.update(enumerate((one.delivered, one.failed, one.dead_lettered, one.discarded), first))
+        slots.update({first + KINDS + dropped.reason: dropped.count for dropped in one.dropped})
     return found

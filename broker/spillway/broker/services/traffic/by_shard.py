@@ -5,8 +5,11 @@ A record that is refused fails in its call, and the others go on.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
+from spillway.broker.core import drops
 from spillway.broker.core.access import PRODUCE, Grants
+from spillway.broker.core.drops import LeftOut
 from spillway.broker.core.entry import Option
 from spillway.broker.core.outbox import Choice, CopyTo, place_of
 from spillway.broker.core.policy import Policy
@@ -36,6 +39,10 @@ from spillway.v1.message_pb2 import (
     ERROR_CODE_UNAVAILABLE,
 )
 from spillway.v1.queue_service_pb2 import LANE_BULK, LANE_LIVE, ProduceRecord
+
+LEFT_OUT_BYTES: Final = 8  # that a target without a copy takes in an entry, beside its name and its sentence
+NO_ROOM: Final = "no copy was made: the destination's budget, or the tenant's budget there, was full"
+TOO_LARGE: Final = "no copy was made: the event is larger than the destination takes"
 
 
 class Request:
@@ -71,7 +78,7 @@ class Sorter:
         self._now_ms = context.now_ms()
         self._charges: Charges | None = None
         self._chosen: list[CopyTo] | None = None
-        self._targets: Targets = (), (), ()
+        self._targets: Targets = (), ()
         self._open: dict[int, RecordBatch] = {}
         self._closed: list[tuple[int, RecordBatch]] = []
         self.unknown: set[str] = set()  # destinations that have records in the batches, and do not exist
@@ -174,7 +181,7 @@ class Sorter:
         if choice is None and fanout.subscribed_sources:  # the route has changed since the choices were made
             self._fail_undecided(i, record.tenant)
             return
-        chosen, failed, opted_out = choice or fanout.targets(self._request.records[i].message, record.tenant, record.key)
+        chosen, left_out = choice or fanout.targets(self._request.records[i].message, record.tenant, record.key)
         if len(chosen) > COPIES_MAX:
             raise RequestError(f"records[{i}].destination", f"would make {len(chosen)} copies; at most {COPIES_MAX}: remove subscriptions")
         limited, too_small = self._limited(i, record.destination, len(body), chosen, fanout)
@@ -184,11 +191,14 @@ class Sorter:
         if skipped is None:
             return
 
-        skipped += too_small
-        if skipped or chosen is not self._chosen:  # most messages of a request have the same
-            self._chosen = None if skipped else chosen
-            copied = tuple([copy.destination for copy in chosen if copy.destination not in skipped])
-            self._targets = copied, tuple(failed + skipped), tuple(opted_out)
+        if skipped or too_small:
+            self._chosen = None
+            copied = tuple([copy.destination for copy in chosen if copy.destination not in skipped + too_small])
+            self._targets = copied, tuple(left_out + [LeftOut(target, drops.BUDGET, NO_ROOM) for target in skipped]
+                                          + [LeftOut(target, drops.BUDGET, TOO_LARGE) for target in too_small])
+        elif chosen is not self._chosen:  # most messages of a request have the same
+            self._chosen = chosen
+            self._targets = tuple([copy.destination for copy in chosen]), tuple(left_out)
         self._add(i, record, runtime.number, name, body, option, self._targets)
 
         sent, event = self._context.sent_names, name_of_message(self._request.records[i].message)
@@ -197,7 +207,7 @@ class Sorter:
 
     def _opts_out(self, i: int, destination: str) -> bool:
         choice = self._request.choices.get(i)
-        return choice is not None and choice[2] == [destination]
+        return choice is not None and len(choice[1]) == 1 and choice[1][0].target == destination
 
     def _add_opted_out(self, i: int, record: ProduceRecordView, shard: int, name: bytes, body: bytes, option: Option | None) -> None:
         """Adds a record that refuses its own destination as a route's message without copies. So it uses up its producer's number, and is
@@ -205,7 +215,7 @@ class Sorter:
         runtime = self._shards.get(shard)
         limited = self._rules.of_route_ids() if option is not None and option.digest else []
         if runtime is None or not runtime.leading or self._charge(i, record, runtime, name, len(body), option, limited, "") is not None:
-            self._add(i, record, shard, name, body, option, ((), (), (record.destination,)))
+            self._add(i, record, shard, name, body, option, ((), tuple(self._request.choices[i][1])))
 
     def _fail_undecided(self, i: int, tenant: str) -> None:
         self._call.fail(i, ERROR_CODE_UNAVAILABLE, "", f"the subscriptions of tenant {tenant!r} cannot be read now; nothing was stored")
@@ -264,8 +274,12 @@ class Sorter:
         if promised is not None:
             promises = batch.promised = batch.promised or {}
             promises[at] = promised
-            for target in promised[0] + promised[1] + promised[2]:  # so the bytes of an entry bound its sequences, too
+            for target in promised[0]:  # so the bytes of an entry bound its sequences, too
                 batch.size += RECORD_BYTES + len(target)
+            for one in promised[1]:
+                batch.size += LEFT_OUT_BYTES + len(one.target) + len(one.sentence)
+                if one.reason > drops.FILTER:  # it is named twice, and has a record in the delivery log
+                    batch.size += RECORD_BYTES + len(one.target)
         if record.held:
             held = batch.held = batch.held or set()
             held.add(at)

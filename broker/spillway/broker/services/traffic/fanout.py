@@ -9,7 +9,9 @@ from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from math import ceil
 from typing import NamedTuple
 
+from spillway.broker.core import drops
 from spillway.broker.core.directory import Directory, Route
+from spillway.broker.core.drops import LeftOut
 from spillway.broker.core.outbox import Choice, CopyTo
 from spillway.broker.core.policy import Policy, suffixes_of
 from spillway.broker.core.redaction import named
@@ -23,6 +25,7 @@ COPIES_MAX = 1024  # copies of one message
 FILTERS_MICROSECONDS_MAX = 20_000  # for all filters that a message goes through, by `Filter.cost`
 PASSING_GAIN = 0.1  # weight of a message in a moving average
 PASSING_TENANTS_MAX = 16_384
+FILTER_FAILED = "no copy was made: the filter of the route or of the subscription failed on the event"
 
 Subscriptions = Mapping[str, Sequence[Subscription]]
 """The subscriptions of one tenant, by the source of their route."""
@@ -123,11 +126,11 @@ class Fanout:
         return self._for_all + sum(map(len, subscriptions.values()))
 
     def choose(self, message: Message, tenant: str, key: str, subscriptions: Subscriptions) -> Generator[None, None, Choice]:
-        """Returns where copies go. Yields after each filter."""
+        """Returns where copies go, and why the tenant's other targets get none. Yields after each filter."""
         headers: dict[str, str] | None = None
         event: str | None = None
         chosen: dict[str, CopyTo] = {}
-        failed: dict[str, None] = {}
+        refused: dict[str, int] = {}  # the reason, by target
         seen = {self._source}
         front = [self._source]
 
@@ -140,11 +143,14 @@ class Fanout:
                         wanted = compile_filter(own) if own else None
                         if event is None and wanted is not None and wanted.events:
                             event = name_of_message(message)
-                        if (test is not None and not test.matches(headers, tenant, key, message.id)) or (
-                                wanted is not None and not wanted.matches(headers, tenant, key, message.id, event or "")):
+                        if test is not None and not test.matches(headers, tenant, key, message.id):
+                            refused.setdefault(name, drops.FILTER)
+                            continue
+                        if wanted is not None and not wanted.matches(headers, tenant, key, message.id, event or ""):
+                            refused.setdefault(name, drops.FILTER if wanted.chooses(event or "") else drops.NOT_CHOSEN)
                             continue
                     except FilterError:
-                        failed[name] = None
+                        refused[name] = drops.FILTER_ERROR
                         continue
                     finally:
                         yield
@@ -154,7 +160,22 @@ class Fanout:
                 elif name not in seen:
                     seen.add(name)
                     front.append(name)
-        return list(chosen.values()), [name for name in failed if name not in chosen and name not in self._routes], []
+        return list(chosen.values()), self._left_out(refused, chosen, seen, subscriptions) if refused else []
+
+    def _left_out(self, refused: dict[str, int], chosen: dict[str, CopyTo], entered: set[str],
+                  subscriptions: Subscriptions) -> list[LeftOut]:
+        """Returns the destinations that get no copy by any way. If a refused target is the source of another route, and the message has
+        not `entered` that route by another way, all destinations behind it are left out for the same reason."""
+        front = [name for name in refused if name in self._routes and name not in entered]
+        while front:
+            source = front.pop()
+            for way, _ in self._ways(source, subscriptions):
+                if (name := way.copy.destination) not in refused:
+                    refused[name] = refused[source]
+                    if name in self._routes and name not in entered:
+                        front.append(name)
+        return [LeftOut(name, reason, FILTER_FAILED if reason == drops.FILTER_ERROR else "")
+                for name, reason in refused.items() if name not in chosen and name not in self._routes]
 
     def _ways(self, source: str, subscriptions: Subscriptions) -> Iterator[tuple[_Way, str]]:
         """Yields the targets of a route that a tenant uses, each with the tenant's own filter."""

@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError
 from spillway.broker.core.access import PRODUCE, Grants
 from spillway.broker.core.admission import prices
 from spillway.broker.core.features import LANES, PRODUCERS
-from spillway.broker.core.outbox import Choice, CopyTo
+from spillway.broker.core.outbox import Choice
 from spillway.broker.errors import RequestError
 from spillway.broker.runtime.base.calls import Call, RecordBatch, joined
 from spillway.broker.runtime.base.context import Context
@@ -24,6 +24,7 @@ from spillway.broker.runtime.base.load import Load
 from spillway.broker.runtime.limits.budgets import Budgets
 from spillway.broker.runtime.limits.disk_share import DiskShare
 from spillway.broker.runtime.peers.answers import NOT_LEADER
+from spillway.broker.runtime.peers.choices import decode_choice
 from spillway.broker.runtime.peers.reroute import Reroute
 from spillway.broker.runtime.peers.tenant_cache import TenantCache
 from spillway.broker.runtime.replica.shards import Shards
@@ -299,8 +300,7 @@ def _parse(data: bytes) -> tuple[ProduceRequest, ProduceRequestView]:
 
 def _choices_of(view: ProduceRequestView) -> dict[int, Choice]:
     """Returns what the filters of the node that passed this request on have decided, by record."""
-    told: list[Choice] = [([*(CopyTo(name, False) for name in one.targets), *(CopyTo(name, True) for name in one.skipping)],
-                           list(one.failed), list(one.opted_out)) for one in view.choices]
+    told = [decode_choice(one) for one in view.choices]
     return {i: told[record.choice - 1] for i, record in enumerate(view.records) if 0 < record.choice <= len(told)}
 
 

@@ -7,7 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from spillway.broker.core import drops
 from spillway.broker.core.access import PRODUCE
+from spillway.broker.core.drops import LeftOut
 from spillway.broker.core.outbox import Choice
 from spillway.broker.runtime.base.spare_time import SpareTime
 from spillway.broker.runtime.peers.leaders import WAIT_SECONDS
@@ -87,16 +89,21 @@ class Choosing:
             destination = request.views[i].destination
             if (rule := self._rules.of(destination)) is UNKNOWN or rule.fanout is not None:
                 self.unknown.add(destination)  # it may be a route's source, and no event can refuse that
-            elif (said := opt_outs.read(request.records[i].message.payload)) is not None and said.refuses(self._rules.tool(destination)):
-                request.choices[i] = [], [], [destination]
+            elif (said := opt_outs.read(request.records[i].message.payload)) is not None and (one := self._refusal(said, destination)):
+                request.choices[i] = [], [one]
             yield
 
     def _without_opted_out(self, i: int, choice: Choice) -> Choice:
         if (said := opt_outs.read(self._request.records[i].message.payload)) is None:
             return choice
-        chosen, failed, _ = choice
-        refused = {copy.destination: None for copy in chosen if said.refuses(self._rules.tool(copy.destination))}
-        return ([copy for copy in chosen if copy.destination not in refused], failed, list(refused)) if refused else choice
+        chosen, left_out = choice
+        refused = {copy.destination: one for copy in chosen if (one := self._refusal(said, copy.destination))}
+        return ([copy for copy in chosen if copy.destination not in refused], [*left_out, *refused.values()]) if refused else choice
+
+    def _refusal(self, said: opt_outs.OptOuts, target: str) -> LeftOut | None:
+        """Returns why an event refuses a target, or None if it does not."""
+        refusal = said.refusal(self._rules.tool(target))
+        return None if refusal is None else LeftOut(target, drops.CONSENT if refusal.consent else drops.OPT_OUT, refusal.reason)
 
 
 def marked_in(request: Request, rules: Rules, peer: bool) -> set[int]:

@@ -5,10 +5,11 @@ import random
 from collections import Counter, defaultdict
 
 import pytest
+from spillway.broker.core import rows
 from spillway.broker.core.entry import DEAD, DISCARD, FILTERED, RELEASE, RETRY, THROTTLED, VERSION_OF_SHARES, Expire, Trim
 from spillway.broker.core.shard import counts
 from spillway.broker.core.shard.counts import HOUR_MS, KEPT_HOURS, PARTS, Counts, first_hour
-from spillway.broker.core.shard.effects import KINDS, Effects
+from spillway.broker.core.shard.effects import DELIVERED, KINDS
 from spillway.broker.core.view import Checkpoint, MemoryView
 
 from tests.unit.broker.core.shard_log import NOW, QUEUE, Log
@@ -23,7 +24,7 @@ class Counting(MemoryView):
         super().__init__()
         self.gets = 0
         self.now = NOW // HOUR_MS * HOUR_MS
-        self.counts = Counts()
+        self.counts = Counts(rows.COUNTS, KINDS)
         self.counts.load(self)
 
     def get(self, key: bytes) -> bytes | None:
@@ -33,9 +34,7 @@ class Counting(MemoryView):
 
     def deliver(self, acked: dict[bytes, int]) -> None:
         """Counts an entry."""
-        effects = Effects()
-        effects.now_ms, effects.acked = self.now, acked
-        self.counts.add(effects)
+        self.counts.add_kind(DELIVERED, acked, self.now)
 
     def save(self) -> None:
         """Makes a checkpoint."""

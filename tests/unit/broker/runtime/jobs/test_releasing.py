@@ -2,19 +2,27 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 
 import pytest
 from spillway.broker.core import rows
+from spillway.broker.core.admission import accounts, controller
+from spillway.broker.runtime.base.admission import HELD as ACCOUNT_OF_HELD
+from spillway.broker.runtime.base.admission import IMPORTS
 from spillway.broker.runtime.jobs import releasing
 from spillway.broker.services.rpc.held_places import HeldPlaces
 from spillway.broker.services.rpc.pages import token
+from spillway.broker.services.traffic.send import Sent
+from spillway.broker.serving import simple_service
+from spillway.primitives.cancelling import cancel_all
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.erasure_pb2 import EraseRequest, GetErasuresRequest
 from spillway.v1.message_pb2 import Message
 from spillway.v1.queue_service_pb2 import LANE_BULK, ProduceRecord
+from spillway.v1.simple_service_pb2 import SendRequest
 
 from tests.unit.broker.hub import HOME, KEY, stored
-from tests.unit.broker.node_world import Problem, payloads
+from tests.unit.broker.node_world import Context, Problem, payloads
 
 QUEUE = {"tenant": "t", "key": KEY}
 HELD = [b"secret %d" % n * 50 for n in range(3)]
@@ -211,3 +219,60 @@ async def test_a_new_filter_counts_held_messages_without_releasing_them_and_can_
         runs += await time.finish(hub.drain(consumer))
         await time.run(0.1)
     assert sorted(payloads(runs)) == [b"first", *HELD] and hub.totals("a").messages == 0
+
+
+@pytest.mark.parametrize("endpoint", ["", "#2"])
+async def test_after_a_restart_a_dead_target_holds_up_no_healthy_one_that_takes_few_events(hub, time, monkeypatch, endpoint):
+    for name, value in (("READY_MAX", 2), ("READY_ALONE", 2), ("CHORE_SECONDS", 1e6)):
+        monkeypatch.setattr(releasing, name, value)
+    for name in "ab":
+        await hub.ask("PauseDelivery", pb.PauseDeliveryRequest(destination=name))
+    await hub.ask("UpdateRoute", pb.UpdateRouteRequest(route={"source": "s", "targets": [
+        {"destination": "a", "filter": "key.startsWith('order')", "by_subscription": True}, {"destination": "b"}]}))
+    await hub.ask("PatchTenants", pb.PatchTenantsRequest(destination="s", tenants=[
+        {"name": tenant, "subscriptions": {"a" + endpoint: {}}} for tenant in ("early", "t")]))
+    for key in range(4):
+        await hub.put("s", b"early", tenant="early", key=f"order {key}")
+    await time.finish(hub.ingest(*(ProduceRecord(destination="s", tenant="t", key=key, lane=LANE_BULK, message={"payload": key.encode()})
+                                   for key in [*map(str, range(2000)), "order"])).done)
+    await time.run(1)
+    for shard in hub.node.shards.values():
+        shard.checkpoint()
+        shard.reload()
+    hub.node.releasing._lines.clear()
+    hub.node.releasing._resting.clear()
+    hub.host.lead()
+    await time.run(1)
+    assert hub.totals("a").held
+
+    await hub.ask("ResumeDelivery", pb.ResumeDeliveryRequest(destination="a"))
+    consumer, runs = hub.consumer(100, 1 << 20, "a"), []
+    for _ in range(20):
+        runs += await time.finish(hub.drain(consumer))
+        await time.run(0.5)
+    assert b"order" in payloads(runs)
+
+
+@pytest.mark.parametrize("admits", [True])
+async def test_a_tenant_that_sends_at_full_speed_spends_a_tenth_of_its_share_on_deliveries(hub, time, monkeypatch):
+    """Its targets want everything, and a quiet tenant keeps the rate in force."""
+    monkeypatch.setattr(accounts, "QUIET_SECONDS", 1000.0)
+    monkeypatch.setattr(controller.Controller, "step", lambda *_: None)
+    monkeypatch.setattr(releasing, "READY_MAX", 10**6)
+    admission, service = hub.node.context.admission, simple_service(hub.node, hub.service)
+    admission.is_prompt(b"quiet", 0.0)
+    spent, leave = Counter(), admission.leave
+    monkeypatch.setattr(admission, "leave", lambda waiter, *rest, **more: (spent.update({waiter.account: waiter.price}),
+                                                                          leave(waiter, *rest, **more)))
+
+    async def send(number):
+        while True:
+            records = [{"destination": "s", "tenant": "t", "key": f"{number}-{key}", "lane": LANE_BULK} for key in range(50)]
+            await service.Send(Sent.parse(SendRequest(records=records).SerializeToString()), Context())
+
+    senders = [asyncio.create_task(send(number)) for number in range(4)]
+    await time.run(5)
+    assert 0.08 < spent[b"t" + IMPORTS + ACCOUNT_OF_HELD] / spent.total() < 0.13
+    await cancel_all(senders)
+    await time.run(30)
+    assert hub.totals("a").held == 0

@@ -27,6 +27,8 @@ FAILURES: Final = b"f"
 # The reasons that no entry has. They are stored, so they change only with the version of entries.
 EXPIRED: Final = "its lease ran out"
 FILTERED: Final = "the tenant's filter leaves it out"
+NOT_CHOSEN: Final = "its name is not among the chosen events"
+FILTER_FAILED: Final = "the tenant's filter failed on it"
 OPTED_OUT: Final = "the event opts out of this destination"
 NOT_COPIED: Final = "no copy was made: a filter failed, or the event did not fit the destination's budget or size limit"
 

@@ -1,0 +1,46 @@
+"""Names the reasons for which an event does not reach a destination, and is no dead letter there.
+
+Every event that a tenant's destination should get is waiting, delivered, a dead letter, or counted under one of these reasons. Code that
+removes a message, or decides to make no copy of it, must add it to `Effects.dropped`; the simulation checks that nothing else is missing.
+"""
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Annotated, Final
+
+import msgspec
+
+# These are the numbers of spillway.v1.DropReason. They are stored in entries and rows.
+NOT_CHOSEN: Final = 1
+FILTER: Final = 2
+FILTER_ERROR: Final = 3
+CONSENT: Final = 4
+OPT_OUT: Final = 5
+BUDGET: Final = 6
+TTL: Final = 7
+GIVEN_UP: Final = 8
+PURGE: Final = 9
+ERASURE: Final = 10
+SLOTS: Final = 32  # that a row of counts has for each hour, which leaves room for later reasons
+
+NAMES: Final = {NOT_CHOSEN: "not_chosen", FILTER: "filter", FILTER_ERROR: "filter_error", CONSENT: "consent", OPT_OUT: "opt_out",
+                BUDGET: "budget", TTL: "ttl", GIVEN_UP: "given_up", PURGE: "purge", ERASURE: "erasure"}
+"""The values of the label `reason` in metrics."""
+
+
+class LeftOut(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
+    """Says that a target gets no copy of a record, and why."""
+
+    target: str  # see `outbox.place_of`
+    reason: Annotated[int, msgspec.Meta(ge=NOT_CHOSEN, le=ERASURE)]
+    sentence: str  # for the delivery log, if there is more to say than the reason; it names the missing consent category, for example
+
+
+def refused_by_event(left_out: Iterable[LeftOut]) -> tuple[str, ...]:
+    """Returns the targets that the event itself refuses, by its consent or its `integrations`."""
+    return tuple([one.target for one in left_out if one.reason in (CONSENT, OPT_OUT)])
+
+
+def not_copyable(left_out: Iterable[LeftOut]) -> tuple[str, ...]:
+    """Returns the targets that miss a copy although nobody chose that: a filter failed, or there was no room. Operators are told."""
+    return tuple([one.target for one in left_out if one.reason in (FILTER_ERROR, BUDGET)])

@@ -1,0 +1,122 @@
+"""Checks that no event disappears without a trace. For each tenant at each destination,
+
+    accepted + redriven = waiting + delivered + dead-lettered + dropped
+
+The left side is counted from the records in the shards' logs, of which `World.acknowledged` knows that they include all that senders were
+told. The right side is what ListDeliveryCounts tells an operator. What it calls delivered must have reached a consumer or a receiver.
+"""
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import Counter
+from typing import TYPE_CHECKING
+
+from spillway.broker.core import drops
+from spillway.broker.core.entry import VERSION_OF_DROPS, Enqueue, Entry, Fan
+from spillway.broker.core.erasure import DROPPED
+from spillway.broker.core.outbox import DESTINATION
+from spillway.v1.counts_pb2 import DeliveryCount, ListDeliveryCountsRequest
+
+from tests.properties.naive_shard import Outcome, fans_of, subject_of_target
+from tests.simulation.cluster.clients import Operator
+from tests.simulation.cluster.violation import Violation
+
+if TYPE_CHECKING:
+    from tests.simulation.cluster.world import World
+
+Subject = bytes  # destination NUL tenant
+
+
+class Ledger:
+    """Notes what one shard has taken in."""
+
+    def __init__(self) -> None:
+        self.records: list[tuple[Subject, Fan | None]] = []  # to a destination or to the source of a route
+        self.redriven: Counter[Subject] = Counter()
+        self.too_early = False  # a record came before the feature level at which drops are counted
+
+    def follow(self, entry: Entry, out: Outcome) -> None:
+        """Notes a committed entry."""
+        self.too_early |= bool(entry.enqueues) and entry.version < VERSION_OF_DROPS
+        for number, batch in enumerate(entry.enqueues):
+            if batch.copies is None:  # the record of a copy was noted in the shard that it comes from
+                self._note(batch, fans_of(entry, number), out.enqueued[number], out.sequences[number], out)
+        self.redriven.update(key[1:-9] for key, done in zip(entry.redrives, out.redriven, strict=True) if done)
+
+    def _note(self, batch: Enqueue, fans: list[Fan | None], repeated: int, sequences: list[int], out: Outcome) -> None:
+        for position, name in enumerate(batch.queues):
+            if position >= repeated >= 0 and sequences[position] not in out.duplicates:
+                self.records.append((_subject_of(name.removeprefix(DROPPED)), fans[position]))
+
+
+class Auditor(Operator):
+    """Reads the counts once the world is at rest, and compares them."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world, "auditor", random.Random(f"auditor {world.seed}"))
+
+    async def run(self) -> None:
+        """Checks the balance. A record that was stored late may come while it reads; then it reads again."""
+        world = self.world
+        while True:
+            before = self._state()
+            counts = {subject: one for name in sorted({subject.partition(b"\0")[0] for subject in before[0]})
+                      for subject, one in (await self._counts_of(name.decode())).items()}
+            if self._state() == before:
+                break
+            await asyncio.sleep(1.0)
+
+        taken_in, waiting, _ = before
+        received = world.received()
+        reached = Counter(_subject_of(observer.bodies[sequence][0]) for observer in world.observers.values()
+                          for sequence in observer.acked_by if (observer.shard, sequence) in received)
+        for subject in sorted({*taken_in, *counts}):
+            self._compare(subject, taken_in[subject], waiting[subject], counts.get(subject, DeliveryCount()), reached[subject])
+        world.counts["balances checked"] += len(taken_in)
+        self.finished = True
+
+    def _state(self) -> tuple[Counter[Subject], Counter[Subject], int]:
+        """Returns what was accepted or redriven, what waits, and a number that changes with every other outcome."""
+        taken_in: Counter[Subject] = Counter()
+        waiting: Counter[Subject] = Counter()
+        for observer in self.world.observers.values():
+            for subject, fan in observer.ledger.records:
+                taken_in.update(self._meant_for(subject, fan))
+            taken_in += observer.ledger.redriven
+            waiting.update(_subject_of(name) for name, queue in observer.naive.queues.items() for _ in queue.left)
+            waiting.update(_subject_of(name) for _, _, name, _ in observer.naive.held)
+        return taken_in, waiting, sum(len(observer.history) for observer in self.world.observers.values())
+
+    def _meant_for(self, subject: Subject, fan: Fan | None) -> list[Subject]:
+        """Returns where a record must have an outcome. The leader's word is taken only where the world cannot know: for a tenant that
+        changes its subscriptions, which `Switcher.check` covers, and for an erased record, whose source the log does not name."""
+        destination, _, tenant = subject.partition(b"\0")
+        targets = self.world.targets.get(destination.decode())
+        if fan is not None and (destination == DESTINATION or (targets and self.world.options.subscriptions)):
+            targets = [*fan.here, *fan.away, *(one.target for one in fan.left_out)]
+        return [subject] if targets is None else [subject_of_target(target, tenant) for target in targets]
+
+    async def _counts_of(self, destination: str) -> dict[Subject, DeliveryCount]:
+        request, found = ListDeliveryCountsRequest(destination=destination, total=True, page_size=self.rnd.choice((2, 1000))), {}
+        while True:
+            page = await self._call("ListDeliveryCounts", request)
+            if page is None:
+                raise Violation("balance", f"the counts of {destination!r} cannot be read")
+            found |= {f"{destination}\0{one.tenant}".encode(): one for one in page.counts}
+            if not page.next_page_token:
+                return found
+            request.page_token = page.next_page_token
+
+    def _compare(self, subject: Subject, taken_in: int, waiting: int, counts: DeliveryCount, reached: int) -> None:
+        dropped = {drops.NAMES[one.reason]: one.count for one in counts.dropped}
+        if taken_in != waiting + counts.delivered + counts.dead_lettered + sum(dropped.values()):
+            raise Violation("balance", f"{subject!r} has accepted or redriven {taken_in} events, but {waiting} wait, {counts.delivered} "
+                            f"are delivered, {counts.dead_lettered} are dead-lettered, and these are dropped: {dropped}")
+        if counts.delivered != reached:
+            raise Violation("balance", f"{subject!r} counts {counts.delivered} events as delivered, and {reached} of them have arrived")
+        self.world.counts.update({f"dropped by {reason}": count for reason, count in dropped.items()})
+
+
+def _subject_of(queue: bytes) -> Subject:
+    return b"\0".join(queue.split(b"\0")[:2])

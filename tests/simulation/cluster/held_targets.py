@@ -1,0 +1,38 @@
+"""Checks that a leader knows the targets of all messages that it holds, also of those that an earlier leader stored.
+
+A leader releases a tenant's held messages when one of the targets that it knows wants more. So a target that it does not know would wait
+for the others, which may be dead.
+"""
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from spillway.broker.core.outbox import place_of
+from spillway.contract.hashing import BULK
+
+from tests.simulation.cluster.violation import Violation
+
+if TYPE_CHECKING:
+    from tests.simulation.cluster.world import World
+
+EVERY_SECONDS = 0.1
+
+
+def watch(world: World) -> None:
+    """Checks now, and from now on every so often."""
+    for node in world.nodes.values():
+        for number, runtime in node.node.shards.items() if node.started else ():
+            observer = world.observers[number]
+            has_looked = runtime.leading and runtime._informed and runtime not in runtime._shared.unscheduled
+            if has_looked and runtime.applied == observer.last and (unknown := _unknown(node.node.releasing, observer.naive.held)):
+                world.failed(Violation("held", f"{node.name} leads shard {number}, and does not know that it holds copies for {unknown}"))
+    world.later(EVERY_SECONDS, lambda: watch(world))
+
+
+def _unknown(releasing, held) -> set[bytes]:
+    unknown = set()
+    for holding, _, queue, _ in held:
+        line = releasing._lines.get((holding[:holding.rfind(b"\0")], holding.endswith(BULK)))
+        if line is None or queue.partition(b"\0")[0].decode() not in {place_of(target)[0] for target in line.targets}:
+            unknown.add(queue)
+    return unknown
