@@ -203,6 +203,53 @@ def test_a_revoked_login_is_given_again_and_the_backlog_flows(page, world):
     block_until(lambda: "ada@example.com" in world.tools["hubspot"].taken)
 
 
+def test_slack_has_one_list_of_events_and_needs_a_name_in_it(page, world):
+    arrivals = world.tools["slack"].arrivals
+    arrivals.clear()  # the stand-in takes each text once, and all test events have the same
+    send(world, "wayne", ("wayne-1", "ada", "Order Completed"), ("wayne-2", "ada", "Signed Up"))
+    enter(page, world, "wayne")
+    button(card(page, "Slack"), "Connect").click()
+    dialog = page.get_by_role("dialog")
+    for label in "Bot token", "Channel":
+        dialog.get_by_label(label).fill(world.tools["slack"].blanks[BRINGS["slack"][label]])
+    expect(dialog).to_contain_text("Fill in: Events to post")
+    expect(dialog).not_to_contain_text("Choose events")
+    dialog.get_by_label("Events to post").fill("Trial Started")
+    dialog.get_by_label("Signed Up").check()
+    expect(dialog.get_by_label("Events to post")).to_have_value("Trial Started, Signed Up")
+    inspect(page, "portal-slack")
+    button(dialog, "Connect").click()
+    expect(dialog).to_contain_text("It is connected")
+    page.keyboard.press("Escape")
+    arrivals.clear()
+    send(world, "wayne", ("wayne-3", "bruce", "Order Completed"), ("wayne-4", "bruce", "Signed Up"))
+    block_until(lambda: any("bruce" in text for text in list(arrivals)))
+    assert [text.partition("\n")[0] for text in arrivals if "bruce" in text] == ["Signed Up by bruce"]
+
+    follow(page, "Slack")
+    button(page, "Choose events").click()
+    dialog.get_by_label("Signed Up").uncheck()
+    dialog.get_by_label("Order Completed").check()
+    button(dialog, "Save").click()
+    expect(dialog).to_contain_text("Saved")
+    stored = world.server.call("GetTenant", destination="slack", tenant="wayne")["tenant"]
+    assert stored["http"]["values"]["event_names"] == "Trial Started, Order Completed"
+
+
+def test_a_customer_names_the_categories_of_its_consent_manager(page, world):
+    subscribe(world, "stark", amplitude={"http": {"values": world.tools["amplitude"].blanks}})
+    enter(page, world, "stark")
+    follow(page, "Amplitude")
+    button(page, "Edit").click()
+    dialog = page.get_by_role("dialog")
+    dialog.get_by_text("More options").click()
+    expect(dialog).to_contain_text("needs consent to: Analytics")
+    dialog.get_by_label("Consent categories").fill("C0002, C0003")
+    button(dialog, "Save").click()
+    expect(dialog).to_contain_text("Saved")
+    assert world.server.call("GetTenant", destination="amplitude", tenant="stark")["tenant"]["consent_categories"] == ["C0002", "C0003"]
+
+
 def test_nothing_is_up_to_date_while_it_lacks_settings_or_skips_all_events(page, world):
     slack = {"http": {"values": world.tools["slack"].blanks | {"event_names": "order completed"}}}
     subscribe(world, "hooli", slack=slack, mixpanel={}, crm={"events": ["order completed"]})

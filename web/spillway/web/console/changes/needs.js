@@ -7,6 +7,12 @@ const OWN_CLIENT = { token_url: "token URL", client_id: "client id", client_secr
 const logsIn = (use) => use.login !== "LOGIN_STATUS_UNSPECIFIED";
 export const needsOf = (use) => use.setup?.needs ?? [];
 
+/** A mapping that sends only the events which a tenant lists in this value, as Slack's does, has its own choice of events. Forms then
+ * offer no second one, as an event would have to be in both. */
+export const EVENT_LIST = "values.event_names";
+export const listsEvents = (use) =>
+  needsOf(use).some((one) => one.part === EVENT_LIST) || use.value_names.some((one) => `values.${one}` === EVENT_LIST);
+
 /** Returns the labels of what keeps the tenant's messages from being delivered. */
 export const missingIn = (use) =>
   (use?.missing ?? []).map((part) => needsOf(use).find((one) => one.part === part)?.label ?? (part === "url" ? "URL" : part));
@@ -38,7 +44,7 @@ export const needFields = (use, values) => needsOf(use).flatMap((need) => {
 
 /** Returns "KEY=VALUE" for the changes of a form below `prefix`. An environment variable stands for what is typed in a masked field. */
 export function maskedPairs(form, prefix = "") {
-  return Object.entries(form.changed(prefix)).filter(([key]) => key.startsWith("http.") || key === "filter").map(([key, text]) => {
+  return Object.entries(form.changed(prefix)).filter(([key]) => /^(http\.|filter$|consent_categories$)/.test(key)).map(([key, text]) => {
     const start = `${key.slice(prefix.length)}=`;
     const variable = key.replace(/^http\.\w+\./, "").replace(/\W/g, "_").replace(/^\d/, "_$&").toUpperCase();
     return text && form.masked.includes(key) ? { start, variable: `TOOL_${variable}` } : start + text;

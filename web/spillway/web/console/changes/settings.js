@@ -66,7 +66,7 @@ export function tenantOf(changed) {
     const path = table ? [...table.key.split("."), key.slice(table.key.length + 1)] : key.split(".");
     const owner = path.slice(0, -1).reduce((outer, part) => (outer[part] ??= Object.create(null)), tenant);
     owner[path.at(-1)] = field?.kind === "switch" || key === "disabled" ? text === "true"
-      : field?.kind === "texts" ? text.split(",").map((one) => one.trim()) : text;
+      : field?.kind === "texts" ? text.split(",").map((one) => one.trim()).filter(Boolean) : text;
   }
   return tenant;
 }

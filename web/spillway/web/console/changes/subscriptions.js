@@ -4,7 +4,7 @@ import { call, useCall } from "../api.js";
 import { name } from "../words.js";
 import { command } from "./command.js";
 import { dryRun } from "./dialog.js";
-import { maskedPairs, needsOf } from "./needs.js";
+import { listsEvents, maskedPairs, needsOf } from "./needs.js";
 import { differences, outcome, tenantOf } from "./settings.js";
 import { customerOf, endpointFields, undeclared } from "./tenants.js";
 import { eventOption, sentNames, tickFields, ticked, unsent } from "./ticks.js";
@@ -52,7 +52,7 @@ function subscribeFields(tenant, { target, source, endpoint }, { all, uses, sent
     ...(numbers.length > 1 ? [{ key: "endpoint", label: "Endpoint", choices: numbers, initial: free, required: true }] : []),
     ...endpointFields(uses[0], useOf(free) ?? unused(uses[0]), {}).filter((field) => !field.folded)
       .map((field) => ({ ...field, required: field.key === "http.url" ? needsUrl : field.needed })),
-    ...(sent ? tickFields(sent, events) : [])];
+    ...(sent && (events?.length > 0 || !listsEvents(uses[0])) ? tickFields(sent, events) : [])];
 }
 
 /** Returns a warning if a new endpoint lacks values that its mapping reads. It may do without them. */

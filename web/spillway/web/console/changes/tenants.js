@@ -8,13 +8,15 @@ import { subjectName, time } from "../words.js";
 import { backlogNotice, keepField, keeps, otherWarnings, saving } from "./backlog.js";
 import { command, wordsOf } from "./command.js";
 import { dryRun } from "./dialog.js";
-import { maskedPairs, missingIn, needFields, needsOf } from "./needs.js";
+import { listsEvents, maskedPairs, missingIn, needFields, needsOf } from "./needs.js";
 import { differences, formOf, outcome, tenantOf, textsOf } from "./settings.js";
 import { eventOption, sentNames, tickFields, ticked, unsent } from "./ticks.js";
 
 const FIRST = ["http.url", "http.headers", "http.values"];
 const OPERATORS_ONLY = /^http\.(mapping\.|secrets$)/;
 const FILTER = { key: "filter", kind: "text", group: "filter", help: "Deliver only the messages for which this CEL expression is true" };
+const CONSENT = { key: "consent_categories", kind: "texts", group: "consent",
+  help: "What the tenant's consent manager calls the categories that the destination needs. They replace the destination's" };
 
 /** Returns the entry of DescribeTenant for a subject. */
 async function described({ destination, tenant }, options) {
@@ -45,7 +47,7 @@ export const customerOf = (use) => (use.endpoints_max ? ownerOf(use.tenant) : us
 
 /** Returns the texts and the names of events that a form of `edit` has changed. */
 function edited(form) {
-  const [texts, events] = [{ ...form.changed("http."), ...form.changed("filter") }, ticked(form)];
+  const [texts, events] = [{ ...form.changed("http."), ...form.changed("filter"), ...form.changed(CONSENT.key) }, ticked(form)];
   return { tenant: { ...tenantOf(texts), events }, mask: [...Object.keys(texts), ...(events ? ["events"] : [])] };
 }
 
@@ -54,12 +56,13 @@ export const edit = (subject) => ({
   async load(_, options) {
     const [{ tenant = {} }, use] = await Promise.all([call("GetTenant", subject, options), described(subject, options)]);
     // With a subscription, events are chosen there, so that the others are not even copied.
-    const ticks = !viewer.customer && use.destination !== undefined && (!use.offered_by || tenant.events?.length > 0);
+    const ticks = !viewer.customer && use.destination !== undefined
+      && ((!use.offered_by && !listsEvents(use)) || tenant.events?.length > 0);
     const sent = ticks ? await sentNames(customerOf(use), use, options) : undefined;
     return { etag: tenant.etag, values: textsOf(tenant), use, sent, events: tenant.events };
   },
   fields: (typed, { use, values, sent, events }) => [
-    ...endpointFields(subject, use, values), ...(sent ? tickFields(sent, events) : []), ...formOf([FILTER], values, []),
+    ...endpointFields(subject, use, values), ...(sent ? tickFields(sent, events) : []), ...formOf([FILTER, CONSENT], values, []),
     ...(["events", "other_names", "filter"].some((key) => key in typed) ? [keepField()] : [])],
   request: (form, tried) => ({
     destination: subject.destination, update_mask: edited(form).mask, later_events_only: keeps(form, tried) || undefined,

@@ -2,13 +2,15 @@
 import { viewer } from "../access.js";
 import { backlogNotice, keeps } from "../changes/backlog.js";
 import * as deliveries from "../changes/deliveries.js";
+import { EVENT_LIST } from "../changes/needs.js";
 import { unsubscribe } from "../changes/subscriptions.js";
 import * as tenants from "../changes/tenants.js";
 import { sendTest } from "../changes/trial.js";
 import { html } from "../ui.js";
 import { name, plural, visible } from "../words.js";
 import { ExternalId, signingSecrets } from "./connecting.js";
-import { LABELS, customersFields, needsOf } from "./forms.js";
+import { LABELS, consentField, customersFields, needsOf } from "./forms.js";
+import { catalogue } from "./tools.js";
 import { waiting } from "./words.js";
 
 const SENT_AGAIN = (count) => `${plural(count, "event")} will be sent again.`;
@@ -26,15 +28,30 @@ function labelOf(key, use) {
 
 export const edit = (subject) => ({
   ...tenants.edit(subject), wide: false,
-  fields: (typed, known) => customersFields(tenants.edit(subject).fields(typed, known), known.use, known.values),
+  async load(typed, options) {
+    const [known, tools] = await Promise.all([tenants.edit(subject).load(typed, options), catalogue(options)]);
+    return { ...known, categories: tools.find((one) => one.name === subject.destination)?.categories ?? [] };
+  },
+  fields(typed, known) {
+    const own = known.values.consent_categories;
+    return [...customersFields(tenants.edit(subject).fields(typed, known), known.use, known.values),
+      ...(known.categories.length || own ? [consentField(known.categories, own)] : [])];
+  },
   says(form, tried) {
-    const parts = Object.entries({ ...form.changed("http."), ...form.changed("filter") })
+    const parts = Object.entries({ ...form.changed("http."), ...form.changed("filter"), ...form.changed("consent_categories") })
       .map(([key, text]) => `${text ? "sets" : "removes"} ${labelOf(key, form.known.use)}`);
-    const waiting = keeps(form, tried) ? "No waiting event is deleted." : "It applies to waiting events, too.";
+    const onlyConsent = Object.keys(form.changed()).join() === "consent_categories";
+    const waiting = onlyConsent || keeps(form, tried) ? "No waiting event is deleted." : "It applies to waiting events, too.";
     return parts.length ? html`${backlogNotice(form, tried)}This ${visible(parts.join(", "))}. ${waiting}` : "Nothing is changed yet.";
   },
   did: (answer, form) =>
     html`<p>Saved.</p>${signingSecrets(answer)}${form.changed()["http.aws.role_arn"] && html`<${ExternalId} subject=${subject} />`}`,
+});
+
+/** Stands for "Choose events" if the tool has its own list of them. */
+export const editEventList = (subject) => ({
+  ...edit(subject), label: "Choose events",
+  fields: (typed, known) => edit(subject).fields(typed, known).filter((one) => one.key === `http.${EVENT_LIST}`),
 });
 
 /** `queue` is an entry of ListStuckQueues. */

@@ -1,6 +1,7 @@
 // Connects a tool, and calls it connected only once a test event has arrived; see ../changes/dialog.js.
 import { viewer } from "../access.js";
 import { call, refresh, useCall } from "../api.js";
+import { listsEvents } from "../changes/needs.js";
 import { tenantOf } from "../changes/settings.js";
 import { subscribe } from "../changes/subscriptions.js";
 import { fateOf } from "../finding.js";
@@ -112,7 +113,7 @@ export function connect(customer, given) {
       const own = customersFields(fields, use);
       const url = fields.some((one) => one.key === "http.url" && one.required);
       return [...tool, ...own.map((one) => (one.key === "http.url" && url ? { ...one, required: true } : one)),
-        ...(use.source ? [] : tickFields(known.sent, [], "Choose events"))];
+        ...(use.source || listsEvents(use) ? [] : tickFields(known.sent, [], "Choose events"))];
     },
     request(form) {
       const use = chosen(form.known, form.values);

@@ -1,6 +1,7 @@
 // Shows a customer one of its integrations: its state, its settings, what went wrong, and its deliveries.
 import { useCall } from "../api.js";
 import { changeButton } from "../changes/dialog.js";
+import { listsEvents } from "../changes/needs.js";
 import { textsOf } from "../changes/settings.js";
 import { Deliveries } from "../deliveries.js";
 import { History } from "../history.js";
@@ -70,7 +71,8 @@ function Settings({ subject, use, choice }) {
     ["URL", url && visible(url)],
     ...needs.map((one) => [visible(one.label), shown(one)]),
     ["External id", tenant?.http?.aws?.external_id && html`<code>${tenant.http.aws.external_id}</code>`],
-    ["Events", choice && (names(choice.events) || "All that the tool takes")],
+    ["Events", choice && (names(choice.events) || (!listsEvents(use) && "All that the tool takes"))],
+    ["Consent categories", names(tenant?.consent_categories)],
     ["Of those, only", use.source && names(tenant?.events)],
     ["Filter", filters.length > 0 && html`<code>${visible(filters.join("; "))}</code>`],
   ]);
@@ -82,6 +84,8 @@ function Details({ customer, subject, use }) {
   const step = nextStep(customer, use);
   const turning = (use.disabled || (!use.offered_by && use.has_settings)) && changes.turn(subject, use.disabled);
   const active = use.subscribed || !use.offered_by;
+  // Version 0.6.0 let customers fill in two lists, and they must still be able to clear the second.
+  const choosing = listsEvents(use) && !lately.data?.choice.events.length ? changes.editEventList(subject) : choose(customer, use);
   return html`
     ${use.setup?.description && html`<p class="muted">${visible(use.setup.description)}</p>`}
     <div class="notice ${tone}" aria-busy=${!lately.data && !lately.error}>
@@ -96,7 +100,7 @@ function Details({ customer, subject, use }) {
       <${Section} title="Settings">
         <${Settings} subject=${subject} use=${use} choice=${lately.data?.choice} />
         <div class="row">
-          ${[use.http && changes.edit(subject), active && choose(customer, use), use.has_own_url && changes.rotate(subject),
+          ${[use.http && changes.edit(subject), active && choosing, use.has_own_url && changes.rotate(subject),
             logsIn(use) && !step && authorize(customer, use), turning,
             use.subscribed && changes.disconnect(customer, use)].map(changeButton)}
         </div>

@@ -12,11 +12,12 @@ const orElse = (answer) => (error) => (tooOld(error) ? answer : Promise.reject(e
 
 export const isTest = (key) => key.startsWith("spillway-test-");
 
-/** Returns `{name, title, description, source}` of each tool, by title. Only those that a route offers have a source. */
+/** Returns `{name, title, description, source, categories}` of each tool, by title. Only those that a route offers have a source. */
 export async function catalogue(options) {
   const [{ destinations }, targets] = await Promise.all([call("ListDestinations", { page_size: OFFERED }, options), offers(options)]);
   return destinations.map(({ name, policy }) => ({
     name, title: policy?.title || name, description: policy?.description, source: targets.find(([target]) => target === name)?.[1],
+    categories: policy?.consent_categories,
   })).sort((a, b) => a.title.localeCompare(b.title));
 }
 
