@@ -67,6 +67,19 @@ def test_other_misspellings_get_a_warning_where_the_default_widens(tofu):
     assert apply() == {}
 
 
+async def test_patterns_and_consent_categories_of_a_tenant_are_stored_and_stay(tofu, client):
+    name = "${spillway_destination.d.name}"
+    tofu.write(destination={"d": {"name": "patterns"}},
+               route={"r": {"source": "patterned", "targets": [{"destination": name, "by_subscription": True}]}},
+               tenant={"own": {"destination": name, "name": "acme", "events": ["*.paid"], "consent_categories": ["C0002"]},
+                       "on": {"destination": "${spillway_route.r.source}", "name": "acme",
+                              "subscriptions": {"patterns": {"events": ["order.*", "Paid"]}}}})
+    tofu.apply()
+    own, on = await client.admin.get_tenant("patterns", "acme"), await client.admin.get_tenant("patterned", "acme")
+    assert (own.event_patterns, own.consent_categories) == (("*.paid",), ("C0002",))
+    assert on.subscriptions["patterns"].event_patterns == ("order.*",) and tofu.apply() == {}
+
+
 async def test_order_means_nothing(tofu, client):
     """Neither in the file, nor at the node, nor in an import; and a state of 0.5.0 lacks the newer attributes."""
     scopes = [{"action": "produce", "destinations": "a", "tenants": "b"}, {"action": "lease"}, READ]

@@ -5,6 +5,7 @@ import asyncio
 import json
 import subprocess
 import sys
+from collections import Counter
 from dataclasses import replace
 
 import pytest
@@ -77,6 +78,35 @@ async def test_a_tool_gets_only_what_it_may_have_and_the_rest_is_counted(hub, cl
         assert got == dict.fromkeys(USERS, wanted)
         counted = sum([one.discarded async for one in client.admin.delivery_counts(destination, "acme")])
         assert counted == (len(SAYINGS) - len(wanted)) * len(USERS)
+
+
+@pytest.mark.parametrize("way", ["direct", "route", "subscription"])
+async def test_each_tenant_is_judged_by_its_own_categories_on_every_node(hub, client, way):
+    await tools(client, way)
+    ads, source = f"{way}-ads", f"{way}-ads" if way == "direct" else way
+    if way != "direct":
+        await client.admin.create_route(Route(way, (RouteTarget(ads, by_subscription=way == "subscription"),)))
+    for tenant in ("acme", "beta") if way == "subscription" else ():
+        await client.admin.subscribe(way, tenant, ads)
+
+    async def reasons(turn, tenant):
+        """Sends each user's event with each consent, and returns why the two kinds were left out."""
+        for address, user in zip(hub.nodes.addresses * 2, USERS, strict=True):
+            async with Client(address) as near, near.producer() as producer:
+                await producer.send_many([Record(source, json.dumps({"type": "track", "event": f"{turn} {name}", "context": {"consent": {
+                    "categoryPreferences": {name: True}}}}).encode(), tenant, user) for name in ("Advertising", "C0004")])
+        return [Counter([one.reason async for one in client.admin.list_deliveries(tenant, destinations=[ads], event_name=f"{turn} {name}")])
+                for name in ("Advertising", "C0004")]
+
+    def lacks(category):
+        return {f'the event does not mention the consent category "{category}"': len(USERS)}
+
+    for turn, category in enumerate(("C0004", "")):
+        command = [sys.executable, "-m", "spillway.cli.main", "tenant", "apply", ads, "acme", f"--consent-category={category}"]
+        await asyncio.to_thread(subprocess.run, [*command, "--address", hub.nodes.addresses[0]], check=True)
+        assert await reasons(turn, "acme") == ([lacks("C0004"), {}] if category else [{}, lacks("Advertising")])
+    assert await reasons(0, "beta") == [{}, lacks("Advertising")]
+    assert (await client.admin.destination_stats(ads)).messages == 3 * len(USERS)
 
 
 async def test_what_a_batch_says_holds_for_its_events(hub, client):

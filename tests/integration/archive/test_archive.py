@@ -28,6 +28,7 @@ from spillway.client import (
     Retention,
     Route,
     RouteTarget,
+    Tenant,
     Unavailable,
 )
 from spillway.client.endpoints import HttpMapping, HttpTarget
@@ -364,6 +365,24 @@ async def test_a_replay_gives_no_tool_the_events_of_tenants_that_did_not_choose_
 
 def opting_out(n):
     return json.dumps({"type": "track", "n": n, "integrations": {"All": n % 2 == 0}}).encode()
+
+
+async def test_a_replay_follows_patterns_and_the_consent_categories_of_each_tenant(scene):
+    def content(n):
+        preferences = {"C0002" if n % 4 < 2 else "Analytics": True}
+        return json.dumps({"type": "track", "event": "order.paid" if n < 8 else "user.new",
+                           "context": {"consent": {"categoryPreferences": preferences}}}).encode()
+
+    await scene.history(12, [scene.tenant, "other"], content)
+    await scene.apply(scene.tool, consent_categories=("Analytics",))
+    await scene.admin.patch_tenants(scene.tool, [Tenant(scene.tenant, consent_categories=("C0002",))])
+    await (replay := await scene.replay()).run("replays/all")
+    assert (replay.mark.queued, replay.mark.opted_out, await scene.queued()) == (6, 6, 6)
+
+    await scene.admin.create_route(Route(scene.tenant, (RouteTarget(scene.source), RouteTarget(scene.tool, by_subscription=True))))
+    await scene.admin.subscribe(scene.tenant, scene.tenant, scene.tool, events=["order.*"])
+    await (dry := await scene.replay(tenant=scene.tenant)).count()
+    assert (dry.mark.queued, dry.mark.opted_out, dry.mark.filtered) == (2, 2, 2)
 
 
 async def test_a_replay_leaves_out_what_opts_out_or_is_filtered_and_marks_the_rest(scene):

@@ -6,6 +6,7 @@ import json
 import pytest
 from spillway.client.files.policy_file import load_destinations
 from spillway.client.files.recipes import read_filled, recipe
+from spillway.contract import opt_outs
 from spillway.dispatcher.http.batch_response import Unreadable, refusals_in
 from spillway.dispatcher.http.result import Result
 from spillway.dispatcher.http.statuses import ACTIONS, decide, rules_of
@@ -42,6 +43,30 @@ def test_a_response(name, response, meaning):
     said = Mapper(Step(RESPONSE, (("outcome", http.mapping.outcome),))).evaluate(response.content, {"status": response.status, "count": 1})
     by_status = decide(Result(response.status, {}), 0.0, rules_of(http.statuses)).action
     assert ACTIONS.get(said.outcome, by_status) is ACTIONS[meaning]
+
+
+# From `previous_names` in Segment's catalogue of destinations. Its pages tell senders to use any of them.
+CATALOGUE = {
+    "amplitude": ["Amplitude", "Actions Amplitude", "Amplitude (Actions)"], "slack": ["Slack", "Actions Slack", "Slack (Actions)"],
+    "mixpanel": ["Mixpanel", "Mixpanel (Legacy)", "Mixpanel (Actions)"], "meta-conversions": ["Facebook Conversions API (Actions)"],
+    "hubspot": ["HubSpot", "Hubspot Cloud Mode (actions)", "HubSpot Cloud Mode (Actions)"], "kinesis": ["Amazon Kinesis"],
+    "firehose": ["Amazon Kinesis Firehose"], "clickhouse": ["Warehouses"]}
+
+
+def refuses(name, integrations):
+    found = recipe(name)
+    policy = load_destinations(found.path, read_filled(found.path, dict.fromkeys(found.blanks, "x")))[""].policy
+    tool = opt_outs.tool_of("renamed", policy.segment_names, (), policy.segment_all, True)
+    return opt_outs.read(json.dumps({"type": "track", "integrations": integrations}).encode()).refuses(tool)
+
+
+@pytest.mark.parametrize(("name", "called"), [(name, one) for name, names in CATALOGUE.items() for one in names])
+def test_an_event_refuses_or_asks_for_a_recipe_by_each_name_of_the_catalogue(name, called):
+    assert refuses(name, {called: False}) and not refuses(name, {"All": False, called: True})
+
+
+def test_asking_for_the_pixel_does_not_ask_for_the_conversions_api():
+    assert refuses("meta-conversions", {"All": False, "Facebook Pixel": True}) and refuses("meta-conversions", {"Facebook Pixel": False})
 
 
 def statuses(name, status, body):

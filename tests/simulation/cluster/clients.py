@@ -127,7 +127,7 @@ class Source(Client):
         destination, tenant, key = rnd.choice(self.queues)
         payload = f"{destination}/{self.process.name}/{self.serial}".encode() + b"." * rnd.choice((0, 0, 20, 300))
         if world.options.opt_outs:
-            payload = opt_outs.as_event(world.seed, opt_outs.name_in(payload))
+            payload = opt_outs.as_event(world, tenant, opt_outs.name_in(payload))
         record = ProduceRecord(destination=destination, tenant=tenant, key=key, message=Message(payload=payload))
         if world.options.searches:
             record.message.id = f"{self.process.name}-{self.serial}"
@@ -401,6 +401,8 @@ class Operator(Client):
             while self.world.options.opt_outs and await self._call("UpdateDestination", wanted) is None:  # until the level has risen
                 await asyncio.sleep(0.1)
             await self._call("CreateDestination", admin.CreateDestinationRequest(destination=destination))
+        while opt_outs.has_own_categories(self.world) and await self._call("UpdateTenants", opt_outs.OWN_CATEGORIES) is None:
+            await asyncio.sleep(0.1)
         for route in routes:
             await self._call("CreateRoute", admin.CreateRouteRequest(route=route))
 

@@ -23,9 +23,12 @@ SAYINGS = (
     ({"integrations": {"All": False, "Ads": {"pixel": 1}}}, "b"),
     ({"context": {"consent": {"categoryPreferences": {"Advertising": True}}}}, ""),
     ({"context": {"consent": {"categoryPreferences": {"Analytics": True}}}, "integrations": {"a": True}}, "a"),
+    ({"context": {"consentManagement": {"deniedConsentIds": ["Advertising"]}}}, "a"),
+    ({"context": {"consentManagement": {"deniedConsentIds": ["Analytics"]}}}, ""),
 )
 NAMES = ("Order Completed", "Page Viewed")
 NOTES = ("fine", "fine", "cut \ud83d", float("nan"))  # senders write these, and strict JSON parsers refuse the last two
+OWN_CATEGORIES = admin.UpdateTenantsRequest(destination="a", tenants=[{"name": "t0", "consent_categories": ["C0004"]}])
 
 
 def describe(name: str, policy: admin.DeliveryPolicy) -> None:
@@ -37,12 +40,19 @@ def describe(name: str, policy: admin.DeliveryPolicy) -> None:
         policy.segment_all = "obey"
 
 
-def as_event(seed: int, name: str) -> bytes:
+def has_own_categories(world: World) -> bool:
+    """Returns whether OWN_CATEGORIES is stored for the whole run. Other scenarios replace or erase the settings of tenants."""
+    return world.options.opt_outs and not world.options.tenants and not world.options.erasures
+
+
+def as_event(world: World, tenant: str, name: str) -> bytes:
     """Returns a payload that has a record's name."""
-    rnd = random.Random(f"event {seed} {name}")
+    rnd = random.Random(f"event {world.seed} {name}")
     number = rnd.randrange(len(SAYINGS))
-    return json.dumps({"messageId": name, "saying": number, "event": rnd.choice(NAMES), "note": rnd.choice(NOTES),
-                       **SAYINGS[number][0]}).encode()
+    text = json.dumps({"messageId": name, "saying": number, "event": rnd.choice(NAMES), "note": rnd.choice(NOTES), **SAYINGS[number][0]})
+    if tenant == OWN_CATEGORIES.tenants[0].name and has_own_categories(world):  # by the destination's category, these mean the opposite
+        text = text.replace("Advertising", "C0004").replace("Analytics", "Advertising")
+    return text.encode()
 
 
 def event_name_of(payload: bytes) -> str:

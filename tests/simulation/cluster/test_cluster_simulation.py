@@ -67,6 +67,12 @@ def test_an_ignored_opt_out_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:
         World(1, OPTING_OUT).run()
 
 
+def test_ignored_categories_of_a_tenant_are_seen(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("spillway.broker.services.traffic.route_targets.Choosing._tool", lambda self, target, _: self._rules.tool(target))
+    with pytest.raises(Violation, match=r"opt-out|is lost"):  # some events wrongly pass, and others are wrongly dropped
+        World(1, OPTING_OUT).run()
+
+
 def test_test_events_are_stored_once_whatever_fails() -> None:
     world = World(1, Options(trials=True, seconds=6.0, shards=3, messages=10, success=0.5, faults={"kill_leader": 1.0, "alone": 1.0}))
     assert world.run()["test events"]

@@ -34,6 +34,8 @@ from spillway.client import (
     TenantPolicy,
 )
 from spillway.client.admin.convert import destination_to_pb, route_to_pb, tenant_to_pb
+from spillway.client.files.plain_values import plain
+from spillway.client.files.policy_export import tenant_table
 from spillway.client.files.policy_file import load_destinations, load_routes, parse_size
 from spillway.client.model import BulkRecord
 from spillway.v1 import admin_service_pb2 as pb
@@ -182,6 +184,16 @@ def test_a_merge_changes_the_keys_that_a_file_has(text: str, mask: str) -> None:
     """That includes those that are false or empty, which a patch without a mask would pass over."""
     entry, = tenants_in(io.BytesIO(text.encode()))
     assert entry.mask == tuple(mask.split()) and not entry.tenant.etag
+
+
+def test_names_and_categories_may_have_spaces_and_what_the_broker_adds_is_passed_over() -> None:
+    """`tenant show -o json` has `event_patterns`, and an export does not."""
+    own = Tenant("a", events=("order.*", "Signed Up"), event_patterns=("order.*",), consent_categories=("C0002", "Targeted Ads"))
+    on_route = Tenant("b", subscriptions={"crm": Subscription(events=("*",), event_patterns=("*",))})
+    assert tenants('name,events,consent_categories\na,"order.*, Signed Up","C0002, Targeted Ads"\n') == [own]
+    for one in own, on_route:
+        assert tenants(json.dumps(plain(one))) == tenants(exported := json.dumps(tenant_table(one))) == [one]
+        assert "event_patterns" not in exported
 
 
 @pytest.mark.parametrize("options", [{}, {"preserving_proto_field_name": True}, {"use_integers_for_enums": True},

@@ -34,7 +34,8 @@ LEVELS = {
                       "holding queues and shared bodies; destinations in Segment's terms, and counts of opt-outs; the whole language of "
                       "mappings in filters and batches, and its new variables; erasures that redact the answers to batches; the log of "
                       "deliveries"),
-    7: Level("0.7.0", "counts of dropped events by reason; filters of tenants for later events only"),
+    7: Level("0.7.0", "counts of dropped events by reason; filters of tenants for later events only; patterns among chosen events; "
+                      "consent categories of tenants"),
 }
 LEVEL_MIN, LEVEL_MAX = 1, 7  # at which this version can work
 # The level from which on something may be written:

@@ -68,6 +68,16 @@ async def test_an_ordinary_event_needs_no_worker(runner, name):
             await runner.evaluate(("d", "t"), step, event, VARIABLES | {"values": values})
 
 
+@pytest.mark.parametrize(("integrations", "session"), [
+    ({"Actions Amplitude": {"session_id": 1767225600000}}, 1767225600000), ({"Amplitude": {"session_id": "1577871000"}}, 1577871000),
+    ({"Actions Amplitude": True, "Amplitude": {"session_id": -1}}, -1), ({"Amplitude": {"session_id": "soon"}}, None),
+    ({"Amplitude": {"session_id": 1e30}}, None), ({"Amplitude": True}, None), ({"Actions Amplitude": []}, None), ([], None), (None, None)])
+async def test_amplitude_gets_the_session_if_it_is_a_whole_number(runner, integrations, session):
+    http, event = target("amplitude"), json.dumps(EVENT | {"type": "track", "integrations": integrations}).encode()
+    mapped = await runner.evaluate(("d", "t"), steps_of(http.mapping, http.batch).event, event, VARIABLES | {"values": {}})
+    assert json.loads(mapped.body).get("session_id") == session
+
+
 async def test_a_stream_of_ordinary_events_does_not_use_up_the_loops_budget(runner):
     """Reshaping all of such an event takes about half a millisecond. Here it takes one."""
     busy = Runner(Clocks(lambda: 0.0, cpu=partial(next, itertools.count(step=0.001))))

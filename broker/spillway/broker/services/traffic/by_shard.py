@@ -57,7 +57,7 @@ class Request:
         self.grants = grants  # where the caller may produce; None: everywhere
         self.origins: Origins | None = None  # names the producer, if its id may also be another's
         self.choices: dict[int, Choice] = {}  # by record: what filters, subscriptions and opt-outs have decided
-        self.undecided: set[int] = set()  # records whose tenant's subscriptions could not be read
+        self.undecided: set[int] = set()  # records whose tenant's subscriptions or consent categories could not be read
 
 
 class Sorter:
@@ -218,7 +218,7 @@ class Sorter:
             self._add(i, record, shard, name, body, option, ((), tuple(self._request.choices[i][1])))
 
     def _fail_undecided(self, i: int, tenant: str) -> None:
-        self._call.fail(i, ERROR_CODE_UNAVAILABLE, "", f"the subscriptions of tenant {tenant!r} cannot be read now; nothing was stored")
+        self._call.fail(i, ERROR_CODE_UNAVAILABLE, "", f"the settings of tenant {tenant!r} cannot be read now; nothing was stored")
 
     def _limited(self, i: int, source: str, size: int, chosen: list[CopyTo],
                  fanout: Fanout) -> tuple[list[tuple[CopyTo, Policy]], list[str]]:

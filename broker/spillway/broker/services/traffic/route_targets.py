@@ -1,11 +1,12 @@
 """Decides for the records of one request who gets copies, by routes' filters, tenants' subscriptions, and events' opt-outs.
 
 The node that the client is connected to does this, also for shards that others lead. So only that client waits for slow filters, for large
-events, or for subscriptions that are stored elsewhere.
+events, or for subscriptions and consent categories that are stored elsewhere.
 """
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterator
 
 from spillway.broker.core import drops
 from spillway.broker.core.access import PRODUCE
@@ -31,7 +32,10 @@ class Choosing:
         self._request = request
         self._marked = marked
         self._rules = rules
+        self._cache = cache
         self._spare_time = spare_time
+        self._postponed: list[tuple[int, Choice | None, opt_outs.OptOuts]] = []  # records that wait for their tenants' consent categories
+        self._consent_subjects: dict[tuple[str, str], list[bytes]] = {}  # the settings that may have those, by target and tenant
         self.unknown: set[str] = set()  # names that were no destination, so that nothing is decided for their records
         self._groups: dict[tuple[Fanout | None, str], list[int]] = {}  # records, by route, if any, and tenant
         grants = request.grants
@@ -47,16 +51,34 @@ class Choosing:
 
     def begin(self) -> bool:
         """Does what takes no time. Returns whether that was all."""
-        return not self._reading.missing and self._spare_time.begin(self._steps)
+        while not self._reading.missing and self._spare_time.begin(self._steps):
+            if not self._turn_to_consent():
+                return True
+        return False
 
     async def finish(self, peer: bool) -> None:
         """Does the rest. `peer`: the request comes from another node."""
+        await self._finish_steps(peer)
+        if self._turn_to_consent() and not self.begin():
+            await self._finish_steps(peer)
+
+    async def _finish_steps(self, peer: bool) -> None:
         if self._reading.missing:
             await self._reading.wait(PEER_WAIT_SECONDS if peer else WAIT_SECONDS)
             if self._spare_time.begin(self._steps):
                 return
         tenant = max(self._groups, key=lambda group: len(self._groups[group]))[1]
         await self._spare_time.finish(self._steps, tenant.encode())
+
+    def _turn_to_consent(self) -> bool:
+        """Begins to read the consent categories that the steps so far have asked for. Returns False if there are none. They are read only
+        now because a route may offer hundreds of targets, of which an event goes to few."""
+        if not self._postponed:
+            return False
+        self._reading = self._cache.read({subject for subjects in self._consent_subjects.values() for subject in subjects})
+        self._steps = self._judge_postponed(self._postponed)
+        self._postponed = []
+        return True
 
     def _choose(self) -> Iterator[None]:
         request = self._request
@@ -77,7 +99,7 @@ class Choosing:
                     if not constant:
                         fanout.note(tenant, len(choice[0]), subscriptions)
                 if i in self._marked:
-                    request.choices[i] = self._without_opted_out(i, choice)
+                    self._judge(i, choice)
                     yield
                 else:
                     request.choices[i] = choice
@@ -89,21 +111,69 @@ class Choosing:
             destination = request.views[i].destination
             if (rule := self._rules.of(destination)) is UNKNOWN or rule.fanout is not None:
                 self.unknown.add(destination)  # it may be a route's source, and no event can refuse that
-            elif (said := opt_outs.read(request.records[i].message.payload)) is not None and (one := self._refusal(said, destination)):
-                request.choices[i] = [], [one]
+            else:
+                self._judge(i, None)
             yield
 
-    def _without_opted_out(self, i: int, choice: Choice) -> Choice:
+    def _judge(self, i: int, choice: Choice | None) -> None:
+        """Leaves out the targets that a record refuses, or postpones that. `choice` is None if it goes straight to a destination."""
         if (said := opt_outs.read(self._request.records[i].message.payload)) is None:
-            return choice
-        chosen, left_out = choice
-        refused = {copy.destination: one for copy in chosen if (one := self._refusal(said, copy.destination))}
-        return ([copy for copy in chosen if copy.destination not in refused], [*left_out, *refused.values()]) if refused else choice
+            if choice is not None:
+                self._request.choices[i] = choice
+        elif said.has_consent and self._needs_settings(i, choice):
+            self._postponed.append((i, choice, said))
+        else:
+            self._leave_out(i, choice, said, self._rules.tool)
 
-    def _refusal(self, said: opt_outs.OptOuts, target: str) -> LeftOut | None:
-        """Returns why an event refuses a target, or None if it does not."""
-        refusal = said.refusal(self._rules.tool(target))
-        return None if refusal is None else LeftOut(target, drops.CONSENT if refusal.consent else drops.OPT_OUT, refusal.reason)
+    def _needs_settings(self, i: int, choice: Choice | None) -> bool:
+        """Returns whether a record's tenant may have its own consent categories in one of its targets, and notes where those are."""
+        tenant, needed = self._request.views[i].tenant, False
+        for target in self._targets(i, choice):
+            if (subjects := self._consent_subjects.get((target, tenant))) is None:
+                subjects = self._consent_subjects[target, tenant] = self._rules.consent_subjects(target, tenant)
+            needed |= bool(subjects)
+        return needed
+
+    def _judge_postponed(self, postponed: list[tuple[int, Choice | None, opt_outs.OptOuts]]) -> Iterator[None]:
+        request = self._request
+        tools: defaultdict[str, dict[str, opt_outs.Tool]] = defaultdict(dict)  # by tenant and target
+        for target, tenant in self._consent_subjects:
+            if (tool := self._tool(target, tenant)) is not None:
+                tools[tenant][target] = tool
+            yield
+
+        unreadable: set[tuple[str, str]] = set()
+        for i, choice, said in postponed:
+            record = request.views[i]
+            if all(target in tools[record.tenant] for target in self._targets(i, choice)):
+                self._leave_out(i, choice, said, tools[record.tenant].__getitem__)
+            else:
+                unreadable.add((record.destination, record.tenant))
+            yield
+        if unreadable:  # the tenant's other records fail, too, or they would overtake those that are sent again
+            request.undecided.update(i for i, record in enumerate(request.views) if (record.destination, record.tenant) in unreadable)
+
+    def _tool(self, target: str, tenant: str) -> opt_outs.Tool | None:
+        """Returns a target with the consent categories that apply to a tenant; None if its settings could not be read."""
+        tool = self._rules.tool(target)
+        for subject in self._consent_subjects[target, tenant]:
+            if (settings := self._reading.settings(subject)) is None:
+                return None
+            if settings.consent_categories:
+                return tool._replace(categories=settings.consent_categories)
+        return tool
+
+    def _targets(self, i: int, choice: Choice | None) -> list[str]:
+        return [self._request.views[i].destination] if choice is None else [copy.destination for copy in choice[0]]
+
+    def _leave_out(self, i: int, choice: Choice | None, said: opt_outs.OptOuts, tool_of: Callable[[str], opt_outs.Tool]) -> None:
+        refused = {target: LeftOut(target, drops.CONSENT if refusal.consent else drops.OPT_OUT, refusal.reason)
+                   for target in self._targets(i, choice) if (refusal := said.refusal(tool_of(target))) is not None}
+        if refused:
+            chosen, left_out = choice or ([], [])
+            self._request.choices[i] = [copy for copy in chosen if copy.destination not in refused], [*left_out, *refused.values()]
+        elif choice is not None:
+            self._request.choices[i] = choice
 
 
 def marked_in(request: Request, rules: Rules, peer: bool) -> set[int]:

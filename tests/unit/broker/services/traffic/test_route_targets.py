@@ -1,6 +1,8 @@
 """Tests subscriptions on one node: who gets copies, and what a change of them stores."""
 from __future__ import annotations
 
+import json
+
 import pytest
 from spillway.broker.core import features
 from spillway.broker.services.traffic.produce import call_of
@@ -224,6 +226,47 @@ async def test_an_event_opts_out_of_subscribed_targets_and_their_further_endpoin
     hub.node.context.instruments.meters = meters = Meters()
     assert await copies(hub, b'{"type": "track", "integrations": {"a": false, "c": false}}') == ["b/t", "d/t"]
     assert [meters.of(name).opted_out for name in (b"a", b"b", b"c")] == [2, 0, 0]
+
+
+def allowing(*categories):
+    return json.dumps({"type": "track", "context": {"consent": {"categoryPreferences": dict.fromkeys(categories, True)}}}).encode()
+
+
+async def name_categories(world, place, tenant, *categories, **fields):
+    world.now += 2000
+    request = pb.PatchTenantsRequest(destination=place, tenants=[{"name": tenant, "consent_categories": categories}], **fields)
+    return (await world.admin("PatchTenants", request)).changes[0]
+
+
+async def test_a_tenants_categories_replace_the_destinations_and_its_endpoints_inherit_them(hub):
+    await destination(hub, "a", consent_categories=["Analytics"], tenant_endpoints_max=3)
+    await subscribe(hub, {"a": {}, "a#2": {"http": {"url": URL}}, "a#3": {"http": {"url": URL}}})
+    change = await name_categories(hub, "a", "t", "C0002", "C0003", as_customer=True)
+    assert change.differences == ["consent_categories: default -> C0002, C0003"]
+    await name_categories(hub, "a", "t#3", "Analytics")
+    await name_categories(hub, "d", "t", "C0002")  # which has none itself
+    assert await copies(hub, allowing("c0002", "c0003")) == ["a/t", "a/t#2", "d/t"]
+    assert await copies(hub, allowing("Analytics", "C0003")) == ["a/t#3"]
+    assert await copies(hub, b'{"type": "track", "integrations": {"d": false}}') == ["a/t", "a/t#2", "a/t#3"]
+    await hub.put("d", allowing("Analytics"))
+    assert hub.totals("d").enqueued == 1
+
+
+async def test_an_event_is_not_judged_while_its_tenants_categories_cannot_be_read(hub, monkeypatch):
+    await name_categories(hub, "d", "t", "C0002")
+    monkeypatch.setattr("spillway.broker.runtime.peers.tenant_cache.Reading.settings", lambda *_: None)
+    with pytest.raises(Problem, match=rf"^\(0, {ERROR_CODE_UNAVAILABLE}, "):
+        await hub.put("d", allowing("C0002"))
+    await hub.put("d", b'{"type": "track", "integrations": {"All": true}}')
+
+
+async def test_bad_or_early_categories_of_a_tenant_are_refused(hub):
+    for place, categories, error in ("a", [""], r"consent_categories\[0\]"), ("a", ["x"] * 17, "at most 16"), ("s", ["x"], "is a route"):
+        with pytest.raises(Refused, match=error):
+            await name_categories(hub, place, "t", *categories)
+    hub.node.meta.directory.level = features.TENANT_CONSENT - 1
+    with pytest.raises(Refused, match=r"consent_categories: .* upgrade every node"):
+        await name_categories(hub, "a", "t", "x")
 
 
 async def test_a_node_that_learns_of_a_tool_late_keeps_an_event_from_it(hub, monkeypatch):
