@@ -129,6 +129,7 @@ class NaiveShard:
 
     def __init__(self, producers_max: int = 1 << 30) -> None:
         self.now = 0
+        self.wall = 0  # the time that people read: from version 6 on that of the last entry, even if it has gone back
         self.queues: dict[bytes, NaiveQueue] = {}
         self.leases: dict[int, NaiveLease] = {}  # all leases that there ever were, by fencing token
         self.copies: dict[str, list[tuple[int, int]]] = {}  # copier -> (epoch, number) of all copies that came, in order of arrival
@@ -162,6 +163,7 @@ class NaiveShard:
         """Applies an entry. Returns what the real shard must do."""
         out = Outcome()
         self.now = max(self.now, entry.now_ms)
+        self.wall = entry.now_ms if entry.version >= 6 else self.now
         self.index, self.version = index, entry.version
         if entry.version >= 5 and not self.accounts_since:
             self.accounts_since, self.early = index, {name for name in self.nonempty() if len(name) > 96}
@@ -219,16 +221,16 @@ class NaiveShard:
     def _overflow(self, name: bytes, copies: int) -> None:
         self._count(name, "overflowed", copies)
         if b"\0" in name and self.version >= 4:
-            self.happened[name, self.now, "discarded"] += copies
+            self.happened[name, self.wall, "discarded"] += copies
 
     def _count(self, name: bytes, counter: str, by: int = 1) -> None:
         self.totals[name.split(b"\0")[0], counter] += by
         if self.version >= 4 and counter in ("delivered", "failed", "dead", "discarded"):
-            self.happened[b"\0".join(name.split(b"\0")[:2]), self.now, counter] += by
+            self.happened[b"\0".join(name.split(b"\0")[:2]), self.wall, counter] += by
 
     def _count_drop(self, name: bytes, reason: int, by: int = 1) -> None:
         if self.version >= 6:
-            self.dropped[b"\0".join(name.split(b"\0")[:2]), self.now, reason] += by
+            self.dropped[b"\0".join(name.split(b"\0")[:2]), self.wall, reason] += by
 
     def hourly_drops(self, hour_ms: int, kept_hours: int) -> dict[bytes, dict[int, int]]:
         """Returns the counts of drops that are kept: tenant -> hour * 32 + reason -> how many."""
@@ -344,7 +346,7 @@ class NaiveShard:
         for target in fan.skipped:
             self._overflow(subject(target), 1)
         for target in fan.opted_out:
-            self.happened[subject(target), self.now, "discarded"] += 1
+            self.happened[subject(target), self.wall, "discarded"] += 1
         for one in fan.left_out:
             self._count_drop(subject(one.target), one.reason)
         tenant = re.sub(rb"#\d\d?$", b"", tenant) if fan.holding else tenant
@@ -439,7 +441,7 @@ class NaiveShard:
         head = self.queues[name].drop()
         if fate == DEAD:
             self.dead[b"d" + b"\0".join(name.split(b"\0")[:2]) + b"\0" + head.sequence.to_bytes(8, "big")] = (
-                name, head, attempts, reason, self.now, self.index)
+                name, head, attempts, reason, self.wall, self.index)
         self._count(name, "dead" if fate == DEAD else "discarded")
         self.excused.add(head.sequence)
 

@@ -45,7 +45,7 @@ class Observer:
         self.gone: dict[int, str] = {}  # sequence -> how it left: acked, skipped, dead, discarded, purged
         self.outcomes: dict[int, list[tuple[int, str]]] = {}  # sequence -> when it failed, and when and how it left, unless by a purge
         self.cramped_ms = 0  # when a full disk last left the log of deliveries little room, so that it may have dropped records
-        self.times: dict[int, int] = {}  # index -> the shard's clock
+        self.times: dict[int, int] = {}  # index -> the time of its records
         self.acked_by: dict[int, int] = {}  # sequence -> fencing token
         self.digests: dict[int, tuple[int, str]] = {}  # index -> (digest, node)
         self.totals: dict[int, Any] = {}
@@ -86,7 +86,7 @@ class Observer:
                  for name in (*(trim.queue for trim in entry.trims), *entry.purges)}
         dead = {key: found for key in {*entry.redrives, *entry.dead_purges} if (found := naive.dead.get(key))}
         out = naive.apply(index, entry)
-        self.times[index] = naive.now
+        self.times[index] = naive.wall
         if isinstance(entry, e.HeadsEntry) and entry.notes is not None and any(log.bytes_max < 1 << 20 for log in entry.notes.logs):
             self.cramped_ms = naive.now
         for token, *_ in out.released:
@@ -133,7 +133,7 @@ class Observer:
 
     def _note(self, sequences: Iterable[int], how: str) -> None:
         for sequence in sequences:
-            self.outcomes.setdefault(sequence, []).append((self.naive.now, how))
+            self.outcomes.setdefault(sequence, []).append((self.naive.wall, how))
 
     def _end(self, lease: NaiveLease) -> None:
         if lease.token not in self._ended:

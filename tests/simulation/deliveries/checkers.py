@@ -30,11 +30,11 @@ class Copy(NamedTuple):
 
 class Story(NamedTuple):
     message: Message
-    outcomes: list[tuple[int, str]]  # the shard's time, and what became of the copy
+    outcomes: list[tuple[int, str]]  # the time of the entry, and what became of the copy
 
 
 def stories(world):
-    """Returns what the log must say of each copy. Of two failures within one millisecond of a shard's clock it keeps the later."""
+    """Returns what the log must say of each copy. Of two failures with the same millisecond it keeps the later."""
     found = {}
     for shard, observer in world.observers.items():
         for sequence, outcomes in observer.outcomes.items():

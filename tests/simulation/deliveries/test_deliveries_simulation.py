@@ -42,7 +42,19 @@ async def _erase_one_of_two(stage):
     assert await stage.eraser._erase(TENANT, "k0", False)
 
 
+async def _correct_the_clock(stage):
+    """The node's clock is nine hours ahead for one message, and right for the next."""
+    for skew_ms in (9 * 3_600_000, 0):
+        for node in stage.nodes.values():
+            node.skew_ms = skew_ms
+        await stage.send("a")
+        stage.consume()
+        await stage.until(stage._empty)
+
+
+_WITH_CLOCKS = replace(ONE, logs=True, faults={"clock": 0.0})  # so that checkers allow for a jump
 SCENES = {
+    "corrected clock": lambda: _Logging(0, _WITH_CLOCKS, _correct_the_clock).run()["records of deliveries"],
     "single": lambda: _dispatched()["statuses in the log"],
     "mapped": lambda: _dispatched(mapped=True)["events skipped"],
     "batches": lambda: _dispatched(batch=3)["statuses in the log"],
@@ -73,11 +85,18 @@ def _first_status_for_all(real, courier, run, done, outcome, skipped=(), status=
     real(courier, run, done, outcome, skipped, earlier[0][1] if earlier else status)
 
 
+def _time_never_goes_back(real, log, logs, labels, now, *rest):
+    real(log, logs, labels, max(now, log._now), *rest)
+
+
 SEEN = {
+    "a clock that was ahead keeps the log in the future": Mutation(
+        _changed(DeliveryLog, "begin", _time_never_goes_back), "corrected clock", "log"),
     "dead letters have no record": Mutation(_written(lambda one: [one] * (one != records.DEAD_LETTER)), "single", "log"),
     "a failure is called delivered": Mutation(_written(lambda one: [records.DELIVERED if one == records.FAILED else one]), "single", "log"),
     "a copy ends twice": Mutation(_changed(DeliveryLog, "add", _again_later), "single", "log"),
-    "names are lost": Mutation(lambda: patch("spillway.broker.runtime.replica.labelling.name_of", lambda _: ""), "mapped", "log label"),
+    "names are lost": Mutation(
+        lambda: patch("spillway.broker.runtime.replica.labelling.name_of_message", lambda _: ""), "mapped", "log label"),
     "a page skips what has its last time": Mutation(
         _changed(deliveries, "_token_of", lambda real, position: real((position[0], 0, *position[2:]))), "batches", "log look-up"),
     "ids find nothing": Mutation(lambda: patch.object(Reader, "of_id", lambda *_: iter(())), "single", "log look-up"),

@@ -25,6 +25,7 @@ VERSION_OF_SHARES = 4
 # The same again, but it counts in `shard.accounts`, and its overflows name tenants; from `features.ACCOUNTS` on.
 VERSION_OF_ACCOUNTS = 5
 # The same again, but it counts what it drops by reason. Its fans, trims and erased records say more for that. From `features.DROPS` on.
+# Its records, counts and dead letters also have its own time, even if that is before the shard's; see `Effects.wall_ms`.
 VERSION_OF_DROPS = 6
 VERSIONS_READ = (1, 2, 3, 4, 5, 6)  # version 1 had no trims, purges, redrives, options and copies
 _Version = Annotated[int, msgspec.Meta(ge=VERSIONS_READ[0], le=VERSIONS_READ[-1])]

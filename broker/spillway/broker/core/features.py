@@ -35,7 +35,7 @@ LEVELS = {
                       "mappings in filters and batches, and its new variables; erasures that redact the answers to batches; the log of "
                       "deliveries"),
     7: Level("0.7.0", "counts of dropped events by reason; filters of tenants for later events only; patterns among chosen events; "
-                      "consent categories of tenants"),
+                      "consent categories of tenants; records and counts that follow a corrected clock"),
 }
 LEVEL_MIN, LEVEL_MAX = 1, 7  # at which this version can work
 # The level from which on something may be written:

@@ -85,7 +85,7 @@ class DeadLetters:
             for message in messages:
                 key = prefix + message.sequence.to_bytes(8, "big")
                 self._new[key] = rows.encode_row(rows.DeadRow(
-                    rows.VERSION, queue.key, attempts, reason, message.enqueue_ms, effects.now_ms, message.body, effects.index))
+                    rows.VERSION, queue.key, attempts, reason, message.enqueue_ms, effects.wall_ms, message.body, effects.index))
                 self._gone.discard(key)
                 attempts = 0
             self._usage.accounts.add_dead(queue.key, effects.index, count, sum([len(one.body) + len(reason) for one in messages]))

@@ -28,13 +28,16 @@ class Effects:
 
     __slots__ = ("acked", "base", "counted", "delayed", "dropped", "duplicates", "enqueued", "gates", "granted", "heads", "history",
                  "index", "now_ms", "overflows", "purged", "ready", "redriven", "released", "removed_bytes", "sequences", "settled",
-                 "skipped", "trimmed", "version")
+                 "skipped", "trimmed", "version", "wall_ms")
 
     def __init__(self, history: History | None = None) -> None:
         self.history = history  # counts what the entry does, in the process that proposed it
         self.index = 0  # of the entry in the log
         self.version = 0  # of the entry
         self.now_ms = 0  # the shard's clock while it was applied
+        # The time of day, for what people read. From VERSION_OF_DROPS on it is the leader's own, which goes back when its clock is
+        # corrected. The shard's clock stands still then, until the time of day has caught up.
+        self.wall_ms = 0
         self.base = 0  # sequence of the entry's first message
         self.enqueued: list[int] = []  # per Enqueue: messages skipped as duplicates, or -1 out of sequence
         self.sequences: dict[int, list[int]] = {}  # by Enqueue with fans: of its records, and the one after them

@@ -128,4 +128,4 @@ class Eraser:
         self._health.forget(lambda subject: subject.partition(b"\0")[0] == destination)
         self._failures.forget(lambda queue: queue.partition(b"\0")[0] == destination)
         # Its records lie with those of each tenant, so they stay until their time. Readers pass over them.
-        self._erasures.forget(destination, effects.base, effects.now_ms, self._log.written_until_ms)
+        self._erasures.forget(destination, effects.base, effects.now_ms, self._log.written_until_ms, effects.wall_ms)

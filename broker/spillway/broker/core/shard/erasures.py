@@ -195,9 +195,10 @@ class Erasures:
         self.erased_index = index
         self.rows.put(rows.ERASED_INDEX, index.to_bytes(8, "big"))
 
-    def forget(self, destination: bytes, sequence: int, now: int, until_ms: int) -> None:
-        """Notes that a destination's history ends before a sequence, for as long as dedup ids last, and at least until a time."""
-        self.forgotten[destination] = Forgotten(1, max(now + DEDUP_MS_MAX, until_ms), sequence, now)
+    def forget(self, destination: bytes, sequence: int, now: int, until_ms: int, wall_ms: int) -> None:
+        """Notes that a destination's history ends before a sequence, for as long as dedup ids last, and at least until a time. Attempts
+        and charts have no sequences, so theirs ends at the time of day `wall_ms`."""
+        self.forgotten[destination] = Forgotten(1, max(now + DEDUP_MS_MAX, until_ms), sequence, wall_ms)
         self._put(rows.FORGOTTEN + destination, self.forgotten[destination])
 
     # Rows that lapse

@@ -127,7 +127,7 @@ class Leases:
         counters, subject, gap = queue.counters, queue.tenant.subject, queue.gap
         if outcome == ACK:
             counters.acked += count
-            counters.acked_ms = effects.now_ms
+            counters.acked_ms = effects.wall_ms
             effects.acked[subject] = effects.acked.get(subject, 0) + count
             if counters.meter is not None:
                 self._measure(queue, count, effects.now_ms)
@@ -212,7 +212,7 @@ class Leases:
         elif rules.fate != KEEP:
             self._drop_head(queue, rules.fate, settle.reason, effects)
         if rules.is_failure:
-            self._failures.note(queue.key, failures if rules.is_attempt else queue.attempts, effects.now_ms, outcome, settle.reason)
+            self._failures.note(queue.key, failures if rules.is_attempt else queue.attempts, effects.wall_ms, outcome, settle.reason)
             effects.counted.append((queue.tenant.subject, FAILED, 1))
             if rules.fate == KEEP:
                 self._log.add(queue.key, settle.sequence, records.FAILED, failures, settle.reason)
@@ -235,7 +235,7 @@ class Leases:
                 self._log.add(queue.key, queue.front[0].sequence, records.FAILED, queue.attempts, records.EXPIRED)
         else:
             self._drop_head(queue, expire.fate, expire.reason, effects)
-        self._failures.note(queue.key, queue.attempts, effects.now_ms, EXPIRED, expire.reason)
+        self._failures.note(queue.key, queue.attempts, effects.wall_ms, EXPIRED, expire.reason)
         effects.counted.append((queue.tenant.subject, FAILED, 1))
         self.end(queue, EXPIRED, effects)
         self._queues.head_changed(queue, effects)

@@ -30,7 +30,8 @@ class Overlay:
 
     def deletes(self, key: bytes) -> bool:
         """Returns whether a row that was read earlier has been deleted since the last checkpoint."""
-        return self._changes.get(key) == b"" or key.startswith(self._dropped)
+        value = self._changes.get(key)
+        return key.startswith(self._dropped) if value is None else not value
 
     def put(self, key: bytes, value: bytes) -> None:
         """Writes a row. An empty value deletes it."""

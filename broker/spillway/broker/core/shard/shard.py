@@ -54,7 +54,8 @@ class Shard:
 
     def __init__(self, view: View) -> None:
         self.view = view
-        self.now_ms = 0
+        self.now_ms = 0  # never goes back, so that messages keep their order in time, and nothing that has expired returns
+        self._wall_ms = 0  # see Effects.wall_ms; not stored
         self.version = 0  # the highest of an applied entry; 0 until one has VERSION_OF_DROPS
         self.placed = 0  # see entry.Placed
         self.ahead = 0  # of the log's index, so that the sequences of a queue go on growing in another shard
@@ -117,7 +118,7 @@ class Shard:
         self.counts.load(self.view)
         self.drop_counts.load(self.view)
         self.uid_tags.load(self.view)
-        self.log.load(self.view)
+        self.log.load(self.view, self.now_ms)
         for part in (self._usage, self.producers, self.copiers, self.gates, self._dedup_ids, self._dead_letters, self._heads, self.erasures,
                      self._overlay, self._indexes, self.settings, self.kept, self._queues, self._leases):  # leases load their queues
             part.load(self.view)
@@ -164,22 +165,24 @@ class Shard:
             effects = Effects()
         effects.index, effects.version = index, entry.version
         effects.now_ms = self.now_ms = max(self.now_ms, entry.now_ms)
+        follows_clock = entry.version >= VERSION_OF_DROPS
+        effects.wall_ms = self._wall_ms = wall_ms = entry.now_ms if follows_clock else self.now_ms
         effects.base = sequence = self.base(index)
         if not self.accounts.since and entry.version >= VERSION_OF_ACCOUNTS:
             self.accounts.begin(index)
         if entry.version >= VERSION_OF_DROPS and entry.version > self.version:
             self.version = entry.version
             self._overlay.put(rows.ENTRY_VERSION, self.version.to_bytes(8, "big"))
-        if self.accounts.lapse_ms <= self.now_ms:
-            self.accounts.lapse(self.now_ms)
-        if self.log.lapse_ms <= self.now_ms:
-            self.log.lapse(self.now_ms)
+        if self.accounts.lapse_ms <= wall_ms:
+            self.accounts.lapse(wall_ms)
+        if self.log.lapse_ms <= wall_ms:
+            self.log.lapse(wall_ms)
         notes = entry.notes if isinstance(entry, HeadsEntry) else None
         if notes is not None:
             if notes.uid_tag:
                 self.uid_tags.begin(sequence, notes.uid_tag)
             if notes.labels:
-                self.log.begin(notes.logs, notes.labels, self.now_ms)
+                self.log.begin(notes.logs, notes.labels, wall_ms, follows_clock)
             self.kept.begin(notes.keeps, entry.version >= VERSION_OF_SHARES)
             for name, last in notes.releases:
                 self._fans.release(name, last, effects)
@@ -213,15 +216,15 @@ class Shard:
             check_subject(name)
             counters = self._usage.of(name.partition(b"\0")[0])
             counters.overflowed += copies
-            counters.overflowed_ms = self.now_ms
+            counters.overflowed_ms = wall_ms
             if name != counters.name:
                 effects.counted.append((name, DISCARDED, copies))
                 self.skips.add(name, self.now_ms)
         if entry.version >= VERSION_OF_SHARES:
             if effects.acked:
-                self.counts.add_kind(DELIVERED, effects.acked, self.now_ms)
+                self.counts.add_kind(DELIVERED, effects.acked, wall_ms)
             if effects.counted:
-                self.counts.add(effects.counted, self.now_ms)
+                self.counts.add(effects.counted, wall_ms)
         if effects.history is not None:
             for subject, kind, count in effects.counted:
                 if kind != DISCARDED:
@@ -231,7 +234,7 @@ class Shard:
             for step in notes.erasures:
                 self._eraser.apply(step, effects)
         if effects.dropped and entry.version >= VERSION_OF_DROPS:
-            self.drop_counts.add(effects.dropped, self.now_ms)
+            self.drop_counts.add(effects.dropped, wall_ms)
 
         # Last, so that leases are of what the other operations left.
         if entry.grants:
@@ -288,8 +291,8 @@ class Shard:
         self._dedup_ids.save(made, self.now_ms)
         self.attempts.sweep(self.now_ms)
         made.attempted = self.attempts.take_unsaved()
-        self.counts.save(made, self.now_ms)
-        self.drop_counts.save(made, self.now_ms)
+        self.counts.save(made, self._wall_ms)
+        self.drop_counts.save(made, self._wall_ms)
         self._overlay.save(made)
         self._indexes.save(made)
         self.log.save(made)

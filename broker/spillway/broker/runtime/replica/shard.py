@@ -483,7 +483,7 @@ class ShardRuntime:
             self.copier.trimmed()
         self._schedule(effects, proposed.picks)
         if effects.acked:
-            self._shared.deliveries.note(effects.acked, effects.now_ms)
+            self._shared.deliveries.note(effects.acked, effects.wall_ms)
         if made.trims or flight or (isinstance(made, HeadsEntry) and made.notes is not None and made.notes.erasures):
             self._follow_chores(made, effects)
         for passed in self._barriers_in_flight:

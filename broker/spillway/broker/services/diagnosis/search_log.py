@@ -75,10 +75,12 @@ def names_in(key: bytes, record: RecordRow) -> tuple[str, str, str]:
 
 
 def is_past(key: bytes, state: Shard, policy: Callable[[bytes], Policy], now_ms: int) -> bool:
-    """Returns whether a record is too old, or of a destination that was deleted since. Its row stays until its period ends."""
+    """Returns whether a record is too old, or of a destination that was deleted since. Its row stays until its period ends.
+
+    A record that is further in the future than the log's age was written by a clock that was wrong, and counts as too old."""
     destination = destination_of(records.subject_of(key[:-records.PLACE_BYTES]))
     forgotten = state.erasures.forgotten.get(destination)
-    return (records.time_of(key) + (policy(destination).delivery_log_age_ms or LOG_MS) <= now_ms
+    return (abs(now_ms - records.time_of(key)) >= (policy(destination).delivery_log_age_ms or LOG_MS)
             or (forgotten is not None and rows.sequence_of(key) < forgotten.sequence))
 
 
@@ -93,6 +95,6 @@ def delivery_proto(shard: int, state: Shard, key: bytes, record: RecordRow) -> p
     return one
 
 
-def _age_order(row: Row) -> tuple[int, bool]:
-    """If a shard's clock stands still, a failure and the success after it have the same time."""
-    return records.time_of(row[0]), row[0][:-records.PLACE_BYTES].endswith(records.SUCCESSES)
+def _age_order(row: Row) -> tuple[bool, int]:
+    """A success is the last record of its copy, also if a clock that was ahead has given a failure a later time."""
+    return row[0][:-records.PLACE_BYTES].endswith(records.SUCCESSES), records.time_of(row[0])

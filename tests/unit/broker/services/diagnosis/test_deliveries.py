@@ -145,6 +145,17 @@ async def test_a_page_may_end_between_a_failure_and_a_success_of_the_same_millis
         assert await listed(leader, ask, page_size=size, message_id="y") == [one for one in found if one.message_id == "y"]
 
 
+@pytest.mark.parametrize(("ahead_ms", "shown"), [(DAY, ["ahead", "today"]), (365 * DAY, ["today"])])
+async def test_a_record_is_hidden_if_it_is_further_in_the_future_than_the_age_of_the_log(leader, ahead_ms, shown):
+    await leader.change(http=HTTP)
+    for name, step_ms in (("ahead", ahead_ms), ("today", -ahead_ms)):
+        leader.now += step_ms
+        await send(leader, name)
+        await settle(leader)
+    found = await listed(leader)
+    assert [one.message_id for one in found] == shown and found[-1].time.ToMilliseconds() == leader.now
+
+
 async def test_a_message_without_an_id_is_found_by_what_its_receiver_saw(leader):
     await send(leader, "")
     run, = await settle(leader)

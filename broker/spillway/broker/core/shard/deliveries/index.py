@@ -33,19 +33,25 @@ class Index:
 
     def __init__(self, overlay: Overlay) -> None:
         self._rows = overlay
-        self.load()
+        self.load(0)
 
-    def load(self) -> None:
-        """Starts with what is in the store."""
+    def load(self, latest_ms: int) -> None:
+        """Starts with what is in the store, where no record is later than `latest_ms`."""
+        self._last_slot = latest_ms >> TIME_BITS  # no later one has rows
+        self.forget()
+
+    def forget(self) -> None:
+        """Forgets the rows that it has in memory. Call it when rows were deleted without `remove`."""
         # To read a row from the store costs more than to write two. So those of the present slot stay in memory, if they fit.
         self._slot = -1
         self._recent: dict[bytes, bytes] = {}
         self._has_all = False
 
     def add(self, key: bytes, message_id: bytes, time_ms: int, sequence: int, succeeded: bool) -> None:
-        """Makes the record with this key findable. The other arguments say what is in the record; times never go back."""
-        if time_ms >> TIME_BITS != self._slot:
-            self._slot, self._recent, self._has_all = time_ms >> TIME_BITS, {}, self._slot >= 0
+        """Makes the record with this key findable. The other arguments say what is in the record."""
+        if (slot := time_ms >> TIME_BITS) != self._slot:
+            self._slot, self._recent, self._has_all = slot, {}, slot > self._last_slot  # after a clock was set back, it may have rows
+            self._last_slot = max(self._last_slot, slot)
         row = _key_of(key, message_id, time_ms, sequence, succeeded)
         known = self._recent.get(row)
         value = (known or (b"" if self._has_all else self._rows.get(row))) + _pointer(key, time_ms, sequence, succeeded)

@@ -5,6 +5,9 @@ payloads. To count each record would cost another row, so one in SAMPLE is charg
 
 Records are only noted at first, and become rows when somebody needs them, which is mostly a checkpoint. One loop over hundreds costs
 less than a few at a time between other work, and replicas need not agree on when it runs.
+
+A record has the time of its entry, which goes back when a clock is corrected or a leader with a slower clock takes over. Whatever is
+remembered here only to save work must allow for that, or a replica that has restarted would end with other rows than one that has not.
 """
 from __future__ import annotations
 
@@ -87,17 +90,20 @@ class DeliveryLog:
         """Those of the present entry."""
         self._logs: dict[bytes, tuple[bytes, int]] = {}  # of the present entry: destination -> (period, bytes of a list at most)
         self._now = 0
+        self._future_first = False  # of the present entry: see `_cut`
+        self._latest_ms = 0  # no record that has rows is later
         self.periods: list[bytes] = []
         """Those that may have rows, sorted."""
         self.lapse_ms = NEVER
         # Where lists were last cut, or each cut would walk over all that was deleted before. Replicas need not agree on it.
         self._starts: BoundedMap[bytes, bytes] = BoundedMap(STARTS_MAX)
 
-    def load(self, view: View) -> None:
-        """Starts with what is in the store."""
+    def load(self, view: View, latest_ms: int) -> None:
+        """Starts with what is in the store, where no record is later than `latest_ms`."""
         self._rows.load(view)
         self._noted = []
-        self._index.load()
+        self._latest_ms = latest_ms
+        self._index.load(latest_ms)
         self._starts.clear()
         self.periods = []
         start: bytes = rows.LOG
@@ -126,11 +132,14 @@ class DeliveryLog:
         """Puts the noted records into the index, and returns their rows."""
         noted, self._noted, made = self._noted, [], []
         failures: set[bytes] = set()
+        latest_ms = self._latest_ms
         for one in noted:
             made.append(row := one.row())
             key, succeeded = row[0], one.outcome < FAILED
-            if not succeeded:  # a copy that fails again while the shard's clock stands still replaces its record
-                if key in failures or (one.time_ms == noted[0].time_ms and self._rows.get(key)):
+            if one.time_ms > self._latest_ms:
+                self._latest_ms = one.time_ms
+            if not succeeded:  # a copy that fails again in the same millisecond replaces its record
+                if key in failures or (one.time_ms <= latest_ms and self._rows.get(key)):
                     continue
                 failures.add(key)
             self._index.add(key, one.label.message_id, one.time_ms, one.sequence, succeeded)
@@ -155,11 +164,14 @@ class DeliveryLog:
             period = self.periods.pop(0)
             self.rows.drop(rows.LOG + period)
             self.rows.drop(rows.LOG_IDS + period)
+            self._index.forget()
         self.lapse_ms = end_ms(self.periods[0]) if self.periods else NEVER
 
-    def begin(self, logs: list[Log], labels: dict[int, Label], now: int) -> None:
-        """Begins an entry with labels. Call `end` after it."""
-        self.labels, self._now = labels, now
+    def begin(self, logs: list[Log], labels: dict[int, Label], now: int, future_first: bool) -> None:
+        """Begins an entry with labels. Call `end` after it. For `future_first`, see `_cut`."""
+        if now < self._now:  # new records may come before the places where lists were cut
+            self._starts.clear()
+        self.labels, self._now, self._future_first = labels, now, future_first
         for log in logs:
             self._logs[log.destination] = period_of(now, log.age_ms), log.bytes_max // 2
 
@@ -197,7 +209,7 @@ class DeliveryLog:
             self.remove(key)
         self._noted.append(noted)
         if self._charge(key, len(value), 1) > bytes_max:
-            self._cut(key[1 + PERIOD_BYTES:-PLACE_BYTES], bytes_max)
+            self._cut(key[1 + PERIOD_BYTES:-PLACE_BYTES], period, bytes_max)
 
     def _charge(self, key: bytes, size: int, sign: int) -> int:
         """Charges a record for SAMPLE, or gives that back. Returns the bytes of its list."""
@@ -205,18 +217,23 @@ class DeliveryLog:
         return self._accounts.add_logged(subject_of(list_key), list_key.endswith(FAILURES), end_ms(key[1:1 + PERIOD_BYTES]),
                                          sign * SAMPLE * (ROWS_BYTES + size))
 
-    def _cut(self, names: bytes, bytes_max: int) -> None:
-        """Drops some of the oldest records of a list, until it has no more than `bytes_max`."""
-        left = DROPPED_MAX
-        for period in self.periods:
+    def _cut(self, names: bytes, present: bytes, bytes_max: int) -> None:
+        """Drops some of the oldest records of a list, until it has no more than `bytes_max`.
+
+        Records in a period after the `present` one were written by a clock that was ahead, or when the policy had a longer age. They are
+        older than their place says, and would push out every new record. So they go first, if the entry's version has that effect."""
+        left, periods, now = DROPPED_MAX, self.periods, place_of(self._now, 0)[:-8]
+        if self._future_first and periods[-1] > present:
+            periods = [one for one in periods if one > present] + [one for one in periods if one <= present]
+        for period in periods:
             prefix = rows.LOG + period + names
             for key, value in list(islice(self.rows.scan(prefix, self._starts.get(prefix) or b""), left)):
                 left -= 1
                 size = self._remove(key, value)
                 if 0 <= size <= bytes_max or not left:
-                    self._starts.put(prefix, key[:-8])  # a later entry may have the same time, and a lower sequence
+                    self._starts.put(prefix, min(key[:-8], prefix + now))  # a later entry may have the same time, and a lower sequence
                     return
-            self._starts.put(prefix, prefix + place_of(self._now, 0)[:-8])
+            self._starts.put(prefix, prefix + now)
 
     def _remove(self, key: bytes, value: bytes) -> int:
         """Returns the bytes of the record's list if they have changed, or else -1."""
