@@ -5261,7 +5261,9 @@ type FindMessageResponse struct {
 	// GONE: how it may have left, most likely first. Empty if the token covers only single tenants.
 	WaysOut []*WayOut `protobuf:"bytes,18,rep,name=ways_out,json=waysOut,proto3" json:"ways_out,omitempty"`
 	// WAITING: when its producer wants it delivered at the earliest; unset: at once.
-	DeliverTime   *timestamppb.Timestamp `protobuf:"bytes,19,opt,name=deliver_time,json=deliverTime,proto3" json:"deliver_time,omitempty"`
+	DeliverTime *timestamppb.Timestamp `protobuf:"bytes,19,opt,name=deliver_time,json=deliverTime,proto3" json:"deliver_time,omitempty"`
+	// COPYING: it waits in a holding queue until one of the route's targets takes more. Since 0.7.0.
+	Held          bool `protobuf:"varint,20,opt,name=held,proto3" json:"held,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5429,6 +5431,13 @@ func (x *FindMessageResponse) GetDeliverTime() *timestamppb.Timestamp {
 	return nil
 }
 
+func (x *FindMessageResponse) GetHeld() bool {
+	if x != nil {
+		return x.Held
+	}
+	return false
+}
+
 // Request of SearchMessages.
 type SearchMessagesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -5535,7 +5544,11 @@ type SearchMessagesResponse struct {
 	ShardsMissing []uint32 `protobuf:"varint,4,rep,packed,name=shards_missing,json=shardsMissing,proto3" json:"shards_missing,omitempty"`
 	// The next page goes on with the tenant and key of a copy that was found. If an id belongs to one
 	// event, stop once you have a copy and this is false.
-	CopiesFollow  bool `protobuf:"varint,5,opt,name=copies_follow,json=copiesFollow,proto3" json:"copies_follow,omitempty"`
+	CopiesFollow bool `protobuf:"varint,5,opt,name=copies_follow,json=copiesFollow,proto3" json:"copies_follow,omitempty"`
+	// For the events on this page: the other destinations that their tenant uses, and that have no
+	// copy on this page. Ignore an entry if another page has a copy with its destination, tenant and
+	// key. Since 0.7.0.
+	Missed        []*MissedTarget `protobuf:"bytes,6,rep,name=missed,proto3" json:"missed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5605,6 +5618,97 @@ func (x *SearchMessagesResponse) GetCopiesFollow() bool {
 	return false
 }
 
+func (x *SearchMessagesResponse) GetMissed() []*MissedTarget {
+	if x != nil {
+		return x.Missed
+	}
+	return nil
+}
+
+// Names a destination that a tenant uses, and that has no copy of one of its events on record.
+// Since 0.7.0.
+type MissedTarget struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The destination's name.
+	Destination string `protobuf:"bytes,1,opt,name=destination,proto3" json:"destination,omitempty"`
+	// The tenant's name, with the suffix of a further endpoint.
+	Tenant string `protobuf:"bytes,2,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// The event's key.
+	Key string `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
+	// NOT_CHOSEN if the subscription, as it is now, does not take the event's name. Otherwise
+	// UNSPECIFIED.
+	Reason DropReason `protobuf:"varint,4,opt,name=reason,proto3,enum=spillway.v1.DropReason" json:"reason,omitempty"`
+	// What is known, as human-readable text.
+	Sentence      string `protobuf:"bytes,5,opt,name=sentence,proto3" json:"sentence,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MissedTarget) Reset() {
+	*x = MissedTarget{}
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[57]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MissedTarget) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MissedTarget) ProtoMessage() {}
+
+func (x *MissedTarget) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[57]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MissedTarget.ProtoReflect.Descriptor instead.
+func (*MissedTarget) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{57}
+}
+
+func (x *MissedTarget) GetDestination() string {
+	if x != nil {
+		return x.Destination
+	}
+	return ""
+}
+
+func (x *MissedTarget) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *MissedTarget) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *MissedTarget) GetReason() DropReason {
+	if x != nil {
+		return x.Reason
+	}
+	return DropReason_DROP_REASON_UNSPECIFIED
+}
+
+func (x *MissedTarget) GetSentence() string {
+	if x != nil {
+		return x.Sentence
+	}
+	return ""
+}
+
 // Describes one copy of a message. Its destination, shard and sequence name it.
 type FoundMessage struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -5650,14 +5754,18 @@ type FoundMessage struct {
 	Attempts []*Attempt `protobuf:"bytes,19,rep,name=attempts,proto3" json:"attempts,omitempty"`
 	// DELIVERED, SKIPPED, DISCARDED and GONE: its last record in the log of deliveries, if it has one.
 	// Since 0.6.0.
-	Delivery      *Delivery `protobuf:"bytes,20,opt,name=delivery,proto3" json:"delivery,omitempty"`
+	Delivery *Delivery `protobuf:"bytes,20,opt,name=delivery,proto3" json:"delivery,omitempty"`
+	// As in Delivery. Empty if the event has none, or if only attempts are left. Since 0.7.0.
+	EventName string `protobuf:"bytes,21,opt,name=event_name,json=eventName,proto3" json:"event_name,omitempty"`
+	// COPYING: it waits in a holding queue until one of the route's targets takes more. Since 0.7.0.
+	Held          bool `protobuf:"varint,22,opt,name=held,proto3" json:"held,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *FoundMessage) Reset() {
 	*x = FoundMessage{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[57]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5669,7 +5777,7 @@ func (x *FoundMessage) String() string {
 func (*FoundMessage) ProtoMessage() {}
 
 func (x *FoundMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[57]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5682,7 +5790,7 @@ func (x *FoundMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FoundMessage.ProtoReflect.Descriptor instead.
 func (*FoundMessage) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{57}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *FoundMessage) GetDestination() string {
@@ -5825,6 +5933,20 @@ func (x *FoundMessage) GetDelivery() *Delivery {
 	return nil
 }
 
+func (x *FoundMessage) GetEventName() string {
+	if x != nil {
+		return x.EventName
+	}
+	return ""
+}
+
+func (x *FoundMessage) GetHeld() bool {
+	if x != nil {
+		return x.Held
+	}
+	return false
+}
+
 // Describes one way in which messages leave a destination.
 type WayOut struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -5838,7 +5960,7 @@ type WayOut struct {
 
 func (x *WayOut) Reset() {
 	*x = WayOut{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[58]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5850,7 +5972,7 @@ func (x *WayOut) String() string {
 func (*WayOut) ProtoMessage() {}
 
 func (x *WayOut) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[58]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5863,7 +5985,7 @@ func (x *WayOut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WayOut.ProtoReflect.Descriptor instead.
 func (*WayOut) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{58}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *WayOut) GetKind() WayOutKind {
@@ -5897,7 +6019,7 @@ type PurgeMessagesRequest struct {
 
 func (x *PurgeMessagesRequest) Reset() {
 	*x = PurgeMessagesRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[59]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5909,7 +6031,7 @@ func (x *PurgeMessagesRequest) String() string {
 func (*PurgeMessagesRequest) ProtoMessage() {}
 
 func (x *PurgeMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[59]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5922,7 +6044,7 @@ func (x *PurgeMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeMessagesRequest.ProtoReflect.Descriptor instead.
 func (*PurgeMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{59}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *PurgeMessagesRequest) GetDestination() string {
@@ -5966,7 +6088,7 @@ type PurgeMessagesResponse struct {
 
 func (x *PurgeMessagesResponse) Reset() {
 	*x = PurgeMessagesResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[60]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5978,7 +6100,7 @@ func (x *PurgeMessagesResponse) String() string {
 func (*PurgeMessagesResponse) ProtoMessage() {}
 
 func (x *PurgeMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[60]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5991,7 +6113,7 @@ func (x *PurgeMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeMessagesResponse.ProtoReflect.Descriptor instead.
 func (*PurgeMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{60}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *PurgeMessagesResponse) GetMessages() uint64 {
@@ -6023,7 +6145,7 @@ type PauseDeliveryRequest struct {
 
 func (x *PauseDeliveryRequest) Reset() {
 	*x = PauseDeliveryRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[61]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6035,7 +6157,7 @@ func (x *PauseDeliveryRequest) String() string {
 func (*PauseDeliveryRequest) ProtoMessage() {}
 
 func (x *PauseDeliveryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[61]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6048,7 +6170,7 @@ func (x *PauseDeliveryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseDeliveryRequest.ProtoReflect.Descriptor instead.
 func (*PauseDeliveryRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{61}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *PauseDeliveryRequest) GetDestination() string {
@@ -6081,7 +6203,7 @@ type PauseDeliveryResponse struct {
 
 func (x *PauseDeliveryResponse) Reset() {
 	*x = PauseDeliveryResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[62]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6093,7 +6215,7 @@ func (x *PauseDeliveryResponse) String() string {
 func (*PauseDeliveryResponse) ProtoMessage() {}
 
 func (x *PauseDeliveryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[62]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6106,7 +6228,7 @@ func (x *PauseDeliveryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseDeliveryResponse.ProtoReflect.Descriptor instead.
 func (*PauseDeliveryResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{62}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{63}
 }
 
 // Request of ResumeDelivery.
@@ -6122,7 +6244,7 @@ type ResumeDeliveryRequest struct {
 
 func (x *ResumeDeliveryRequest) Reset() {
 	*x = ResumeDeliveryRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[63]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6134,7 +6256,7 @@ func (x *ResumeDeliveryRequest) String() string {
 func (*ResumeDeliveryRequest) ProtoMessage() {}
 
 func (x *ResumeDeliveryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[63]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6147,7 +6269,7 @@ func (x *ResumeDeliveryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumeDeliveryRequest.ProtoReflect.Descriptor instead.
 func (*ResumeDeliveryRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{63}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *ResumeDeliveryRequest) GetDestination() string {
@@ -6173,7 +6295,7 @@ type ResumeDeliveryResponse struct {
 
 func (x *ResumeDeliveryResponse) Reset() {
 	*x = ResumeDeliveryResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[64]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6185,7 +6307,7 @@ func (x *ResumeDeliveryResponse) String() string {
 func (*ResumeDeliveryResponse) ProtoMessage() {}
 
 func (x *ResumeDeliveryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[64]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6198,7 +6320,7 @@ func (x *ResumeDeliveryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumeDeliveryResponse.ProtoReflect.Descriptor instead.
 func (*ResumeDeliveryResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{64}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{65}
 }
 
 // Request of ParkDelivery.
@@ -6218,7 +6340,7 @@ type ParkDeliveryRequest struct {
 
 func (x *ParkDeliveryRequest) Reset() {
 	*x = ParkDeliveryRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[65]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6230,7 +6352,7 @@ func (x *ParkDeliveryRequest) String() string {
 func (*ParkDeliveryRequest) ProtoMessage() {}
 
 func (x *ParkDeliveryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[65]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6243,7 +6365,7 @@ func (x *ParkDeliveryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ParkDeliveryRequest.ProtoReflect.Descriptor instead.
 func (*ParkDeliveryRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{65}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *ParkDeliveryRequest) GetDestination() string {
@@ -6283,7 +6405,7 @@ type ParkDeliveryResponse struct {
 
 func (x *ParkDeliveryResponse) Reset() {
 	*x = ParkDeliveryResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[66]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6295,7 +6417,7 @@ func (x *ParkDeliveryResponse) String() string {
 func (*ParkDeliveryResponse) ProtoMessage() {}
 
 func (x *ParkDeliveryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[66]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6308,7 +6430,7 @@ func (x *ParkDeliveryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ParkDeliveryResponse.ProtoReflect.Descriptor instead.
 func (*ParkDeliveryResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{66}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{67}
 }
 
 // Request of UnparkDelivery.
@@ -6324,7 +6446,7 @@ type UnparkDeliveryRequest struct {
 
 func (x *UnparkDeliveryRequest) Reset() {
 	*x = UnparkDeliveryRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[67]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6336,7 +6458,7 @@ func (x *UnparkDeliveryRequest) String() string {
 func (*UnparkDeliveryRequest) ProtoMessage() {}
 
 func (x *UnparkDeliveryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[67]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6349,7 +6471,7 @@ func (x *UnparkDeliveryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnparkDeliveryRequest.ProtoReflect.Descriptor instead.
 func (*UnparkDeliveryRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{67}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *UnparkDeliveryRequest) GetDestination() string {
@@ -6375,7 +6497,7 @@ type UnparkDeliveryResponse struct {
 
 func (x *UnparkDeliveryResponse) Reset() {
 	*x = UnparkDeliveryResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[68]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6387,7 +6509,7 @@ func (x *UnparkDeliveryResponse) String() string {
 func (*UnparkDeliveryResponse) ProtoMessage() {}
 
 func (x *UnparkDeliveryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[68]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6400,7 +6522,7 @@ func (x *UnparkDeliveryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnparkDeliveryResponse.ProtoReflect.Descriptor instead.
 func (*UnparkDeliveryResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{68}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{69}
 }
 
 // Request of ListGates.
@@ -6418,7 +6540,7 @@ type ListGatesRequest struct {
 
 func (x *ListGatesRequest) Reset() {
 	*x = ListGatesRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[69]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6430,7 +6552,7 @@ func (x *ListGatesRequest) String() string {
 func (*ListGatesRequest) ProtoMessage() {}
 
 func (x *ListGatesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[69]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6443,7 +6565,7 @@ func (x *ListGatesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGatesRequest.ProtoReflect.Descriptor instead.
 func (*ListGatesRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{69}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *ListGatesRequest) GetDestination() string {
@@ -6480,7 +6602,7 @@ type ListGatesResponse struct {
 
 func (x *ListGatesResponse) Reset() {
 	*x = ListGatesResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[70]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6492,7 +6614,7 @@ func (x *ListGatesResponse) String() string {
 func (*ListGatesResponse) ProtoMessage() {}
 
 func (x *ListGatesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[70]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6505,7 +6627,7 @@ func (x *ListGatesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGatesResponse.ProtoReflect.Descriptor instead.
 func (*ListGatesResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{70}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *ListGatesResponse) GetGates() []*Gate {
@@ -6543,7 +6665,7 @@ type Gate struct {
 
 func (x *Gate) Reset() {
 	*x = Gate{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[71]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6555,7 +6677,7 @@ func (x *Gate) String() string {
 func (*Gate) ProtoMessage() {}
 
 func (x *Gate) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[71]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6568,7 +6690,7 @@ func (x *Gate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Gate.ProtoReflect.Descriptor instead.
 func (*Gate) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{71}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *Gate) GetTenant() string {
@@ -6628,7 +6750,7 @@ type ExplainRequest struct {
 
 func (x *ExplainRequest) Reset() {
 	*x = ExplainRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[72]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6640,7 +6762,7 @@ func (x *ExplainRequest) String() string {
 func (*ExplainRequest) ProtoMessage() {}
 
 func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[72]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6653,7 +6775,7 @@ func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainRequest.ProtoReflect.Descriptor instead.
 func (*ExplainRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{72}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *ExplainRequest) GetDestination() string {
@@ -6710,7 +6832,7 @@ type ExplainResponse struct {
 
 func (x *ExplainResponse) Reset() {
 	*x = ExplainResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[73]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6722,7 +6844,7 @@ func (x *ExplainResponse) String() string {
 func (*ExplainResponse) ProtoMessage() {}
 
 func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[73]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6735,7 +6857,7 @@ func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainResponse.ProtoReflect.Descriptor instead.
 func (*ExplainResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{73}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *ExplainResponse) GetSentence() string {
@@ -6833,7 +6955,7 @@ type DescribeTenantRequest struct {
 
 func (x *DescribeTenantRequest) Reset() {
 	*x = DescribeTenantRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[74]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6845,7 +6967,7 @@ func (x *DescribeTenantRequest) String() string {
 func (*DescribeTenantRequest) ProtoMessage() {}
 
 func (x *DescribeTenantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[74]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6858,7 +6980,7 @@ func (x *DescribeTenantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeTenantRequest.ProtoReflect.Descriptor instead.
 func (*DescribeTenantRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{74}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *DescribeTenantRequest) GetTenant() string {
@@ -6904,7 +7026,7 @@ type DescribeTenantResponse struct {
 
 func (x *DescribeTenantResponse) Reset() {
 	*x = DescribeTenantResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[75]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6916,7 +7038,7 @@ func (x *DescribeTenantResponse) String() string {
 func (*DescribeTenantResponse) ProtoMessage() {}
 
 func (x *DescribeTenantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[75]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6929,7 +7051,7 @@ func (x *DescribeTenantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeTenantResponse.ProtoReflect.Descriptor instead.
 func (*DescribeTenantResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{75}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *DescribeTenantResponse) GetDestinations() []*TenantDestination {
@@ -7027,7 +7149,7 @@ type TenantDestination struct {
 
 func (x *TenantDestination) Reset() {
 	*x = TenantDestination{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[76]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7039,7 +7161,7 @@ func (x *TenantDestination) String() string {
 func (*TenantDestination) ProtoMessage() {}
 
 func (x *TenantDestination) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[76]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7052,7 +7174,7 @@ func (x *TenantDestination) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TenantDestination.ProtoReflect.Descriptor instead.
 func (*TenantDestination) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{76}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *TenantDestination) GetDestination() string {
@@ -7238,7 +7360,7 @@ type ListTopTenantsRequest struct {
 
 func (x *ListTopTenantsRequest) Reset() {
 	*x = ListTopTenantsRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[77]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7250,7 +7372,7 @@ func (x *ListTopTenantsRequest) String() string {
 func (*ListTopTenantsRequest) ProtoMessage() {}
 
 func (x *ListTopTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[77]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7263,7 +7385,7 @@ func (x *ListTopTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopTenantsRequest.ProtoReflect.Descriptor instead.
 func (*ListTopTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{77}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *ListTopTenantsRequest) GetDestination() string {
@@ -7300,7 +7422,7 @@ type ListTopTenantsResponse struct {
 
 func (x *ListTopTenantsResponse) Reset() {
 	*x = ListTopTenantsResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[78]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7312,7 +7434,7 @@ func (x *ListTopTenantsResponse) String() string {
 func (*ListTopTenantsResponse) ProtoMessage() {}
 
 func (x *ListTopTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[78]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7325,7 +7447,7 @@ func (x *ListTopTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopTenantsResponse.ProtoReflect.Descriptor instead.
 func (*ListTopTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{78}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *ListTopTenantsResponse) GetTenants() []*TenantStats {
@@ -7357,7 +7479,7 @@ type TenantStats struct {
 
 func (x *TenantStats) Reset() {
 	*x = TenantStats{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[79]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7369,7 +7491,7 @@ func (x *TenantStats) String() string {
 func (*TenantStats) ProtoMessage() {}
 
 func (x *TenantStats) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[79]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7382,7 +7504,7 @@ func (x *TenantStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TenantStats.ProtoReflect.Descriptor instead.
 func (*TenantStats) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{79}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *TenantStats) GetTenant() string {
@@ -7449,7 +7571,7 @@ type Tenant struct {
 
 func (x *Tenant) Reset() {
 	*x = Tenant{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[80]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7461,7 +7583,7 @@ func (x *Tenant) String() string {
 func (*Tenant) ProtoMessage() {}
 
 func (x *Tenant) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[80]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7474,7 +7596,7 @@ func (x *Tenant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Tenant.ProtoReflect.Descriptor instead.
 func (*Tenant) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{80}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *Tenant) GetName() string {
@@ -7583,7 +7705,7 @@ type Subscription struct {
 
 func (x *Subscription) Reset() {
 	*x = Subscription{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[81]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7595,7 +7717,7 @@ func (x *Subscription) String() string {
 func (*Subscription) ProtoMessage() {}
 
 func (x *Subscription) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[81]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7608,7 +7730,7 @@ func (x *Subscription) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Subscription.ProtoReflect.Descriptor instead.
 func (*Subscription) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{81}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *Subscription) GetFilter() string {
@@ -7682,7 +7804,7 @@ type PatchTenantsRequest struct {
 
 func (x *PatchTenantsRequest) Reset() {
 	*x = PatchTenantsRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[82]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7694,7 +7816,7 @@ func (x *PatchTenantsRequest) String() string {
 func (*PatchTenantsRequest) ProtoMessage() {}
 
 func (x *PatchTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[82]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7707,7 +7829,7 @@ func (x *PatchTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PatchTenantsRequest.ProtoReflect.Descriptor instead.
 func (*PatchTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{82}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *PatchTenantsRequest) GetDestination() string {
@@ -7793,7 +7915,7 @@ type TenantPlace struct {
 
 func (x *TenantPlace) Reset() {
 	*x = TenantPlace{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[83]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7805,7 +7927,7 @@ func (x *TenantPlace) String() string {
 func (*TenantPlace) ProtoMessage() {}
 
 func (x *TenantPlace) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[83]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7818,7 +7940,7 @@ func (x *TenantPlace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TenantPlace.ProtoReflect.Descriptor instead.
 func (*TenantPlace) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{83}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *TenantPlace) GetDestination() string {
@@ -7867,7 +7989,7 @@ type PatchTenantsResponse struct {
 
 func (x *PatchTenantsResponse) Reset() {
 	*x = PatchTenantsResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[84]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7879,7 +8001,7 @@ func (x *PatchTenantsResponse) String() string {
 func (*PatchTenantsResponse) ProtoMessage() {}
 
 func (x *PatchTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[84]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7892,7 +8014,7 @@ func (x *PatchTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PatchTenantsResponse.ProtoReflect.Descriptor instead.
 func (*PatchTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{84}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *PatchTenantsResponse) GetChanges() []*TenantChange {
@@ -7919,7 +8041,7 @@ type UpdateTenantsRequest struct {
 
 func (x *UpdateTenantsRequest) Reset() {
 	*x = UpdateTenantsRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[85]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7931,7 +8053,7 @@ func (x *UpdateTenantsRequest) String() string {
 func (*UpdateTenantsRequest) ProtoMessage() {}
 
 func (x *UpdateTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[85]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7944,7 +8066,7 @@ func (x *UpdateTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTenantsRequest.ProtoReflect.Descriptor instead.
 func (*UpdateTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{85}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *UpdateTenantsRequest) GetDestination() string {
@@ -7986,7 +8108,7 @@ type UpdateTenantsResponse struct {
 
 func (x *UpdateTenantsResponse) Reset() {
 	*x = UpdateTenantsResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[86]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7998,7 +8120,7 @@ func (x *UpdateTenantsResponse) String() string {
 func (*UpdateTenantsResponse) ProtoMessage() {}
 
 func (x *UpdateTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[86]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8011,7 +8133,7 @@ func (x *UpdateTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTenantsResponse.ProtoReflect.Descriptor instead.
 func (*UpdateTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{86}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *UpdateTenantsResponse) GetChanges() []*TenantChange {
@@ -8046,7 +8168,7 @@ type TenantChange struct {
 
 func (x *TenantChange) Reset() {
 	*x = TenantChange{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[87]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8058,7 +8180,7 @@ func (x *TenantChange) String() string {
 func (*TenantChange) ProtoMessage() {}
 
 func (x *TenantChange) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[87]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8071,7 +8193,7 @@ func (x *TenantChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TenantChange.ProtoReflect.Descriptor instead.
 func (*TenantChange) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{87}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *TenantChange) GetCreated() bool {
@@ -8137,7 +8259,7 @@ type BacklogChange struct {
 
 func (x *BacklogChange) Reset() {
 	*x = BacklogChange{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[88]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8149,7 +8271,7 @@ func (x *BacklogChange) String() string {
 func (*BacklogChange) ProtoMessage() {}
 
 func (x *BacklogChange) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[88]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8162,7 +8284,7 @@ func (x *BacklogChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BacklogChange.ProtoReflect.Descriptor instead.
 func (*BacklogChange) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{88}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *BacklogChange) GetWaiting() uint64 {
@@ -8213,7 +8335,7 @@ type DeleteTenantsRequest struct {
 
 func (x *DeleteTenantsRequest) Reset() {
 	*x = DeleteTenantsRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[89]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8225,7 +8347,7 @@ func (x *DeleteTenantsRequest) String() string {
 func (*DeleteTenantsRequest) ProtoMessage() {}
 
 func (x *DeleteTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[89]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8238,7 +8360,7 @@ func (x *DeleteTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTenantsRequest.ProtoReflect.Descriptor instead.
 func (*DeleteTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{89}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *DeleteTenantsRequest) GetDestination() string {
@@ -8266,7 +8388,7 @@ type DeleteTenantsResponse struct {
 
 func (x *DeleteTenantsResponse) Reset() {
 	*x = DeleteTenantsResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[90]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8278,7 +8400,7 @@ func (x *DeleteTenantsResponse) String() string {
 func (*DeleteTenantsResponse) ProtoMessage() {}
 
 func (x *DeleteTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[90]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8291,7 +8413,7 @@ func (x *DeleteTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTenantsResponse.ProtoReflect.Descriptor instead.
 func (*DeleteTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{90}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *DeleteTenantsResponse) GetTenants() uint32 {
@@ -8314,7 +8436,7 @@ type GetTenantRequest struct {
 
 func (x *GetTenantRequest) Reset() {
 	*x = GetTenantRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[91]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8326,7 +8448,7 @@ func (x *GetTenantRequest) String() string {
 func (*GetTenantRequest) ProtoMessage() {}
 
 func (x *GetTenantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[91]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8339,7 +8461,7 @@ func (x *GetTenantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTenantRequest.ProtoReflect.Descriptor instead.
 func (*GetTenantRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{91}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *GetTenantRequest) GetDestination() string {
@@ -8367,7 +8489,7 @@ type GetTenantResponse struct {
 
 func (x *GetTenantResponse) Reset() {
 	*x = GetTenantResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[92]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8379,7 +8501,7 @@ func (x *GetTenantResponse) String() string {
 func (*GetTenantResponse) ProtoMessage() {}
 
 func (x *GetTenantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[92]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8392,7 +8514,7 @@ func (x *GetTenantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTenantResponse.ProtoReflect.Descriptor instead.
 func (*GetTenantResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{92}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *GetTenantResponse) GetTenant() *Tenant {
@@ -8419,7 +8541,7 @@ type ListTenantsRequest struct {
 
 func (x *ListTenantsRequest) Reset() {
 	*x = ListTenantsRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[93]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8431,7 +8553,7 @@ func (x *ListTenantsRequest) String() string {
 func (*ListTenantsRequest) ProtoMessage() {}
 
 func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[93]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8444,7 +8566,7 @@ func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsRequest.ProtoReflect.Descriptor instead.
 func (*ListTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{93}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *ListTenantsRequest) GetDestination() string {
@@ -8488,7 +8610,7 @@ type ListTenantsResponse struct {
 
 func (x *ListTenantsResponse) Reset() {
 	*x = ListTenantsResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[94]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8500,7 +8622,7 @@ func (x *ListTenantsResponse) String() string {
 func (*ListTenantsResponse) ProtoMessage() {}
 
 func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[94]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8513,7 +8635,7 @@ func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsResponse.ProtoReflect.Descriptor instead.
 func (*ListTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{94}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *ListTenantsResponse) GetTenants() []*Tenant {
@@ -8550,7 +8672,7 @@ type Route struct {
 
 func (x *Route) Reset() {
 	*x = Route{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[95]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8562,7 +8684,7 @@ func (x *Route) String() string {
 func (*Route) ProtoMessage() {}
 
 func (x *Route) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[95]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8575,7 +8697,7 @@ func (x *Route) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Route.ProtoReflect.Descriptor instead.
 func (*Route) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{95}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *Route) GetSource() string {
@@ -8628,7 +8750,7 @@ type RouteTarget struct {
 
 func (x *RouteTarget) Reset() {
 	*x = RouteTarget{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[96]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8640,7 +8762,7 @@ func (x *RouteTarget) String() string {
 func (*RouteTarget) ProtoMessage() {}
 
 func (x *RouteTarget) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[96]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8653,7 +8775,7 @@ func (x *RouteTarget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RouteTarget.ProtoReflect.Descriptor instead.
 func (*RouteTarget) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{96}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *RouteTarget) GetDestination() string {
@@ -8695,7 +8817,7 @@ type CreateRouteRequest struct {
 
 func (x *CreateRouteRequest) Reset() {
 	*x = CreateRouteRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[97]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8707,7 +8829,7 @@ func (x *CreateRouteRequest) String() string {
 func (*CreateRouteRequest) ProtoMessage() {}
 
 func (x *CreateRouteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[97]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8720,7 +8842,7 @@ func (x *CreateRouteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateRouteRequest.ProtoReflect.Descriptor instead.
 func (*CreateRouteRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{97}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *CreateRouteRequest) GetRoute() *Route {
@@ -8741,7 +8863,7 @@ type CreateRouteResponse struct {
 
 func (x *CreateRouteResponse) Reset() {
 	*x = CreateRouteResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[98]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8753,7 +8875,7 @@ func (x *CreateRouteResponse) String() string {
 func (*CreateRouteResponse) ProtoMessage() {}
 
 func (x *CreateRouteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[98]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8766,7 +8888,7 @@ func (x *CreateRouteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateRouteResponse.ProtoReflect.Descriptor instead.
 func (*CreateRouteResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{98}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *CreateRouteResponse) GetRoute() *Route {
@@ -8789,7 +8911,7 @@ type UpdateRouteRequest struct {
 
 func (x *UpdateRouteRequest) Reset() {
 	*x = UpdateRouteRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[99]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8801,7 +8923,7 @@ func (x *UpdateRouteRequest) String() string {
 func (*UpdateRouteRequest) ProtoMessage() {}
 
 func (x *UpdateRouteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[99]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8814,7 +8936,7 @@ func (x *UpdateRouteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateRouteRequest.ProtoReflect.Descriptor instead.
 func (*UpdateRouteRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{99}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *UpdateRouteRequest) GetRoute() *Route {
@@ -8842,7 +8964,7 @@ type UpdateRouteResponse struct {
 
 func (x *UpdateRouteResponse) Reset() {
 	*x = UpdateRouteResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[100]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8854,7 +8976,7 @@ func (x *UpdateRouteResponse) String() string {
 func (*UpdateRouteResponse) ProtoMessage() {}
 
 func (x *UpdateRouteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[100]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8867,7 +8989,7 @@ func (x *UpdateRouteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateRouteResponse.ProtoReflect.Descriptor instead.
 func (*UpdateRouteResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{100}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *UpdateRouteResponse) GetRoute() *Route {
@@ -8890,7 +9012,7 @@ type ValidateDefinitionsRequest struct {
 
 func (x *ValidateDefinitionsRequest) Reset() {
 	*x = ValidateDefinitionsRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[101]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8902,7 +9024,7 @@ func (x *ValidateDefinitionsRequest) String() string {
 func (*ValidateDefinitionsRequest) ProtoMessage() {}
 
 func (x *ValidateDefinitionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[101]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8915,7 +9037,7 @@ func (x *ValidateDefinitionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ValidateDefinitionsRequest.ProtoReflect.Descriptor instead.
 func (*ValidateDefinitionsRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{101}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *ValidateDefinitionsRequest) GetDestinations() []*Destination {
@@ -8943,7 +9065,7 @@ type ValidateDefinitionsResponse struct {
 
 func (x *ValidateDefinitionsResponse) Reset() {
 	*x = ValidateDefinitionsResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[102]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8955,7 +9077,7 @@ func (x *ValidateDefinitionsResponse) String() string {
 func (*ValidateDefinitionsResponse) ProtoMessage() {}
 
 func (x *ValidateDefinitionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[102]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8968,7 +9090,7 @@ func (x *ValidateDefinitionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ValidateDefinitionsResponse.ProtoReflect.Descriptor instead.
 func (*ValidateDefinitionsResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{102}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *ValidateDefinitionsResponse) GetVerdicts() []*DefinitionVerdict {
@@ -8996,7 +9118,7 @@ type DefinitionVerdict struct {
 
 func (x *DefinitionVerdict) Reset() {
 	*x = DefinitionVerdict{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[103]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9008,7 +9130,7 @@ func (x *DefinitionVerdict) String() string {
 func (*DefinitionVerdict) ProtoMessage() {}
 
 func (x *DefinitionVerdict) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[103]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9021,7 +9143,7 @@ func (x *DefinitionVerdict) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DefinitionVerdict.ProtoReflect.Descriptor instead.
 func (*DefinitionVerdict) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{103}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{104}
 }
 
 func (x *DefinitionVerdict) GetCode() int32 {
@@ -9063,7 +9185,7 @@ type GetRouteRequest struct {
 
 func (x *GetRouteRequest) Reset() {
 	*x = GetRouteRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[104]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[105]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9075,7 +9197,7 @@ func (x *GetRouteRequest) String() string {
 func (*GetRouteRequest) ProtoMessage() {}
 
 func (x *GetRouteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[104]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[105]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9088,7 +9210,7 @@ func (x *GetRouteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRouteRequest.ProtoReflect.Descriptor instead.
 func (*GetRouteRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{104}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{105}
 }
 
 func (x *GetRouteRequest) GetSource() string {
@@ -9109,7 +9231,7 @@ type GetRouteResponse struct {
 
 func (x *GetRouteResponse) Reset() {
 	*x = GetRouteResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[105]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[106]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9121,7 +9243,7 @@ func (x *GetRouteResponse) String() string {
 func (*GetRouteResponse) ProtoMessage() {}
 
 func (x *GetRouteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[105]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[106]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9134,7 +9256,7 @@ func (x *GetRouteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRouteResponse.ProtoReflect.Descriptor instead.
 func (*GetRouteResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{105}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{106}
 }
 
 func (x *GetRouteResponse) GetRoute() *Route {
@@ -9157,7 +9279,7 @@ type ListRoutesRequest struct {
 
 func (x *ListRoutesRequest) Reset() {
 	*x = ListRoutesRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[106]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[107]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9169,7 +9291,7 @@ func (x *ListRoutesRequest) String() string {
 func (*ListRoutesRequest) ProtoMessage() {}
 
 func (x *ListRoutesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[106]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[107]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9182,7 +9304,7 @@ func (x *ListRoutesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRoutesRequest.ProtoReflect.Descriptor instead.
 func (*ListRoutesRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{106}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{107}
 }
 
 func (x *ListRoutesRequest) GetPageSize() int32 {
@@ -9212,7 +9334,7 @@ type ListRoutesResponse struct {
 
 func (x *ListRoutesResponse) Reset() {
 	*x = ListRoutesResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[107]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[108]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9224,7 +9346,7 @@ func (x *ListRoutesResponse) String() string {
 func (*ListRoutesResponse) ProtoMessage() {}
 
 func (x *ListRoutesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[107]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[108]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9237,7 +9359,7 @@ func (x *ListRoutesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRoutesResponse.ProtoReflect.Descriptor instead.
 func (*ListRoutesResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{107}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{108}
 }
 
 func (x *ListRoutesResponse) GetRoutes() []*Route {
@@ -9267,7 +9389,7 @@ type DeleteRouteRequest struct {
 
 func (x *DeleteRouteRequest) Reset() {
 	*x = DeleteRouteRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[108]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[109]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9279,7 +9401,7 @@ func (x *DeleteRouteRequest) String() string {
 func (*DeleteRouteRequest) ProtoMessage() {}
 
 func (x *DeleteRouteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[108]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[109]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9292,7 +9414,7 @@ func (x *DeleteRouteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRouteRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRouteRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{108}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{109}
 }
 
 func (x *DeleteRouteRequest) GetSource() string {
@@ -9318,7 +9440,7 @@ type DeleteRouteResponse struct {
 
 func (x *DeleteRouteResponse) Reset() {
 	*x = DeleteRouteResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[109]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[110]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9330,7 +9452,7 @@ func (x *DeleteRouteResponse) String() string {
 func (*DeleteRouteResponse) ProtoMessage() {}
 
 func (x *DeleteRouteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[109]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[110]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9343,7 +9465,7 @@ func (x *DeleteRouteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRouteResponse.ProtoReflect.Descriptor instead.
 func (*DeleteRouteResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{109}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{110}
 }
 
 // Request of ColocateRoute.
@@ -9363,7 +9485,7 @@ type ColocateRouteRequest struct {
 
 func (x *ColocateRouteRequest) Reset() {
 	*x = ColocateRouteRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[110]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[111]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9375,7 +9497,7 @@ func (x *ColocateRouteRequest) String() string {
 func (*ColocateRouteRequest) ProtoMessage() {}
 
 func (x *ColocateRouteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[110]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[111]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9388,7 +9510,7 @@ func (x *ColocateRouteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ColocateRouteRequest.ProtoReflect.Descriptor instead.
 func (*ColocateRouteRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{110}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{111}
 }
 
 func (x *ColocateRouteRequest) GetSource() string {
@@ -9430,7 +9552,7 @@ type ColocateRouteResponse struct {
 
 func (x *ColocateRouteResponse) Reset() {
 	*x = ColocateRouteResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[111]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[112]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9442,7 +9564,7 @@ func (x *ColocateRouteResponse) String() string {
 func (*ColocateRouteResponse) ProtoMessage() {}
 
 func (x *ColocateRouteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[111]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[112]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9455,7 +9577,7 @@ func (x *ColocateRouteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ColocateRouteResponse.ProtoReflect.Descriptor instead.
 func (*ColocateRouteResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{111}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{112}
 }
 
 func (x *ColocateRouteResponse) GetColocations() []*Colocation {
@@ -9480,7 +9602,7 @@ type Colocation struct {
 
 func (x *Colocation) Reset() {
 	*x = Colocation{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[112]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[113]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9492,7 +9614,7 @@ func (x *Colocation) String() string {
 func (*Colocation) ProtoMessage() {}
 
 func (x *Colocation) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[112]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[113]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9505,7 +9627,7 @@ func (x *Colocation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Colocation.ProtoReflect.Descriptor instead.
 func (*Colocation) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{112}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{113}
 }
 
 func (x *Colocation) GetDestination() string {
@@ -9922,7 +10044,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\bsequence\x18\x05 \x01(\x06R\bsequence\x12\x1c\n" +
 	"\tduplicate\x18\x06 \x01(\bR\tduplicateB\t\n" +
 	"\a_tenantB\x06\n" +
-	"\x04_key\"\x9b\x06\n" +
+	"\x04_key\"\xaf\x06\n" +
 	"\x13FindMessageResponse\x12\x1a\n" +
 	"\bsentence\x18\x01 \x01(\tR\bsentence\x12,\n" +
 	"\x04fate\x18\x02 \x01(\x0e2\x18.spillway.v1.MessageFateR\x04fate\x12\x16\n" +
@@ -9944,7 +10066,8 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\atargets\x18\x10 \x03(\tR\atargets\x12(\n" +
 	"\x10targets_left_out\x18\x11 \x03(\tR\x0etargetsLeftOut\x12.\n" +
 	"\bways_out\x18\x12 \x03(\v2\x13.spillway.v1.WayOutR\awaysOut\x12=\n" +
-	"\fdeliver_time\x18\x13 \x01(\v2\x1a.google.protobuf.TimestampR\vdeliverTimeB\t\n" +
+	"\fdeliver_time\x18\x13 \x01(\v2\x1a.google.protobuf.TimestampR\vdeliverTime\x12\x12\n" +
+	"\x04held\x18\x14 \x01(\bR\x04heldB\t\n" +
 	"\a_tenantB\x06\n" +
 	"\x04_key\"\xda\x01\n" +
 	"\x15SearchMessagesRequest\x12\x1d\n" +
@@ -9957,13 +10080,20 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\n" +
 	"page_token\x18\x06 \x01(\tR\tpageTokenB\t\n" +
 	"\a_tenantB\x06\n" +
-	"\x04_key\"\xdf\x01\n" +
+	"\x04_key\"\x92\x02\n" +
 	"\x16SearchMessagesResponse\x125\n" +
 	"\bmessages\x18\x01 \x03(\v2\x19.spillway.v1.FoundMessageR\bmessages\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x1a\n" +
 	"\bsearched\x18\x03 \x01(\x04R\bsearched\x12%\n" +
 	"\x0eshards_missing\x18\x04 \x03(\rR\rshardsMissing\x12#\n" +
-	"\rcopies_follow\x18\x05 \x01(\bR\fcopiesFollow\"\xed\x05\n" +
+	"\rcopies_follow\x18\x05 \x01(\bR\fcopiesFollow\x121\n" +
+	"\x06missed\x18\x06 \x03(\v2\x19.spillway.v1.MissedTargetR\x06missed\"\xa7\x01\n" +
+	"\fMissedTarget\x12 \n" +
+	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x16\n" +
+	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x10\n" +
+	"\x03key\x18\x03 \x01(\tR\x03key\x12/\n" +
+	"\x06reason\x18\x04 \x01(\x0e2\x17.spillway.v1.DropReasonR\x06reason\x12\x1a\n" +
+	"\bsentence\x18\x05 \x01(\tR\bsentence\"\xa0\x06\n" +
 	"\fFoundMessage\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x10\n" +
@@ -9985,7 +10115,10 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\breplayed\x18\x11 \x01(\bR\breplayed\x12.\n" +
 	"\amessage\x18\x12 \x01(\v2\x14.spillway.v1.MessageR\amessage\x120\n" +
 	"\battempts\x18\x13 \x03(\v2\x14.spillway.v1.AttemptR\battempts\x121\n" +
-	"\bdelivery\x18\x14 \x01(\v2\x15.spillway.v1.DeliveryR\bdelivery\"Q\n" +
+	"\bdelivery\x18\x14 \x01(\v2\x15.spillway.v1.DeliveryR\bdelivery\x12\x1d\n" +
+	"\n" +
+	"event_name\x18\x15 \x01(\tR\teventName\x12\x12\n" +
+	"\x04held\x18\x16 \x01(\bR\x04held\"Q\n" +
 	"\x06WayOut\x12+\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x17.spillway.v1.WayOutKindR\x04kind\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\"\xa4\x01\n" +
@@ -10424,7 +10557,7 @@ func file_spillway_v1_admin_service_proto_rawDescGZIP() []byte {
 }
 
 var file_spillway_v1_admin_service_proto_enumTypes = make([]protoimpl.EnumInfo, 10)
-var file_spillway_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 123)
+var file_spillway_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 124)
 var file_spillway_v1_admin_service_proto_goTypes = []any{
 	(Ordering)(0),                         // 0: spillway.v1.Ordering
 	(DeadLetterPolicy)(0),                 // 1: spillway.v1.DeadLetterPolicy
@@ -10493,173 +10626,175 @@ var file_spillway_v1_admin_service_proto_goTypes = []any{
 	(*FindMessageResponse)(nil),           // 64: spillway.v1.FindMessageResponse
 	(*SearchMessagesRequest)(nil),         // 65: spillway.v1.SearchMessagesRequest
 	(*SearchMessagesResponse)(nil),        // 66: spillway.v1.SearchMessagesResponse
-	(*FoundMessage)(nil),                  // 67: spillway.v1.FoundMessage
-	(*WayOut)(nil),                        // 68: spillway.v1.WayOut
-	(*PurgeMessagesRequest)(nil),          // 69: spillway.v1.PurgeMessagesRequest
-	(*PurgeMessagesResponse)(nil),         // 70: spillway.v1.PurgeMessagesResponse
-	(*PauseDeliveryRequest)(nil),          // 71: spillway.v1.PauseDeliveryRequest
-	(*PauseDeliveryResponse)(nil),         // 72: spillway.v1.PauseDeliveryResponse
-	(*ResumeDeliveryRequest)(nil),         // 73: spillway.v1.ResumeDeliveryRequest
-	(*ResumeDeliveryResponse)(nil),        // 74: spillway.v1.ResumeDeliveryResponse
-	(*ParkDeliveryRequest)(nil),           // 75: spillway.v1.ParkDeliveryRequest
-	(*ParkDeliveryResponse)(nil),          // 76: spillway.v1.ParkDeliveryResponse
-	(*UnparkDeliveryRequest)(nil),         // 77: spillway.v1.UnparkDeliveryRequest
-	(*UnparkDeliveryResponse)(nil),        // 78: spillway.v1.UnparkDeliveryResponse
-	(*ListGatesRequest)(nil),              // 79: spillway.v1.ListGatesRequest
-	(*ListGatesResponse)(nil),             // 80: spillway.v1.ListGatesResponse
-	(*Gate)(nil),                          // 81: spillway.v1.Gate
-	(*ExplainRequest)(nil),                // 82: spillway.v1.ExplainRequest
-	(*ExplainResponse)(nil),               // 83: spillway.v1.ExplainResponse
-	(*DescribeTenantRequest)(nil),         // 84: spillway.v1.DescribeTenantRequest
-	(*DescribeTenantResponse)(nil),        // 85: spillway.v1.DescribeTenantResponse
-	(*TenantDestination)(nil),             // 86: spillway.v1.TenantDestination
-	(*ListTopTenantsRequest)(nil),         // 87: spillway.v1.ListTopTenantsRequest
-	(*ListTopTenantsResponse)(nil),        // 88: spillway.v1.ListTopTenantsResponse
-	(*TenantStats)(nil),                   // 89: spillway.v1.TenantStats
-	(*Tenant)(nil),                        // 90: spillway.v1.Tenant
-	(*Subscription)(nil),                  // 91: spillway.v1.Subscription
-	(*PatchTenantsRequest)(nil),           // 92: spillway.v1.PatchTenantsRequest
-	(*TenantPlace)(nil),                   // 93: spillway.v1.TenantPlace
-	(*PatchTenantsResponse)(nil),          // 94: spillway.v1.PatchTenantsResponse
-	(*UpdateTenantsRequest)(nil),          // 95: spillway.v1.UpdateTenantsRequest
-	(*UpdateTenantsResponse)(nil),         // 96: spillway.v1.UpdateTenantsResponse
-	(*TenantChange)(nil),                  // 97: spillway.v1.TenantChange
-	(*BacklogChange)(nil),                 // 98: spillway.v1.BacklogChange
-	(*DeleteTenantsRequest)(nil),          // 99: spillway.v1.DeleteTenantsRequest
-	(*DeleteTenantsResponse)(nil),         // 100: spillway.v1.DeleteTenantsResponse
-	(*GetTenantRequest)(nil),              // 101: spillway.v1.GetTenantRequest
-	(*GetTenantResponse)(nil),             // 102: spillway.v1.GetTenantResponse
-	(*ListTenantsRequest)(nil),            // 103: spillway.v1.ListTenantsRequest
-	(*ListTenantsResponse)(nil),           // 104: spillway.v1.ListTenantsResponse
-	(*Route)(nil),                         // 105: spillway.v1.Route
-	(*RouteTarget)(nil),                   // 106: spillway.v1.RouteTarget
-	(*CreateRouteRequest)(nil),            // 107: spillway.v1.CreateRouteRequest
-	(*CreateRouteResponse)(nil),           // 108: spillway.v1.CreateRouteResponse
-	(*UpdateRouteRequest)(nil),            // 109: spillway.v1.UpdateRouteRequest
-	(*UpdateRouteResponse)(nil),           // 110: spillway.v1.UpdateRouteResponse
-	(*ValidateDefinitionsRequest)(nil),    // 111: spillway.v1.ValidateDefinitionsRequest
-	(*ValidateDefinitionsResponse)(nil),   // 112: spillway.v1.ValidateDefinitionsResponse
-	(*DefinitionVerdict)(nil),             // 113: spillway.v1.DefinitionVerdict
-	(*GetRouteRequest)(nil),               // 114: spillway.v1.GetRouteRequest
-	(*GetRouteResponse)(nil),              // 115: spillway.v1.GetRouteResponse
-	(*ListRoutesRequest)(nil),             // 116: spillway.v1.ListRoutesRequest
-	(*ListRoutesResponse)(nil),            // 117: spillway.v1.ListRoutesResponse
-	(*DeleteRouteRequest)(nil),            // 118: spillway.v1.DeleteRouteRequest
-	(*DeleteRouteResponse)(nil),           // 119: spillway.v1.DeleteRouteResponse
-	(*ColocateRouteRequest)(nil),          // 120: spillway.v1.ColocateRouteRequest
-	(*ColocateRouteResponse)(nil),         // 121: spillway.v1.ColocateRouteResponse
-	(*Colocation)(nil),                    // 122: spillway.v1.Colocation
-	nil,                                   // 123: spillway.v1.DeliveryPolicy.TenantsEntry
-	nil,                                   // 124: spillway.v1.DeliveryPolicy.NeedsEntry
-	nil,                                   // 125: spillway.v1.HttpTarget.HeadersEntry
-	nil,                                   // 126: spillway.v1.HttpTarget.StatusesEntry
-	nil,                                   // 127: spillway.v1.HttpTarget.SecretsEntry
-	nil,                                   // 128: spillway.v1.HttpTarget.SigningSecretEndsEntry
-	nil,                                   // 129: spillway.v1.HttpTarget.ValuesEntry
-	nil,                                   // 130: spillway.v1.Tenant.SubscriptionsEntry
-	nil,                                   // 131: spillway.v1.TenantPlace.RefusedEntry
-	nil,                                   // 132: spillway.v1.TenantChange.SigningSecretsEntry
-	(*durationpb.Duration)(nil),           // 133: google.protobuf.Duration
-	(*OAuth2)(nil),                        // 134: spillway.v1.OAuth2
-	(*Certificates)(nil),                  // 135: spillway.v1.Certificates
-	(*Batch)(nil),                         // 136: spillway.v1.Batch
-	(*HttpMapping)(nil),                   // 137: spillway.v1.HttpMapping
-	(*AwsLogin)(nil),                      // 138: spillway.v1.AwsLogin
-	(*Signature)(nil),                     // 139: spillway.v1.Signature
-	(*timestamppb.Timestamp)(nil),         // 140: google.protobuf.Timestamp
-	(Outcome)(0),                          // 141: spillway.v1.Outcome
-	(*Message)(nil),                       // 142: spillway.v1.Message
-	(*Attempt)(nil),                       // 143: spillway.v1.Attempt
-	(*Delivery)(nil),                      // 144: spillway.v1.Delivery
-	(*Problem)(nil),                       // 145: spillway.v1.Problem
-	(*Setup)(nil),                         // 146: spillway.v1.Setup
-	(LoginStatus)(0),                      // 147: spillway.v1.LoginStatus
-	(*Endpoint)(nil),                      // 148: spillway.v1.Endpoint
-	(*Need)(nil),                          // 149: spillway.v1.Need
-	(*SearchTenantsRequest)(nil),          // 150: spillway.v1.SearchTenantsRequest
-	(*ListEventNamesRequest)(nil),         // 151: spillway.v1.ListEventNamesRequest
-	(*RecordAttemptsRequest)(nil),         // 152: spillway.v1.RecordAttemptsRequest
-	(*SwapLoginStateRequest)(nil),         // 153: spillway.v1.SwapLoginStateRequest
-	(*BeginLoginRequest)(nil),             // 154: spillway.v1.BeginLoginRequest
-	(*FinishLoginRequest)(nil),            // 155: spillway.v1.FinishLoginRequest
-	(*ListAttemptsRequest)(nil),           // 156: spillway.v1.ListAttemptsRequest
-	(*ListDeliveriesRequest)(nil),         // 157: spillway.v1.ListDeliveriesRequest
-	(*ListDeliveryCountsRequest)(nil),     // 158: spillway.v1.ListDeliveryCountsRequest
-	(*GetHistoryRequest)(nil),             // 159: spillway.v1.GetHistoryRequest
-	(*ReplayMessagesRequest)(nil),         // 160: spillway.v1.ReplayMessagesRequest
-	(*SendTestEventRequest)(nil),          // 161: spillway.v1.SendTestEventRequest
-	(*EraseRequest)(nil),                  // 162: spillway.v1.EraseRequest
-	(*GetErasuresRequest)(nil),            // 163: spillway.v1.GetErasuresRequest
-	(*ListErasuresRequest)(nil),           // 164: spillway.v1.ListErasuresRequest
-	(*LiftSuppressionsRequest)(nil),       // 165: spillway.v1.LiftSuppressionsRequest
-	(*RotateSigningSecretRequest)(nil),    // 166: spillway.v1.RotateSigningSecretRequest
-	(*CreateTokenRequest)(nil),            // 167: spillway.v1.CreateTokenRequest
-	(*CreatePortalLinkRequest)(nil),       // 168: spillway.v1.CreatePortalLinkRequest
-	(*ListTokensRequest)(nil),             // 169: spillway.v1.ListTokensRequest
-	(*RevokeTokenRequest)(nil),            // 170: spillway.v1.RevokeTokenRequest
-	(*GetCallerRequest)(nil),              // 171: spillway.v1.GetCallerRequest
-	(*SearchTenantsResponse)(nil),         // 172: spillway.v1.SearchTenantsResponse
-	(*ListEventNamesResponse)(nil),        // 173: spillway.v1.ListEventNamesResponse
-	(*RecordAttemptsResponse)(nil),        // 174: spillway.v1.RecordAttemptsResponse
-	(*SwapLoginStateResponse)(nil),        // 175: spillway.v1.SwapLoginStateResponse
-	(*BeginLoginResponse)(nil),            // 176: spillway.v1.BeginLoginResponse
-	(*FinishLoginResponse)(nil),           // 177: spillway.v1.FinishLoginResponse
-	(*ListAttemptsResponse)(nil),          // 178: spillway.v1.ListAttemptsResponse
-	(*ListDeliveriesResponse)(nil),        // 179: spillway.v1.ListDeliveriesResponse
-	(*ListDeliveryCountsResponse)(nil),    // 180: spillway.v1.ListDeliveryCountsResponse
-	(*GetHistoryResponse)(nil),            // 181: spillway.v1.GetHistoryResponse
-	(*ReplayMessagesResponse)(nil),        // 182: spillway.v1.ReplayMessagesResponse
-	(*SendTestEventResponse)(nil),         // 183: spillway.v1.SendTestEventResponse
-	(*EraseResponse)(nil),                 // 184: spillway.v1.EraseResponse
-	(*GetErasuresResponse)(nil),           // 185: spillway.v1.GetErasuresResponse
-	(*ListErasuresResponse)(nil),          // 186: spillway.v1.ListErasuresResponse
-	(*LiftSuppressionsResponse)(nil),      // 187: spillway.v1.LiftSuppressionsResponse
-	(*RotateSigningSecretResponse)(nil),   // 188: spillway.v1.RotateSigningSecretResponse
-	(*CreateTokenResponse)(nil),           // 189: spillway.v1.CreateTokenResponse
-	(*CreatePortalLinkResponse)(nil),      // 190: spillway.v1.CreatePortalLinkResponse
-	(*ListTokensResponse)(nil),            // 191: spillway.v1.ListTokensResponse
-	(*RevokeTokenResponse)(nil),           // 192: spillway.v1.RevokeTokenResponse
-	(*GetCallerResponse)(nil),             // 193: spillway.v1.GetCallerResponse
+	(*MissedTarget)(nil),                  // 67: spillway.v1.MissedTarget
+	(*FoundMessage)(nil),                  // 68: spillway.v1.FoundMessage
+	(*WayOut)(nil),                        // 69: spillway.v1.WayOut
+	(*PurgeMessagesRequest)(nil),          // 70: spillway.v1.PurgeMessagesRequest
+	(*PurgeMessagesResponse)(nil),         // 71: spillway.v1.PurgeMessagesResponse
+	(*PauseDeliveryRequest)(nil),          // 72: spillway.v1.PauseDeliveryRequest
+	(*PauseDeliveryResponse)(nil),         // 73: spillway.v1.PauseDeliveryResponse
+	(*ResumeDeliveryRequest)(nil),         // 74: spillway.v1.ResumeDeliveryRequest
+	(*ResumeDeliveryResponse)(nil),        // 75: spillway.v1.ResumeDeliveryResponse
+	(*ParkDeliveryRequest)(nil),           // 76: spillway.v1.ParkDeliveryRequest
+	(*ParkDeliveryResponse)(nil),          // 77: spillway.v1.ParkDeliveryResponse
+	(*UnparkDeliveryRequest)(nil),         // 78: spillway.v1.UnparkDeliveryRequest
+	(*UnparkDeliveryResponse)(nil),        // 79: spillway.v1.UnparkDeliveryResponse
+	(*ListGatesRequest)(nil),              // 80: spillway.v1.ListGatesRequest
+	(*ListGatesResponse)(nil),             // 81: spillway.v1.ListGatesResponse
+	(*Gate)(nil),                          // 82: spillway.v1.Gate
+	(*ExplainRequest)(nil),                // 83: spillway.v1.ExplainRequest
+	(*ExplainResponse)(nil),               // 84: spillway.v1.ExplainResponse
+	(*DescribeTenantRequest)(nil),         // 85: spillway.v1.DescribeTenantRequest
+	(*DescribeTenantResponse)(nil),        // 86: spillway.v1.DescribeTenantResponse
+	(*TenantDestination)(nil),             // 87: spillway.v1.TenantDestination
+	(*ListTopTenantsRequest)(nil),         // 88: spillway.v1.ListTopTenantsRequest
+	(*ListTopTenantsResponse)(nil),        // 89: spillway.v1.ListTopTenantsResponse
+	(*TenantStats)(nil),                   // 90: spillway.v1.TenantStats
+	(*Tenant)(nil),                        // 91: spillway.v1.Tenant
+	(*Subscription)(nil),                  // 92: spillway.v1.Subscription
+	(*PatchTenantsRequest)(nil),           // 93: spillway.v1.PatchTenantsRequest
+	(*TenantPlace)(nil),                   // 94: spillway.v1.TenantPlace
+	(*PatchTenantsResponse)(nil),          // 95: spillway.v1.PatchTenantsResponse
+	(*UpdateTenantsRequest)(nil),          // 96: spillway.v1.UpdateTenantsRequest
+	(*UpdateTenantsResponse)(nil),         // 97: spillway.v1.UpdateTenantsResponse
+	(*TenantChange)(nil),                  // 98: spillway.v1.TenantChange
+	(*BacklogChange)(nil),                 // 99: spillway.v1.BacklogChange
+	(*DeleteTenantsRequest)(nil),          // 100: spillway.v1.DeleteTenantsRequest
+	(*DeleteTenantsResponse)(nil),         // 101: spillway.v1.DeleteTenantsResponse
+	(*GetTenantRequest)(nil),              // 102: spillway.v1.GetTenantRequest
+	(*GetTenantResponse)(nil),             // 103: spillway.v1.GetTenantResponse
+	(*ListTenantsRequest)(nil),            // 104: spillway.v1.ListTenantsRequest
+	(*ListTenantsResponse)(nil),           // 105: spillway.v1.ListTenantsResponse
+	(*Route)(nil),                         // 106: spillway.v1.Route
+	(*RouteTarget)(nil),                   // 107: spillway.v1.RouteTarget
+	(*CreateRouteRequest)(nil),            // 108: spillway.v1.CreateRouteRequest
+	(*CreateRouteResponse)(nil),           // 109: spillway.v1.CreateRouteResponse
+	(*UpdateRouteRequest)(nil),            // 110: spillway.v1.UpdateRouteRequest
+	(*UpdateRouteResponse)(nil),           // 111: spillway.v1.UpdateRouteResponse
+	(*ValidateDefinitionsRequest)(nil),    // 112: spillway.v1.ValidateDefinitionsRequest
+	(*ValidateDefinitionsResponse)(nil),   // 113: spillway.v1.ValidateDefinitionsResponse
+	(*DefinitionVerdict)(nil),             // 114: spillway.v1.DefinitionVerdict
+	(*GetRouteRequest)(nil),               // 115: spillway.v1.GetRouteRequest
+	(*GetRouteResponse)(nil),              // 116: spillway.v1.GetRouteResponse
+	(*ListRoutesRequest)(nil),             // 117: spillway.v1.ListRoutesRequest
+	(*ListRoutesResponse)(nil),            // 118: spillway.v1.ListRoutesResponse
+	(*DeleteRouteRequest)(nil),            // 119: spillway.v1.DeleteRouteRequest
+	(*DeleteRouteResponse)(nil),           // 120: spillway.v1.DeleteRouteResponse
+	(*ColocateRouteRequest)(nil),          // 121: spillway.v1.ColocateRouteRequest
+	(*ColocateRouteResponse)(nil),         // 122: spillway.v1.ColocateRouteResponse
+	(*Colocation)(nil),                    // 123: spillway.v1.Colocation
+	nil,                                   // 124: spillway.v1.DeliveryPolicy.TenantsEntry
+	nil,                                   // 125: spillway.v1.DeliveryPolicy.NeedsEntry
+	nil,                                   // 126: spillway.v1.HttpTarget.HeadersEntry
+	nil,                                   // 127: spillway.v1.HttpTarget.StatusesEntry
+	nil,                                   // 128: spillway.v1.HttpTarget.SecretsEntry
+	nil,                                   // 129: spillway.v1.HttpTarget.SigningSecretEndsEntry
+	nil,                                   // 130: spillway.v1.HttpTarget.ValuesEntry
+	nil,                                   // 131: spillway.v1.Tenant.SubscriptionsEntry
+	nil,                                   // 132: spillway.v1.TenantPlace.RefusedEntry
+	nil,                                   // 133: spillway.v1.TenantChange.SigningSecretsEntry
+	(*durationpb.Duration)(nil),           // 134: google.protobuf.Duration
+	(*OAuth2)(nil),                        // 135: spillway.v1.OAuth2
+	(*Certificates)(nil),                  // 136: spillway.v1.Certificates
+	(*Batch)(nil),                         // 137: spillway.v1.Batch
+	(*HttpMapping)(nil),                   // 138: spillway.v1.HttpMapping
+	(*AwsLogin)(nil),                      // 139: spillway.v1.AwsLogin
+	(*Signature)(nil),                     // 140: spillway.v1.Signature
+	(*timestamppb.Timestamp)(nil),         // 141: google.protobuf.Timestamp
+	(Outcome)(0),                          // 142: spillway.v1.Outcome
+	(*Message)(nil),                       // 143: spillway.v1.Message
+	(DropReason)(0),                       // 144: spillway.v1.DropReason
+	(*Attempt)(nil),                       // 145: spillway.v1.Attempt
+	(*Delivery)(nil),                      // 146: spillway.v1.Delivery
+	(*Problem)(nil),                       // 147: spillway.v1.Problem
+	(*Setup)(nil),                         // 148: spillway.v1.Setup
+	(LoginStatus)(0),                      // 149: spillway.v1.LoginStatus
+	(*Endpoint)(nil),                      // 150: spillway.v1.Endpoint
+	(*Need)(nil),                          // 151: spillway.v1.Need
+	(*SearchTenantsRequest)(nil),          // 152: spillway.v1.SearchTenantsRequest
+	(*ListEventNamesRequest)(nil),         // 153: spillway.v1.ListEventNamesRequest
+	(*RecordAttemptsRequest)(nil),         // 154: spillway.v1.RecordAttemptsRequest
+	(*SwapLoginStateRequest)(nil),         // 155: spillway.v1.SwapLoginStateRequest
+	(*BeginLoginRequest)(nil),             // 156: spillway.v1.BeginLoginRequest
+	(*FinishLoginRequest)(nil),            // 157: spillway.v1.FinishLoginRequest
+	(*ListAttemptsRequest)(nil),           // 158: spillway.v1.ListAttemptsRequest
+	(*ListDeliveriesRequest)(nil),         // 159: spillway.v1.ListDeliveriesRequest
+	(*ListDeliveryCountsRequest)(nil),     // 160: spillway.v1.ListDeliveryCountsRequest
+	(*GetHistoryRequest)(nil),             // 161: spillway.v1.GetHistoryRequest
+	(*ReplayMessagesRequest)(nil),         // 162: spillway.v1.ReplayMessagesRequest
+	(*SendTestEventRequest)(nil),          // 163: spillway.v1.SendTestEventRequest
+	(*EraseRequest)(nil),                  // 164: spillway.v1.EraseRequest
+	(*GetErasuresRequest)(nil),            // 165: spillway.v1.GetErasuresRequest
+	(*ListErasuresRequest)(nil),           // 166: spillway.v1.ListErasuresRequest
+	(*LiftSuppressionsRequest)(nil),       // 167: spillway.v1.LiftSuppressionsRequest
+	(*RotateSigningSecretRequest)(nil),    // 168: spillway.v1.RotateSigningSecretRequest
+	(*CreateTokenRequest)(nil),            // 169: spillway.v1.CreateTokenRequest
+	(*CreatePortalLinkRequest)(nil),       // 170: spillway.v1.CreatePortalLinkRequest
+	(*ListTokensRequest)(nil),             // 171: spillway.v1.ListTokensRequest
+	(*RevokeTokenRequest)(nil),            // 172: spillway.v1.RevokeTokenRequest
+	(*GetCallerRequest)(nil),              // 173: spillway.v1.GetCallerRequest
+	(*SearchTenantsResponse)(nil),         // 174: spillway.v1.SearchTenantsResponse
+	(*ListEventNamesResponse)(nil),        // 175: spillway.v1.ListEventNamesResponse
+	(*RecordAttemptsResponse)(nil),        // 176: spillway.v1.RecordAttemptsResponse
+	(*SwapLoginStateResponse)(nil),        // 177: spillway.v1.SwapLoginStateResponse
+	(*BeginLoginResponse)(nil),            // 178: spillway.v1.BeginLoginResponse
+	(*FinishLoginResponse)(nil),           // 179: spillway.v1.FinishLoginResponse
+	(*ListAttemptsResponse)(nil),          // 180: spillway.v1.ListAttemptsResponse
+	(*ListDeliveriesResponse)(nil),        // 181: spillway.v1.ListDeliveriesResponse
+	(*ListDeliveryCountsResponse)(nil),    // 182: spillway.v1.ListDeliveryCountsResponse
+	(*GetHistoryResponse)(nil),            // 183: spillway.v1.GetHistoryResponse
+	(*ReplayMessagesResponse)(nil),        // 184: spillway.v1.ReplayMessagesResponse
+	(*SendTestEventResponse)(nil),         // 185: spillway.v1.SendTestEventResponse
+	(*EraseResponse)(nil),                 // 186: spillway.v1.EraseResponse
+	(*GetErasuresResponse)(nil),           // 187: spillway.v1.GetErasuresResponse
+	(*ListErasuresResponse)(nil),          // 188: spillway.v1.ListErasuresResponse
+	(*LiftSuppressionsResponse)(nil),      // 189: spillway.v1.LiftSuppressionsResponse
+	(*RotateSigningSecretResponse)(nil),   // 190: spillway.v1.RotateSigningSecretResponse
+	(*CreateTokenResponse)(nil),           // 191: spillway.v1.CreateTokenResponse
+	(*CreatePortalLinkResponse)(nil),      // 192: spillway.v1.CreatePortalLinkResponse
+	(*ListTokensResponse)(nil),            // 193: spillway.v1.ListTokensResponse
+	(*RevokeTokenResponse)(nil),           // 194: spillway.v1.RevokeTokenResponse
+	(*GetCallerResponse)(nil),             // 195: spillway.v1.GetCallerResponse
 }
 var file_spillway_v1_admin_service_proto_depIdxs = []int32{
 	11,  // 0: spillway.v1.Destination.policy:type_name -> spillway.v1.DeliveryPolicy
 	17,  // 1: spillway.v1.Destination.http:type_name -> spillway.v1.HttpTarget
-	133, // 2: spillway.v1.DeliveryPolicy.lease_duration:type_name -> google.protobuf.Duration
+	134, // 2: spillway.v1.DeliveryPolicy.lease_duration:type_name -> google.protobuf.Duration
 	16,  // 3: spillway.v1.DeliveryPolicy.backoff:type_name -> spillway.v1.Backoff
 	2,   // 4: spillway.v1.DeliveryPolicy.nack_policy:type_name -> spillway.v1.NackPolicy
-	133, // 5: spillway.v1.DeliveryPolicy.age_max:type_name -> google.protobuf.Duration
+	134, // 5: spillway.v1.DeliveryPolicy.age_max:type_name -> google.protobuf.Duration
 	0,   // 6: spillway.v1.DeliveryPolicy.ordering:type_name -> spillway.v1.Ordering
-	133, // 7: spillway.v1.DeliveryPolicy.lease_duration_max:type_name -> google.protobuf.Duration
+	134, // 7: spillway.v1.DeliveryPolicy.lease_duration_max:type_name -> google.protobuf.Duration
 	1,   // 8: spillway.v1.DeliveryPolicy.dead_letter_policy:type_name -> spillway.v1.DeadLetterPolicy
-	133, // 9: spillway.v1.DeliveryPolicy.ttl:type_name -> google.protobuf.Duration
+	134, // 9: spillway.v1.DeliveryPolicy.ttl:type_name -> google.protobuf.Duration
 	12,  // 10: spillway.v1.DeliveryPolicy.limit:type_name -> spillway.v1.Limit
 	12,  // 11: spillway.v1.DeliveryPolicy.tenant_limit:type_name -> spillway.v1.Limit
 	13,  // 12: spillway.v1.DeliveryPolicy.retention:type_name -> spillway.v1.Retention
 	13,  // 13: spillway.v1.DeliveryPolicy.tenant_retention:type_name -> spillway.v1.Retention
-	123, // 14: spillway.v1.DeliveryPolicy.tenants:type_name -> spillway.v1.DeliveryPolicy.TenantsEntry
+	124, // 14: spillway.v1.DeliveryPolicy.tenants:type_name -> spillway.v1.DeliveryPolicy.TenantsEntry
 	15,  // 15: spillway.v1.DeliveryPolicy.adaptive_limit:type_name -> spillway.v1.AdaptiveLimit
-	133, // 16: spillway.v1.DeliveryPolicy.dedup_window:type_name -> google.protobuf.Duration
-	133, // 17: spillway.v1.DeliveryPolicy.keep_delivered:type_name -> google.protobuf.Duration
-	133, // 18: spillway.v1.DeliveryPolicy.disable_after:type_name -> google.protobuf.Duration
-	133, // 19: spillway.v1.DeliveryPolicy.delivery_log_age:type_name -> google.protobuf.Duration
-	124, // 20: spillway.v1.DeliveryPolicy.needs:type_name -> spillway.v1.DeliveryPolicy.NeedsEntry
-	133, // 21: spillway.v1.Retention.age_max:type_name -> google.protobuf.Duration
+	134, // 16: spillway.v1.DeliveryPolicy.dedup_window:type_name -> google.protobuf.Duration
+	134, // 17: spillway.v1.DeliveryPolicy.keep_delivered:type_name -> google.protobuf.Duration
+	134, // 18: spillway.v1.DeliveryPolicy.disable_after:type_name -> google.protobuf.Duration
+	134, // 19: spillway.v1.DeliveryPolicy.delivery_log_age:type_name -> google.protobuf.Duration
+	125, // 20: spillway.v1.DeliveryPolicy.needs:type_name -> spillway.v1.DeliveryPolicy.NeedsEntry
+	134, // 21: spillway.v1.Retention.age_max:type_name -> google.protobuf.Duration
 	12,  // 22: spillway.v1.TenantPolicy.limit:type_name -> spillway.v1.Limit
 	13,  // 23: spillway.v1.TenantPolicy.retention:type_name -> spillway.v1.Retention
-	133, // 24: spillway.v1.Backoff.base:type_name -> google.protobuf.Duration
-	133, // 25: spillway.v1.Backoff.cap:type_name -> google.protobuf.Duration
-	133, // 26: spillway.v1.HttpTarget.timeout:type_name -> google.protobuf.Duration
-	125, // 27: spillway.v1.HttpTarget.headers:type_name -> spillway.v1.HttpTarget.HeadersEntry
-	126, // 28: spillway.v1.HttpTarget.statuses:type_name -> spillway.v1.HttpTarget.StatusesEntry
-	134, // 29: spillway.v1.HttpTarget.oauth2:type_name -> spillway.v1.OAuth2
-	135, // 30: spillway.v1.HttpTarget.tls:type_name -> spillway.v1.Certificates
-	127, // 31: spillway.v1.HttpTarget.secrets:type_name -> spillway.v1.HttpTarget.SecretsEntry
-	136, // 32: spillway.v1.HttpTarget.batch:type_name -> spillway.v1.Batch
-	128, // 33: spillway.v1.HttpTarget.signing_secret_ends:type_name -> spillway.v1.HttpTarget.SigningSecretEndsEntry
-	137, // 34: spillway.v1.HttpTarget.mapping:type_name -> spillway.v1.HttpMapping
-	129, // 35: spillway.v1.HttpTarget.values:type_name -> spillway.v1.HttpTarget.ValuesEntry
-	138, // 36: spillway.v1.HttpTarget.aws:type_name -> spillway.v1.AwsLogin
-	139, // 37: spillway.v1.HttpTarget.signature:type_name -> spillway.v1.Signature
+	134, // 24: spillway.v1.Backoff.base:type_name -> google.protobuf.Duration
+	134, // 25: spillway.v1.Backoff.cap:type_name -> google.protobuf.Duration
+	134, // 26: spillway.v1.HttpTarget.timeout:type_name -> google.protobuf.Duration
+	126, // 27: spillway.v1.HttpTarget.headers:type_name -> spillway.v1.HttpTarget.HeadersEntry
+	127, // 28: spillway.v1.HttpTarget.statuses:type_name -> spillway.v1.HttpTarget.StatusesEntry
+	135, // 29: spillway.v1.HttpTarget.oauth2:type_name -> spillway.v1.OAuth2
+	136, // 30: spillway.v1.HttpTarget.tls:type_name -> spillway.v1.Certificates
+	128, // 31: spillway.v1.HttpTarget.secrets:type_name -> spillway.v1.HttpTarget.SecretsEntry
+	137, // 32: spillway.v1.HttpTarget.batch:type_name -> spillway.v1.Batch
+	129, // 33: spillway.v1.HttpTarget.signing_secret_ends:type_name -> spillway.v1.HttpTarget.SigningSecretEndsEntry
+	138, // 34: spillway.v1.HttpTarget.mapping:type_name -> spillway.v1.HttpMapping
+	130, // 35: spillway.v1.HttpTarget.values:type_name -> spillway.v1.HttpTarget.ValuesEntry
+	139, // 36: spillway.v1.HttpTarget.aws:type_name -> spillway.v1.AwsLogin
+	140, // 37: spillway.v1.HttpTarget.signature:type_name -> spillway.v1.Signature
 	10,  // 38: spillway.v1.CreateDestinationRequest.destination:type_name -> spillway.v1.Destination
 	10,  // 39: spillway.v1.CreateDestinationResponse.destination:type_name -> spillway.v1.Destination
 	10,  // 40: spillway.v1.UpdateDestinationRequest.destination:type_name -> spillway.v1.Destination
@@ -10671,235 +10806,237 @@ var file_spillway_v1_admin_service_proto_depIdxs = []int32{
 	10,  // 46: spillway.v1.GetDestinationResponse.others:type_name -> spillway.v1.Destination
 	10,  // 47: spillway.v1.ListDestinationsResponse.destinations:type_name -> spillway.v1.Destination
 	33,  // 48: spillway.v1.GetDestinationStatsResponse.stats:type_name -> spillway.v1.DestinationStats
-	140, // 49: spillway.v1.DestinationStats.oldest_enqueue_time:type_name -> google.protobuf.Timestamp
-	140, // 50: spillway.v1.DestinationStats.parked_until_time:type_name -> google.protobuf.Timestamp
+	141, // 49: spillway.v1.DestinationStats.oldest_enqueue_time:type_name -> google.protobuf.Timestamp
+	141, // 50: spillway.v1.DestinationStats.parked_until_time:type_name -> google.protobuf.Timestamp
 	34,  // 51: spillway.v1.DestinationStats.last_failure:type_name -> spillway.v1.Failure
-	140, // 52: spillway.v1.DestinationStats.stuck_since_time:type_name -> google.protobuf.Timestamp
-	140, // 53: spillway.v1.DestinationStats.enqueue_floor_time:type_name -> google.protobuf.Timestamp
-	140, // 54: spillway.v1.DestinationStats.last_overflow_time:type_name -> google.protobuf.Timestamp
-	140, // 55: spillway.v1.Failure.fail_time:type_name -> google.protobuf.Timestamp
-	141, // 56: spillway.v1.Failure.outcome:type_name -> spillway.v1.Outcome
+	141, // 52: spillway.v1.DestinationStats.stuck_since_time:type_name -> google.protobuf.Timestamp
+	141, // 53: spillway.v1.DestinationStats.enqueue_floor_time:type_name -> google.protobuf.Timestamp
+	141, // 54: spillway.v1.DestinationStats.last_overflow_time:type_name -> google.protobuf.Timestamp
+	141, // 55: spillway.v1.Failure.fail_time:type_name -> google.protobuf.Timestamp
+	142, // 56: spillway.v1.Failure.outcome:type_name -> spillway.v1.Outcome
 	4,   // 57: spillway.v1.ListDestinationStatsRequest.order:type_name -> spillway.v1.DestinationOrder
 	37,  // 58: spillway.v1.ListDestinationStatsResponse.destinations:type_name -> spillway.v1.DestinationReport
 	38,  // 59: spillway.v1.ListDestinationStatsResponse.totals:type_name -> spillway.v1.DestinationTotals
 	33,  // 60: spillway.v1.DestinationReport.stats:type_name -> spillway.v1.DestinationStats
 	41,  // 61: spillway.v1.ListDeadLettersResponse.dead_letters:type_name -> spillway.v1.DeadLetter
-	140, // 62: spillway.v1.DeadLetter.enqueue_time:type_name -> google.protobuf.Timestamp
-	140, // 63: spillway.v1.DeadLetter.dead_time:type_name -> google.protobuf.Timestamp
-	142, // 64: spillway.v1.DeadLetter.message:type_name -> spillway.v1.Message
+	141, // 62: spillway.v1.DeadLetter.enqueue_time:type_name -> google.protobuf.Timestamp
+	141, // 63: spillway.v1.DeadLetter.dead_time:type_name -> google.protobuf.Timestamp
+	143, // 64: spillway.v1.DeadLetter.message:type_name -> spillway.v1.Message
 	44,  // 65: spillway.v1.SummarizeDeadLettersResponse.groups:type_name -> spillway.v1.DeadLetterGroup
 	41,  // 66: spillway.v1.SummarizeDeadLettersResponse.newest:type_name -> spillway.v1.DeadLetter
-	140, // 67: spillway.v1.DeadLetterGroup.first_time:type_name -> google.protobuf.Timestamp
-	140, // 68: spillway.v1.DeadLetterGroup.last_time:type_name -> google.protobuf.Timestamp
+	141, // 67: spillway.v1.DeadLetterGroup.first_time:type_name -> google.protobuf.Timestamp
+	141, // 68: spillway.v1.DeadLetterGroup.last_time:type_name -> google.protobuf.Timestamp
 	46,  // 69: spillway.v1.PurgeDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
 	46,  // 70: spillway.v1.RedriveDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
 	52,  // 71: spillway.v1.ListQueuesResponse.queues:type_name -> spillway.v1.WaitingQueue
-	140, // 72: spillway.v1.WaitingQueue.enqueue_time:type_name -> google.protobuf.Timestamp
+	141, // 72: spillway.v1.WaitingQueue.enqueue_time:type_name -> google.protobuf.Timestamp
 	55,  // 73: spillway.v1.ListStuckQueuesResponse.queues:type_name -> spillway.v1.StuckQueue
-	140, // 74: spillway.v1.StuckQueue.since_time:type_name -> google.protobuf.Timestamp
-	140, // 75: spillway.v1.StuckQueue.retry_time:type_name -> google.protobuf.Timestamp
+	141, // 74: spillway.v1.StuckQueue.since_time:type_name -> google.protobuf.Timestamp
+	141, // 75: spillway.v1.StuckQueue.retry_time:type_name -> google.protobuf.Timestamp
 	34,  // 76: spillway.v1.StuckQueue.last_failure:type_name -> spillway.v1.Failure
-	133, // 77: spillway.v1.DeadLetterStuckQueuesRequest.stuck_min:type_name -> google.protobuf.Duration
+	134, // 77: spillway.v1.DeadLetterStuckQueuesRequest.stuck_min:type_name -> google.protobuf.Duration
 	62,  // 78: spillway.v1.PeekMessagesResponse.messages:type_name -> spillway.v1.PeekedMessage
-	140, // 79: spillway.v1.PeekedMessage.enqueue_time:type_name -> google.protobuf.Timestamp
-	140, // 80: spillway.v1.PeekedMessage.deliver_time:type_name -> google.protobuf.Timestamp
-	140, // 81: spillway.v1.PeekedMessage.expire_time:type_name -> google.protobuf.Timestamp
-	142, // 82: spillway.v1.PeekedMessage.message:type_name -> spillway.v1.Message
+	141, // 79: spillway.v1.PeekedMessage.enqueue_time:type_name -> google.protobuf.Timestamp
+	141, // 80: spillway.v1.PeekedMessage.deliver_time:type_name -> google.protobuf.Timestamp
+	141, // 81: spillway.v1.PeekedMessage.expire_time:type_name -> google.protobuf.Timestamp
+	143, // 82: spillway.v1.PeekedMessage.message:type_name -> spillway.v1.Message
 	34,  // 83: spillway.v1.PeekedMessage.last_failure:type_name -> spillway.v1.Failure
 	5,   // 84: spillway.v1.FindMessageResponse.fate:type_name -> spillway.v1.MessageFate
-	140, // 85: spillway.v1.FindMessageResponse.enqueue_time:type_name -> google.protobuf.Timestamp
-	83,  // 86: spillway.v1.FindMessageResponse.explanation:type_name -> spillway.v1.ExplainResponse
-	140, // 87: spillway.v1.FindMessageResponse.lease_end_time:type_name -> google.protobuf.Timestamp
-	140, // 88: spillway.v1.FindMessageResponse.dead_time:type_name -> google.protobuf.Timestamp
-	68,  // 89: spillway.v1.FindMessageResponse.ways_out:type_name -> spillway.v1.WayOut
-	140, // 90: spillway.v1.FindMessageResponse.deliver_time:type_name -> google.protobuf.Timestamp
-	67,  // 91: spillway.v1.SearchMessagesResponse.messages:type_name -> spillway.v1.FoundMessage
-	5,   // 92: spillway.v1.FoundMessage.fate:type_name -> spillway.v1.MessageFate
-	83,  // 93: spillway.v1.FoundMessage.explanation:type_name -> spillway.v1.ExplainResponse
-	140, // 94: spillway.v1.FoundMessage.enqueue_time:type_name -> google.protobuf.Timestamp
-	140, // 95: spillway.v1.FoundMessage.dead_time:type_name -> google.protobuf.Timestamp
-	142, // 96: spillway.v1.FoundMessage.message:type_name -> spillway.v1.Message
-	143, // 97: spillway.v1.FoundMessage.attempts:type_name -> spillway.v1.Attempt
-	144, // 98: spillway.v1.FoundMessage.delivery:type_name -> spillway.v1.Delivery
-	6,   // 99: spillway.v1.WayOut.kind:type_name -> spillway.v1.WayOutKind
-	133, // 100: spillway.v1.ParkDeliveryRequest.duration:type_name -> google.protobuf.Duration
-	81,  // 101: spillway.v1.ListGatesResponse.gates:type_name -> spillway.v1.Gate
-	7,   // 102: spillway.v1.Gate.cause:type_name -> spillway.v1.GateCause
-	140, // 103: spillway.v1.Gate.until_time:type_name -> google.protobuf.Timestamp
-	34,  // 104: spillway.v1.Gate.last_failure:type_name -> spillway.v1.Failure
-	8,   // 105: spillway.v1.ExplainResponse.cause:type_name -> spillway.v1.StallCause
-	140, // 106: spillway.v1.ExplainResponse.until_time:type_name -> google.protobuf.Timestamp
-	140, // 107: spillway.v1.ExplainResponse.drain_time:type_name -> google.protobuf.Timestamp
-	34,  // 108: spillway.v1.ExplainResponse.last_failure:type_name -> spillway.v1.Failure
-	145, // 109: spillway.v1.ExplainResponse.problems:type_name -> spillway.v1.Problem
-	86,  // 110: spillway.v1.DescribeTenantResponse.destinations:type_name -> spillway.v1.TenantDestination
-	83,  // 111: spillway.v1.TenantDestination.explanation:type_name -> spillway.v1.ExplainResponse
-	143, // 112: spillway.v1.TenantDestination.last_attempt:type_name -> spillway.v1.Attempt
-	146, // 113: spillway.v1.TenantDestination.setup:type_name -> spillway.v1.Setup
-	147, // 114: spillway.v1.TenantDestination.login:type_name -> spillway.v1.LoginStatus
-	89,  // 115: spillway.v1.ListTopTenantsResponse.tenants:type_name -> spillway.v1.TenantStats
-	148, // 116: spillway.v1.Tenant.http:type_name -> spillway.v1.Endpoint
-	14,  // 117: spillway.v1.Tenant.policy:type_name -> spillway.v1.TenantPolicy
-	130, // 118: spillway.v1.Tenant.subscriptions:type_name -> spillway.v1.Tenant.SubscriptionsEntry
-	140, // 119: spillway.v1.Tenant.disabled_time:type_name -> google.protobuf.Timestamp
-	148, // 120: spillway.v1.Subscription.http:type_name -> spillway.v1.Endpoint
-	90,  // 121: spillway.v1.PatchTenantsRequest.tenants:type_name -> spillway.v1.Tenant
-	93,  // 122: spillway.v1.PatchTenantsRequest.places:type_name -> spillway.v1.TenantPlace
-	131, // 123: spillway.v1.TenantPlace.refused:type_name -> spillway.v1.TenantPlace.RefusedEntry
-	97,  // 124: spillway.v1.PatchTenantsResponse.changes:type_name -> spillway.v1.TenantChange
-	90,  // 125: spillway.v1.UpdateTenantsRequest.tenants:type_name -> spillway.v1.Tenant
-	97,  // 126: spillway.v1.UpdateTenantsResponse.changes:type_name -> spillway.v1.TenantChange
-	132, // 127: spillway.v1.TenantChange.signing_secrets:type_name -> spillway.v1.TenantChange.SigningSecretsEntry
-	98,  // 128: spillway.v1.TenantChange.backlog:type_name -> spillway.v1.BacklogChange
-	90,  // 129: spillway.v1.GetTenantResponse.tenant:type_name -> spillway.v1.Tenant
-	90,  // 130: spillway.v1.ListTenantsResponse.tenants:type_name -> spillway.v1.Tenant
-	106, // 131: spillway.v1.Route.targets:type_name -> spillway.v1.RouteTarget
-	133, // 132: spillway.v1.Route.dedup_window:type_name -> google.protobuf.Duration
-	9,   // 133: spillway.v1.RouteTarget.over_budget:type_name -> spillway.v1.OverBudget
-	105, // 134: spillway.v1.CreateRouteRequest.route:type_name -> spillway.v1.Route
-	105, // 135: spillway.v1.CreateRouteResponse.route:type_name -> spillway.v1.Route
-	105, // 136: spillway.v1.UpdateRouteRequest.route:type_name -> spillway.v1.Route
-	105, // 137: spillway.v1.UpdateRouteResponse.route:type_name -> spillway.v1.Route
-	10,  // 138: spillway.v1.ValidateDefinitionsRequest.destinations:type_name -> spillway.v1.Destination
-	105, // 139: spillway.v1.ValidateDefinitionsRequest.routes:type_name -> spillway.v1.Route
-	113, // 140: spillway.v1.ValidateDefinitionsResponse.verdicts:type_name -> spillway.v1.DefinitionVerdict
-	17,  // 141: spillway.v1.DefinitionVerdict.http:type_name -> spillway.v1.HttpTarget
-	105, // 142: spillway.v1.GetRouteResponse.route:type_name -> spillway.v1.Route
-	105, // 143: spillway.v1.ListRoutesResponse.routes:type_name -> spillway.v1.Route
-	122, // 144: spillway.v1.ColocateRouteResponse.colocations:type_name -> spillway.v1.Colocation
-	14,  // 145: spillway.v1.DeliveryPolicy.TenantsEntry.value:type_name -> spillway.v1.TenantPolicy
-	149, // 146: spillway.v1.DeliveryPolicy.NeedsEntry.value:type_name -> spillway.v1.Need
-	3,   // 147: spillway.v1.HttpTarget.StatusesEntry.value:type_name -> spillway.v1.StatusOutcome
-	91,  // 148: spillway.v1.Tenant.SubscriptionsEntry.value:type_name -> spillway.v1.Subscription
-	18,  // 149: spillway.v1.AdminService.CreateDestination:input_type -> spillway.v1.CreateDestinationRequest
-	20,  // 150: spillway.v1.AdminService.UpdateDestination:input_type -> spillway.v1.UpdateDestinationRequest
-	22,  // 151: spillway.v1.AdminService.UpdateDestinations:input_type -> spillway.v1.UpdateDestinationsRequest
-	25,  // 152: spillway.v1.AdminService.DeleteDestination:input_type -> spillway.v1.DeleteDestinationRequest
-	27,  // 153: spillway.v1.AdminService.GetDestination:input_type -> spillway.v1.GetDestinationRequest
-	29,  // 154: spillway.v1.AdminService.ListDestinations:input_type -> spillway.v1.ListDestinationsRequest
-	31,  // 155: spillway.v1.AdminService.GetDestinationStats:input_type -> spillway.v1.GetDestinationStatsRequest
-	35,  // 156: spillway.v1.AdminService.ListDestinationStats:input_type -> spillway.v1.ListDestinationStatsRequest
-	39,  // 157: spillway.v1.AdminService.ListDeadLetters:input_type -> spillway.v1.ListDeadLettersRequest
-	42,  // 158: spillway.v1.AdminService.SummarizeDeadLetters:input_type -> spillway.v1.SummarizeDeadLettersRequest
-	45,  // 159: spillway.v1.AdminService.PurgeDeadLetters:input_type -> spillway.v1.PurgeDeadLettersRequest
-	48,  // 160: spillway.v1.AdminService.RedriveDeadLetters:input_type -> spillway.v1.RedriveDeadLettersRequest
-	50,  // 161: spillway.v1.AdminService.ListQueues:input_type -> spillway.v1.ListQueuesRequest
-	53,  // 162: spillway.v1.AdminService.ListStuckQueues:input_type -> spillway.v1.ListStuckQueuesRequest
-	56,  // 163: spillway.v1.AdminService.RetryStuckQueues:input_type -> spillway.v1.RetryStuckQueuesRequest
-	58,  // 164: spillway.v1.AdminService.DeadLetterStuckQueues:input_type -> spillway.v1.DeadLetterStuckQueuesRequest
-	60,  // 165: spillway.v1.AdminService.PeekMessages:input_type -> spillway.v1.PeekMessagesRequest
-	63,  // 166: spillway.v1.AdminService.FindMessage:input_type -> spillway.v1.FindMessageRequest
-	65,  // 167: spillway.v1.AdminService.SearchMessages:input_type -> spillway.v1.SearchMessagesRequest
-	69,  // 168: spillway.v1.AdminService.PurgeMessages:input_type -> spillway.v1.PurgeMessagesRequest
-	71,  // 169: spillway.v1.AdminService.PauseDelivery:input_type -> spillway.v1.PauseDeliveryRequest
-	73,  // 170: spillway.v1.AdminService.ResumeDelivery:input_type -> spillway.v1.ResumeDeliveryRequest
-	75,  // 171: spillway.v1.AdminService.ParkDelivery:input_type -> spillway.v1.ParkDeliveryRequest
-	77,  // 172: spillway.v1.AdminService.UnparkDelivery:input_type -> spillway.v1.UnparkDeliveryRequest
-	79,  // 173: spillway.v1.AdminService.ListGates:input_type -> spillway.v1.ListGatesRequest
-	82,  // 174: spillway.v1.AdminService.Explain:input_type -> spillway.v1.ExplainRequest
-	87,  // 175: spillway.v1.AdminService.ListTopTenants:input_type -> spillway.v1.ListTopTenantsRequest
-	84,  // 176: spillway.v1.AdminService.DescribeTenant:input_type -> spillway.v1.DescribeTenantRequest
-	150, // 177: spillway.v1.AdminService.SearchTenants:input_type -> spillway.v1.SearchTenantsRequest
-	151, // 178: spillway.v1.AdminService.ListEventNames:input_type -> spillway.v1.ListEventNamesRequest
-	92,  // 179: spillway.v1.AdminService.PatchTenants:input_type -> spillway.v1.PatchTenantsRequest
-	95,  // 180: spillway.v1.AdminService.UpdateTenants:input_type -> spillway.v1.UpdateTenantsRequest
-	99,  // 181: spillway.v1.AdminService.DeleteTenants:input_type -> spillway.v1.DeleteTenantsRequest
-	101, // 182: spillway.v1.AdminService.GetTenant:input_type -> spillway.v1.GetTenantRequest
-	103, // 183: spillway.v1.AdminService.ListTenants:input_type -> spillway.v1.ListTenantsRequest
-	152, // 184: spillway.v1.AdminService.RecordAttempts:input_type -> spillway.v1.RecordAttemptsRequest
-	153, // 185: spillway.v1.AdminService.SwapLoginState:input_type -> spillway.v1.SwapLoginStateRequest
-	154, // 186: spillway.v1.AdminService.BeginLogin:input_type -> spillway.v1.BeginLoginRequest
-	155, // 187: spillway.v1.AdminService.FinishLogin:input_type -> spillway.v1.FinishLoginRequest
-	156, // 188: spillway.v1.AdminService.ListAttempts:input_type -> spillway.v1.ListAttemptsRequest
-	157, // 189: spillway.v1.AdminService.ListDeliveries:input_type -> spillway.v1.ListDeliveriesRequest
-	158, // 190: spillway.v1.AdminService.ListDeliveryCounts:input_type -> spillway.v1.ListDeliveryCountsRequest
-	159, // 191: spillway.v1.AdminService.GetHistory:input_type -> spillway.v1.GetHistoryRequest
-	160, // 192: spillway.v1.AdminService.ReplayMessages:input_type -> spillway.v1.ReplayMessagesRequest
-	161, // 193: spillway.v1.AdminService.SendTestEvent:input_type -> spillway.v1.SendTestEventRequest
-	162, // 194: spillway.v1.AdminService.Erase:input_type -> spillway.v1.EraseRequest
-	163, // 195: spillway.v1.AdminService.GetErasures:input_type -> spillway.v1.GetErasuresRequest
-	164, // 196: spillway.v1.AdminService.ListErasures:input_type -> spillway.v1.ListErasuresRequest
-	165, // 197: spillway.v1.AdminService.LiftSuppressions:input_type -> spillway.v1.LiftSuppressionsRequest
-	107, // 198: spillway.v1.AdminService.CreateRoute:input_type -> spillway.v1.CreateRouteRequest
-	109, // 199: spillway.v1.AdminService.UpdateRoute:input_type -> spillway.v1.UpdateRouteRequest
-	114, // 200: spillway.v1.AdminService.GetRoute:input_type -> spillway.v1.GetRouteRequest
-	116, // 201: spillway.v1.AdminService.ListRoutes:input_type -> spillway.v1.ListRoutesRequest
-	118, // 202: spillway.v1.AdminService.DeleteRoute:input_type -> spillway.v1.DeleteRouteRequest
-	120, // 203: spillway.v1.AdminService.ColocateRoute:input_type -> spillway.v1.ColocateRouteRequest
-	111, // 204: spillway.v1.AdminService.ValidateDefinitions:input_type -> spillway.v1.ValidateDefinitionsRequest
-	166, // 205: spillway.v1.AdminService.RotateSigningSecret:input_type -> spillway.v1.RotateSigningSecretRequest
-	167, // 206: spillway.v1.AdminService.CreateToken:input_type -> spillway.v1.CreateTokenRequest
-	168, // 207: spillway.v1.AdminService.CreatePortalLink:input_type -> spillway.v1.CreatePortalLinkRequest
-	169, // 208: spillway.v1.AdminService.ListTokens:input_type -> spillway.v1.ListTokensRequest
-	170, // 209: spillway.v1.AdminService.RevokeToken:input_type -> spillway.v1.RevokeTokenRequest
-	171, // 210: spillway.v1.AdminService.GetCaller:input_type -> spillway.v1.GetCallerRequest
-	19,  // 211: spillway.v1.AdminService.CreateDestination:output_type -> spillway.v1.CreateDestinationResponse
-	21,  // 212: spillway.v1.AdminService.UpdateDestination:output_type -> spillway.v1.UpdateDestinationResponse
-	23,  // 213: spillway.v1.AdminService.UpdateDestinations:output_type -> spillway.v1.UpdateDestinationsResponse
-	26,  // 214: spillway.v1.AdminService.DeleteDestination:output_type -> spillway.v1.DeleteDestinationResponse
-	28,  // 215: spillway.v1.AdminService.GetDestination:output_type -> spillway.v1.GetDestinationResponse
-	30,  // 216: spillway.v1.AdminService.ListDestinations:output_type -> spillway.v1.ListDestinationsResponse
-	32,  // 217: spillway.v1.AdminService.GetDestinationStats:output_type -> spillway.v1.GetDestinationStatsResponse
-	36,  // 218: spillway.v1.AdminService.ListDestinationStats:output_type -> spillway.v1.ListDestinationStatsResponse
-	40,  // 219: spillway.v1.AdminService.ListDeadLetters:output_type -> spillway.v1.ListDeadLettersResponse
-	43,  // 220: spillway.v1.AdminService.SummarizeDeadLetters:output_type -> spillway.v1.SummarizeDeadLettersResponse
-	47,  // 221: spillway.v1.AdminService.PurgeDeadLetters:output_type -> spillway.v1.PurgeDeadLettersResponse
-	49,  // 222: spillway.v1.AdminService.RedriveDeadLetters:output_type -> spillway.v1.RedriveDeadLettersResponse
-	51,  // 223: spillway.v1.AdminService.ListQueues:output_type -> spillway.v1.ListQueuesResponse
-	54,  // 224: spillway.v1.AdminService.ListStuckQueues:output_type -> spillway.v1.ListStuckQueuesResponse
-	57,  // 225: spillway.v1.AdminService.RetryStuckQueues:output_type -> spillway.v1.RetryStuckQueuesResponse
-	59,  // 226: spillway.v1.AdminService.DeadLetterStuckQueues:output_type -> spillway.v1.DeadLetterStuckQueuesResponse
-	61,  // 227: spillway.v1.AdminService.PeekMessages:output_type -> spillway.v1.PeekMessagesResponse
-	64,  // 228: spillway.v1.AdminService.FindMessage:output_type -> spillway.v1.FindMessageResponse
-	66,  // 229: spillway.v1.AdminService.SearchMessages:output_type -> spillway.v1.SearchMessagesResponse
-	70,  // 230: spillway.v1.AdminService.PurgeMessages:output_type -> spillway.v1.PurgeMessagesResponse
-	72,  // 231: spillway.v1.AdminService.PauseDelivery:output_type -> spillway.v1.PauseDeliveryResponse
-	74,  // 232: spillway.v1.AdminService.ResumeDelivery:output_type -> spillway.v1.ResumeDeliveryResponse
-	76,  // 233: spillway.v1.AdminService.ParkDelivery:output_type -> spillway.v1.ParkDeliveryResponse
-	78,  // 234: spillway.v1.AdminService.UnparkDelivery:output_type -> spillway.v1.UnparkDeliveryResponse
-	80,  // 235: spillway.v1.AdminService.ListGates:output_type -> spillway.v1.ListGatesResponse
-	83,  // 236: spillway.v1.AdminService.Explain:output_type -> spillway.v1.ExplainResponse
-	88,  // 237: spillway.v1.AdminService.ListTopTenants:output_type -> spillway.v1.ListTopTenantsResponse
-	85,  // 238: spillway.v1.AdminService.DescribeTenant:output_type -> spillway.v1.DescribeTenantResponse
-	172, // 239: spillway.v1.AdminService.SearchTenants:output_type -> spillway.v1.SearchTenantsResponse
-	173, // 240: spillway.v1.AdminService.ListEventNames:output_type -> spillway.v1.ListEventNamesResponse
-	94,  // 241: spillway.v1.AdminService.PatchTenants:output_type -> spillway.v1.PatchTenantsResponse
-	96,  // 242: spillway.v1.AdminService.UpdateTenants:output_type -> spillway.v1.UpdateTenantsResponse
-	100, // 243: spillway.v1.AdminService.DeleteTenants:output_type -> spillway.v1.DeleteTenantsResponse
-	102, // 244: spillway.v1.AdminService.GetTenant:output_type -> spillway.v1.GetTenantResponse
-	104, // 245: spillway.v1.AdminService.ListTenants:output_type -> spillway.v1.ListTenantsResponse
-	174, // 246: spillway.v1.AdminService.RecordAttempts:output_type -> spillway.v1.RecordAttemptsResponse
-	175, // 247: spillway.v1.AdminService.SwapLoginState:output_type -> spillway.v1.SwapLoginStateResponse
-	176, // 248: spillway.v1.AdminService.BeginLogin:output_type -> spillway.v1.BeginLoginResponse
-	177, // 249: spillway.v1.AdminService.FinishLogin:output_type -> spillway.v1.FinishLoginResponse
-	178, // 250: spillway.v1.AdminService.ListAttempts:output_type -> spillway.v1.ListAttemptsResponse
-	179, // 251: spillway.v1.AdminService.ListDeliveries:output_type -> spillway.v1.ListDeliveriesResponse
-	180, // 252: spillway.v1.AdminService.ListDeliveryCounts:output_type -> spillway.v1.ListDeliveryCountsResponse
-	181, // 253: spillway.v1.AdminService.GetHistory:output_type -> spillway.v1.GetHistoryResponse
-	182, // 254: spillway.v1.AdminService.ReplayMessages:output_type -> spillway.v1.ReplayMessagesResponse
-	183, // 255: spillway.v1.AdminService.SendTestEvent:output_type -> spillway.v1.SendTestEventResponse
-	184, // 256: spillway.v1.AdminService.Erase:output_type -> spillway.v1.EraseResponse
-	185, // 257: spillway.v1.AdminService.GetErasures:output_type -> spillway.v1.GetErasuresResponse
-	186, // 258: spillway.v1.AdminService.ListErasures:output_type -> spillway.v1.ListErasuresResponse
-	187, // 259: spillway.v1.AdminService.LiftSuppressions:output_type -> spillway.v1.LiftSuppressionsResponse
-	108, // 260: spillway.v1.AdminService.CreateRoute:output_type -> spillway.v1.CreateRouteResponse
-	110, // 261: spillway.v1.AdminService.UpdateRoute:output_type -> spillway.v1.UpdateRouteResponse
-	115, // 262: spillway.v1.AdminService.GetRoute:output_type -> spillway.v1.GetRouteResponse
-	117, // 263: spillway.v1.AdminService.ListRoutes:output_type -> spillway.v1.ListRoutesResponse
-	119, // 264: spillway.v1.AdminService.DeleteRoute:output_type -> spillway.v1.DeleteRouteResponse
-	121, // 265: spillway.v1.AdminService.ColocateRoute:output_type -> spillway.v1.ColocateRouteResponse
-	112, // 266: spillway.v1.AdminService.ValidateDefinitions:output_type -> spillway.v1.ValidateDefinitionsResponse
-	188, // 267: spillway.v1.AdminService.RotateSigningSecret:output_type -> spillway.v1.RotateSigningSecretResponse
-	189, // 268: spillway.v1.AdminService.CreateToken:output_type -> spillway.v1.CreateTokenResponse
-	190, // 269: spillway.v1.AdminService.CreatePortalLink:output_type -> spillway.v1.CreatePortalLinkResponse
-	191, // 270: spillway.v1.AdminService.ListTokens:output_type -> spillway.v1.ListTokensResponse
-	192, // 271: spillway.v1.AdminService.RevokeToken:output_type -> spillway.v1.RevokeTokenResponse
-	193, // 272: spillway.v1.AdminService.GetCaller:output_type -> spillway.v1.GetCallerResponse
-	211, // [211:273] is the sub-list for method output_type
-	149, // [149:211] is the sub-list for method input_type
-	149, // [149:149] is the sub-list for extension type_name
-	149, // [149:149] is the sub-list for extension extendee
-	0,   // [0:149] is the sub-list for field type_name
+	141, // 85: spillway.v1.FindMessageResponse.enqueue_time:type_name -> google.protobuf.Timestamp
+	84,  // 86: spillway.v1.FindMessageResponse.explanation:type_name -> spillway.v1.ExplainResponse
+	141, // 87: spillway.v1.FindMessageResponse.lease_end_time:type_name -> google.protobuf.Timestamp
+	141, // 88: spillway.v1.FindMessageResponse.dead_time:type_name -> google.protobuf.Timestamp
+	69,  // 89: spillway.v1.FindMessageResponse.ways_out:type_name -> spillway.v1.WayOut
+	141, // 90: spillway.v1.FindMessageResponse.deliver_time:type_name -> google.protobuf.Timestamp
+	68,  // 91: spillway.v1.SearchMessagesResponse.messages:type_name -> spillway.v1.FoundMessage
+	67,  // 92: spillway.v1.SearchMessagesResponse.missed:type_name -> spillway.v1.MissedTarget
+	144, // 93: spillway.v1.MissedTarget.reason:type_name -> spillway.v1.DropReason
+	5,   // 94: spillway.v1.FoundMessage.fate:type_name -> spillway.v1.MessageFate
+	84,  // 95: spillway.v1.FoundMessage.explanation:type_name -> spillway.v1.ExplainResponse
+	141, // 96: spillway.v1.FoundMessage.enqueue_time:type_name -> google.protobuf.Timestamp
+	141, // 97: spillway.v1.FoundMessage.dead_time:type_name -> google.protobuf.Timestamp
+	143, // 98: spillway.v1.FoundMessage.message:type_name -> spillway.v1.Message
+	145, // 99: spillway.v1.FoundMessage.attempts:type_name -> spillway.v1.Attempt
+	146, // 100: spillway.v1.FoundMessage.delivery:type_name -> spillway.v1.Delivery
+	6,   // 101: spillway.v1.WayOut.kind:type_name -> spillway.v1.WayOutKind
+	134, // 102: spillway.v1.ParkDeliveryRequest.duration:type_name -> google.protobuf.Duration
+	82,  // 103: spillway.v1.ListGatesResponse.gates:type_name -> spillway.v1.Gate
+	7,   // 104: spillway.v1.Gate.cause:type_name -> spillway.v1.GateCause
+	141, // 105: spillway.v1.Gate.until_time:type_name -> google.protobuf.Timestamp
+	34,  // 106: spillway.v1.Gate.last_failure:type_name -> spillway.v1.Failure
+	8,   // 107: spillway.v1.ExplainResponse.cause:type_name -> spillway.v1.StallCause
+	141, // 108: spillway.v1.ExplainResponse.until_time:type_name -> google.protobuf.Timestamp
+	141, // 109: spillway.v1.ExplainResponse.drain_time:type_name -> google.protobuf.Timestamp
+	34,  // 110: spillway.v1.ExplainResponse.last_failure:type_name -> spillway.v1.Failure
+	147, // 111: spillway.v1.ExplainResponse.problems:type_name -> spillway.v1.Problem
+	87,  // 112: spillway.v1.DescribeTenantResponse.destinations:type_name -> spillway.v1.TenantDestination
+	84,  // 113: spillway.v1.TenantDestination.explanation:type_name -> spillway.v1.ExplainResponse
+	145, // 114: spillway.v1.TenantDestination.last_attempt:type_name -> spillway.v1.Attempt
+	148, // 115: spillway.v1.TenantDestination.setup:type_name -> spillway.v1.Setup
+	149, // 116: spillway.v1.TenantDestination.login:type_name -> spillway.v1.LoginStatus
+	90,  // 117: spillway.v1.ListTopTenantsResponse.tenants:type_name -> spillway.v1.TenantStats
+	150, // 118: spillway.v1.Tenant.http:type_name -> spillway.v1.Endpoint
+	14,  // 119: spillway.v1.Tenant.policy:type_name -> spillway.v1.TenantPolicy
+	131, // 120: spillway.v1.Tenant.subscriptions:type_name -> spillway.v1.Tenant.SubscriptionsEntry
+	141, // 121: spillway.v1.Tenant.disabled_time:type_name -> google.protobuf.Timestamp
+	150, // 122: spillway.v1.Subscription.http:type_name -> spillway.v1.Endpoint
+	91,  // 123: spillway.v1.PatchTenantsRequest.tenants:type_name -> spillway.v1.Tenant
+	94,  // 124: spillway.v1.PatchTenantsRequest.places:type_name -> spillway.v1.TenantPlace
+	132, // 125: spillway.v1.TenantPlace.refused:type_name -> spillway.v1.TenantPlace.RefusedEntry
+	98,  // 126: spillway.v1.PatchTenantsResponse.changes:type_name -> spillway.v1.TenantChange
+	91,  // 127: spillway.v1.UpdateTenantsRequest.tenants:type_name -> spillway.v1.Tenant
+	98,  // 128: spillway.v1.UpdateTenantsResponse.changes:type_name -> spillway.v1.TenantChange
+	133, // 129: spillway.v1.TenantChange.signing_secrets:type_name -> spillway.v1.TenantChange.SigningSecretsEntry
+	99,  // 130: spillway.v1.TenantChange.backlog:type_name -> spillway.v1.BacklogChange
+	91,  // 131: spillway.v1.GetTenantResponse.tenant:type_name -> spillway.v1.Tenant
+	91,  // 132: spillway.v1.ListTenantsResponse.tenants:type_name -> spillway.v1.Tenant
+	107, // 133: spillway.v1.Route.targets:type_name -> spillway.v1.RouteTarget
+	134, // 134: spillway.v1.Route.dedup_window:type_name -> google.protobuf.Duration
+	9,   // 135: spillway.v1.RouteTarget.over_budget:type_name -> spillway.v1.OverBudget
+	106, // 136: spillway.v1.CreateRouteRequest.route:type_name -> spillway.v1.Route
+	106, // 137: spillway.v1.CreateRouteResponse.route:type_name -> spillway.v1.Route
+	106, // 138: spillway.v1.UpdateRouteRequest.route:type_name -> spillway.v1.Route
+	106, // 139: spillway.v1.UpdateRouteResponse.route:type_name -> spillway.v1.Route
+	10,  // 140: spillway.v1.ValidateDefinitionsRequest.destinations:type_name -> spillway.v1.Destination
+	106, // 141: spillway.v1.ValidateDefinitionsRequest.routes:type_name -> spillway.v1.Route
+	114, // 142: spillway.v1.ValidateDefinitionsResponse.verdicts:type_name -> spillway.v1.DefinitionVerdict
+	17,  // 143: spillway.v1.DefinitionVerdict.http:type_name -> spillway.v1.HttpTarget
+	106, // 144: spillway.v1.GetRouteResponse.route:type_name -> spillway.v1.Route
+	106, // 145: spillway.v1.ListRoutesResponse.routes:type_name -> spillway.v1.Route
+	123, // 146: spillway.v1.ColocateRouteResponse.colocations:type_name -> spillway.v1.Colocation
+	14,  // 147: spillway.v1.DeliveryPolicy.TenantsEntry.value:type_name -> spillway.v1.TenantPolicy
+	151, // 148: spillway.v1.DeliveryPolicy.NeedsEntry.value:type_name -> spillway.v1.Need
+	3,   // 149: spillway.v1.HttpTarget.StatusesEntry.value:type_name -> spillway.v1.StatusOutcome
+	92,  // 150: spillway.v1.Tenant.SubscriptionsEntry.value:type_name -> spillway.v1.Subscription
+	18,  // 151: spillway.v1.AdminService.CreateDestination:input_type -> spillway.v1.CreateDestinationRequest
+	20,  // 152: spillway.v1.AdminService.UpdateDestination:input_type -> spillway.v1.UpdateDestinationRequest
+	22,  // 153: spillway.v1.AdminService.UpdateDestinations:input_type -> spillway.v1.UpdateDestinationsRequest
+	25,  // 154: spillway.v1.AdminService.DeleteDestination:input_type -> spillway.v1.DeleteDestinationRequest
+	27,  // 155: spillway.v1.AdminService.GetDestination:input_type -> spillway.v1.GetDestinationRequest
+	29,  // 156: spillway.v1.AdminService.ListDestinations:input_type -> spillway.v1.ListDestinationsRequest
+	31,  // 157: spillway.v1.AdminService.GetDestinationStats:input_type -> spillway.v1.GetDestinationStatsRequest
+	35,  // 158: spillway.v1.AdminService.ListDestinationStats:input_type -> spillway.v1.ListDestinationStatsRequest
+	39,  // 159: spillway.v1.AdminService.ListDeadLetters:input_type -> spillway.v1.ListDeadLettersRequest
+	42,  // 160: spillway.v1.AdminService.SummarizeDeadLetters:input_type -> spillway.v1.SummarizeDeadLettersRequest
+	45,  // 161: spillway.v1.AdminService.PurgeDeadLetters:input_type -> spillway.v1.PurgeDeadLettersRequest
+	48,  // 162: spillway.v1.AdminService.RedriveDeadLetters:input_type -> spillway.v1.RedriveDeadLettersRequest
+	50,  // 163: spillway.v1.AdminService.ListQueues:input_type -> spillway.v1.ListQueuesRequest
+	53,  // 164: spillway.v1.AdminService.ListStuckQueues:input_type -> spillway.v1.ListStuckQueuesRequest
+	56,  // 165: spillway.v1.AdminService.RetryStuckQueues:input_type -> spillway.v1.RetryStuckQueuesRequest
+	58,  // 166: spillway.v1.AdminService.DeadLetterStuckQueues:input_type -> spillway.v1.DeadLetterStuckQueuesRequest
+	60,  // 167: spillway.v1.AdminService.PeekMessages:input_type -> spillway.v1.PeekMessagesRequest
+	63,  // 168: spillway.v1.AdminService.FindMessage:input_type -> spillway.v1.FindMessageRequest
+	65,  // 169: spillway.v1.AdminService.SearchMessages:input_type -> spillway.v1.SearchMessagesRequest
+	70,  // 170: spillway.v1.AdminService.PurgeMessages:input_type -> spillway.v1.PurgeMessagesRequest
+	72,  // 171: spillway.v1.AdminService.PauseDelivery:input_type -> spillway.v1.PauseDeliveryRequest
+	74,  // 172: spillway.v1.AdminService.ResumeDelivery:input_type -> spillway.v1.ResumeDeliveryRequest
+	76,  // 173: spillway.v1.AdminService.ParkDelivery:input_type -> spillway.v1.ParkDeliveryRequest
+	78,  // 174: spillway.v1.AdminService.UnparkDelivery:input_type -> spillway.v1.UnparkDeliveryRequest
+	80,  // 175: spillway.v1.AdminService.ListGates:input_type -> spillway.v1.ListGatesRequest
+	83,  // 176: spillway.v1.AdminService.Explain:input_type -> spillway.v1.ExplainRequest
+	88,  // 177: spillway.v1.AdminService.ListTopTenants:input_type -> spillway.v1.ListTopTenantsRequest
+	85,  // 178: spillway.v1.AdminService.DescribeTenant:input_type -> spillway.v1.DescribeTenantRequest
+	152, // 179: spillway.v1.AdminService.SearchTenants:input_type -> spillway.v1.SearchTenantsRequest
+	153, // 180: spillway.v1.AdminService.ListEventNames:input_type -> spillway.v1.ListEventNamesRequest
+	93,  // 181: spillway.v1.AdminService.PatchTenants:input_type -> spillway.v1.PatchTenantsRequest
+	96,  // 182: spillway.v1.AdminService.UpdateTenants:input_type -> spillway.v1.UpdateTenantsRequest
+	100, // 183: spillway.v1.AdminService.DeleteTenants:input_type -> spillway.v1.DeleteTenantsRequest
+	102, // 184: spillway.v1.AdminService.GetTenant:input_type -> spillway.v1.GetTenantRequest
+	104, // 185: spillway.v1.AdminService.ListTenants:input_type -> spillway.v1.ListTenantsRequest
+	154, // 186: spillway.v1.AdminService.RecordAttempts:input_type -> spillway.v1.RecordAttemptsRequest
+	155, // 187: spillway.v1.AdminService.SwapLoginState:input_type -> spillway.v1.SwapLoginStateRequest
+	156, // 188: spillway.v1.AdminService.BeginLogin:input_type -> spillway.v1.BeginLoginRequest
+	157, // 189: spillway.v1.AdminService.FinishLogin:input_type -> spillway.v1.FinishLoginRequest
+	158, // 190: spillway.v1.AdminService.ListAttempts:input_type -> spillway.v1.ListAttemptsRequest
+	159, // 191: spillway.v1.AdminService.ListDeliveries:input_type -> spillway.v1.ListDeliveriesRequest
+	160, // 192: spillway.v1.AdminService.ListDeliveryCounts:input_type -> spillway.v1.ListDeliveryCountsRequest
+	161, // 193: spillway.v1.AdminService.GetHistory:input_type -> spillway.v1.GetHistoryRequest
+	162, // 194: spillway.v1.AdminService.ReplayMessages:input_type -> spillway.v1.ReplayMessagesRequest
+	163, // 195: spillway.v1.AdminService.SendTestEvent:input_type -> spillway.v1.SendTestEventRequest
+	164, // 196: spillway.v1.AdminService.Erase:input_type -> spillway.v1.EraseRequest
+	165, // 197: spillway.v1.AdminService.GetErasures:input_type -> spillway.v1.GetErasuresRequest
+	166, // 198: spillway.v1.AdminService.ListErasures:input_type -> spillway.v1.ListErasuresRequest
+	167, // 199: spillway.v1.AdminService.LiftSuppressions:input_type -> spillway.v1.LiftSuppressionsRequest
+	108, // 200: spillway.v1.AdminService.CreateRoute:input_type -> spillway.v1.CreateRouteRequest
+	110, // 201: spillway.v1.AdminService.UpdateRoute:input_type -> spillway.v1.UpdateRouteRequest
+	115, // 202: spillway.v1.AdminService.GetRoute:input_type -> spillway.v1.GetRouteRequest
+	117, // 203: spillway.v1.AdminService.ListRoutes:input_type -> spillway.v1.ListRoutesRequest
+	119, // 204: spillway.v1.AdminService.DeleteRoute:input_type -> spillway.v1.DeleteRouteRequest
+	121, // 205: spillway.v1.AdminService.ColocateRoute:input_type -> spillway.v1.ColocateRouteRequest
+	112, // 206: spillway.v1.AdminService.ValidateDefinitions:input_type -> spillway.v1.ValidateDefinitionsRequest
+	168, // 207: spillway.v1.AdminService.RotateSigningSecret:input_type -> spillway.v1.RotateSigningSecretRequest
+	169, // 208: spillway.v1.AdminService.CreateToken:input_type -> spillway.v1.CreateTokenRequest
+	170, // 209: spillway.v1.AdminService.CreatePortalLink:input_type -> spillway.v1.CreatePortalLinkRequest
+	171, // 210: spillway.v1.AdminService.ListTokens:input_type -> spillway.v1.ListTokensRequest
+	172, // 211: spillway.v1.AdminService.RevokeToken:input_type -> spillway.v1.RevokeTokenRequest
+	173, // 212: spillway.v1.AdminService.GetCaller:input_type -> spillway.v1.GetCallerRequest
+	19,  // 213: spillway.v1.AdminService.CreateDestination:output_type -> spillway.v1.CreateDestinationResponse
+	21,  // 214: spillway.v1.AdminService.UpdateDestination:output_type -> spillway.v1.UpdateDestinationResponse
+	23,  // 215: spillway.v1.AdminService.UpdateDestinations:output_type -> spillway.v1.UpdateDestinationsResponse
+	26,  // 216: spillway.v1.AdminService.DeleteDestination:output_type -> spillway.v1.DeleteDestinationResponse
+	28,  // 217: spillway.v1.AdminService.GetDestination:output_type -> spillway.v1.GetDestinationResponse
+	30,  // 218: spillway.v1.AdminService.ListDestinations:output_type -> spillway.v1.ListDestinationsResponse
+	32,  // 219: spillway.v1.AdminService.GetDestinationStats:output_type -> spillway.v1.GetDestinationStatsResponse
+	36,  // 220: spillway.v1.AdminService.ListDestinationStats:output_type -> spillway.v1.ListDestinationStatsResponse
+	40,  // 221: spillway.v1.AdminService.ListDeadLetters:output_type -> spillway.v1.ListDeadLettersResponse
+	43,  // 222: spillway.v1.AdminService.SummarizeDeadLetters:output_type -> spillway.v1.SummarizeDeadLettersResponse
+	47,  // 223: spillway.v1.AdminService.PurgeDeadLetters:output_type -> spillway.v1.PurgeDeadLettersResponse
+	49,  // 224: spillway.v1.AdminService.RedriveDeadLetters:output_type -> spillway.v1.RedriveDeadLettersResponse
+	51,  // 225: spillway.v1.AdminService.ListQueues:output_type -> spillway.v1.ListQueuesResponse
+	54,  // 226: spillway.v1.AdminService.ListStuckQueues:output_type -> spillway.v1.ListStuckQueuesResponse
+	57,  // 227: spillway.v1.AdminService.RetryStuckQueues:output_type -> spillway.v1.RetryStuckQueuesResponse
+	59,  // 228: spillway.v1.AdminService.DeadLetterStuckQueues:output_type -> spillway.v1.DeadLetterStuckQueuesResponse
+	61,  // 229: spillway.v1.AdminService.PeekMessages:output_type -> spillway.v1.PeekMessagesResponse
+	64,  // 230: spillway.v1.AdminService.FindMessage:output_type -> spillway.v1.FindMessageResponse
+	66,  // 231: spillway.v1.AdminService.SearchMessages:output_type -> spillway.v1.SearchMessagesResponse
+	71,  // 232: spillway.v1.AdminService.PurgeMessages:output_type -> spillway.v1.PurgeMessagesResponse
+	73,  // 233: spillway.v1.AdminService.PauseDelivery:output_type -> spillway.v1.PauseDeliveryResponse
+	75,  // 234: spillway.v1.AdminService.ResumeDelivery:output_type -> spillway.v1.ResumeDeliveryResponse
+	77,  // 235: spillway.v1.AdminService.ParkDelivery:output_type -> spillway.v1.ParkDeliveryResponse
+	79,  // 236: spillway.v1.AdminService.UnparkDelivery:output_type -> spillway.v1.UnparkDeliveryResponse
+	81,  // 237: spillway.v1.AdminService.ListGates:output_type -> spillway.v1.ListGatesResponse
+	84,  // 238: spillway.v1.AdminService.Explain:output_type -> spillway.v1.ExplainResponse
+	89,  // 239: spillway.v1.AdminService.ListTopTenants:output_type -> spillway.v1.ListTopTenantsResponse
+	86,  // 240: spillway.v1.AdminService.DescribeTenant:output_type -> spillway.v1.DescribeTenantResponse
+	174, // 241: spillway.v1.AdminService.SearchTenants:output_type -> spillway.v1.SearchTenantsResponse
+	175, // 242: spillway.v1.AdminService.ListEventNames:output_type -> spillway.v1.ListEventNamesResponse
+	95,  // 243: spillway.v1.AdminService.PatchTenants:output_type -> spillway.v1.PatchTenantsResponse
+	97,  // 244: spillway.v1.AdminService.UpdateTenants:output_type -> spillway.v1.UpdateTenantsResponse
+	101, // 245: spillway.v1.AdminService.DeleteTenants:output_type -> spillway.v1.DeleteTenantsResponse
+	103, // 246: spillway.v1.AdminService.GetTenant:output_type -> spillway.v1.GetTenantResponse
+	105, // 247: spillway.v1.AdminService.ListTenants:output_type -> spillway.v1.ListTenantsResponse
+	176, // 248: spillway.v1.AdminService.RecordAttempts:output_type -> spillway.v1.RecordAttemptsResponse
+	177, // 249: spillway.v1.AdminService.SwapLoginState:output_type -> spillway.v1.SwapLoginStateResponse
+	178, // 250: spillway.v1.AdminService.BeginLogin:output_type -> spillway.v1.BeginLoginResponse
+	179, // 251: spillway.v1.AdminService.FinishLogin:output_type -> spillway.v1.FinishLoginResponse
+	180, // 252: spillway.v1.AdminService.ListAttempts:output_type -> spillway.v1.ListAttemptsResponse
+	181, // 253: spillway.v1.AdminService.ListDeliveries:output_type -> spillway.v1.ListDeliveriesResponse
+	182, // 254: spillway.v1.AdminService.ListDeliveryCounts:output_type -> spillway.v1.ListDeliveryCountsResponse
+	183, // 255: spillway.v1.AdminService.GetHistory:output_type -> spillway.v1.GetHistoryResponse
+	184, // 256: spillway.v1.AdminService.ReplayMessages:output_type -> spillway.v1.ReplayMessagesResponse
+	185, // 257: spillway.v1.AdminService.SendTestEvent:output_type -> spillway.v1.SendTestEventResponse
+	186, // 258: spillway.v1.AdminService.Erase:output_type -> spillway.v1.EraseResponse
+	187, // 259: spillway.v1.AdminService.GetErasures:output_type -> spillway.v1.GetErasuresResponse
+	188, // 260: spillway.v1.AdminService.ListErasures:output_type -> spillway.v1.ListErasuresResponse
+	189, // 261: spillway.v1.AdminService.LiftSuppressions:output_type -> spillway.v1.LiftSuppressionsResponse
+	109, // 262: spillway.v1.AdminService.CreateRoute:output_type -> spillway.v1.CreateRouteResponse
+	111, // 263: spillway.v1.AdminService.UpdateRoute:output_type -> spillway.v1.UpdateRouteResponse
+	116, // 264: spillway.v1.AdminService.GetRoute:output_type -> spillway.v1.GetRouteResponse
+	118, // 265: spillway.v1.AdminService.ListRoutes:output_type -> spillway.v1.ListRoutesResponse
+	120, // 266: spillway.v1.AdminService.DeleteRoute:output_type -> spillway.v1.DeleteRouteResponse
+	122, // 267: spillway.v1.AdminService.ColocateRoute:output_type -> spillway.v1.ColocateRouteResponse
+	113, // 268: spillway.v1.AdminService.ValidateDefinitions:output_type -> spillway.v1.ValidateDefinitionsResponse
+	190, // 269: spillway.v1.AdminService.RotateSigningSecret:output_type -> spillway.v1.RotateSigningSecretResponse
+	191, // 270: spillway.v1.AdminService.CreateToken:output_type -> spillway.v1.CreateTokenResponse
+	192, // 271: spillway.v1.AdminService.CreatePortalLink:output_type -> spillway.v1.CreatePortalLinkResponse
+	193, // 272: spillway.v1.AdminService.ListTokens:output_type -> spillway.v1.ListTokensResponse
+	194, // 273: spillway.v1.AdminService.RevokeToken:output_type -> spillway.v1.RevokeTokenResponse
+	195, // 274: spillway.v1.AdminService.GetCaller:output_type -> spillway.v1.GetCallerResponse
+	213, // [213:275] is the sub-list for method output_type
+	151, // [151:213] is the sub-list for method input_type
+	151, // [151:151] is the sub-list for extension type_name
+	151, // [151:151] is the sub-list for extension extendee
+	0,   // [0:151] is the sub-list for field type_name
 }
 
 func init() { file_spillway_v1_admin_service_proto_init() }
@@ -10933,21 +11070,21 @@ func file_spillway_v1_admin_service_proto_init() {
 	file_spillway_v1_admin_service_proto_msgTypes[53].OneofWrappers = []any{}
 	file_spillway_v1_admin_service_proto_msgTypes[54].OneofWrappers = []any{}
 	file_spillway_v1_admin_service_proto_msgTypes[55].OneofWrappers = []any{}
-	file_spillway_v1_admin_service_proto_msgTypes[59].OneofWrappers = []any{}
-	file_spillway_v1_admin_service_proto_msgTypes[61].OneofWrappers = []any{}
-	file_spillway_v1_admin_service_proto_msgTypes[63].OneofWrappers = []any{}
-	file_spillway_v1_admin_service_proto_msgTypes[65].OneofWrappers = []any{}
-	file_spillway_v1_admin_service_proto_msgTypes[67].OneofWrappers = []any{}
-	file_spillway_v1_admin_service_proto_msgTypes[71].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[60].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[62].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[64].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[66].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[68].OneofWrappers = []any{}
 	file_spillway_v1_admin_service_proto_msgTypes[72].OneofWrappers = []any{}
-	file_spillway_v1_admin_service_proto_msgTypes[77].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[73].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[78].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_spillway_v1_admin_service_proto_rawDesc), len(file_spillway_v1_admin_service_proto_rawDesc)),
 			NumEnums:      10,
-			NumMessages:   123,
+			NumMessages:   124,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

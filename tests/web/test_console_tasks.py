@@ -497,6 +497,20 @@ def test_an_event_is_delivered_or_skipped_or_discarded_by_the_log(page, server):
     shows(page, "All its events are skipped")
 
 
+def test_an_event_lists_the_tool_whose_subscription_left_it_out(page, server):
+    for name in ("wanted", "choosy"):
+        server.call("CreateDestination", destination={"name": name})
+    server.call("CreateRoute", route={"source": "picked", "targets": [
+        {"destination": name, "by_subscription": True} for name in ("wanted", "choosy")]})
+    server.call("PatchTenants", destination="picked", tenants=[
+        {"name": "picker", "subscriptions": {"wanted": {}, "choosy": {"events": ["Paid"]}}}])
+    send(server, "picked", "picker", "Viewed")
+    page.visit("event", id="picker-Viewed", tenant="picker")
+    expect(page.locator("section h2")).to_have_text(["Payload", "wanted waiting", "choosy not chosen"])
+    expect(page.locator("section").last).to_contain_text("'Viewed'")
+    inspect(page, "event-not-chosen")
+
+
 def test_forms_ask_for_what_a_destination_declares_and_for_the_names_of_events(page, server):
     def stored():
         return (server.call("GetTenant", destination="pager", tenant="wayne")["tenant"]["http"]["values"],

@@ -257,6 +257,23 @@ def test_only_the_allowed_site_embeds_it_and_none_embeds_the_console(browser, se
                 expect(page.frame_locator("iframe").first.get_by_role("link", name="analytics")).to_be_visible()
 
 
+def test_an_event_lists_the_integration_that_has_not_chosen_it(page, server):
+    names = ["takes-all", "takes-few"]
+    for name in names:
+        server.call("CreateDestination", destination={"name": name, "http": {"url": server.tools, "allow_private_addresses": True}})
+    server.call("CreateRoute", route={"source": "picked", "targets": [{"destination": name, "by_subscription": True} for name in names]})
+    server.call("PatchTenants", destination="picked", tenants=[
+        {"name": "picker", "subscriptions": {"takes-all": {}, "takes-few": {"events": ["Paid"]}}}])
+    server.call("send", records=[{"destination": "picked", "tenant": "picker", "key": "u", "message": {
+        "id": "viewed-1", "text": json.dumps({"event": "Viewed"})}}])
+    block_until(lambda: server.call("ListDeliveries", message_id="viewed-1")["deliveries"])
+    enter(page, server, "picker", destinations=["picked", *names])
+    page.get_by_role("link", name="Viewed").click()
+    expect(page.locator("section h2")).to_have_text(["takes-all delivered", "takes-few not chosen"])
+    in_its_words(page)
+    inspect(page, "portal-event-not-chosen")
+
+
 def test_choosing_events_keeps_the_backlog_unless_the_customer_says_otherwise(page, server):
     def send(*names):
         server.call("send", records=[{"destination": "direct", "tenant": "stark", "key": f"{name} {n}", "message": {

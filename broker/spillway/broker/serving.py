@@ -43,6 +43,7 @@ from spillway.broker.services.diagnosis.explain import Explain
 from spillway.broker.services.diagnosis.explain_text import Causes
 from spillway.broker.services.diagnosis.find import Find
 from spillway.broker.services.diagnosis.history import Histories
+from spillway.broker.services.diagnosis.missed_targets import MissedTargets
 from spillway.broker.services.diagnosis.progress import Progress
 from spillway.broker.services.diagnosis.search import Search
 from spillway.broker.services.diagnosis.tenant_names import TenantNames
@@ -123,7 +124,8 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         OperatedGates(leader, shards, gates, now_ms), Routes(leader, tenants.exist, node.mover), Tokens(leader, now_ms), tenants,
         changes, OAuthFlow(leader, changes.PatchTenants, now_ms), Attempts(leader, shards, now_ms), LoginStates(leader, shards),
         Histories(node.context, leader, node.shards, node.history_upkeep, node.members, node.links),
-        Replay(node.context, leader, shards, node.disk, node.budgets, node.settings), Search(node.context, leader, shards, explain),
+        Replay(node.context, leader, shards, node.disk, node.budgets, node.settings),
+        Search(node.context, leader, shards, explain, MissedTargets(node.context, leader.meta, node.settings)),
         TenantOverview(node.meta, shards, explain, gates, now_ms), DeadLetterSummary(leader, shards),
         deliveries := Deliveries(node.context, leader, shards), EventNames(node.context, node.meta, shards, deliveries),
         TenantNames(node.context, leader, shards),

@@ -573,14 +573,31 @@ class MessageCopy:
     headers: Mapping[str, str] | None = field(hash=False)  # None unless payloads were asked for, are still there, and may be seen
     payload: bytes | None  # likewise
     delivery: Delivery | None = None  # its last record in the log of deliveries, once it has left its queue
+    event_name: str = ""  # empty if the event has none, or if only attempts are left
+    held: bool = False  # COPYING: it waits behind a backlog until one of its route's targets takes more
 
 
-class MessageSearch(NamedTuple):
-    """Has what a search by id has found."""
+@dataclass(frozen=True, slots=True)
+class MissedTarget:
+    """Names a destination that a tenant uses, and that has no copy of one of its events on record."""
 
+    destination: str
+    tenant: str  # with the suffix of a further endpoint
+    key: str
+    reason: DropReason  # NOT_CHOSEN if the subscription, as it is now, does not take the event's name; otherwise UNKNOWN
+    sentence: str  # what is known, for people
+
+
+class _MessageSearch(NamedTuple):
     copies: tuple[MessageCopy, ...]  # by destination
     searched: int  # how many rows were looked at
     shards_missing: tuple[int, ...]  # that did not respond, so copies or attempts may be missing
+
+
+class MessageSearch(_MessageSearch):
+    """Has what a search by id has found. It unpacks to `copies`, `searched` and `shards_missing`."""
+
+    missed: tuple[MissedTarget, ...] = ()  # the other destinations of the copies' tenants; empty if some shards did not respond
 
 
 class Peek(NamedTuple):

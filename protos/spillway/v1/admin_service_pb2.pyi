@@ -11,6 +11,7 @@ from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from spillway.v1 import cluster_service_pb2 as _cluster_service_pb2
+from spillway.v1 import counts_pb2 as _counts_pb2
 from spillway.v1 import declaration_pb2 as _declaration_pb2
 from spillway.v1 import deliveries_pb2 as _deliveries_pb2
 from spillway.v1 import history_pb2 as _history_pb2
@@ -3017,6 +3018,7 @@ class FindMessageResponse(_message.Message):
     TARGETS_LEFT_OUT_FIELD_NUMBER: _builtins.int
     WAYS_OUT_FIELD_NUMBER: _builtins.int
     DELIVER_TIME_FIELD_NUMBER: _builtins.int
+    HELD_FIELD_NUMBER: _builtins.int
     sentence: _builtins.str
     """What became of the message, as human-readable text."""
     fate: Global___MessageFate.ValueType
@@ -3041,6 +3043,8 @@ class FindMessageResponse(_message.Message):
     """LEASED: the consumer's name. Empty if the token covers only single tenants."""
     reason: _builtins.str
     """DEAD_LETTER: why it became one. LEASED: why the last attempt failed, if one has."""
+    held: _builtins.bool
+    """COPYING: it waits in a holding queue until one of the route's targets takes more. Since 0.7.0."""
     @_builtins.property
     def enqueue_time(self) -> _timestamp_pb2.Timestamp:
         """If the message is still there: when the broker accepted it."""
@@ -3099,10 +3103,11 @@ class FindMessageResponse(_message.Message):
         targets_left_out: _abc.Iterable[_builtins.str] | None = ...,
         ways_out: _abc.Iterable[Global___WayOut] | None = ...,
         deliver_time: _timestamp_pb2.Timestamp | None = ...,
+        held: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_tenant", b"_tenant", "dead_time", b"dead_time", "deliver_time", b"deliver_time", "enqueue_time", b"enqueue_time", "explanation", b"explanation", "key", b"key", "lease_end_time", b"lease_end_time", "tenant", b"tenant"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_tenant", b"_tenant", "ahead", b"ahead", "ahead_incomplete", b"ahead_incomplete", "attempts", b"attempts", "consumer", b"consumer", "dead_time", b"dead_time", "deliver_time", b"deliver_time", "enqueue_time", b"enqueue_time", "explanation", b"explanation", "fate", b"fate", "key", b"key", "lease_end_time", b"lease_end_time", "message_id", b"message_id", "reason", b"reason", "remedy", b"remedy", "sentence", b"sentence", "targets", b"targets", "targets_left_out", b"targets_left_out", "tenant", b"tenant", "ways_out", b"ways_out"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_tenant", b"_tenant", "ahead", b"ahead", "ahead_incomplete", b"ahead_incomplete", "attempts", b"attempts", "consumer", b"consumer", "dead_time", b"dead_time", "deliver_time", b"deliver_time", "enqueue_time", b"enqueue_time", "explanation", b"explanation", "fate", b"fate", "held", b"held", "key", b"key", "lease_end_time", b"lease_end_time", "message_id", b"message_id", "reason", b"reason", "remedy", b"remedy", "sentence", b"sentence", "targets", b"targets", "targets_left_out", b"targets_left_out", "tenant", b"tenant", "ways_out", b"ways_out"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__key: _TypeAlias = _typing.Literal["key"]  # noqa: Y015
     _WhichOneofArgType__key: _TypeAlias = _typing.Literal["_key", b"_key"]  # noqa: Y015
@@ -3177,6 +3182,7 @@ class SearchMessagesResponse(_message.Message):
     SEARCHED_FIELD_NUMBER: _builtins.int
     SHARDS_MISSING_FIELD_NUMBER: _builtins.int
     COPIES_FOLLOW_FIELD_NUMBER: _builtins.int
+    MISSED_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
     """Empty on the last page."""
     searched: _builtins.int
@@ -3195,6 +3201,13 @@ class SearchMessagesResponse(_message.Message):
         them.
         """
 
+    @_builtins.property
+    def missed(self) -> _containers.RepeatedCompositeFieldContainer[Global___MissedTarget]:
+        """For the events on this page: the other destinations that their tenant uses, and that have no
+        copy on this page. Ignore an entry if another page has a copy with its destination, tenant and
+        key. Since 0.7.0.
+        """
+
     def __init__(
         self,
         *,
@@ -3203,14 +3216,57 @@ class SearchMessagesResponse(_message.Message):
         searched: _builtins.int = ...,
         shards_missing: _abc.Iterable[_builtins.int] | None = ...,
         copies_follow: _builtins.bool = ...,
+        missed: _abc.Iterable[Global___MissedTarget] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies_follow", b"copies_follow", "messages", b"messages", "next_page_token", b"next_page_token", "searched", b"searched", "shards_missing", b"shards_missing"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies_follow", b"copies_follow", "messages", b"messages", "missed", b"missed", "next_page_token", b"next_page_token", "searched", b"searched", "shards_missing", b"shards_missing"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SearchMessagesResponse: _TypeAlias = SearchMessagesResponse  # noqa: Y015
+
+@_typing.final
+class MissedTarget(_message.Message):
+    """Names a destination that a tenant uses, and that has no copy of one of its events on record.
+    Since 0.7.0.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DESTINATION_FIELD_NUMBER: _builtins.int
+    TENANT_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    SENTENCE_FIELD_NUMBER: _builtins.int
+    destination: _builtins.str
+    """The destination's name."""
+    tenant: _builtins.str
+    """The tenant's name, with the suffix of a further endpoint."""
+    key: _builtins.str
+    """The event's key."""
+    reason: _counts_pb2.DropReason.ValueType
+    """NOT_CHOSEN if the subscription, as it is now, does not take the event's name. Otherwise
+    UNSPECIFIED.
+    """
+    sentence: _builtins.str
+    """What is known, as human-readable text."""
+    def __init__(
+        self,
+        *,
+        destination: _builtins.str = ...,
+        tenant: _builtins.str = ...,
+        key: _builtins.str = ...,
+        reason: _counts_pb2.DropReason.ValueType = ...,
+        sentence: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "key", b"key", "reason", b"reason", "sentence", b"sentence", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MissedTarget: _TypeAlias = MissedTarget  # noqa: Y015
 
 @_typing.final
 class FoundMessage(_message.Message):
@@ -3238,6 +3294,8 @@ class FoundMessage(_message.Message):
     MESSAGE_FIELD_NUMBER: _builtins.int
     ATTEMPTS_FIELD_NUMBER: _builtins.int
     DELIVERY_FIELD_NUMBER: _builtins.int
+    EVENT_NAME_FIELD_NUMBER: _builtins.int
+    HELD_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The destination of its queue."""
     tenant: _builtins.str
@@ -3268,6 +3326,10 @@ class FoundMessage(_message.Message):
     """It is kept, so ReplayMessages can send it again."""
     replayed: _builtins.bool
     """ReplayMessages made it. That is not known if only attempts are left."""
+    event_name: _builtins.str
+    """As in Delivery. Empty if the event has none, or if only attempts are left. Since 0.7.0."""
+    held: _builtins.bool
+    """COPYING: it waits in a holding queue until one of the route's targets takes more. Since 0.7.0."""
     @_builtins.property
     def explanation(self) -> Global___ExplainResponse:
         """WAITING: why its queue does not move, as Explain says."""
@@ -3319,10 +3381,12 @@ class FoundMessage(_message.Message):
         message: _message_pb2.Message | None = ...,
         attempts: _abc.Iterable[_history_pb2.Attempt] | None = ...,
         delivery: _deliveries_pb2.Delivery | None = ...,
+        event_name: _builtins.str = ...,
+        held: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["dead_time", b"dead_time", "delivery", b"delivery", "enqueue_time", b"enqueue_time", "explanation", b"explanation", "message", b"message"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ahead", b"ahead", "ahead_incomplete", b"ahead_incomplete", "attempts", b"attempts", "dead_time", b"dead_time", "delivery", b"delivery", "destination", b"destination", "enqueue_time", b"enqueue_time", "explanation", b"explanation", "failed_attempts", b"failed_attempts", "fate", b"fate", "kept", b"kept", "key", b"key", "message", b"message", "reason", b"reason", "remedy", b"remedy", "replayed", b"replayed", "sentence", b"sentence", "sequence", b"sequence", "shard", b"shard", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ahead", b"ahead", "ahead_incomplete", b"ahead_incomplete", "attempts", b"attempts", "dead_time", b"dead_time", "delivery", b"delivery", "destination", b"destination", "enqueue_time", b"enqueue_time", "event_name", b"event_name", "explanation", b"explanation", "failed_attempts", b"failed_attempts", "fate", b"fate", "held", b"held", "kept", b"kept", "key", b"key", "message", b"message", "reason", b"reason", "remedy", b"remedy", "replayed", b"replayed", "sentence", b"sentence", "sequence", b"sequence", "shard", b"shard", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

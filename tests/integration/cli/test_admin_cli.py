@@ -225,6 +225,23 @@ def test_a_message_is_found_by_its_id(run: Run, node: str) -> None:
     assert {copy.payload for copy in found.copies} == {b"x"} and searched[-1] == found.searched > 0
 
 
+def test_a_destination_that_did_not_get_an_event_is_listed_and_counted(run: Run, node: str) -> None:
+    for name in ("crm", "chat"):
+        assert run("destination", "apply", name)[0] == run("route", "add", "track", name, "--by-subscription")[0] == 0
+    assert run("subscribe", "track", "acme", "crm")[0] == run("subscribe", "track", "acme", "chat", "--event", "Paid")[0] == 0
+    with sync.Client(node) as client, client.producer() as producer:
+        producer.send("track", b'{"event": "Viewed"}', tenant="acme", key="k", id="evt-1")
+        copies, _, _ = client.admin.search_messages("evt-1")
+    assert [one.destination for one in copies] == ["crm"]
+
+    code, out, _ = run("find", "--id", "evt-1")
+    assert code == 0 and re.search(r"'chat', tenant 'acme', key 'k'\n  .*'Viewed'", out)
+    assert [(one["destination"], one["reason"]) for one in done(run("find", "--id", "evt-1", "-o", "json"))["missed"]] == [
+        ("chat", "not_chosen")]
+    assert "not chosen: 1" in run("counts", "chat", "acme")[1]
+    assert done(run("counts", "chat", "-o", "json"))[0]["dropped"] == [{"reason": "not_chosen", "count": 1}]
+
+
 def test_the_log_of_deliveries_is_listed(run: Run, node: str) -> None:
     """`deliveries` filters the log, and `find` tells from it of a message that is gone."""
     assert run("destination", "apply", "crm", "--delivery-log", "on")[0] == run("destination", "apply", "plain")[0] == 0

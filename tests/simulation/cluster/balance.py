@@ -92,7 +92,8 @@ class Auditor(Operator):
         """Returns where a record must have an outcome. The leader's word is taken only where the world cannot know: for a tenant that
         changes its subscriptions, which `Switcher.check` covers, and for an erased record, whose source the log does not name."""
         destination, _, tenant = subject.partition(b"\0")
-        targets = self.world.targets.get(destination.decode())
+        routes = {route.source: [target.destination for target in route.targets] for route in self.world.routes} | self.world.targets
+        targets = routes.get(destination.decode())
         if fan is not None and (destination == DESTINATION or (targets and self.world.options.subscriptions)):
             targets = [*fan.here, *fan.away, *(one.target for one in fan.left_out)]
         return [subject] if targets is None else [subject_of_target(target, tenant) for target in targets]

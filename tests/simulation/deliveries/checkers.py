@@ -42,7 +42,8 @@ def stories(world):
             kept = {(ms, how in _SUCCESSES): (ms, how) for ms, how in outcomes}
             found[Copy(shard, sequence, *names_of(queue))] = Story(Message.FromString(body), list(kept.values()))
         for sequence, (name, body, fan) in observer.fanned.items():
-            for targets, how in (fan.opted_out, "skipped"), (fan.skipped, "discarded"):
+            sampled = [one.target for one in fan.left_out if one.sentence and one.target not in fan.opted_out + fan.skipped]
+            for targets, how in ([*fan.opted_out, *sampled], "skipped"), (fan.skipped, "discarded"):
                 for queue in names_of_copies(targets, rest_of(name)) if body else ():
                     outcome = observer.times[observer.index_of[sequence]], how
                     found[Copy(shard, sequence, *names_of(queue))] = Story(Message.FromString(body), [outcome])

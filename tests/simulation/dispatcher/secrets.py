@@ -57,6 +57,9 @@ class Rotator(Operator):
     def check(self, run: LeasedRun) -> None:
         """See TenantOperator."""
 
+    def check_kept(self) -> None:
+        """See TenantOperator."""
+
     async def run(self) -> None:
         """Rotates until the faults are over, and then compares."""
         rnd, calls = self.rnd, []

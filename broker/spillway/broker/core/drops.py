@@ -33,7 +33,7 @@ class LeftOut(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
 
     target: str  # see `outbox.place_of`
     reason: Annotated[int, msgspec.Meta(ge=NOT_CHOSEN, le=ERASURE)]
-    sentence: str  # for the delivery log, if there is more to say than the reason; it names the missing consent category, for example
+    sentence: str  # for the delivery log. A target that a name or a filter leaves out gets a record only if it has a sentence
 
 
 def refused_by_event(left_out: Iterable[LeftOut]) -> tuple[str, ...]:
@@ -44,3 +44,8 @@ def refused_by_event(left_out: Iterable[LeftOut]) -> tuple[str, ...]:
 def not_copyable(left_out: Iterable[LeftOut]) -> tuple[str, ...]:
     """Returns the targets that miss a copy although nobody chose that: a filter failed, or there was no room. Operators are told."""
     return tuple([one.target for one in left_out if one.reason in (FILTER_ERROR, BUDGET)])
+
+
+def sampled(left_out: Iterable[LeftOut]) -> tuple[str, ...]:
+    """Returns the targets that a name or a filter leaves out, and that get a record in the delivery log all the same."""
+    return tuple([one.target for one in left_out if one.sentence and one.reason in (NOT_CHOSEN, FILTER)])

@@ -52,6 +52,7 @@ async def find(
     connection: Connection = HERE,
 ) -> int:
     """Finds a message that is missing, by its id or receipt. Says where it waits and why, who has leased it, or how it ended.
+    With --id, it also lists the other destinations of its tenant, and says why they have no copy.
 
     DESTINATION may be the source of a route. TENANT and KEY make the search faster.
 
@@ -83,19 +84,23 @@ async def _by_id(admin: Admin, message_id: str, destination: str | None, tenant:
     with Bar("rows searched") as bar:
         found = await admin.search_messages(message_id, destination, tenant, key, first=first, progress=bar.show)
     if output is Output.JSON:
-        print_json(plain(found))
+        print_json({**plain(found), "missed": plain(found.missed)})
     else:
         for copy in found.copies:
             say(f"{subject(copy.destination, copy.tenant, copy.key)}{' (replayed)' if copy.replayed else ''}")
             _tell(copy, "  ")
             for one in copy.attempts:
                 say(f"  attempt at {when(one.start_time)}: {one.status or 'no response'} {one.answer}".rstrip())
+        for target in found.missed:
+            say(subject(target.destination, target.tenant, target.key))
+            say(f"  {target.sentence}")
     if found.shards_missing:
         remark(silent_shards(found.shards_missing))
         return EXIT_UNAVAILABLE
     if not found.copies:
         remark(f"no message has the id {message_id!r}. One that was delivered is found only while it is in the log of deliveries "
-               "(--delivery-log), is kept (--keep-delivered), or is among its tenant's last attempts")
+               "(--delivery-log), is kept (--keep-delivered), or is among its tenant's last attempts. Of the events that all their "
+               "destinations leave out, only a sample is logged; `spillway counts` has them all")
     return 0 if found.copies else EXIT_NOT_FOUND
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from spillway.client.admin.calls import TIMEOUT_SECONDS, Calls
-from spillway.client.admin.convert import copy_from_pb
-from spillway.client.model import MessageCopy, MessageSearch
+from spillway.client.admin.convert import copy_from_pb, from_pb
+from spillway.client.model import MessageCopy, MessageSearch, MissedTarget
 from spillway.v1 import admin_service_pb2 as pb
 
 
@@ -23,15 +23,25 @@ class SearchCalls(Calls):
         DestinationNotFound."""
         request = pb.SearchMessagesRequest(message_id=message_id, destination=destination or "", tenant=tenant, key=key, payloads=payloads)
         copies: dict[tuple[str, str, int, int], MessageCopy] = {}
+        missed: dict[tuple[str, str, str], MissedTarget] = {}
         missing: set[int] = set()
         searched = 0
         while True:
             page = await self._call(request, timeout)
             copies.update(((one.destination, one.tenant, one.shard, one.sequence), copy_from_pb(one)) for one in page.messages)
+            for one in page.missed:
+                if (name := (one.destination, one.tenant, one.key)) not in missed or one.reason:
+                    missed[name] = from_pb(MissedTarget, one)
             missing.update(page.shards_missing)
             searched += page.searched
             if progress is not None:
                 progress(searched)
             if not page.next_page_token or (first and copies and not page.copies_follow):
-                return MessageSearch(tuple(copies[name] for name in sorted(copies)), searched, tuple(sorted(missing)))
+                break
             request.page_token = page.next_page_token
+
+        found = MessageSearch(tuple(copies[name] for name in sorted(copies)), searched, tuple(sorted(missing)))
+        if not missing:
+            reached = {(one.destination, one.tenant, one.key) for one in found.copies}
+            found.missed = tuple(missed[name] for name in sorted(missed.keys() - reached))
+        return found

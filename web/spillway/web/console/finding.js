@@ -7,13 +7,16 @@ const SEARCH_MS = 30_000; // then the viewer decides whether it goes on
 const COPIES_MAX = 100; // the same
 
 export const copyId = (copy) => JSON.stringify([copy.destination, copy.shard, copy.sequence]);
+export const targetId = (target) => JSON.stringify([target.destination, target.tenant, target.key]);
+export const isNotChosen = (target) => target.reason === "DROP_REASON_NOT_CHOSEN";
+const sorted = (some) => [...some].sort((a, b) => a.destination.localeCompare(b.destination));
 
 /** Without a tenant it stops when it has the copies of one event, because the rest of the cluster seldom has the same id. */
 function useCopies(request, missed) {
   const [state, setState] = useState({});
   useLayoutEffect(() => {
     let stop;
-    async function search(before = { copies: new Map(), shards_missing: [] }) {
+    async function search(before = { copies: new Map(), missed: [], shards_missing: [] }) {
       stop?.abort();
       const { signal } = (stop = new AbortController());
       const [end, had] = [Date.now() + SEARCH_MS, before.copies.size];
@@ -24,7 +27,7 @@ function useCopies(request, missed) {
         if (page.error) return setState((last) => ({ data: last.data && { ...last.data, busy: false }, error: page.error }));
         const found = (data = {
           copies: new Map([...data.copies, ...page.messages.map((one) => [copyId(one), one])]), token: page.next_page_token,
-          shards_missing: [...data.shards_missing, ...page.shards_missing],
+          missed: [...data.missed, ...page.missed ?? []], shards_missing: [...data.shards_missing, ...page.shards_missing],
         });
         const hit = request.tenant === undefined && found.copies.size > had && !page.copies_follow;
         enough = hit || !found.token || Date.now() > end || found.copies.size - had >= COPIES_MAX;
@@ -42,14 +45,24 @@ function useCopies(request, missed) {
   return state;
 }
 
-/** Shows the copies with `show`, or `nothing` once all is searched, and says how far the search is. Calls `missed` while it has none. */
+/** Returns the destinations that have no copy on any page. While a copy may still be found, it returns none. */
+function withoutCopy({ copies, missed, busy, shards_missing: silent }) {
+  const reached = new Set([...copies.values()].map(targetId));
+  const left = busy || silent.length ? [] : missed.filter((one) => !reached.has(targetId(one)));
+  return [...new Map(left.map((one) => [targetId(one), one])).values()];
+}
+
+/**
+ * Calls `show` with the copies and with the destinations that have none, or shows `nothing` once all is searched. Says how far the search
+ * is. Calls `missed` while it has no copy.
+ */
 export function Finding({ request, show, nothing, missed }) {
-  return loaded(useCopies(request, missed), ({ copies, token, busy, goOn }) => html`
-    ${copies.size > 0 ? show([...copies.values()].sort((a, b) => a.destination.localeCompare(b.destination))) : !token && nothing}
-    ${(token || busy) && html`
-      <p class="muted ${busy ? "searching" : ""}">
-        ${busy ? "Searching … " : "Not everything has been searched. "}
-        ${!busy && html`<button onClick=${goOn}>Search on</button>`}
+  return loaded(useCopies(request, missed), (found) => html`
+    ${found.copies.size > 0 ? show(sorted(found.copies.values()), sorted(withoutCopy(found))) : !found.token && nothing}
+    ${(found.token || found.busy) && html`
+      <p class="muted ${found.busy ? "searching" : ""}">
+        ${found.busy ? "Searching … " : "Not everything has been searched. "}
+        ${!found.busy && html`<button onClick=${found.goOn}>Search on</button>`}
       </p>`}`);
 }
 

@@ -66,7 +66,7 @@ class Intake:
             fan = None if number < 0 else fans[number]
             if 0 <= skip <= i:
                 self._enqueue_one(names[i], bodies[i], base, options.get(i, _NO_OPTION), fan, effects)
-                if fan is not None and (fan.opted_out or fan.skipped) and base not in effects.duplicates:
+                if fan is not None and (fan.opted_out or fan.skipped or fan.left_out) and base not in effects.duplicates:
                     self._log_uncopied(label_of_record(len(effects.enqueued) - 1, i), fan, names[i], base)
             base += 1 if fan is None else max(1, len(fan.here))
             sequences.append(base)
@@ -75,7 +75,7 @@ class Intake:
     def _log_uncopied(self, number: int, fan: Fan, name: bytes, sequence: int) -> None:
         if (label := self._log.labels.get(number)) is not None:
             sentences = {one.target: one.sentence for one in fan.left_out}
-            for targets, outcome, usual in ((fan.opted_out, records.SKIPPED, records.OPTED_OUT),
+            for targets, outcome, usual in ((fan.opted_out + drops.sampled(fan.left_out), records.SKIPPED, records.OPTED_OUT),
                                             (fan.skipped, records.DISCARDED, records.NOT_COPIED)):
                 for target, queue in zip(targets, names_of_copies(targets, rest_of(name)), strict=True):
                     self._log.add_labelled(label, queue, sequence, outcome, 0, sentences.get(target) or usual)

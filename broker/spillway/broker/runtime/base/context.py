@@ -6,6 +6,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
 
 from spillway.broker.config import NodeConfig
+from spillway.broker.core.diagnosis.left_out_sample import LeftOutSample
 from spillway.broker.core.diagnosis.sent_names import SentNames
 from spillway.broker.core.directory.colocation import Colocation
 from spillway.broker.core.policy import Policy
@@ -55,6 +56,7 @@ class Context:
     """Returns whether the cluster is at a feature level."""
     colocation: Colocation = field(default_factory=Colocation)
     sent_names: SentNames = field(default_factory=SentNames)
+    left_out_sample: LeftOutSample = field(default_factory=LeftOutSample)
     has_only_events: Callable[[bytes], bool] = lambda subject: False
     """See `Directory`. Those events have no key, and stay when a customer of their tenant's name is erased."""
 

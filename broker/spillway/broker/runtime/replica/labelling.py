@@ -5,6 +5,7 @@ from collections.abc import Callable
 from typing import Final
 
 from google.protobuf.message import DecodeError
+from spillway.broker.core import drops
 from spillway.broker.core import entry as e
 from spillway.broker.core.entry import Enqueue, Fan, HeadsEntry, Label, Log, Notes
 from spillway.broker.core.policy import LOG_BYTES, LOG_MS
@@ -59,9 +60,9 @@ class Labelling:
             if head.fate == e.DEAD:
                 self._label_first(state.open(head.queue), 1, 0)
         notes = entry.notes
-        if notes is not None and any(fan.opted_out or fan.skipped for fan in notes.fans):
+        if notes is not None and any(uncopied := [_logged_without_copy(fan) for fan in notes.fans]):
             for number, chosen in notes.fanned.items():
-                self._label_uncopied(number, entry.enqueues[number], notes.fans, chosen)
+                self._label_uncopied(number, entry.enqueues[number], uncopied, chosen)
 
         if self._labels:
             entry.notes = notes = notes or Notes([], [], [])
@@ -87,9 +88,9 @@ class Labelling:
                 return
             self._label(message.sequence, message.body, message.event, status)
 
-    def _label_uncopied(self, number: int, enqueue: Enqueue, fans: list[Fan], chosen: list[int]) -> None:
+    def _label_uncopied(self, number: int, enqueue: Enqueue, uncopied: list[tuple[str, ...]], chosen: list[int]) -> None:
         for i, which in enumerate(chosen):
-            if which >= 0 and (targets := fans[which].opted_out + fans[which].skipped) and enqueue.bodies[i]:
+            if which >= 0 and (targets := uncopied[which]) and enqueue.bodies[i]:
                 queues = names_of_copies(targets, rest_of(enqueue.queues[i]))
                 logged = [self._is_logged(destination_of(one), one) for one in queues]  # of all, as that puts their logs into the entry
                 if any(logged) and not (self._state.erasures.marked and any(self._blocks(one) for one in queues)):
@@ -115,3 +116,8 @@ class Labelling:
         policies = [(name, self._context.policy(name)) for name, logged in self._logged.items() if logged]
         return [Log(name, policy.delivery_log_age_ms or LOG_MS, min(room, (policy.delivery_log_bytes_max or LOG_BYTES) // shards))
                 for name, policy in policies]
+
+
+def _logged_without_copy(fan: Fan) -> tuple[str, ...]:
+    """Returns the targets that get a record in place of a copy."""
+    return fan.opted_out + fan.skipped + (drops.sampled(fan.left_out) if fan.left_out else ())

@@ -145,7 +145,9 @@ class Find:
             held = Search(runtime.state, request.sequence, DESTINATION + request.destination.encode(), tenant, key)
             if runtime.state.holdings and not await self._in_spare_time(runtime, held.steps(), SEARCH_SECONDS):
                 return pb.FindMessageResponse(fate=pb.MESSAGE_FATE_NOT_FOUND_IN_TIME)
-            return self._routed(request, runtime, held.message or message_in(runtime.state, OUTBOX, request.sequence))
+            answer = self._routed(request, runtime, held.message or message_in(runtime.state, OUTBOX, request.sequence))
+            answer.held = held.message is not None and answer.fate == pb.MESSAGE_FATE_COPYING
+            return answer
 
         await self._shards.show_held([runtime], subject_of_request(request))
         still_held = runtime.holding.has(request.destination.encode(), tenant) if key is None else runtime.holding.count(

@@ -90,6 +90,10 @@ def words_of_copy(copy: pb.FoundMessage) -> Words:
     receipt = f"{copy.shard}/{copy.sequence}"
     if copy.fate == pb.MESSAGE_FATE_NO_QUORUM:
         return _no_quorum(copy.shard)
+    if copy.held:
+        return (f"Message {receipt} is stored, and waits behind a backlog. It enters its queue in {printable(copy.destination)} when one "
+                "of its route's targets takes more.",
+                f"see why the backlog waits: spillway explain {arguments(copy.destination, copy.tenant)}")
     if copy.fate == pb.MESSAGE_FATE_COPYING:
         return (f"Message {receipt} is still being copied by a route. Its copy in {printable(copy.destination)} may get another "
                 "sequence.",
@@ -158,6 +162,10 @@ def _routed(receipt: str, request: pb.FindMessageRequest, answer: pb.FindMessage
     to = f": {_names(targets)}" if targets else ""
     without = (f" There may be no copy for {_names(answer.targets_left_out)}, where messages were left out: over budget, or as a filter "
                "failed." if answer.targets_left_out else "")
+    if answer.held:
+        explain = "; ".join(f"spillway explain {arguments(name)}" for name in targets[:TARGETS_MAX])
+        return (f"Message {receipt} is stored, and waits behind a backlog until one of the targets of the route of '{source}' takes "
+                f"more{to}.", explain and f"see why the backlog waits: {explain}")
     if answer.fate == pb.MESSAGE_FATE_COPYING:
         return f"Message {receipt} is still being copied to the targets of the route of '{source}'{to}.{without}", _IF_IT_LASTS
     looks = "; ".join(_looks(request, name) for name in targets[:TARGETS_MAX])

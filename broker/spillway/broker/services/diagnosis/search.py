@@ -21,6 +21,7 @@ from spillway.broker.services.auth.access import denied
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.diagnosis.explain import Explain
 from spillway.broker.services.diagnosis.find_text import words_of_copy
+from spillway.broker.services.diagnosis.missed_targets import MissedTargets
 from spillway.broker.services.diagnosis.search_leader import PAYLOAD_BYTES, Part, destinations_of
 from spillway.broker.services.diagnosis.search_token import DONE, USERS_MAX, Copy, Cursor, Order, Progress, Report, cursor_of, read, written
 from spillway.broker.services.rpc.fields import check_destination, check_name
@@ -54,16 +55,19 @@ class Answer(NamedTuple):
 class Search:
     """Handles the call."""
 
-    def __init__(self, context: Context, leader: MetaLeader, shards: ShardLeaders, explain: Explain) -> None:
+    def __init__(self, context: Context, leader: MetaLeader, shards: ShardLeaders, explain: Explain, missed: MissedTargets) -> None:
         self.context = context
         self.shards = shards
         self._leader = leader
         self._explain = explain
+        self._missed = missed
 
     async def SearchMessages(self, request: pb.SearchMessagesRequest, context: Any) -> pb.SearchMessagesResponse:
         """See admin_service.proto."""
         await self._check(request)
         response = await _Page(self, request, cursor_of(request.page_token, self.shards.count)).make()
+        if not request.destination or request.destination in self._leader.meta.directory.routes:
+            response.missed.extend(await self._missed.of(response.messages, current().grants))
         if shown := sorted({one.destination for one in response.messages if one.HasField("message")}):
             note(message_id=request.message_id, payloads_of=shown)
         return response
@@ -237,6 +241,7 @@ def _finished(entry: pb.FoundMessage, silent: bool) -> pb.FoundMessage:
     """Concludes from the log and the attempts what became of a copy that has left, and leaves out what the caller may not read."""
     last = entry.delivery
     entry.fate = _ENDS.get(last.outcome, entry.fate)
+    entry.event_name = entry.event_name or last.event_name
     if not entry.fate:
         delivered = any(one.outcome == OUTCOME_ACK for one in entry.attempts)
         entry.fate = pb.MESSAGE_FATE_DELIVERED if delivered else pb.MESSAGE_FATE_NO_QUORUM if silent else pb.MESSAGE_FATE_GONE

@@ -18,6 +18,7 @@ from spillway.broker.services.diagnosis.search_rows import Sweep, Wanted, promis
 from spillway.broker.services.diagnosis.search_token import DONE, Copy, Order, Progress, Report
 from spillway.broker.services.rpc.failures import newest_first, shown
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
+from spillway.contract.event_names import name_of_message
 from spillway.contract.hashing import queue_key, shard_of_tenant
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.history_pb2 import Attempt
@@ -158,7 +159,7 @@ class Part:
             answer, body = pb.FindMessageResponse(fate=pb.MESSAGE_FATE_DELIVERED), kept.body
             answer.enqueue_time.FromMilliseconds(kept.enqueue_ms)
         elif (held := held_copy(state, queue_key(copy.destination, copy.tenant, copy.key), sequence)) is not None:
-            answer, body = pb.FindMessageResponse(fate=pb.MESSAGE_FATE_COPYING), held.body
+            answer, body = pb.FindMessageResponse(fate=pb.MESSAGE_FATE_COPYING, held=True), held.body
             answer.enqueue_time.FromMilliseconds(held.enqueue_ms)
         elif ((waiting := message_in(state, outbox.OUTBOX, sequence)) is not None
               and (copy.destination, copy.tenant, copy.key) in promised(promise := outbox.decode_promise(waiting.body))):
@@ -174,16 +175,17 @@ class Part:
 
     def _add(self, copy: Copy, answer: pb.FindMessageResponse, body: bytes) -> pb.FoundMessage:
         entry, grants = self._entry(copy), self._grants
-        entry.replayed = body.endswith(REPLAYED)
+        message = Message.FromString(body)
+        entry.replayed, entry.event_name = body.endswith(REPLAYED), name_of_message(message)
         entry.kept = answer.fate == pb.MESSAGE_FATE_DELIVERED and self._context.policy(copy.destination.encode()).keep_delivered_ms > 0
         if self._request.payloads and (grants is None or grants.allows(RESEND, copy.destination, copy.tenant)):
-            entry.message.CopyFrom(Message.FromString(body))
+            entry.message.CopyFrom(message)
         return entry
 
     def _finish(self, entry: pb.FoundMessage, answer: pb.FindMessageResponse) -> None:
         entry.MergeFrom(pb.FoundMessage(
             fate=answer.fate, reason=answer.reason, failed_attempts=answer.attempts, ahead=answer.ahead,
-            ahead_incomplete=answer.ahead_incomplete,
+            ahead_incomplete=answer.ahead_incomplete, held=answer.held,
             **{name: getattr(answer, name) for name in ("explanation", "enqueue_time", "dead_time") if answer.HasField(name)}))
         if answer.fate in (pb.MESSAGE_FATE_WAITING, pb.MESSAGE_FATE_LEASED, pb.MESSAGE_FATE_DEAD_LETTER):
             if self._grants is not None and not self._grants.sees(entry.destination, ANY):

@@ -14,6 +14,7 @@ from spillway.broker.core.entry import Option
 from spillway.broker.core.outbox import Choice, CopyTo, place_of
 from spillway.broker.core.policy import Policy
 from spillway.broker.core.redaction import named
+from spillway.broker.core.shard.deliveries import records
 from spillway.broker.errors import RequestError
 from spillway.broker.runtime.base.calls import RECORD_BYTES, Call, RecordBatch, Targets
 from spillway.broker.runtime.base.context import Context
@@ -42,6 +43,7 @@ from spillway.v1.queue_service_pb2 import LANE_BULK, LANE_LIVE, ProduceRecord
 
 LEFT_OUT_BYTES: Final = 8  # that a target without a copy takes in an entry, beside its name and its sentence
 NO_ROOM: Final = "no copy was made: the destination's budget, or the tenant's budget there, was full"
+SAMPLED: Final = {drops.NOT_CHOSEN: records.NOT_CHOSEN, drops.FILTER: "the filter of the route or of the subscription leaves it out"}
 TOO_LARGE: Final = "no copy was made: the event is larger than the destination takes"
 
 
@@ -191,7 +193,9 @@ class Sorter:
         if skipped is None:
             return
 
-        if skipped or too_small:
+        if in_sample := bool(left_out) and self._is_in_sample(record.tenant, chosen, left_out):
+            left_out = [LeftOut(one.target, one.reason, SAMPLED.get(one.reason, one.sentence)) for one in left_out]
+        if skipped or too_small or in_sample:
             self._chosen = None
             copied = tuple([copy.destination for copy in chosen if copy.destination not in skipped + too_small])
             self._targets = copied, tuple(left_out + [LeftOut(target, drops.BUDGET, NO_ROOM) for target in skipped]
@@ -204,6 +208,16 @@ class Sorter:
         sent, event = self._context.sent_names, name_of_message(self._request.records[i].message)
         if event and not sent.is_fresh(record.tenant, record.destination, event, self._now_ms) and not runtime.erasing.blocks(name):
             sent.add(record.tenant, record.destination, event, self._now_ms)
+
+    def _is_in_sample(self, tenant: str, chosen: list[CopyTo], left_out: list[LeftOut]) -> bool:
+        """Returns whether to log why targets leave out a message that no delivery log would have otherwise; see `left_out_sample`."""
+        for copy in chosen:
+            if self._rules.of_target(copy.destination)[0].logs:
+                return False
+        for one in left_out:
+            if one.reason in SAMPLED and self._rules.of_target(one.target)[0].logs:
+                return self._context.left_out_sample.takes(tenant, self._now_ms)
+        return False
 
     def _opts_out(self, i: int, destination: str) -> bool:
         choice = self._request.choices.get(i)
@@ -278,7 +292,7 @@ class Sorter:
                 batch.size += RECORD_BYTES + len(target)
             for one in promised[1]:
                 batch.size += LEFT_OUT_BYTES + len(one.target) + len(one.sentence)
-                if one.reason > drops.FILTER:  # it is named twice, and has a record in the delivery log
+                if one.sentence:  # it has a record in the delivery log, and may be named twice
                     batch.size += RECORD_BYTES + len(one.target)
         if record.held:
             held = batch.held = batch.held or set()

@@ -39,6 +39,13 @@ class _Way(NamedTuple):
     suffixes: tuple[str, ...] = ()  # of the further endpoints that tenants may have there
 
 
+class Conditions(NamedTuple):
+    """Says what a message must pass on its way to a target."""
+
+    choices: tuple[str, ...] = ()  # the stored filters of the tenant's subscriptions, with their chosen names
+    filtered: bool = False  # a route has a filter
+
+
 class Fanout:
     """Follows the routes that begin at one source, also through targets that are sources themselves. Knows them as of one revision of the
     directory."""
@@ -176,6 +183,18 @@ class Fanout:
                         front.append(name)
         return [LeftOut(name, reason, FILTER_FAILED if reason == drops.FILTER_ERROR else "")
                 for name, reason in refused.items() if name not in chosen and name not in self._routes]
+
+    def ends(self, subscriptions: Subscriptions) -> dict[str, Conditions]:
+        """Returns every target that a tenant's messages can reach. If there are several ways to one, it has the conditions of the first."""
+        found, front = {self._source: Conditions()}, [self._source]
+        while front:
+            before = found[source := front.pop()]
+            for (copy, test, _), own in self._ways(source, subscriptions):
+                if (name := copy.destination) not in found:
+                    found[name] = Conditions((*before.choices, own) if own else before.choices, before.filtered or test is not None)
+                    if name in self._routes:
+                        front.append(name)
+        return {name: conditions for name, conditions in found.items() if name not in self._routes}
 
     def _ways(self, source: str, subscriptions: Subscriptions) -> Iterator[tuple[_Way, str]]:
         """Yields the targets of a route that a tenant uses, each with the tenant's own filter."""

@@ -109,6 +109,8 @@ async def test_they_are_found_and_explained(hub, receipts, where):
     copies = await hub.ask("SearchMessages", pb.SearchMessagesRequest(message_id="m1", payloads=True, **where))
     assert [(one.destination, one.sequence, one.message.payload) for one in copies.messages] == [
         ("a", receipts[1], HELD[1]), ("b", receipts[1] + 1, HELD[1])]
+    for one in (found, *copies.messages):
+        assert one.held and "behind a backlog" in one.sentence and "spillway explain" in one.remedy
     told = await hub.ask("Explain", pb.ExplainRequest(destination="b", **where))
     assert (told.messages, "holding queues" in str(told.problems)) == ((3, False) if where is QUEUE else (4, True))
     peeked = await hub.ask("PeekMessages", pb.PeekMessagesRequest(destination="b", **QUEUE))

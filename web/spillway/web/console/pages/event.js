@@ -4,7 +4,7 @@ import { refresh, useCall } from "../api.js";
 import { putBack, remove, retry, sendAgain } from "../changes/deliveries.js";
 import { tryMapping } from "../changes/destinations.js";
 import { changeButton } from "../changes/dialog.js";
-import { Finding, copyId, fateOf, messagesOf } from "../finding.js";
+import { Finding, copyId, fateOf, isNotChosen, messagesOf, targetId } from "../finding.js";
 import { Folded, Heading, Message, Section, badge, customerLink, facts, href, link, loaded } from "../parts.js";
 import { Mapped, attemptsTable } from "../requests.js";
 import { html, useState } from "../ui.js";
@@ -17,7 +17,7 @@ const FATES = {
 };
 const ENDED = { delivered: "Delivered", skipped: "Skipped", discarded: "Discarded" };
 
-export const fateBadge = (copy) => badge(...FATES[fateOf(copy)] ?? ["", "unknown"]);
+export const fateBadge = (copy) => badge(...FATES[copy.held ? "waiting" : fateOf(copy)] ?? ["", "unknown"]);
 export const whyOfCopy = (copy) => (copy.explanation ? whyOf(copy.explanation) : visible(copy.reason || copy.delivery?.reason || ""));
 
 export const NOWHERE = html`
@@ -53,7 +53,7 @@ function Copy({ id, copy, access }) {
         <div class="row">${actions.map(changeButton)}</div>
       </div>
       ${facts({
-        Name: delivery && visible(delivery.event_name),
+        Name: visible(copy.event_name || delivery?.event_name || ""),
         Why: whyOfCopy(copy),
         Queue: fate !== "copying" && html`${link(owner)} / ${link({ ...owner, key })}`,
         "Ahead of it": copy.ahead > 0 && number(copy.ahead) + (copy.ahead_incomplete ? " or more" : ""),
@@ -62,7 +62,7 @@ function Copy({ id, copy, access }) {
         [ENDED[fate] ?? "Last attempt"]: time(delivery?.time),
         "Last status": delivery?.status,
         ...(delivery ? { Attempts: fate !== "skipped" && delivery.attempts } : { "Failed attempts": copy.failed_attempts }),
-        Note: ["gone", "no_quorum"].includes(fate) && visible(copy.sentence),
+        Note: (copy.held || ["gone", "no_quorum"].includes(fate)) && visible(copy.sentence),
       })}
       ${(copy.attempts.length > 0 || !delivery) && attemptsTable(copy.attempts, "No attempt of it is kept.")}
       ${copy.message && fate !== "copying" && access.may("admin", { destination }) && html`
@@ -70,14 +70,29 @@ function Copy({ id, copy, access }) {
     </section>`;
 }
 
+function Missed({ target }) {
+  const { destination, tenant } = target;
+  return html`
+    <section>
+      <div class="heading">
+        <h2>
+          <a href=${href("show", { destination, tenant })}>${name(destination + tenant.slice(ownerOf(tenant).length))}</a>
+          ${" "}${badge("", isNotChosen(target) ? "not chosen" : "no copy")}
+        </h2>
+      </div>
+      ${facts({ Why: visible(target.sentence) })}
+    </section>`;
+}
+
 export function Event({ query, access }) {
   const [id, tenant, key] = ["id", "tenant", "key"].map((one) => query.get(one) ?? undefined);
-  const show = (copies) => html`
+  const show = (copies, missed) => html`
     <${Section} title="Payload">
       ${messagesOf(copies).map((message) => html`<article><${Message} message=${message} /></article>`)}
       ${!messagesOf(copies).length && html`<p class="muted">It is not kept, or this token may not see payloads.</p>`}
     <//>
     ${copies.map((copy) => html`<${Copy} key=${copyId(copy)} id=${id} copy=${copy} access=${access} />`)}
+    ${missed.map((target) => html`<${Missed} key=${targetId(target)} target=${target} />`)}
     <p class="muted">
       Without a log of deliveries, a delivered copy is listed only while it is kept, or is in one of its tenant's last 20 requests.
     </p>`;

@@ -1,7 +1,7 @@
 // Shows a customer one of its events: its content, and what became of it in each integration.
 import { refresh } from "../api.js";
 import { changeButton } from "../changes/dialog.js";
-import { Finding, copyId, fateOf, messagesOf } from "../finding.js";
+import { Finding, copyId, fateOf, isNotChosen, messagesOf, targetId } from "../finding.js";
 import { Heading, Message, Section, badge, facts, href } from "../parts.js";
 import { attemptsTable } from "../requests.js";
 import { html } from "../ui.js";
@@ -42,12 +42,12 @@ function Copy({ customer, id, copy, tool }) {
   return html`
     <section>
       <div class="heading">
-        <h2>${title} ${badge(...FATES[fate])} ${copy.replayed && badge("", "sent again")}</h2>
+        <h2>${title} ${badge(...FATES[copy.held ? "waiting" : fate])} ${copy.replayed && badge("", "sent again")}</h2>
         ${changeButton(fate === "dead_letter" ? putBack(owner, { shard, sequence }) : copy.kept && sendAgain({ ...owner, key }, id))}
       </div>
       ${facts({
         Why: copy.explanation ? waiting(copy.explanation)[2] : reason && reasonOf(reason),
-        Name: delivery && visible(delivery.event_name),
+        Name: visible(copy.event_name || delivery?.event_name || ""),
         User: visible(key),
         Received: time(copy.enqueue_time),
         "Given up": time(copy.dead_time),
@@ -62,14 +62,31 @@ function Copy({ customer, id, copy, tool }) {
     </section>`;
 }
 
+function Missed({ customer, target, tool }) {
+  const owner = { destination: target.destination, tenant: target.tenant };
+  return html`
+    <section>
+      <div class="heading">
+        <h2>
+          <a href=${href("show", owner)}>${titleOf(customer, { ...owner, setup: { title: tool } })}</a>
+          ${" "}${badge("", isNotChosen(target) ? "not chosen" : "no delivery on record")}
+        </h2>
+      </div>
+      ${facts({ Why: isNotChosen(target) ? "Its name is not among the events that you have chosen for this integration."
+        : "A filter may have left it out, or it was sent before you connected this integration or chose this event." })}
+    </section>`;
+}
+
 export function Event({ customer, query }) {
   const id = query.get("id") ?? "";
   const titles = new Map(Object.entries(titlesOf(useCatalogue().data)));
-  const show = (copies) => html`
+  const show = (copies, missed) => html`
     ${messagesOf(copies).map((message) => html`
       <${Section} title="Content"><${Message} message=${{ ...message, text: message.text && formatted(message.text) }} /><//>`)}
     ${copies.map((copy) => html`
-      <${Copy} key=${copyId(copy)} customer=${customer} id=${id} copy=${copy} tool=${titles.get(copy.destination)} />`)}`;
+      <${Copy} key=${copyId(copy)} customer=${customer} id=${id} copy=${copy} tool=${titles.get(copy.destination)} />`)}
+    ${missed.map((target) => html`
+      <${Missed} key=${targetId(target)} customer=${customer} target=${target} tool=${titles.get(target.destination)} />`)}`;
   const nothing = html`<section>No event with this id is on record. It may be too old, or no integration was to get it.</section>`;
   return html`
     <${Heading} kind="Event" title=${name(id)} above=${[HOME]}><button onClick=${refresh}>Refresh</button><//>
