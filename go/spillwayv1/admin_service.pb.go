@@ -8161,9 +8161,12 @@ type TenantChange struct {
 	SigningSecrets map[string]string `protobuf:"bytes,10,rep,name=signing_secrets,json=signingSecrets,proto3" json:"signing_secrets,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// What the change does to the tenant's waiting messages. Set only with `validate_only`, and only
 	// if it changes `events`, `filter`, or what the filter of the mapping reads. Since 0.7.0.
-	Backlog       *BacklogChange `protobuf:"bytes,11,opt,name=backlog,proto3" json:"backlog,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Backlog *BacklogChange `protobuf:"bytes,11,opt,name=backlog,proto3" json:"backlog,omitempty"`
+	// Those of `warnings` that compare the new settings with what the tenant has lately sent. Only
+	// the first 8 tenants of a request that can have any are examined. Since 0.7.0.
+	SettingWarnings []*SettingWarning `protobuf:"bytes,12,rep,name=setting_warnings,json=settingWarnings,proto3" json:"setting_warnings,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *TenantChange) Reset() {
@@ -8234,6 +8237,13 @@ func (x *TenantChange) GetSigningSecrets() map[string]string {
 func (x *TenantChange) GetBacklog() *BacklogChange {
 	if x != nil {
 		return x.Backlog
+	}
+	return nil
+}
+
+func (x *TenantChange) GetSettingWarnings() []*SettingWarning {
+	if x != nil {
+		return x.SettingWarnings
 	}
 	return nil
 }
@@ -9655,7 +9665,7 @@ var File_spillway_v1_admin_service_proto protoreflect.FileDescriptor
 
 const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1fspillway/v1/admin_service.proto\x12\vspillway.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a!spillway/v1/cluster_service.proto\x1a\x18spillway/v1/counts.proto\x1a\x1dspillway/v1/declaration.proto\x1a\x1cspillway/v1/deliveries.proto\x1a\x19spillway/v1/erasure.proto\x1a\x19spillway/v1/history.proto\x1a\x16spillway/v1/http.proto\x1a\x18spillway/v1/logins.proto\x1a\x19spillway/v1/message.proto\x1a\x17spillway/v1/names.proto\x1a\x18spillway/v1/portal.proto\x1a\x1fspillway/v1/queue_service.proto\x1a\x19spillway/v1/signing.proto\x1a\x17spillway/v1/token.proto\"\x97\x01\n" +
+	"\x1fspillway/v1/admin_service.proto\x12\vspillway.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a!spillway/v1/cluster_service.proto\x1a\x18spillway/v1/counts.proto\x1a\x1dspillway/v1/declaration.proto\x1a\x1cspillway/v1/deliveries.proto\x1a\x19spillway/v1/erasure.proto\x1a\x19spillway/v1/history.proto\x1a\x16spillway/v1/http.proto\x1a\x18spillway/v1/logins.proto\x1a\x19spillway/v1/message.proto\x1a\x17spillway/v1/names.proto\x1a\x18spillway/v1/portal.proto\x1a\x1fspillway/v1/queue_service.proto\x1a\x19spillway/v1/signing.proto\x1a\x17spillway/v1/token.proto\x1a\x1aspillway/v1/warnings.proto\"\x97\x01\n" +
 	"\vDestination\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x123\n" +
 	"\x06policy\x18\x02 \x01(\v2\x1b.spillway.v1.DeliveryPolicyR\x06policy\x12+\n" +
@@ -10298,7 +10308,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\rvalidate_only\x18\x03 \x01(\bR\fvalidateOnly\x12*\n" +
 	"\x11later_events_only\x18\x04 \x01(\bR\x0flaterEventsOnly\"L\n" +
 	"\x15UpdateTenantsResponse\x123\n" +
-	"\achanges\x18\x01 \x03(\v2\x19.spillway.v1.TenantChangeR\achanges\"\xcb\x02\n" +
+	"\achanges\x18\x01 \x03(\v2\x19.spillway.v1.TenantChangeR\achanges\"\x93\x03\n" +
 	"\fTenantChange\x12\x18\n" +
 	"\acreated\x18\x01 \x01(\bR\acreated\x12 \n" +
 	"\vdifferences\x18\x02 \x03(\tR\vdifferences\x12\x1a\n" +
@@ -10306,7 +10316,8 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x04etag\x18\x04 \x01(\tR\x04etag\x12V\n" +
 	"\x0fsigning_secrets\x18\n" +
 	" \x03(\v2-.spillway.v1.TenantChange.SigningSecretsEntryR\x0esigningSecrets\x124\n" +
-	"\abacklog\x18\v \x01(\v2\x1a.spillway.v1.BacklogChangeR\abacklog\x1aA\n" +
+	"\abacklog\x18\v \x01(\v2\x1a.spillway.v1.BacklogChangeR\abacklog\x12F\n" +
+	"\x10setting_warnings\x18\f \x03(\v2\x1b.spillway.v1.SettingWarningR\x0fsettingWarnings\x1aA\n" +
 	"\x13SigningSecretsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xab\x01\n" +
@@ -10474,7 +10485,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"OverBudget\x12\x1b\n" +
 	"\x17OVER_BUDGET_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12OVER_BUDGET_REFUSE\x10\x01\x12\x14\n" +
-	"\x10OVER_BUDGET_SKIP\x10\x022\xb4+\n" +
+	"\x10OVER_BUDGET_SKIP\x10\x022\x9e,\n" +
 	"\fAdminService\x12b\n" +
 	"\x11CreateDestination\x12%.spillway.v1.CreateDestinationRequest\x1a&.spillway.v1.CreateDestinationResponse\x12b\n" +
 	"\x11UpdateDestination\x12%.spillway.v1.UpdateDestinationRequest\x1a&.spillway.v1.UpdateDestinationResponse\x12e\n" +
@@ -10506,7 +10517,8 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x0eListTopTenants\x12\".spillway.v1.ListTopTenantsRequest\x1a#.spillway.v1.ListTopTenantsResponse\x12Y\n" +
 	"\x0eDescribeTenant\x12\".spillway.v1.DescribeTenantRequest\x1a#.spillway.v1.DescribeTenantResponse\x12V\n" +
 	"\rSearchTenants\x12!.spillway.v1.SearchTenantsRequest\x1a\".spillway.v1.SearchTenantsResponse\x12Y\n" +
-	"\x0eListEventNames\x12\".spillway.v1.ListEventNamesRequest\x1a#.spillway.v1.ListEventNamesResponse\x12S\n" +
+	"\x0eListEventNames\x12\".spillway.v1.ListEventNamesRequest\x1a#.spillway.v1.ListEventNamesResponse\x12h\n" +
+	"\x13ListSettingWarnings\x12'.spillway.v1.ListSettingWarningsRequest\x1a(.spillway.v1.ListSettingWarningsResponse\x12S\n" +
 	"\fPatchTenants\x12 .spillway.v1.PatchTenantsRequest\x1a!.spillway.v1.PatchTenantsResponse\x12V\n" +
 	"\rUpdateTenants\x12!.spillway.v1.UpdateTenantsRequest\x1a\".spillway.v1.UpdateTenantsResponse\x12V\n" +
 	"\rDeleteTenants\x12!.spillway.v1.DeleteTenantsRequest\x1a\".spillway.v1.DeleteTenantsResponse\x12J\n" +
@@ -10710,51 +10722,54 @@ var file_spillway_v1_admin_service_proto_goTypes = []any{
 	(*Setup)(nil),                         // 148: spillway.v1.Setup
 	(LoginStatus)(0),                      // 149: spillway.v1.LoginStatus
 	(*Endpoint)(nil),                      // 150: spillway.v1.Endpoint
-	(*Need)(nil),                          // 151: spillway.v1.Need
-	(*SearchTenantsRequest)(nil),          // 152: spillway.v1.SearchTenantsRequest
-	(*ListEventNamesRequest)(nil),         // 153: spillway.v1.ListEventNamesRequest
-	(*RecordAttemptsRequest)(nil),         // 154: spillway.v1.RecordAttemptsRequest
-	(*SwapLoginStateRequest)(nil),         // 155: spillway.v1.SwapLoginStateRequest
-	(*BeginLoginRequest)(nil),             // 156: spillway.v1.BeginLoginRequest
-	(*FinishLoginRequest)(nil),            // 157: spillway.v1.FinishLoginRequest
-	(*ListAttemptsRequest)(nil),           // 158: spillway.v1.ListAttemptsRequest
-	(*ListDeliveriesRequest)(nil),         // 159: spillway.v1.ListDeliveriesRequest
-	(*ListDeliveryCountsRequest)(nil),     // 160: spillway.v1.ListDeliveryCountsRequest
-	(*GetHistoryRequest)(nil),             // 161: spillway.v1.GetHistoryRequest
-	(*ReplayMessagesRequest)(nil),         // 162: spillway.v1.ReplayMessagesRequest
-	(*SendTestEventRequest)(nil),          // 163: spillway.v1.SendTestEventRequest
-	(*EraseRequest)(nil),                  // 164: spillway.v1.EraseRequest
-	(*GetErasuresRequest)(nil),            // 165: spillway.v1.GetErasuresRequest
-	(*ListErasuresRequest)(nil),           // 166: spillway.v1.ListErasuresRequest
-	(*LiftSuppressionsRequest)(nil),       // 167: spillway.v1.LiftSuppressionsRequest
-	(*RotateSigningSecretRequest)(nil),    // 168: spillway.v1.RotateSigningSecretRequest
-	(*CreateTokenRequest)(nil),            // 169: spillway.v1.CreateTokenRequest
-	(*CreatePortalLinkRequest)(nil),       // 170: spillway.v1.CreatePortalLinkRequest
-	(*ListTokensRequest)(nil),             // 171: spillway.v1.ListTokensRequest
-	(*RevokeTokenRequest)(nil),            // 172: spillway.v1.RevokeTokenRequest
-	(*GetCallerRequest)(nil),              // 173: spillway.v1.GetCallerRequest
-	(*SearchTenantsResponse)(nil),         // 174: spillway.v1.SearchTenantsResponse
-	(*ListEventNamesResponse)(nil),        // 175: spillway.v1.ListEventNamesResponse
-	(*RecordAttemptsResponse)(nil),        // 176: spillway.v1.RecordAttemptsResponse
-	(*SwapLoginStateResponse)(nil),        // 177: spillway.v1.SwapLoginStateResponse
-	(*BeginLoginResponse)(nil),            // 178: spillway.v1.BeginLoginResponse
-	(*FinishLoginResponse)(nil),           // 179: spillway.v1.FinishLoginResponse
-	(*ListAttemptsResponse)(nil),          // 180: spillway.v1.ListAttemptsResponse
-	(*ListDeliveriesResponse)(nil),        // 181: spillway.v1.ListDeliveriesResponse
-	(*ListDeliveryCountsResponse)(nil),    // 182: spillway.v1.ListDeliveryCountsResponse
-	(*GetHistoryResponse)(nil),            // 183: spillway.v1.GetHistoryResponse
-	(*ReplayMessagesResponse)(nil),        // 184: spillway.v1.ReplayMessagesResponse
-	(*SendTestEventResponse)(nil),         // 185: spillway.v1.SendTestEventResponse
-	(*EraseResponse)(nil),                 // 186: spillway.v1.EraseResponse
-	(*GetErasuresResponse)(nil),           // 187: spillway.v1.GetErasuresResponse
-	(*ListErasuresResponse)(nil),          // 188: spillway.v1.ListErasuresResponse
-	(*LiftSuppressionsResponse)(nil),      // 189: spillway.v1.LiftSuppressionsResponse
-	(*RotateSigningSecretResponse)(nil),   // 190: spillway.v1.RotateSigningSecretResponse
-	(*CreateTokenResponse)(nil),           // 191: spillway.v1.CreateTokenResponse
-	(*CreatePortalLinkResponse)(nil),      // 192: spillway.v1.CreatePortalLinkResponse
-	(*ListTokensResponse)(nil),            // 193: spillway.v1.ListTokensResponse
-	(*RevokeTokenResponse)(nil),           // 194: spillway.v1.RevokeTokenResponse
-	(*GetCallerResponse)(nil),             // 195: spillway.v1.GetCallerResponse
+	(*SettingWarning)(nil),                // 151: spillway.v1.SettingWarning
+	(*Need)(nil),                          // 152: spillway.v1.Need
+	(*SearchTenantsRequest)(nil),          // 153: spillway.v1.SearchTenantsRequest
+	(*ListEventNamesRequest)(nil),         // 154: spillway.v1.ListEventNamesRequest
+	(*ListSettingWarningsRequest)(nil),    // 155: spillway.v1.ListSettingWarningsRequest
+	(*RecordAttemptsRequest)(nil),         // 156: spillway.v1.RecordAttemptsRequest
+	(*SwapLoginStateRequest)(nil),         // 157: spillway.v1.SwapLoginStateRequest
+	(*BeginLoginRequest)(nil),             // 158: spillway.v1.BeginLoginRequest
+	(*FinishLoginRequest)(nil),            // 159: spillway.v1.FinishLoginRequest
+	(*ListAttemptsRequest)(nil),           // 160: spillway.v1.ListAttemptsRequest
+	(*ListDeliveriesRequest)(nil),         // 161: spillway.v1.ListDeliveriesRequest
+	(*ListDeliveryCountsRequest)(nil),     // 162: spillway.v1.ListDeliveryCountsRequest
+	(*GetHistoryRequest)(nil),             // 163: spillway.v1.GetHistoryRequest
+	(*ReplayMessagesRequest)(nil),         // 164: spillway.v1.ReplayMessagesRequest
+	(*SendTestEventRequest)(nil),          // 165: spillway.v1.SendTestEventRequest
+	(*EraseRequest)(nil),                  // 166: spillway.v1.EraseRequest
+	(*GetErasuresRequest)(nil),            // 167: spillway.v1.GetErasuresRequest
+	(*ListErasuresRequest)(nil),           // 168: spillway.v1.ListErasuresRequest
+	(*LiftSuppressionsRequest)(nil),       // 169: spillway.v1.LiftSuppressionsRequest
+	(*RotateSigningSecretRequest)(nil),    // 170: spillway.v1.RotateSigningSecretRequest
+	(*CreateTokenRequest)(nil),            // 171: spillway.v1.CreateTokenRequest
+	(*CreatePortalLinkRequest)(nil),       // 172: spillway.v1.CreatePortalLinkRequest
+	(*ListTokensRequest)(nil),             // 173: spillway.v1.ListTokensRequest
+	(*RevokeTokenRequest)(nil),            // 174: spillway.v1.RevokeTokenRequest
+	(*GetCallerRequest)(nil),              // 175: spillway.v1.GetCallerRequest
+	(*SearchTenantsResponse)(nil),         // 176: spillway.v1.SearchTenantsResponse
+	(*ListEventNamesResponse)(nil),        // 177: spillway.v1.ListEventNamesResponse
+	(*ListSettingWarningsResponse)(nil),   // 178: spillway.v1.ListSettingWarningsResponse
+	(*RecordAttemptsResponse)(nil),        // 179: spillway.v1.RecordAttemptsResponse
+	(*SwapLoginStateResponse)(nil),        // 180: spillway.v1.SwapLoginStateResponse
+	(*BeginLoginResponse)(nil),            // 181: spillway.v1.BeginLoginResponse
+	(*FinishLoginResponse)(nil),           // 182: spillway.v1.FinishLoginResponse
+	(*ListAttemptsResponse)(nil),          // 183: spillway.v1.ListAttemptsResponse
+	(*ListDeliveriesResponse)(nil),        // 184: spillway.v1.ListDeliveriesResponse
+	(*ListDeliveryCountsResponse)(nil),    // 185: spillway.v1.ListDeliveryCountsResponse
+	(*GetHistoryResponse)(nil),            // 186: spillway.v1.GetHistoryResponse
+	(*ReplayMessagesResponse)(nil),        // 187: spillway.v1.ReplayMessagesResponse
+	(*SendTestEventResponse)(nil),         // 188: spillway.v1.SendTestEventResponse
+	(*EraseResponse)(nil),                 // 189: spillway.v1.EraseResponse
+	(*GetErasuresResponse)(nil),           // 190: spillway.v1.GetErasuresResponse
+	(*ListErasuresResponse)(nil),          // 191: spillway.v1.ListErasuresResponse
+	(*LiftSuppressionsResponse)(nil),      // 192: spillway.v1.LiftSuppressionsResponse
+	(*RotateSigningSecretResponse)(nil),   // 193: spillway.v1.RotateSigningSecretResponse
+	(*CreateTokenResponse)(nil),           // 194: spillway.v1.CreateTokenResponse
+	(*CreatePortalLinkResponse)(nil),      // 195: spillway.v1.CreatePortalLinkResponse
+	(*ListTokensResponse)(nil),            // 196: spillway.v1.ListTokensResponse
+	(*RevokeTokenResponse)(nil),           // 197: spillway.v1.RevokeTokenResponse
+	(*GetCallerResponse)(nil),             // 198: spillway.v1.GetCallerResponse
 }
 var file_spillway_v1_admin_service_proto_depIdxs = []int32{
 	11,  // 0: spillway.v1.Destination.policy:type_name -> spillway.v1.DeliveryPolicy
@@ -10888,155 +10903,158 @@ var file_spillway_v1_admin_service_proto_depIdxs = []int32{
 	98,  // 128: spillway.v1.UpdateTenantsResponse.changes:type_name -> spillway.v1.TenantChange
 	133, // 129: spillway.v1.TenantChange.signing_secrets:type_name -> spillway.v1.TenantChange.SigningSecretsEntry
 	99,  // 130: spillway.v1.TenantChange.backlog:type_name -> spillway.v1.BacklogChange
-	91,  // 131: spillway.v1.GetTenantResponse.tenant:type_name -> spillway.v1.Tenant
-	91,  // 132: spillway.v1.ListTenantsResponse.tenants:type_name -> spillway.v1.Tenant
-	107, // 133: spillway.v1.Route.targets:type_name -> spillway.v1.RouteTarget
-	134, // 134: spillway.v1.Route.dedup_window:type_name -> google.protobuf.Duration
-	9,   // 135: spillway.v1.RouteTarget.over_budget:type_name -> spillway.v1.OverBudget
-	106, // 136: spillway.v1.CreateRouteRequest.route:type_name -> spillway.v1.Route
-	106, // 137: spillway.v1.CreateRouteResponse.route:type_name -> spillway.v1.Route
-	106, // 138: spillway.v1.UpdateRouteRequest.route:type_name -> spillway.v1.Route
-	106, // 139: spillway.v1.UpdateRouteResponse.route:type_name -> spillway.v1.Route
-	10,  // 140: spillway.v1.ValidateDefinitionsRequest.destinations:type_name -> spillway.v1.Destination
-	106, // 141: spillway.v1.ValidateDefinitionsRequest.routes:type_name -> spillway.v1.Route
-	114, // 142: spillway.v1.ValidateDefinitionsResponse.verdicts:type_name -> spillway.v1.DefinitionVerdict
-	17,  // 143: spillway.v1.DefinitionVerdict.http:type_name -> spillway.v1.HttpTarget
-	106, // 144: spillway.v1.GetRouteResponse.route:type_name -> spillway.v1.Route
-	106, // 145: spillway.v1.ListRoutesResponse.routes:type_name -> spillway.v1.Route
-	123, // 146: spillway.v1.ColocateRouteResponse.colocations:type_name -> spillway.v1.Colocation
-	14,  // 147: spillway.v1.DeliveryPolicy.TenantsEntry.value:type_name -> spillway.v1.TenantPolicy
-	151, // 148: spillway.v1.DeliveryPolicy.NeedsEntry.value:type_name -> spillway.v1.Need
-	3,   // 149: spillway.v1.HttpTarget.StatusesEntry.value:type_name -> spillway.v1.StatusOutcome
-	92,  // 150: spillway.v1.Tenant.SubscriptionsEntry.value:type_name -> spillway.v1.Subscription
-	18,  // 151: spillway.v1.AdminService.CreateDestination:input_type -> spillway.v1.CreateDestinationRequest
-	20,  // 152: spillway.v1.AdminService.UpdateDestination:input_type -> spillway.v1.UpdateDestinationRequest
-	22,  // 153: spillway.v1.AdminService.UpdateDestinations:input_type -> spillway.v1.UpdateDestinationsRequest
-	25,  // 154: spillway.v1.AdminService.DeleteDestination:input_type -> spillway.v1.DeleteDestinationRequest
-	27,  // 155: spillway.v1.AdminService.GetDestination:input_type -> spillway.v1.GetDestinationRequest
-	29,  // 156: spillway.v1.AdminService.ListDestinations:input_type -> spillway.v1.ListDestinationsRequest
-	31,  // 157: spillway.v1.AdminService.GetDestinationStats:input_type -> spillway.v1.GetDestinationStatsRequest
-	35,  // 158: spillway.v1.AdminService.ListDestinationStats:input_type -> spillway.v1.ListDestinationStatsRequest
-	39,  // 159: spillway.v1.AdminService.ListDeadLetters:input_type -> spillway.v1.ListDeadLettersRequest
-	42,  // 160: spillway.v1.AdminService.SummarizeDeadLetters:input_type -> spillway.v1.SummarizeDeadLettersRequest
-	45,  // 161: spillway.v1.AdminService.PurgeDeadLetters:input_type -> spillway.v1.PurgeDeadLettersRequest
-	48,  // 162: spillway.v1.AdminService.RedriveDeadLetters:input_type -> spillway.v1.RedriveDeadLettersRequest
-	50,  // 163: spillway.v1.AdminService.ListQueues:input_type -> spillway.v1.ListQueuesRequest
-	53,  // 164: spillway.v1.AdminService.ListStuckQueues:input_type -> spillway.v1.ListStuckQueuesRequest
-	56,  // 165: spillway.v1.AdminService.RetryStuckQueues:input_type -> spillway.v1.RetryStuckQueuesRequest
-	58,  // 166: spillway.v1.AdminService.DeadLetterStuckQueues:input_type -> spillway.v1.DeadLetterStuckQueuesRequest
-	60,  // 167: spillway.v1.AdminService.PeekMessages:input_type -> spillway.v1.PeekMessagesRequest
-	63,  // 168: spillway.v1.AdminService.FindMessage:input_type -> spillway.v1.FindMessageRequest
-	65,  // 169: spillway.v1.AdminService.SearchMessages:input_type -> spillway.v1.SearchMessagesRequest
-	70,  // 170: spillway.v1.AdminService.PurgeMessages:input_type -> spillway.v1.PurgeMessagesRequest
-	72,  // 171: spillway.v1.AdminService.PauseDelivery:input_type -> spillway.v1.PauseDeliveryRequest
-	74,  // 172: spillway.v1.AdminService.ResumeDelivery:input_type -> spillway.v1.ResumeDeliveryRequest
-	76,  // 173: spillway.v1.AdminService.ParkDelivery:input_type -> spillway.v1.ParkDeliveryRequest
-	78,  // 174: spillway.v1.AdminService.UnparkDelivery:input_type -> spillway.v1.UnparkDeliveryRequest
-	80,  // 175: spillway.v1.AdminService.ListGates:input_type -> spillway.v1.ListGatesRequest
-	83,  // 176: spillway.v1.AdminService.Explain:input_type -> spillway.v1.ExplainRequest
-	88,  // 177: spillway.v1.AdminService.ListTopTenants:input_type -> spillway.v1.ListTopTenantsRequest
-	85,  // 178: spillway.v1.AdminService.DescribeTenant:input_type -> spillway.v1.DescribeTenantRequest
-	152, // 179: spillway.v1.AdminService.SearchTenants:input_type -> spillway.v1.SearchTenantsRequest
-	153, // 180: spillway.v1.AdminService.ListEventNames:input_type -> spillway.v1.ListEventNamesRequest
-	93,  // 181: spillway.v1.AdminService.PatchTenants:input_type -> spillway.v1.PatchTenantsRequest
-	96,  // 182: spillway.v1.AdminService.UpdateTenants:input_type -> spillway.v1.UpdateTenantsRequest
-	100, // 183: spillway.v1.AdminService.DeleteTenants:input_type -> spillway.v1.DeleteTenantsRequest
-	102, // 184: spillway.v1.AdminService.GetTenant:input_type -> spillway.v1.GetTenantRequest
-	104, // 185: spillway.v1.AdminService.ListTenants:input_type -> spillway.v1.ListTenantsRequest
-	154, // 186: spillway.v1.AdminService.RecordAttempts:input_type -> spillway.v1.RecordAttemptsRequest
-	155, // 187: spillway.v1.AdminService.SwapLoginState:input_type -> spillway.v1.SwapLoginStateRequest
-	156, // 188: spillway.v1.AdminService.BeginLogin:input_type -> spillway.v1.BeginLoginRequest
-	157, // 189: spillway.v1.AdminService.FinishLogin:input_type -> spillway.v1.FinishLoginRequest
-	158, // 190: spillway.v1.AdminService.ListAttempts:input_type -> spillway.v1.ListAttemptsRequest
-	159, // 191: spillway.v1.AdminService.ListDeliveries:input_type -> spillway.v1.ListDeliveriesRequest
-	160, // 192: spillway.v1.AdminService.ListDeliveryCounts:input_type -> spillway.v1.ListDeliveryCountsRequest
-	161, // 193: spillway.v1.AdminService.GetHistory:input_type -> spillway.v1.GetHistoryRequest
-	162, // 194: spillway.v1.AdminService.ReplayMessages:input_type -> spillway.v1.ReplayMessagesRequest
-	163, // 195: spillway.v1.AdminService.SendTestEvent:input_type -> spillway.v1.SendTestEventRequest
-	164, // 196: spillway.v1.AdminService.Erase:input_type -> spillway.v1.EraseRequest
-	165, // 197: spillway.v1.AdminService.GetErasures:input_type -> spillway.v1.GetErasuresRequest
-	166, // 198: spillway.v1.AdminService.ListErasures:input_type -> spillway.v1.ListErasuresRequest
-	167, // 199: spillway.v1.AdminService.LiftSuppressions:input_type -> spillway.v1.LiftSuppressionsRequest
-	108, // 200: spillway.v1.AdminService.CreateRoute:input_type -> spillway.v1.CreateRouteRequest
-	110, // 201: spillway.v1.AdminService.UpdateRoute:input_type -> spillway.v1.UpdateRouteRequest
-	115, // 202: spillway.v1.AdminService.GetRoute:input_type -> spillway.v1.GetRouteRequest
-	117, // 203: spillway.v1.AdminService.ListRoutes:input_type -> spillway.v1.ListRoutesRequest
-	119, // 204: spillway.v1.AdminService.DeleteRoute:input_type -> spillway.v1.DeleteRouteRequest
-	121, // 205: spillway.v1.AdminService.ColocateRoute:input_type -> spillway.v1.ColocateRouteRequest
-	112, // 206: spillway.v1.AdminService.ValidateDefinitions:input_type -> spillway.v1.ValidateDefinitionsRequest
-	168, // 207: spillway.v1.AdminService.RotateSigningSecret:input_type -> spillway.v1.RotateSigningSecretRequest
-	169, // 208: spillway.v1.AdminService.CreateToken:input_type -> spillway.v1.CreateTokenRequest
-	170, // 209: spillway.v1.AdminService.CreatePortalLink:input_type -> spillway.v1.CreatePortalLinkRequest
-	171, // 210: spillway.v1.AdminService.ListTokens:input_type -> spillway.v1.ListTokensRequest
-	172, // 211: spillway.v1.AdminService.RevokeToken:input_type -> spillway.v1.RevokeTokenRequest
-	173, // 212: spillway.v1.AdminService.GetCaller:input_type -> spillway.v1.GetCallerRequest
-	19,  // 213: spillway.v1.AdminService.CreateDestination:output_type -> spillway.v1.CreateDestinationResponse
-	21,  // 214: spillway.v1.AdminService.UpdateDestination:output_type -> spillway.v1.UpdateDestinationResponse
-	23,  // 215: spillway.v1.AdminService.UpdateDestinations:output_type -> spillway.v1.UpdateDestinationsResponse
-	26,  // 216: spillway.v1.AdminService.DeleteDestination:output_type -> spillway.v1.DeleteDestinationResponse
-	28,  // 217: spillway.v1.AdminService.GetDestination:output_type -> spillway.v1.GetDestinationResponse
-	30,  // 218: spillway.v1.AdminService.ListDestinations:output_type -> spillway.v1.ListDestinationsResponse
-	32,  // 219: spillway.v1.AdminService.GetDestinationStats:output_type -> spillway.v1.GetDestinationStatsResponse
-	36,  // 220: spillway.v1.AdminService.ListDestinationStats:output_type -> spillway.v1.ListDestinationStatsResponse
-	40,  // 221: spillway.v1.AdminService.ListDeadLetters:output_type -> spillway.v1.ListDeadLettersResponse
-	43,  // 222: spillway.v1.AdminService.SummarizeDeadLetters:output_type -> spillway.v1.SummarizeDeadLettersResponse
-	47,  // 223: spillway.v1.AdminService.PurgeDeadLetters:output_type -> spillway.v1.PurgeDeadLettersResponse
-	49,  // 224: spillway.v1.AdminService.RedriveDeadLetters:output_type -> spillway.v1.RedriveDeadLettersResponse
-	51,  // 225: spillway.v1.AdminService.ListQueues:output_type -> spillway.v1.ListQueuesResponse
-	54,  // 226: spillway.v1.AdminService.ListStuckQueues:output_type -> spillway.v1.ListStuckQueuesResponse
-	57,  // 227: spillway.v1.AdminService.RetryStuckQueues:output_type -> spillway.v1.RetryStuckQueuesResponse
-	59,  // 228: spillway.v1.AdminService.DeadLetterStuckQueues:output_type -> spillway.v1.DeadLetterStuckQueuesResponse
-	61,  // 229: spillway.v1.AdminService.PeekMessages:output_type -> spillway.v1.PeekMessagesResponse
-	64,  // 230: spillway.v1.AdminService.FindMessage:output_type -> spillway.v1.FindMessageResponse
-	66,  // 231: spillway.v1.AdminService.SearchMessages:output_type -> spillway.v1.SearchMessagesResponse
-	71,  // 232: spillway.v1.AdminService.PurgeMessages:output_type -> spillway.v1.PurgeMessagesResponse
-	73,  // 233: spillway.v1.AdminService.PauseDelivery:output_type -> spillway.v1.PauseDeliveryResponse
-	75,  // 234: spillway.v1.AdminService.ResumeDelivery:output_type -> spillway.v1.ResumeDeliveryResponse
-	77,  // 235: spillway.v1.AdminService.ParkDelivery:output_type -> spillway.v1.ParkDeliveryResponse
-	79,  // 236: spillway.v1.AdminService.UnparkDelivery:output_type -> spillway.v1.UnparkDeliveryResponse
-	81,  // 237: spillway.v1.AdminService.ListGates:output_type -> spillway.v1.ListGatesResponse
-	84,  // 238: spillway.v1.AdminService.Explain:output_type -> spillway.v1.ExplainResponse
-	89,  // 239: spillway.v1.AdminService.ListTopTenants:output_type -> spillway.v1.ListTopTenantsResponse
-	86,  // 240: spillway.v1.AdminService.DescribeTenant:output_type -> spillway.v1.DescribeTenantResponse
-	174, // 241: spillway.v1.AdminService.SearchTenants:output_type -> spillway.v1.SearchTenantsResponse
-	175, // 242: spillway.v1.AdminService.ListEventNames:output_type -> spillway.v1.ListEventNamesResponse
-	95,  // 243: spillway.v1.AdminService.PatchTenants:output_type -> spillway.v1.PatchTenantsResponse
-	97,  // 244: spillway.v1.AdminService.UpdateTenants:output_type -> spillway.v1.UpdateTenantsResponse
-	101, // 245: spillway.v1.AdminService.DeleteTenants:output_type -> spillway.v1.DeleteTenantsResponse
-	103, // 246: spillway.v1.AdminService.GetTenant:output_type -> spillway.v1.GetTenantResponse
-	105, // 247: spillway.v1.AdminService.ListTenants:output_type -> spillway.v1.ListTenantsResponse
-	176, // 248: spillway.v1.AdminService.RecordAttempts:output_type -> spillway.v1.RecordAttemptsResponse
-	177, // 249: spillway.v1.AdminService.SwapLoginState:output_type -> spillway.v1.SwapLoginStateResponse
-	178, // 250: spillway.v1.AdminService.BeginLogin:output_type -> spillway.v1.BeginLoginResponse
-	179, // 251: spillway.v1.AdminService.FinishLogin:output_type -> spillway.v1.FinishLoginResponse
-	180, // 252: spillway.v1.AdminService.ListAttempts:output_type -> spillway.v1.ListAttemptsResponse
-	181, // 253: spillway.v1.AdminService.ListDeliveries:output_type -> spillway.v1.ListDeliveriesResponse
-	182, // 254: spillway.v1.AdminService.ListDeliveryCounts:output_type -> spillway.v1.ListDeliveryCountsResponse
-	183, // 255: spillway.v1.AdminService.GetHistory:output_type -> spillway.v1.GetHistoryResponse
-	184, // 256: spillway.v1.AdminService.ReplayMessages:output_type -> spillway.v1.ReplayMessagesResponse
-	185, // 257: spillway.v1.AdminService.SendTestEvent:output_type -> spillway.v1.SendTestEventResponse
-	186, // 258: spillway.v1.AdminService.Erase:output_type -> spillway.v1.EraseResponse
-	187, // 259: spillway.v1.AdminService.GetErasures:output_type -> spillway.v1.GetErasuresResponse
-	188, // 260: spillway.v1.AdminService.ListErasures:output_type -> spillway.v1.ListErasuresResponse
-	189, // 261: spillway.v1.AdminService.LiftSuppressions:output_type -> spillway.v1.LiftSuppressionsResponse
-	109, // 262: spillway.v1.AdminService.CreateRoute:output_type -> spillway.v1.CreateRouteResponse
-	111, // 263: spillway.v1.AdminService.UpdateRoute:output_type -> spillway.v1.UpdateRouteResponse
-	116, // 264: spillway.v1.AdminService.GetRoute:output_type -> spillway.v1.GetRouteResponse
-	118, // 265: spillway.v1.AdminService.ListRoutes:output_type -> spillway.v1.ListRoutesResponse
-	120, // 266: spillway.v1.AdminService.DeleteRoute:output_type -> spillway.v1.DeleteRouteResponse
-	122, // 267: spillway.v1.AdminService.ColocateRoute:output_type -> spillway.v1.ColocateRouteResponse
-	113, // 268: spillway.v1.AdminService.ValidateDefinitions:output_type -> spillway.v1.ValidateDefinitionsResponse
-	190, // 269: spillway.v1.AdminService.RotateSigningSecret:output_type -> spillway.v1.RotateSigningSecretResponse
-	191, // 270: spillway.v1.AdminService.CreateToken:output_type -> spillway.v1.CreateTokenResponse
-	192, // 271: spillway.v1.AdminService.CreatePortalLink:output_type -> spillway.v1.CreatePortalLinkResponse
-	193, // 272: spillway.v1.AdminService.ListTokens:output_type -> spillway.v1.ListTokensResponse
-	194, // 273: spillway.v1.AdminService.RevokeToken:output_type -> spillway.v1.RevokeTokenResponse
-	195, // 274: spillway.v1.AdminService.GetCaller:output_type -> spillway.v1.GetCallerResponse
-	213, // [213:275] is the sub-list for method output_type
-	151, // [151:213] is the sub-list for method input_type
-	151, // [151:151] is the sub-list for extension type_name
-	151, // [151:151] is the sub-list for extension extendee
-	0,   // [0:151] is the sub-list for field type_name
+	151, // 131: spillway.v1.TenantChange.setting_warnings:type_name -> spillway.v1.SettingWarning
+	91,  // 132: spillway.v1.GetTenantResponse.tenant:type_name -> spillway.v1.Tenant
+	91,  // 133: spillway.v1.ListTenantsResponse.tenants:type_name -> spillway.v1.Tenant
+	107, // 134: spillway.v1.Route.targets:type_name -> spillway.v1.RouteTarget
+	134, // 135: spillway.v1.Route.dedup_window:type_name -> google.protobuf.Duration
+	9,   // 136: spillway.v1.RouteTarget.over_budget:type_name -> spillway.v1.OverBudget
+	106, // 137: spillway.v1.CreateRouteRequest.route:type_name -> spillway.v1.Route
+	106, // 138: spillway.v1.CreateRouteResponse.route:type_name -> spillway.v1.Route
+	106, // 139: spillway.v1.UpdateRouteRequest.route:type_name -> spillway.v1.Route
+	106, // 140: spillway.v1.UpdateRouteResponse.route:type_name -> spillway.v1.Route
+	10,  // 141: spillway.v1.ValidateDefinitionsRequest.destinations:type_name -> spillway.v1.Destination
+	106, // 142: spillway.v1.ValidateDefinitionsRequest.routes:type_name -> spillway.v1.Route
+	114, // 143: spillway.v1.ValidateDefinitionsResponse.verdicts:type_name -> spillway.v1.DefinitionVerdict
+	17,  // 144: spillway.v1.DefinitionVerdict.http:type_name -> spillway.v1.HttpTarget
+	106, // 145: spillway.v1.GetRouteResponse.route:type_name -> spillway.v1.Route
+	106, // 146: spillway.v1.ListRoutesResponse.routes:type_name -> spillway.v1.Route
+	123, // 147: spillway.v1.ColocateRouteResponse.colocations:type_name -> spillway.v1.Colocation
+	14,  // 148: spillway.v1.DeliveryPolicy.TenantsEntry.value:type_name -> spillway.v1.TenantPolicy
+	152, // 149: spillway.v1.DeliveryPolicy.NeedsEntry.value:type_name -> spillway.v1.Need
+	3,   // 150: spillway.v1.HttpTarget.StatusesEntry.value:type_name -> spillway.v1.StatusOutcome
+	92,  // 151: spillway.v1.Tenant.SubscriptionsEntry.value:type_name -> spillway.v1.Subscription
+	18,  // 152: spillway.v1.AdminService.CreateDestination:input_type -> spillway.v1.CreateDestinationRequest
+	20,  // 153: spillway.v1.AdminService.UpdateDestination:input_type -> spillway.v1.UpdateDestinationRequest
+	22,  // 154: spillway.v1.AdminService.UpdateDestinations:input_type -> spillway.v1.UpdateDestinationsRequest
+	25,  // 155: spillway.v1.AdminService.DeleteDestination:input_type -> spillway.v1.DeleteDestinationRequest
+	27,  // 156: spillway.v1.AdminService.GetDestination:input_type -> spillway.v1.GetDestinationRequest
+	29,  // 157: spillway.v1.AdminService.ListDestinations:input_type -> spillway.v1.ListDestinationsRequest
+	31,  // 158: spillway.v1.AdminService.GetDestinationStats:input_type -> spillway.v1.GetDestinationStatsRequest
+	35,  // 159: spillway.v1.AdminService.ListDestinationStats:input_type -> spillway.v1.ListDestinationStatsRequest
+	39,  // 160: spillway.v1.AdminService.ListDeadLetters:input_type -> spillway.v1.ListDeadLettersRequest
+	42,  // 161: spillway.v1.AdminService.SummarizeDeadLetters:input_type -> spillway.v1.SummarizeDeadLettersRequest
+	45,  // 162: spillway.v1.AdminService.PurgeDeadLetters:input_type -> spillway.v1.PurgeDeadLettersRequest
+	48,  // 163: spillway.v1.AdminService.RedriveDeadLetters:input_type -> spillway.v1.RedriveDeadLettersRequest
+	50,  // 164: spillway.v1.AdminService.ListQueues:input_type -> spillway.v1.ListQueuesRequest
+	53,  // 165: spillway.v1.AdminService.ListStuckQueues:input_type -> spillway.v1.ListStuckQueuesRequest
+	56,  // 166: spillway.v1.AdminService.RetryStuckQueues:input_type -> spillway.v1.RetryStuckQueuesRequest
+	58,  // 167: spillway.v1.AdminService.DeadLetterStuckQueues:input_type -> spillway.v1.DeadLetterStuckQueuesRequest
+	60,  // 168: spillway.v1.AdminService.PeekMessages:input_type -> spillway.v1.PeekMessagesRequest
+	63,  // 169: spillway.v1.AdminService.FindMessage:input_type -> spillway.v1.FindMessageRequest
+	65,  // 170: spillway.v1.AdminService.SearchMessages:input_type -> spillway.v1.SearchMessagesRequest
+	70,  // 171: spillway.v1.AdminService.PurgeMessages:input_type -> spillway.v1.PurgeMessagesRequest
+	72,  // 172: spillway.v1.AdminService.PauseDelivery:input_type -> spillway.v1.PauseDeliveryRequest
+	74,  // 173: spillway.v1.AdminService.ResumeDelivery:input_type -> spillway.v1.ResumeDeliveryRequest
+	76,  // 174: spillway.v1.AdminService.ParkDelivery:input_type -> spillway.v1.ParkDeliveryRequest
+	78,  // 175: spillway.v1.AdminService.UnparkDelivery:input_type -> spillway.v1.UnparkDeliveryRequest
+	80,  // 176: spillway.v1.AdminService.ListGates:input_type -> spillway.v1.ListGatesRequest
+	83,  // 177: spillway.v1.AdminService.Explain:input_type -> spillway.v1.ExplainRequest
+	88,  // 178: spillway.v1.AdminService.ListTopTenants:input_type -> spillway.v1.ListTopTenantsRequest
+	85,  // 179: spillway.v1.AdminService.DescribeTenant:input_type -> spillway.v1.DescribeTenantRequest
+	153, // 180: spillway.v1.AdminService.SearchTenants:input_type -> spillway.v1.SearchTenantsRequest
+	154, // 181: spillway.v1.AdminService.ListEventNames:input_type -> spillway.v1.ListEventNamesRequest
+	155, // 182: spillway.v1.AdminService.ListSettingWarnings:input_type -> spillway.v1.ListSettingWarningsRequest
+	93,  // 183: spillway.v1.AdminService.PatchTenants:input_type -> spillway.v1.PatchTenantsRequest
+	96,  // 184: spillway.v1.AdminService.UpdateTenants:input_type -> spillway.v1.UpdateTenantsRequest
+	100, // 185: spillway.v1.AdminService.DeleteTenants:input_type -> spillway.v1.DeleteTenantsRequest
+	102, // 186: spillway.v1.AdminService.GetTenant:input_type -> spillway.v1.GetTenantRequest
+	104, // 187: spillway.v1.AdminService.ListTenants:input_type -> spillway.v1.ListTenantsRequest
+	156, // 188: spillway.v1.AdminService.RecordAttempts:input_type -> spillway.v1.RecordAttemptsRequest
+	157, // 189: spillway.v1.AdminService.SwapLoginState:input_type -> spillway.v1.SwapLoginStateRequest
+	158, // 190: spillway.v1.AdminService.BeginLogin:input_type -> spillway.v1.BeginLoginRequest
+	159, // 191: spillway.v1.AdminService.FinishLogin:input_type -> spillway.v1.FinishLoginRequest
+	160, // 192: spillway.v1.AdminService.ListAttempts:input_type -> spillway.v1.ListAttemptsRequest
+	161, // 193: spillway.v1.AdminService.ListDeliveries:input_type -> spillway.v1.ListDeliveriesRequest
+	162, // 194: spillway.v1.AdminService.ListDeliveryCounts:input_type -> spillway.v1.ListDeliveryCountsRequest
+	163, // 195: spillway.v1.AdminService.GetHistory:input_type -> spillway.v1.GetHistoryRequest
+	164, // 196: spillway.v1.AdminService.ReplayMessages:input_type -> spillway.v1.ReplayMessagesRequest
+	165, // 197: spillway.v1.AdminService.SendTestEvent:input_type -> spillway.v1.SendTestEventRequest
+	166, // 198: spillway.v1.AdminService.Erase:input_type -> spillway.v1.EraseRequest
+	167, // 199: spillway.v1.AdminService.GetErasures:input_type -> spillway.v1.GetErasuresRequest
+	168, // 200: spillway.v1.AdminService.ListErasures:input_type -> spillway.v1.ListErasuresRequest
+	169, // 201: spillway.v1.AdminService.LiftSuppressions:input_type -> spillway.v1.LiftSuppressionsRequest
+	108, // 202: spillway.v1.AdminService.CreateRoute:input_type -> spillway.v1.CreateRouteRequest
+	110, // 203: spillway.v1.AdminService.UpdateRoute:input_type -> spillway.v1.UpdateRouteRequest
+	115, // 204: spillway.v1.AdminService.GetRoute:input_type -> spillway.v1.GetRouteRequest
+	117, // 205: spillway.v1.AdminService.ListRoutes:input_type -> spillway.v1.ListRoutesRequest
+	119, // 206: spillway.v1.AdminService.DeleteRoute:input_type -> spillway.v1.DeleteRouteRequest
+	121, // 207: spillway.v1.AdminService.ColocateRoute:input_type -> spillway.v1.ColocateRouteRequest
+	112, // 208: spillway.v1.AdminService.ValidateDefinitions:input_type -> spillway.v1.ValidateDefinitionsRequest
+	170, // 209: spillway.v1.AdminService.RotateSigningSecret:input_type -> spillway.v1.RotateSigningSecretRequest
+	171, // 210: spillway.v1.AdminService.CreateToken:input_type -> spillway.v1.CreateTokenRequest
+	172, // 211: spillway.v1.AdminService.CreatePortalLink:input_type -> spillway.v1.CreatePortalLinkRequest
+	173, // 212: spillway.v1.AdminService.ListTokens:input_type -> spillway.v1.ListTokensRequest
+	174, // 213: spillway.v1.AdminService.RevokeToken:input_type -> spillway.v1.RevokeTokenRequest
+	175, // 214: spillway.v1.AdminService.GetCaller:input_type -> spillway.v1.GetCallerRequest
+	19,  // 215: spillway.v1.AdminService.CreateDestination:output_type -> spillway.v1.CreateDestinationResponse
+	21,  // 216: spillway.v1.AdminService.UpdateDestination:output_type -> spillway.v1.UpdateDestinationResponse
+	23,  // 217: spillway.v1.AdminService.UpdateDestinations:output_type -> spillway.v1.UpdateDestinationsResponse
+	26,  // 218: spillway.v1.AdminService.DeleteDestination:output_type -> spillway.v1.DeleteDestinationResponse
+	28,  // 219: spillway.v1.AdminService.GetDestination:output_type -> spillway.v1.GetDestinationResponse
+	30,  // 220: spillway.v1.AdminService.ListDestinations:output_type -> spillway.v1.ListDestinationsResponse
+	32,  // 221: spillway.v1.AdminService.GetDestinationStats:output_type -> spillway.v1.GetDestinationStatsResponse
+	36,  // 222: spillway.v1.AdminService.ListDestinationStats:output_type -> spillway.v1.ListDestinationStatsResponse
+	40,  // 223: spillway.v1.AdminService.ListDeadLetters:output_type -> spillway.v1.ListDeadLettersResponse
+	43,  // 224: spillway.v1.AdminService.SummarizeDeadLetters:output_type -> spillway.v1.SummarizeDeadLettersResponse
+	47,  // 225: spillway.v1.AdminService.PurgeDeadLetters:output_type -> spillway.v1.PurgeDeadLettersResponse
+	49,  // 226: spillway.v1.AdminService.RedriveDeadLetters:output_type -> spillway.v1.RedriveDeadLettersResponse
+	51,  // 227: spillway.v1.AdminService.ListQueues:output_type -> spillway.v1.ListQueuesResponse
+	54,  // 228: spillway.v1.AdminService.ListStuckQueues:output_type -> spillway.v1.ListStuckQueuesResponse
+	57,  // 229: spillway.v1.AdminService.RetryStuckQueues:output_type -> spillway.v1.RetryStuckQueuesResponse
+	59,  // 230: spillway.v1.AdminService.DeadLetterStuckQueues:output_type -> spillway.v1.DeadLetterStuckQueuesResponse
+	61,  // 231: spillway.v1.AdminService.PeekMessages:output_type -> spillway.v1.PeekMessagesResponse
+	64,  // 232: spillway.v1.AdminService.FindMessage:output_type -> spillway.v1.FindMessageResponse
+	66,  // 233: spillway.v1.AdminService.SearchMessages:output_type -> spillway.v1.SearchMessagesResponse
+	71,  // 234: spillway.v1.AdminService.PurgeMessages:output_type -> spillway.v1.PurgeMessagesResponse
+	73,  // 235: spillway.v1.AdminService.PauseDelivery:output_type -> spillway.v1.PauseDeliveryResponse
+	75,  // 236: spillway.v1.AdminService.ResumeDelivery:output_type -> spillway.v1.ResumeDeliveryResponse
+	77,  // 237: spillway.v1.AdminService.ParkDelivery:output_type -> spillway.v1.ParkDeliveryResponse
+	79,  // 238: spillway.v1.AdminService.UnparkDelivery:output_type -> spillway.v1.UnparkDeliveryResponse
+	81,  // 239: spillway.v1.AdminService.ListGates:output_type -> spillway.v1.ListGatesResponse
+	84,  // 240: spillway.v1.AdminService.Explain:output_type -> spillway.v1.ExplainResponse
+	89,  // 241: spillway.v1.AdminService.ListTopTenants:output_type -> spillway.v1.ListTopTenantsResponse
+	86,  // 242: spillway.v1.AdminService.DescribeTenant:output_type -> spillway.v1.DescribeTenantResponse
+	176, // 243: spillway.v1.AdminService.SearchTenants:output_type -> spillway.v1.SearchTenantsResponse
+	177, // 244: spillway.v1.AdminService.ListEventNames:output_type -> spillway.v1.ListEventNamesResponse
+	178, // 245: spillway.v1.AdminService.ListSettingWarnings:output_type -> spillway.v1.ListSettingWarningsResponse
+	95,  // 246: spillway.v1.AdminService.PatchTenants:output_type -> spillway.v1.PatchTenantsResponse
+	97,  // 247: spillway.v1.AdminService.UpdateTenants:output_type -> spillway.v1.UpdateTenantsResponse
+	101, // 248: spillway.v1.AdminService.DeleteTenants:output_type -> spillway.v1.DeleteTenantsResponse
+	103, // 249: spillway.v1.AdminService.GetTenant:output_type -> spillway.v1.GetTenantResponse
+	105, // 250: spillway.v1.AdminService.ListTenants:output_type -> spillway.v1.ListTenantsResponse
+	179, // 251: spillway.v1.AdminService.RecordAttempts:output_type -> spillway.v1.RecordAttemptsResponse
+	180, // 252: spillway.v1.AdminService.SwapLoginState:output_type -> spillway.v1.SwapLoginStateResponse
+	181, // 253: spillway.v1.AdminService.BeginLogin:output_type -> spillway.v1.BeginLoginResponse
+	182, // 254: spillway.v1.AdminService.FinishLogin:output_type -> spillway.v1.FinishLoginResponse
+	183, // 255: spillway.v1.AdminService.ListAttempts:output_type -> spillway.v1.ListAttemptsResponse
+	184, // 256: spillway.v1.AdminService.ListDeliveries:output_type -> spillway.v1.ListDeliveriesResponse
+	185, // 257: spillway.v1.AdminService.ListDeliveryCounts:output_type -> spillway.v1.ListDeliveryCountsResponse
+	186, // 258: spillway.v1.AdminService.GetHistory:output_type -> spillway.v1.GetHistoryResponse
+	187, // 259: spillway.v1.AdminService.ReplayMessages:output_type -> spillway.v1.ReplayMessagesResponse
+	188, // 260: spillway.v1.AdminService.SendTestEvent:output_type -> spillway.v1.SendTestEventResponse
+	189, // 261: spillway.v1.AdminService.Erase:output_type -> spillway.v1.EraseResponse
+	190, // 262: spillway.v1.AdminService.GetErasures:output_type -> spillway.v1.GetErasuresResponse
+	191, // 263: spillway.v1.AdminService.ListErasures:output_type -> spillway.v1.ListErasuresResponse
+	192, // 264: spillway.v1.AdminService.LiftSuppressions:output_type -> spillway.v1.LiftSuppressionsResponse
+	109, // 265: spillway.v1.AdminService.CreateRoute:output_type -> spillway.v1.CreateRouteResponse
+	111, // 266: spillway.v1.AdminService.UpdateRoute:output_type -> spillway.v1.UpdateRouteResponse
+	116, // 267: spillway.v1.AdminService.GetRoute:output_type -> spillway.v1.GetRouteResponse
+	118, // 268: spillway.v1.AdminService.ListRoutes:output_type -> spillway.v1.ListRoutesResponse
+	120, // 269: spillway.v1.AdminService.DeleteRoute:output_type -> spillway.v1.DeleteRouteResponse
+	122, // 270: spillway.v1.AdminService.ColocateRoute:output_type -> spillway.v1.ColocateRouteResponse
+	113, // 271: spillway.v1.AdminService.ValidateDefinitions:output_type -> spillway.v1.ValidateDefinitionsResponse
+	193, // 272: spillway.v1.AdminService.RotateSigningSecret:output_type -> spillway.v1.RotateSigningSecretResponse
+	194, // 273: spillway.v1.AdminService.CreateToken:output_type -> spillway.v1.CreateTokenResponse
+	195, // 274: spillway.v1.AdminService.CreatePortalLink:output_type -> spillway.v1.CreatePortalLinkResponse
+	196, // 275: spillway.v1.AdminService.ListTokens:output_type -> spillway.v1.ListTokensResponse
+	197, // 276: spillway.v1.AdminService.RevokeToken:output_type -> spillway.v1.RevokeTokenResponse
+	198, // 277: spillway.v1.AdminService.GetCaller:output_type -> spillway.v1.GetCallerResponse
+	215, // [215:278] is the sub-list for method output_type
+	152, // [152:215] is the sub-list for method input_type
+	152, // [152:152] is the sub-list for extension type_name
+	152, // [152:152] is the sub-list for extension extendee
+	0,   // [0:152] is the sub-list for field type_name
 }
 
 func init() { file_spillway_v1_admin_service_proto_init() }
@@ -11058,6 +11076,7 @@ func file_spillway_v1_admin_service_proto_init() {
 	file_spillway_v1_queue_service_proto_init()
 	file_spillway_v1_signing_proto_init()
 	file_spillway_v1_token_proto_init()
+	file_spillway_v1_warnings_proto_init()
 	file_spillway_v1_admin_service_proto_msgTypes[6].OneofWrappers = []any{}
 	file_spillway_v1_admin_service_proto_msgTypes[29].OneofWrappers = []any{}
 	file_spillway_v1_admin_service_proto_msgTypes[32].OneofWrappers = []any{}

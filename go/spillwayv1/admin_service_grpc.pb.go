@@ -49,6 +49,7 @@ const (
 	AdminService_DescribeTenant_FullMethodName        = "/spillway.v1.AdminService/DescribeTenant"
 	AdminService_SearchTenants_FullMethodName         = "/spillway.v1.AdminService/SearchTenants"
 	AdminService_ListEventNames_FullMethodName        = "/spillway.v1.AdminService/ListEventNames"
+	AdminService_ListSettingWarnings_FullMethodName   = "/spillway.v1.AdminService/ListSettingWarnings"
 	AdminService_PatchTenants_FullMethodName          = "/spillway.v1.AdminService/PatchTenants"
 	AdminService_UpdateTenants_FullMethodName         = "/spillway.v1.AdminService/UpdateTenants"
 	AdminService_DeleteTenants_FullMethodName         = "/spillway.v1.AdminService/DeleteTenants"
@@ -183,6 +184,10 @@ type AdminServiceClient interface {
 	// their route got. A restart or a change of leaders leaves only the names in the newest records of
 	// the log of deliveries, until the others are sent again. Since 0.6.0.
 	ListEventNames(ctx context.Context, in *ListEventNamesRequest, opts ...grpc.CallOption) (*ListEventNamesResponse, error)
+	// Finds settings that probably drop events by mistake: chosen names and consent categories that a
+	// tenant does not send, and filters that nothing passes. Its cost does not grow with the number
+	// of tenants. Since 0.7.0.
+	ListSettingWarnings(ctx context.Context, in *ListSettingWarningsRequest, opts ...grpc.CallOption) (*ListSettingWarningsResponse, error)
 	// Creates tenants' settings, or changes some of their fields and keeps the others. Otherwise like
 	// UpdateTenants. ABORTED if a tenant's `etag` is given and differs. Nothing is changed then,
 	// unless the other change came during this call. Since 0.5.0.
@@ -597,6 +602,16 @@ func (c *adminServiceClient) ListEventNames(ctx context.Context, in *ListEventNa
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListEventNamesResponse)
 	err := c.cc.Invoke(ctx, AdminService_ListEventNames_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) ListSettingWarnings(ctx context.Context, in *ListSettingWarningsRequest, opts ...grpc.CallOption) (*ListSettingWarningsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListSettingWarningsResponse)
+	err := c.cc.Invoke(ctx, AdminService_ListSettingWarnings_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -1023,6 +1038,10 @@ type AdminServiceServer interface {
 	// their route got. A restart or a change of leaders leaves only the names in the newest records of
 	// the log of deliveries, until the others are sent again. Since 0.6.0.
 	ListEventNames(context.Context, *ListEventNamesRequest) (*ListEventNamesResponse, error)
+	// Finds settings that probably drop events by mistake: chosen names and consent categories that a
+	// tenant does not send, and filters that nothing passes. Its cost does not grow with the number
+	// of tenants. Since 0.7.0.
+	ListSettingWarnings(context.Context, *ListSettingWarningsRequest) (*ListSettingWarningsResponse, error)
 	// Creates tenants' settings, or changes some of their fields and keeps the others. Otherwise like
 	// UpdateTenants. ABORTED if a tenant's `etag` is given and differs. Nothing is changed then,
 	// unless the other change came during this call. Since 0.5.0.
@@ -1223,6 +1242,9 @@ func (UnimplementedAdminServiceServer) SearchTenants(context.Context, *SearchTen
 }
 func (UnimplementedAdminServiceServer) ListEventNames(context.Context, *ListEventNamesRequest) (*ListEventNamesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListEventNames not implemented")
+}
+func (UnimplementedAdminServiceServer) ListSettingWarnings(context.Context, *ListSettingWarningsRequest) (*ListSettingWarningsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListSettingWarnings not implemented")
 }
 func (UnimplementedAdminServiceServer) PatchTenants(context.Context, *PatchTenantsRequest) (*PatchTenantsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method PatchTenants not implemented")
@@ -1870,6 +1892,24 @@ func _AdminService_ListEventNames_Handler(srv interface{}, ctx context.Context, 
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AdminServiceServer).ListEventNames(ctx, req.(*ListEventNamesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_ListSettingWarnings_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListSettingWarningsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).ListSettingWarnings(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_ListSettingWarnings_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).ListSettingWarnings(ctx, req.(*ListSettingWarningsRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -2572,6 +2612,10 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListEventNames",
 			Handler:    _AdminService_ListEventNames_Handler,
+		},
+		{
+			MethodName: "ListSettingWarnings",
+			Handler:    _AdminService_ListSettingWarnings_Handler,
 		},
 		{
 			MethodName: "PatchTenants",

@@ -87,6 +87,11 @@ type ListEventNamesResponse struct {
 	Names []*EventName `protobuf:"bytes,1,rep,name=names,proto3" json:"names,omitempty"`
 	// Shards whose leader did not respond. What only they have seen is missing.
 	ShardsMissing []uint32 `protobuf:"varint,2,rep,packed,name=shards_missing,json=shardsMissing,proto3" json:"shards_missing,omitempty"`
+	// The categories that the consent preferences of a sample of its events to routes mention, in
+	// lower case and sorted. Since 0.7.0.
+	ConsentCategories []string `protobuf:"bytes,3,rep,name=consent_categories,json=consentCategories,proto3" json:"consent_categories,omitempty"`
+	// Used between nodes.
+	Shapes        []*EventShape `protobuf:"bytes,15,rep,name=shapes,proto3" json:"shapes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -135,6 +140,75 @@ func (x *ListEventNamesResponse) GetShardsMissing() []uint32 {
 	return nil
 }
 
+func (x *ListEventNamesResponse) GetConsentCategories() []string {
+	if x != nil {
+		return x.ConsentCategories
+	}
+	return nil
+}
+
+func (x *ListEventNamesResponse) GetShapes() []*EventShape {
+	if x != nil {
+		return x.Shapes
+	}
+	return nil
+}
+
+// Has what a filter sees of one kind of event, as far as that is the same for all users.
+type EventShape struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The event's name.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// Its headers. Only those that name the event have their values.
+	Headers       map[string]string `protobuf:"bytes,2,rep,name=headers,proto3" json:"headers,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EventShape) Reset() {
+	*x = EventShape{}
+	mi := &file_spillway_v1_names_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EventShape) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EventShape) ProtoMessage() {}
+
+func (x *EventShape) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_names_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EventShape.ProtoReflect.Descriptor instead.
+func (*EventShape) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_names_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *EventShape) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *EventShape) GetHeaders() map[string]string {
+	if x != nil {
+		return x.Headers
+	}
+	return nil
+}
+
 // Names a kind of event that a tenant has sent.
 type EventName struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -148,7 +222,7 @@ type EventName struct {
 
 func (x *EventName) Reset() {
 	*x = EventName{}
-	mi := &file_spillway_v1_names_proto_msgTypes[2]
+	mi := &file_spillway_v1_names_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -160,7 +234,7 @@ func (x *EventName) String() string {
 func (*EventName) ProtoMessage() {}
 
 func (x *EventName) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_names_proto_msgTypes[2]
+	mi := &file_spillway_v1_names_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -173,7 +247,7 @@ func (x *EventName) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventName.ProtoReflect.Descriptor instead.
 func (*EventName) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_names_proto_rawDescGZIP(), []int{2}
+	return file_spillway_v1_names_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *EventName) GetName() string {
@@ -208,7 +282,7 @@ type SearchTenantsRequest struct {
 
 func (x *SearchTenantsRequest) Reset() {
 	*x = SearchTenantsRequest{}
-	mi := &file_spillway_v1_names_proto_msgTypes[3]
+	mi := &file_spillway_v1_names_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -220,7 +294,7 @@ func (x *SearchTenantsRequest) String() string {
 func (*SearchTenantsRequest) ProtoMessage() {}
 
 func (x *SearchTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_names_proto_msgTypes[3]
+	mi := &file_spillway_v1_names_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -233,7 +307,7 @@ func (x *SearchTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SearchTenantsRequest.ProtoReflect.Descriptor instead.
 func (*SearchTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_names_proto_rawDescGZIP(), []int{3}
+	return file_spillway_v1_names_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *SearchTenantsRequest) GetPrefix() string {
@@ -279,7 +353,7 @@ type SearchTenantsResponse struct {
 
 func (x *SearchTenantsResponse) Reset() {
 	*x = SearchTenantsResponse{}
-	mi := &file_spillway_v1_names_proto_msgTypes[4]
+	mi := &file_spillway_v1_names_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -291,7 +365,7 @@ func (x *SearchTenantsResponse) String() string {
 func (*SearchTenantsResponse) ProtoMessage() {}
 
 func (x *SearchTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_names_proto_msgTypes[4]
+	mi := &file_spillway_v1_names_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -304,7 +378,7 @@ func (x *SearchTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SearchTenantsResponse.ProtoReflect.Descriptor instead.
 func (*SearchTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_names_proto_rawDescGZIP(), []int{4}
+	return file_spillway_v1_names_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *SearchTenantsResponse) GetTenants() []*FoundTenant {
@@ -339,7 +413,7 @@ type FoundTenant struct {
 
 func (x *FoundTenant) Reset() {
 	*x = FoundTenant{}
-	mi := &file_spillway_v1_names_proto_msgTypes[5]
+	mi := &file_spillway_v1_names_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -351,7 +425,7 @@ func (x *FoundTenant) String() string {
 func (*FoundTenant) ProtoMessage() {}
 
 func (x *FoundTenant) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_names_proto_msgTypes[5]
+	mi := &file_spillway_v1_names_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -364,7 +438,7 @@ func (x *FoundTenant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FoundTenant.ProtoReflect.Descriptor instead.
 func (*FoundTenant) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_names_proto_rawDescGZIP(), []int{5}
+	return file_spillway_v1_names_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *FoundTenant) GetTenant() string {
@@ -381,10 +455,19 @@ const file_spillway_v1_names_proto_rawDesc = "" +
 	"\x17spillway/v1/names.proto\x12\vspillway.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"S\n" +
 	"\x15ListEventNamesRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\"\n" +
-	"\fdestinations\x18\x02 \x03(\tR\fdestinations\"m\n" +
+	"\fdestinations\x18\x02 \x03(\tR\fdestinations\"\xcd\x01\n" +
 	"\x16ListEventNamesResponse\x12,\n" +
 	"\x05names\x18\x01 \x03(\v2\x16.spillway.v1.EventNameR\x05names\x12%\n" +
-	"\x0eshards_missing\x18\x02 \x03(\rR\rshardsMissing\"X\n" +
+	"\x0eshards_missing\x18\x02 \x03(\rR\rshardsMissing\x12-\n" +
+	"\x12consent_categories\x18\x03 \x03(\tR\x11consentCategories\x12/\n" +
+	"\x06shapes\x18\x0f \x03(\v2\x17.spillway.v1.EventShapeR\x06shapes\"\x9c\x01\n" +
+	"\n" +
+	"EventShape\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12>\n" +
+	"\aheaders\x18\x02 \x03(\v2$.spillway.v1.EventShape.HeadersEntryR\aheaders\x1a:\n" +
+	"\fHeadersEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"X\n" +
 	"\tEventName\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x127\n" +
 	"\tlast_time\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\blastTime\"\x8e\x01\n" +
@@ -413,25 +496,29 @@ func file_spillway_v1_names_proto_rawDescGZIP() []byte {
 	return file_spillway_v1_names_proto_rawDescData
 }
 
-var file_spillway_v1_names_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
+var file_spillway_v1_names_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
 var file_spillway_v1_names_proto_goTypes = []any{
 	(*ListEventNamesRequest)(nil),  // 0: spillway.v1.ListEventNamesRequest
 	(*ListEventNamesResponse)(nil), // 1: spillway.v1.ListEventNamesResponse
-	(*EventName)(nil),              // 2: spillway.v1.EventName
-	(*SearchTenantsRequest)(nil),   // 3: spillway.v1.SearchTenantsRequest
-	(*SearchTenantsResponse)(nil),  // 4: spillway.v1.SearchTenantsResponse
-	(*FoundTenant)(nil),            // 5: spillway.v1.FoundTenant
-	(*timestamppb.Timestamp)(nil),  // 6: google.protobuf.Timestamp
+	(*EventShape)(nil),             // 2: spillway.v1.EventShape
+	(*EventName)(nil),              // 3: spillway.v1.EventName
+	(*SearchTenantsRequest)(nil),   // 4: spillway.v1.SearchTenantsRequest
+	(*SearchTenantsResponse)(nil),  // 5: spillway.v1.SearchTenantsResponse
+	(*FoundTenant)(nil),            // 6: spillway.v1.FoundTenant
+	nil,                            // 7: spillway.v1.EventShape.HeadersEntry
+	(*timestamppb.Timestamp)(nil),  // 8: google.protobuf.Timestamp
 }
 var file_spillway_v1_names_proto_depIdxs = []int32{
-	2, // 0: spillway.v1.ListEventNamesResponse.names:type_name -> spillway.v1.EventName
-	6, // 1: spillway.v1.EventName.last_time:type_name -> google.protobuf.Timestamp
-	5, // 2: spillway.v1.SearchTenantsResponse.tenants:type_name -> spillway.v1.FoundTenant
-	3, // [3:3] is the sub-list for method output_type
-	3, // [3:3] is the sub-list for method input_type
-	3, // [3:3] is the sub-list for extension type_name
-	3, // [3:3] is the sub-list for extension extendee
-	0, // [0:3] is the sub-list for field type_name
+	3, // 0: spillway.v1.ListEventNamesResponse.names:type_name -> spillway.v1.EventName
+	2, // 1: spillway.v1.ListEventNamesResponse.shapes:type_name -> spillway.v1.EventShape
+	7, // 2: spillway.v1.EventShape.headers:type_name -> spillway.v1.EventShape.HeadersEntry
+	8, // 3: spillway.v1.EventName.last_time:type_name -> google.protobuf.Timestamp
+	6, // 4: spillway.v1.SearchTenantsResponse.tenants:type_name -> spillway.v1.FoundTenant
+	5, // [5:5] is the sub-list for method output_type
+	5, // [5:5] is the sub-list for method input_type
+	5, // [5:5] is the sub-list for extension type_name
+	5, // [5:5] is the sub-list for extension extendee
+	0, // [0:5] is the sub-list for field type_name
 }
 
 func init() { file_spillway_v1_names_proto_init() }
@@ -445,7 +532,7 @@ func file_spillway_v1_names_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_spillway_v1_names_proto_rawDesc), len(file_spillway_v1_names_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   6,
+			NumMessages:   8,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

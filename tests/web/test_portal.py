@@ -318,3 +318,51 @@ def test_choosing_events_keeps_the_backlog_unless_the_customer_says_otherwise(pa
     inspect(page, "portal-delete-backlog")
     button(dialog, "Save and delete events").click()
     block_until(lambda: waiting() == 1)
+
+
+def test_a_customer_learns_which_setting_drops_its_events_and_is_not_alarmed_by_a_picky_tool(page, server):
+    def send(count):
+        event = {"type": "track", "event": "Order Completed", "context": {"consent": {"categoryPreferences": {"C0004": True}}}}
+        server.call("send", records=[{"destination": "shop", "tenant": "wonka", "message": {"text": json.dumps(event)}}] * count)
+
+    def card(name):
+        return page.locator(".card").filter(has_text=name)
+
+    http = {"url": f"{server.tools}/any", "allow_private_addresses": True}
+    server.call("CreateDestination", destination={"name": "ads", "http": http, "policy": {"consent_categories": ["Advertising"]}})
+    server.call("CreateDestination", destination={"name": "people", "http": {**http, "mapping": {"filter": 'event.type == "identify"'}}})
+    server.call("CreateDestination", destination={"name": "sales", "http": http})
+    server.call("CreateRoute", route={"source": "shop", "targets": [
+        {"destination": name, "by_subscription": True} for name in ("ads", "people", "sales")]})
+    server.call("PatchTenants", destination="shop", tenants=[{"name": "wonka", "subscriptions": {"people": {}}}])
+    send(3)
+    block_until(lambda: len(server.call("ListDeliveries", tenant="wonka")["deliveries"]) == 3)
+    enter(page, server, "wonka")
+    expect(card("people").locator(".badge")).to_have_text("no matching events")
+    expect(card("people").locator(".badge")).not_to_have_class(re.compile("warn"))
+
+    dialog = page.get_by_role("dialog")
+    button(card("ads"), "Connect").click()
+    expect(dialog).to_contain_text("needs consent to “Advertising”, which your events never mention")
+    button(dialog, "Connect").click()
+    button(dialog, "Close").click()
+    button(card("sales"), "Connect").click()
+    dialog.get_by_text("Choose events").click()
+    dialog.get_by_label("Further names").fill("order completed")
+    expect(dialog).to_contain_text("so it gets none of your events. Did you mean “Order Completed”?")
+    inspect(page, "portal-near-miss")
+    button(dialog, "Connect").click()
+    expect(dialog).to_contain_text("It is connected")
+    button(dialog, "Close").click()
+
+    send(12)
+    block_until(lambda: len(server.call("ListDeliveries", tenant="wonka", destinations=["people"])["deliveries"]) == 15)
+    enter(page, server, "wonka")
+    expect(page.locator(".card .badge")).to_have_text(["all events skipped", "no matching events", "all events skipped"])
+    expect(card("people")).to_contain_text("None of your last 15 events is of a kind that this tool takes")
+    in_its_words(page)
+    inspect(page, "portal-warnings")
+    follow(page, "ads")
+    expect(page.get_by_role("row").filter(has_text="No consent to a category")).to_contain_text("12")
+    in_its_words(page)
+    inspect(page, "portal-drops")

@@ -20,6 +20,7 @@ from spillway.broker.services.admin.destination_stats import Stats
 from spillway.broker.services.admin.destinations import Destinations
 from spillway.broker.services.admin.dry_run import DryRun
 from spillway.broker.services.admin.erasure import Erasure
+from spillway.broker.services.admin.examination import Examiner
 from spillway.broker.services.admin.gates import OperatedGates
 from spillway.broker.services.admin.login_states import LoginStates
 from spillway.broker.services.admin.messages import Messages
@@ -27,6 +28,7 @@ from spillway.broker.services.admin.queues import Queues
 from spillway.broker.services.admin.replay import Replay
 from spillway.broker.services.admin.routes import Routes
 from spillway.broker.services.admin.service import AdminService
+from spillway.broker.services.admin.setting_warnings import SettingWarnings
 from spillway.broker.services.admin.signing_secrets import SigningSecrets
 from spillway.broker.services.admin.stuck_queues import StuckQueues
 from spillway.broker.services.admin.tenant_changes import TenantChanges
@@ -111,7 +113,11 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
     sealer = Sealer(node.context.config.seal_public_key, node.meta.require,
                     AwsRoles(lambda: node.meta.directory, node.context.config.aws_principal))
     trials = FilterTrials(node.context, shards, node.links)
-    changes = TenantChanges(leader, shards, store, sealer, node.mapping_checks, BacklogChanges(node.meta, trials))
+    deliveries, counts = Deliveries(node.context, leader, shards), DeliveryCounts(leader, shards, now_ms)
+    names = EventNames(node.context, node.meta, shards, deliveries)
+    warnings = SettingWarnings(node.meta, shards, trials,
+                               lambda: Examiner(node.meta.directory, trials, names, counts, deliveries, now_ms), now_ms)
+    changes = TenantChanges(leader, shards, store, sealer, node.mapping_checks, BacklogChanges(node.meta, trials), warnings)
     return AdminService(
         shards, SigningSecrets(leader, shards, store, sealer, now_ms),
         Destinations(leader, sealer, node.context.config.payload_bytes_max, destination_list.report, tenants.exist, node.erasure_steps,
@@ -120,14 +126,14 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         explain, Find(leader, shards, explain, node.context.searches, now_ms, node.move_steps), Messages(leader, shards),
         Queues(leader, shards),
         StuckQueues(leader, shards, gates, node.levels, now_ms), DeadLetters(node.context, leader, shards, node.budgets),
-        TopTenants(leader, shards), DeliveryCounts(leader, shards, now_ms),
+        TopTenants(leader, shards), counts,
         OperatedGates(leader, shards, gates, now_ms), Routes(leader, tenants.exist, node.mover), Tokens(leader, now_ms), tenants,
         changes, OAuthFlow(leader, changes.PatchTenants, now_ms), Attempts(leader, shards, now_ms), LoginStates(leader, shards),
         Histories(node.context, leader, node.shards, node.history_upkeep, node.members, node.links),
         Replay(node.context, leader, shards, node.disk, node.budgets, node.settings),
         Search(node.context, leader, shards, explain, MissedTargets(node.context, leader.meta, node.settings)),
         TenantOverview(node.meta, shards, explain, gates, now_ms), DeadLetterSummary(leader, shards),
-        deliveries := Deliveries(node.context, leader, shards), EventNames(node.context, node.meta, shards, deliveries),
+        deliveries, names, warnings,
         TenantNames(node.context, leader, shards),
         Trial(leader, Sending(intake_of(node), node.context.config.shards), tenants.GetTenant, now_ms),
         DryRun(leader, sealer, node.context.config.payload_bytes_max, node.mapping_checks))

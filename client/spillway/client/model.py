@@ -854,6 +854,41 @@ class EventNames:
 
     names: tuple[EventName, ...]  # the 500 that were seen last, by name
     shards_missing: tuple[int, ...]  # did not respond
+    consent_categories: tuple[str, ...] = ()  # that a sample of its events to routes mention, in lower case
+
+
+class SettingWarningKind(enum.IntEnum):
+    """Says what a SettingWarning is about."""
+
+    UNSPECIFIED = 0  # the broker is newer than this client
+    NAME_NOT_SENT = 1
+    LITERAL_WILDCARD = 2  # a chosen name has a `*`, but was stored before there were patterns
+    CATEGORY_NOT_SENT = 3
+    NOTHING_PASSES = 4
+
+
+@dataclass(frozen=True, slots=True)
+class SettingWarning:
+    """Says that a setting probably keeps a tenant's events from a destination by mistake."""
+
+    destination: str
+    tenant: str
+    kind: SettingWarningKind
+    text: str  # what is wrong and what to do, for people
+    name: str = ""  # the chosen name or the consent category
+    suggestion: str = ""  # what was probably meant
+    dropped: int = 0  # events in a row, if that is how it was noticed
+    drops_all: bool = False  # it leaves out all that the tenant has lately sent
+    may_be_intended: bool = False  # the filter is the operator's, and the same for all tenants
+
+
+@dataclass(frozen=True, slots=True)
+class SettingWarnings:
+    """Is the result of `setting_warnings`."""
+
+    warnings: tuple[SettingWarning, ...]  # by destination and tenant
+    shards_missing: tuple[int, ...]  # did not respond
+    truncated: bool  # not every tenant in question was examined
 
 
 @dataclass(frozen=True, slots=True)

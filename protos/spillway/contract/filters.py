@@ -16,7 +16,7 @@ from the payload, which expressions do not see, and a set finds it at the same c
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple, NoReturn
 
@@ -149,6 +149,11 @@ class Filter:
             return  # it works for messages that have a header, or another value
         if result is not True and result is not False:
             raise FilterError(f"gives {_kind(result)}, not a bool")
+
+    @property
+    def header_names(self) -> Collection[str] | None:
+        """The headers that its expression reads; None if it may read any."""
+        return () if self._only_events else self._names
 
     def chooses(self, name: str) -> bool:
         """Returns whether the filter's choice of events takes this name. Its expression may still leave a message out."""

@@ -19,6 +19,7 @@ from spillway.v1 import http_pb2 as _http_pb2
 from spillway.v1 import logins_pb2 as _logins_pb2
 from spillway.v1 import message_pb2 as _message_pb2
 from spillway.v1 import queue_service_pb2 as _queue_service_pb2
+from spillway.v1 import warnings_pb2 as _warnings_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -4625,6 +4626,7 @@ class TenantChange(_message.Message):
     ETAG_FIELD_NUMBER: _builtins.int
     SIGNING_SECRETS_FIELD_NUMBER: _builtins.int
     BACKLOG_FIELD_NUMBER: _builtins.int
+    SETTING_WARNINGS_FIELD_NUMBER: _builtins.int
     created: _builtins.bool
     """The tenant had no settings before."""
     etag: _builtins.str
@@ -4652,6 +4654,12 @@ class TenantChange(_message.Message):
         if it changes `events`, `filter`, or what the filter of the mapping reads. Since 0.7.0.
         """
 
+    @_builtins.property
+    def setting_warnings(self) -> _containers.RepeatedCompositeFieldContainer[_warnings_pb2.SettingWarning]:
+        """Those of `warnings` that compare the new settings with what the tenant has lately sent. Only
+        the first 8 tenants of a request that can have any are examined. Since 0.7.0.
+        """
+
     def __init__(
         self,
         *,
@@ -4661,10 +4669,11 @@ class TenantChange(_message.Message):
         etag: _builtins.str = ...,
         signing_secrets: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         backlog: Global___BacklogChange | None = ...,
+        setting_warnings: _abc.Iterable[_warnings_pb2.SettingWarning] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["backlog", b"backlog"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog", b"backlog", "created", b"created", "differences", b"differences", "etag", b"etag", "signing_secrets", b"signing_secrets", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog", b"backlog", "created", b"created", "differences", b"differences", "etag", b"etag", "setting_warnings", b"setting_warnings", "signing_secrets", b"signing_secrets", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

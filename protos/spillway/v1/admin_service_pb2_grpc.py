@@ -13,6 +13,7 @@ from spillway.v1 import names_pb2 as spillway_dot_v1_dot_names__pb2
 from spillway.v1 import portal_pb2 as spillway_dot_v1_dot_portal__pb2
 from spillway.v1 import signing_pb2 as spillway_dot_v1_dot_signing__pb2
 from spillway.v1 import token_pb2 as spillway_dot_v1_dot_token__pb2
+from spillway.v1 import warnings_pb2 as spillway_dot_v1_dot_warnings__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
 GRPC_VERSION = grpc.__version__
@@ -195,6 +196,11 @@ class AdminServiceStub:
                 '/spillway.v1.AdminService/ListEventNames',
                 request_serializer=spillway_dot_v1_dot_names__pb2.ListEventNamesRequest.SerializeToString,
                 response_deserializer=spillway_dot_v1_dot_names__pb2.ListEventNamesResponse.FromString,
+                _registered_method=True)
+        self.ListSettingWarnings = channel.unary_unary(
+                '/spillway.v1.AdminService/ListSettingWarnings',
+                request_serializer=spillway_dot_v1_dot_warnings__pb2.ListSettingWarningsRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_warnings__pb2.ListSettingWarningsResponse.FromString,
                 _registered_method=True)
         self.PatchTenants = channel.unary_unary(
                 '/spillway.v1.AdminService/PatchTenants',
@@ -601,6 +607,15 @@ class AdminServiceServicer:
         """Lists the names of the events that a tenant has sent lately, also of those that no target of
         their route got. A restart or a change of leaders leaves only the names in the newest records of
         the log of deliveries, until the others are sent again. Since 0.6.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListSettingWarnings(self, request, context):
+        """Finds settings that probably drop events by mistake: chosen names and consent categories that a
+        tenant does not send, and filters that nothing passes. Its cost does not grow with the number
+        of tenants. Since 0.7.0.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1019,6 +1034,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.ListEventNames,
                     request_deserializer=spillway_dot_v1_dot_names__pb2.ListEventNamesRequest.FromString,
                     response_serializer=spillway_dot_v1_dot_names__pb2.ListEventNamesResponse.SerializeToString,
+            ),
+            'ListSettingWarnings': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListSettingWarnings,
+                    request_deserializer=spillway_dot_v1_dot_warnings__pb2.ListSettingWarningsRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_warnings__pb2.ListSettingWarningsResponse.SerializeToString,
             ),
             'PatchTenants': grpc.unary_unary_rpc_method_handler(
                     servicer.PatchTenants,
@@ -1994,6 +2014,33 @@ class AdminService:
             '/spillway.v1.AdminService/ListEventNames',
             spillway_dot_v1_dot_names__pb2.ListEventNamesRequest.SerializeToString,
             spillway_dot_v1_dot_names__pb2.ListEventNamesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListSettingWarnings(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/ListSettingWarnings',
+            spillway_dot_v1_dot_warnings__pb2.ListSettingWarningsRequest.SerializeToString,
+            spillway_dot_v1_dot_warnings__pb2.ListSettingWarningsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -15,6 +15,7 @@ from spillway.v1 import names_pb2 as _names_pb2
 from spillway.v1 import portal_pb2 as _portal_pb2
 from spillway.v1 import signing_pb2 as _signing_pb2
 from spillway.v1 import token_pb2 as _token_pb2
+from spillway.v1 import warnings_pb2 as _warnings_pb2
 import abc as _abc_1
 import grpc as _grpc
 import sys
@@ -156,6 +157,11 @@ class AdminServiceStub:
     """Lists the names of the events that a tenant has sent lately, also of those that no target of
     their route got. A restart or a change of leaders leaves only the names in the newest records of
     the log of deliveries, until the others are sent again. Since 0.6.0.
+    """
+    ListSettingWarnings: _grpc.UnaryUnaryMultiCallable[_warnings_pb2.ListSettingWarningsRequest, _warnings_pb2.ListSettingWarningsResponse]
+    """Finds settings that probably drop events by mistake: chosen names and consent categories that a
+    tenant does not send, and filters that nothing passes. Its cost does not grow with the number
+    of tenants. Since 0.7.0.
     """
     PatchTenants: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.PatchTenantsRequest, _admin_service_pb2.PatchTenantsResponse]
     """Creates tenants' settings, or changes some of their fields and keeps the others. Otherwise like
@@ -400,6 +406,11 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Lists the names of the events that a tenant has sent lately, also of those that no target of
     their route got. A restart or a change of leaders leaves only the names in the newest records of
     the log of deliveries, until the others are sent again. Since 0.6.0.
+    """
+    ListSettingWarnings: _aio.UnaryUnaryMultiCallable[_warnings_pb2.ListSettingWarningsRequest, _warnings_pb2.ListSettingWarningsResponse]  # type: ignore[assignment]
+    """Finds settings that probably drop events by mistake: chosen names and consent categories that a
+    tenant does not send, and filters that nothing passes. Its cost does not grow with the number
+    of tenants. Since 0.7.0.
     """
     PatchTenants: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.PatchTenantsRequest, _admin_service_pb2.PatchTenantsResponse]  # type: ignore[assignment]
     """Creates tenants' settings, or changes some of their fields and keeps the others. Otherwise like
@@ -821,6 +832,17 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """Lists the names of the events that a tenant has sent lately, also of those that no target of
         their route got. A restart or a change of leaders leaves only the names in the newest records of
         the log of deliveries, until the others are sent again. Since 0.6.0.
+        """
+
+    @_abc_1.abstractmethod
+    def ListSettingWarnings(
+        self,
+        request: _warnings_pb2.ListSettingWarningsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_warnings_pb2.ListSettingWarningsResponse, _abc.Awaitable[_warnings_pb2.ListSettingWarningsResponse]]:
+        """Finds settings that probably drop events by mistake: chosen names and consent categories that a
+        tenant does not send, and filters that nothing passes. Its cost does not grow with the number
+        of tenants. Since 0.7.0.
         """
 
     @_abc_1.abstractmethod

@@ -57,6 +57,8 @@ class ListEventNamesResponse(_message.Message):
 
     NAMES_FIELD_NUMBER: _builtins.int
     SHARDS_MISSING_FIELD_NUMBER: _builtins.int
+    CONSENT_CATEGORIES_FIELD_NUMBER: _builtins.int
+    SHAPES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def names(self) -> _containers.RepeatedCompositeFieldContainer[Global___EventName]:
         """The 500 that were seen last, sorted by name."""
@@ -65,19 +67,79 @@ class ListEventNamesResponse(_message.Message):
     def shards_missing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Shards whose leader did not respond. What only they have seen is missing."""
 
+    @_builtins.property
+    def consent_categories(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The categories that the consent preferences of a sample of its events to routes mention, in
+        lower case and sorted. Since 0.7.0.
+        """
+
+    @_builtins.property
+    def shapes(self) -> _containers.RepeatedCompositeFieldContainer[Global___EventShape]:
+        """Used between nodes."""
+
     def __init__(
         self,
         *,
         names: _abc.Iterable[Global___EventName] | None = ...,
         shards_missing: _abc.Iterable[_builtins.int] | None = ...,
+        consent_categories: _abc.Iterable[_builtins.str] | None = ...,
+        shapes: _abc.Iterable[Global___EventShape] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["names", b"names", "shards_missing", b"shards_missing"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consent_categories", b"consent_categories", "names", b"names", "shapes", b"shapes", "shards_missing", b"shards_missing"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ListEventNamesResponse: _TypeAlias = ListEventNamesResponse  # noqa: Y015
+
+@_typing.final
+class EventShape(_message.Message):
+    """Has what a filter sees of one kind of event, as far as that is the same for all users."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class HeadersEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    NAME_FIELD_NUMBER: _builtins.int
+    HEADERS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The event's name."""
+    @_builtins.property
+    def headers(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Its headers. Only those that name the event have their values."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        headers: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["headers", b"headers", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EventShape: _TypeAlias = EventShape  # noqa: Y015
 
 @_typing.final
 class EventName(_message.Message):

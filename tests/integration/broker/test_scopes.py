@@ -165,6 +165,9 @@ def request_of(name: str) -> Any:
             request.tenant = "acme"
         case "ListEventNames":
             request.tenant = "acme"
+        case "ListSettingWarnings":
+            request.tenant = "acme"
+            request.destinations.append("crm")
         case "DeadLetterStuckQueues":
             request.sequence = 1 << 20
         case "ListDeliveries":
@@ -278,7 +281,7 @@ FOR_LINKS = {  # decide for a new call after you have read what it answers
         ListDeliveries
         ListQueues ListRoutes ListStuckQueues ListTopTenants PatchTenants PeekMessages RedriveDeadLetters ReplayMessages RetryStuckQueues
         RotateSigningSecret SearchMessages SendTestEvent SummarizeDeadLetters
-        DeadLetterStuckQueues ListEventNames BeginLogin FinishLogin""",
+        DeadLetterStuckQueues ListEventNames ListSettingWarnings BeginLogin FinishLogin""",
     False: """Ack Backup ColocateRoute
         CreateDestination CreatePortalLink CreateRoute CreateToken DeleteDestination DeleteRoute
         DeleteTenants DrainNode Erase FindMessage GetClusterStatus GetDestination GetDestinationStats GetErasures GetNodeStatus GetRoute

@@ -7,7 +7,18 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from spillway.cli.commands.check.formats import nagios, prometheus
 from spillway.cli.commands.check.health import Bounds, Finding, Level, judge, worst
-from spillway.client.model import ClusterStatus, DestinationReport, DestinationStats, Failure, FailureKind, GroupReport, Problem
+from spillway.client.model import (
+    ClusterStatus,
+    DestinationReport,
+    DestinationStats,
+    Failure,
+    FailureKind,
+    GroupReport,
+    Problem,
+    SettingWarning,
+    SettingWarningKind,
+    SettingWarnings,
+)
 
 from tests.golden import golden
 
@@ -88,3 +99,15 @@ def test_skipped_copies_are_a_warning_for_an_hour(minutes: int, level: Level) ->
     """They are one even if nothing waits any longer."""
     stats = dataclasses.replace(STATS, messages=0, overflowed_total=3, last_overflow_time=NOW - timedelta(minutes=minutes))
     assert worst(judge(FINE, reports(d=stats), NEVER, NOW)) is level
+
+
+def test_a_setting_that_drops_everything_is_a_warning_and_a_rare_name_is_not() -> None:
+    """Nor is an operator's filter that takes the events of other tenants. An incomplete search is only mentioned."""
+    def level(kind: SettingWarningKind, **fields: bool) -> Level:
+        found = judge(FINE, {}, NEVER, NOW, settings=SettingWarnings((SettingWarning("crm", "acme", kind, "why", **fields),), (), True))
+        assert [(one.about, one.what) for one in found if one.about] == [("crm", "tenant 'acme': why")] and len(found) == 2
+        return worst(found)
+
+    assert level(SettingWarningKind.NAME_NOT_SENT, drops_all=True) == level(SettingWarningKind.LITERAL_WILDCARD) == Level.WARNING
+    assert level(SettingWarningKind.NAME_NOT_SENT) == Level.OK
+    assert level(SettingWarningKind.NOTHING_PASSES, drops_all=True, may_be_intended=True) == Level.OK

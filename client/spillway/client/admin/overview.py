@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable
 
-from spillway.client.admin.calls import TIMEOUT_SECONDS, Calls
+from spillway.client.admin.calls import TIMEOUT_SECONDS, Calls, IfKnown
 from spillway.client.admin.convert import from_pb
 from spillway.client.errors import InvalidArgument, Unavailable, texts
-from spillway.client.model import DeadLetterSummary, EventNames, TenantOverview
+from spillway.client.model import DeadLetterSummary, EventNames, SettingWarnings, TenantOverview
 from spillway.v1 import admin_service_pb2 as pb
-from spillway.v1 import names_pb2
+from spillway.v1 import names_pb2, warnings_pb2
 
 SUMMARY_TIMEOUT_SECONDS = 40.0  # a thorough one takes up to 10 s, and twice as long for the group of the rest
 NEWEST_MAX = 1000
@@ -45,6 +45,17 @@ class OverviewCalls(Calls):
         `events` of a subscription takes. Needs 0.6.0."""
         request = names_pb2.ListEventNamesRequest(tenant=tenant, destinations=texts("destinations", destinations))
         return from_pb(EventNames, await self._call(request, timeout))
+
+    async def setting_warnings(self, tenant: str | None = None, destinations: Iterable[str] = (), *, pattern: str = "",
+                               timeout: float = SEARCH_TIMEOUT_SECONDS) -> SettingWarnings:
+        """Finds chosen names and consent categories that a tenant does not send, and filters that nothing passes.
+
+        Examines a tenant in up to 16 destinations. Without a tenant, it examines the few dozen likeliest ones in the destinations that
+        match `pattern`. Nodes before 0.7.0 find nothing."""
+        request = warnings_pb2.ListSettingWarningsRequest(tenant=tenant, destinations=texts("destinations", destinations), pattern=pattern)
+        with IfKnown():
+            return from_pb(SettingWarnings, await self._call(request, timeout, timeout))
+        return SettingWarnings((), (), False)
 
     async def summarize_dead_letters(self, destination: str, tenant: str | None = None, *, reason: str | None = None, newest: int = 20,
                                      thorough: bool = False, timeout: float = SUMMARY_TIMEOUT_SECONDS) -> DeadLetterSummary:

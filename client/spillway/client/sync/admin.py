@@ -48,6 +48,7 @@ from spillway.client.model import (
     Rotation,
     Route,
     SentTestEvent,
+    SettingWarnings,
     StuckQueue,
     Tenant,
     TenantChange,
@@ -353,6 +354,15 @@ class Admin:
         `events` of a subscription takes. Needs 0.6.0."""
         return self._loop.run(self._admin.event_names(tenant, destinations if isinstance(destinations, str) else list(destinations),
                                                       timeout=timeout))
+
+    def setting_warnings(self, tenant: str | None = None, destinations: Iterable[str] = (), *, pattern: str = "",
+                         timeout: float = SEARCH_TIMEOUT_SECONDS) -> SettingWarnings:
+        """Finds chosen names and consent categories that a tenant does not send, and filters that nothing passes.
+
+        Examines a tenant in up to 16 destinations. Without a tenant, it examines the few dozen likeliest ones in the destinations that
+        match `pattern`. Nodes before 0.7.0 find nothing."""
+        return self._loop.run(self._admin.setting_warnings(tenant, destinations if isinstance(destinations, str) else list(destinations),
+                                                           pattern=pattern, timeout=timeout))
 
     def summarize_dead_letters(self, destination: str, tenant: str | None = None, *, reason: str | None = None, newest: int = 20,
                                thorough: bool = False, timeout: float = SUMMARY_TIMEOUT_SECONDS) -> DeadLetterSummary:

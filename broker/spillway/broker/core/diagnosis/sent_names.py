@@ -3,6 +3,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from spillway.broker.core.diagnosis.sent_shapes import SentShapes
 from spillway.primitives.bounded_map import BoundedMap
 
 TENANT_NAMES_MAX: Final = 500  # more than a person would look through. A tenant that puts ids into its names displaces only its own
@@ -23,6 +24,7 @@ class SentNames:
 
     def __init__(self) -> None:
         self._tenants: BoundedMap[str, Names] = BoundedMap(NAMES_MAX, _weight)
+        self.shapes = SentShapes()  # they have names, too, so they are forgotten together
 
     def is_fresh(self, tenant: str, source: str, name: str, now_ms: int) -> bool:
         """Returns whether `add` can be spared."""
@@ -49,7 +51,9 @@ class SentNames:
     def forget(self, tenant: str) -> None:
         """Removes a tenant's names."""
         self._tenants.pop(tenant, None)
+        self.shapes.forget(tenant)
 
     def clear(self) -> None:
         """Removes all names."""
         self._tenants.clear()
+        self.shapes.clear()

@@ -217,6 +217,15 @@ class Counts:
         first_slot = first_hour(now_ms) * self.kinds
         return set[bytes]().union(*[counts for slots in found for slot, counts in slots.items() if slot >= first_slot])
 
+    def recent(self, part: int, hours: range) -> list[tuple[int, dict[bytes, int]]]:
+        """Returns (kind, counts) of some hours, as far as they are still in a part of the journal or belong there."""
+        slots = range(hours.start * self.kinds, hours.stop * self.kinds)
+        found = [(slot, {subject: count for subject, count in counts.items() if crc32(subject) % PARTS == part})
+                 for slot, counts in self._new.items()]
+        for _, value in self._rows.scan(self._journal + bytes((part,))):
+            found += rows.decode_row(CountsJournalRow, value).slots.items()
+        return [(slot % self.kinds, counts) for slot, counts in found if counts and slot in slots]
+
     def _unmoved(self, journal: bytes, wanted: bytes, slots: range) -> Iterator[tuple[int, dict[bytes, int]]]:
         """Yields (slot, counts) from memory, and from those rows of the journal that have the prefix `journal` and may name `wanted`."""
         yield from [one for one in self._new.items() if one[0] in slots]

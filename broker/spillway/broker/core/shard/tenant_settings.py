@@ -45,6 +45,10 @@ class StoredSettings:
         """Yields (subject, row) for the tenants of a destination that come after `subject`."""
         return ((key[1:], row) for key, row in self._rows.scan(rows.SETTINGS + destination + b"\0", rows.SETTINGS + subject))
 
+    def all_after(self, subject: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Does the same for all destinations and routes."""
+        return ((key[1:], row) for key, row in self._rows.scan(rows.SETTINGS, rows.SETTINGS + subject))
+
     def tenants_from(self, destination: bytes, start: bytes) -> Iterator[bytes]:
         """Yields the names of those tenants, from `start` on."""
         prefix = destination + b"\0"

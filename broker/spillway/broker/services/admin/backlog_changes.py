@@ -10,9 +10,8 @@ from spillway.broker.core.rows import encode_settings
 from spillway.broker.core.tenant_settings import UNSET
 from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.peers.all_leaders import Need
-from spillway.broker.services.admin.convert.changed_tenant import Item
-from spillway.broker.services.admin.convert.patches import Path, patched
-from spillway.broker.services.admin.convert.tenant import parse_tenant, tenant_proto
+from spillway.broker.services.admin.convert.changed_tenant import Item, new_choices
+from spillway.broker.services.admin.convert.patches import Path
 from spillway.broker.services.peer.filter_trials import FilterTrials
 from spillway.contract.mapping.fields import reads_other_values, values_read_by
 from spillway.peer.v1.settings_service_pb2 import FilterResult, FilterTrial
@@ -64,9 +63,7 @@ class BacklogChanges:
 
     async def _trial(self, item: Item, paths: list[Path]) -> FilterTrial:
         present = await self._trials.settings_of(item.subject)
-        new = patched(tenant_proto(item.given.name, present), item.given, paths)
-        choice = parse_tenant(item.field, pb.Tenant(name=new.name, events=new.events, filter=new.filter), present)
-        return FilterTrial(subject=item.subject, filter=choice.filter,
+        return FilterTrial(subject=item.subject, filter=new_choices(item, paths, present).filter,
                            row=encode_settings(replace(UNSET, filter=present.filter, earlier=present.earlier)))
 
 

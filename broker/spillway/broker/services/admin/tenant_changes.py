@@ -24,6 +24,7 @@ from spillway.broker.services.admin.convert.patches import ALL, WHOLE, Path, par
 from spillway.broker.services.admin.convert.sealing import Sealer
 from spillway.broker.services.admin.convert.subscriptions import Offer
 from spillway.broker.services.admin.convert.tenant import etag_of, tenant_proto, traits_of
+from spillway.broker.services.admin.setting_warnings import SettingWarnings
 from spillway.broker.services.admin.tenant_store import CHANGE_SECONDS, TenantStore, check_names
 from spillway.broker.services.auth.access import restricted
 from spillway.broker.services.auth.audit import note
@@ -55,13 +56,14 @@ class TenantChanges:
     """Handles the calls."""
 
     def __init__(self, leader: MetaLeader, shards: ShardLeaders, store: TenantStore, sealer: Sealer, mappings: MappingChecks,
-                 backlogs: BacklogChanges) -> None:
+                 backlogs: BacklogChanges, warnings: SettingWarnings) -> None:
         self._leader = leader
         self._shards = shards
         self._store = store
         self._sealer = sealer
         self._mappings = mappings
         self._backlogs = backlogs
+        self._warnings = warnings
 
     async def UpdateTenants(self, request: pb.UpdateTenantsRequest, context: Any) -> pb.UpdateTenantsResponse:
         """See admin_service.proto."""
@@ -128,6 +130,8 @@ class TenantChanges:
             changes = await self._at_leaders(items, request, request.validate_only)
             if request.validate_only and not self._shards.peer:
                 await self._backlogs.describe(items, changes, paths, request.later_events_only)
+        if not self._shards.peer and self._leader.meta.feature(features.NAMES):
+            await self._warnings.add_to(items, changes, paths)
         changed = [f"{tenants[i].name}: {'; '.join(one.differences)}" for i, one in enumerate(changes) if one.differences]
         note(tenants=len(changed), changed=changed)
         return changes

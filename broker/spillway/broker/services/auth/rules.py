@@ -143,6 +143,7 @@ _SERVICES = {
         "DescribeTenant": Rule(None, READ, reads=True, scans=True, wide=True),
         "SearchTenants": Rule(None, READ, reads=True, scans=True, wide=True, links=False),  # checks each destination
         "ListEventNames": Rule(None, READ, reads=True, scans=True, wide=True),  # likewise
+        "ListSettingWarnings": Rule(None, READ, reads=True, scans=True, wide=True),  # likewise
         "ListAttempts": Rule(_tenant_or_all, READ, reads=True, scans=True),
         "ListDeliveries": Rule(None, READ, reads=True, scans=True, wide=True),  # checks each destination
         "ListDeliveryCounts": Rule(_tenant, READ, reads=True, scans=True, wide=True),

@@ -32,12 +32,19 @@ class EventNames:
 
     async def ListEventNames(self, request: pb.ListEventNamesRequest, context: Any) -> pb.ListEventNamesResponse:
         """See admin_service.proto."""
+        response = await self.with_shapes(request)
+        response.ClearField("shapes")
+        return response
+
+    async def with_shapes(self, request: pb.ListEventNamesRequest) -> pb.ListEventNamesResponse:
+        """Returns the response with the field that only nodes use."""
         log = await self._deliveries.ListDeliveries(  # it also checks the fields, the caller and the feature level
-            ListDeliveriesRequest(tenant=request.tenant, destinations=request.destinations, page_size=PAGE_MAX), context)
+            ListDeliveriesRequest(tenant=request.tenant, destinations=request.destinations, page_size=PAGE_MAX), None)
         seen = [(one.event_name, one.time.ToMilliseconds()) for one in log.deliveries
                 if one.event_name and not one.key.startswith(TEST_KEY_PREFIX)]
         missing = set(log.shards_missing)
 
+        parts: list[pb.ListEventNamesResponse] = []
         routes, grants = self._meta.directory.routes, restricted(READ)
         if sources := [name for name in request.destinations or routes
                        if name in routes and (grants is None or grants.allows(READ, name, request.tenant))]:
@@ -48,13 +55,18 @@ class EventNames:
 
         response = _newest(seen)
         response.shards_missing.extend(sorted(missing))
+        response.consent_categories.extend(sorted({category for part in parts for category in part.consent_categories}))
+        response.shapes.extend({(one.name, *sorted(one.headers.items())): one for part in parts for one in part.shapes}.values())
         return response
 
     async def ListEventNamesHere(self, request: pb.ListEventNamesRequest, local: LocalShards) -> pb.ListEventNamesResponse:
         """Returns what this process remembers of the routes that the request names."""
-        sources = set(request.destinations)
-        return _newest((name, ms) for source, name, ms in self._context.sent_names.of(request.tenant, self._context.now_ms())
-                       if source in sources)
+        sources, sent, now = set(request.destinations), self._context.sent_names, self._context.now_ms()
+        response = _newest((name, ms) for source, name, ms in sent.of(request.tenant, now) if source in sources)
+        shapes, categories = sent.shapes.of(request.tenant, sources, now)
+        response.shapes.extend(pb.EventShape(name=one.name, headers=dict(one.headers)) for one in sorted(shapes))
+        response.consent_categories.extend(sorted(categories))
+        return response
 
 
 def _newest(seen: Iterable[tuple[str, int]]) -> pb.ListEventNamesResponse:

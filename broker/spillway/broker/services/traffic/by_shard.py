@@ -205,9 +205,13 @@ class Sorter:
             self._targets = tuple([copy.destination for copy in chosen]), tuple(left_out)
         self._add(i, record, runtime.number, name, body, option, self._targets)
 
-        sent, event = self._context.sent_names, name_of_message(self._request.records[i].message)
-        if event and not sent.is_fresh(record.tenant, record.destination, event, self._now_ms) and not runtime.erasing.blocks(name):
-            sent.add(record.tenant, record.destination, event, self._now_ms)
+        sent, tenant, message = self._context.sent_names, record.tenant, self._request.records[i].message
+        event = name_of_message(message)
+        new_name = event != "" and not sent.is_fresh(tenant, record.destination, event, self._now_ms)
+        if new_name and not runtime.erasing.blocks(name):
+            sent.add(tenant, record.destination, event, self._now_ms)
+        if sent.shapes.wants(tenant, new_name, self._now_ms) and not runtime.erasing.blocks(name):
+            sent.shapes.add(tenant, record.destination, event, message, self._now_ms)
 
     def _is_in_sample(self, tenant: str, chosen: list[CopyTo], left_out: list[LeftOut]) -> bool:
         """Returns whether to log why targets leave out a message that no delivery log would have otherwise; see `left_out_sample`."""

@@ -13,11 +13,12 @@ from spillway.cli.options.shared import HERE, Connection, seconds
 
 if TYPE_CHECKING:
     from spillway.cli.commands.check.health import Bounds
-    from spillway.client import Admin, DestinationReport, Explanation
+    from spillway.client import Admin, DestinationReport, Explanation, SettingWarnings
 
 app = typer.Typer()
 LOOKED_AT = 100  # how many destinations to look at for each kind of trouble, the worst first
 EXPLAINED = 10  # how many of the largest backlogs are explained; each costs a call to every node
+SETTINGS_SECONDS = 12.0  # nodes end their search for wrong settings of tenants sooner
 
 
 class Form(enum.StrEnum):
@@ -51,6 +52,7 @@ async def check(
 
     Warning: anything else is wrong with the cluster, or a destination is parked, has failed for a minute, or has no dispatcher. Or its
     messages have waited for a minute behind full slots: see concurrency_max. Or a route has skipped a copy for it in the last hour.
+    Or a tenant's chosen events, consent categories or filters drop all that it sends.
 
     Of many destinations, it checks the worst of each kind; for JSON and Prometheus, it reports all."""
     from spillway.cli.commands.check.formats import print_report
@@ -71,10 +73,11 @@ async def check(
             else:
                 total, reports = await _worst_of_each(client.admin, filter_, bounds, output is Form.NAGIOS)
             backlogs = await _backlogs(client.admin, reports)
+            settings = await _setting_warnings(client.admin, filter_)
     except SpillwayError as error:
         findings = [Finding(Level.UNKNOWN, "", str(error))]
     else:
-        findings = judge(status, reports, bounds, datetime.now(UTC), backlogs)
+        findings = judge(status, reports, bounds, datetime.now(UTC), backlogs, settings)
 
     print_report(output, findings, total, reports, bounds)
     return worst(findings)
@@ -113,3 +116,13 @@ async def _backlogs(admin: Admin, reports: Mapping[str, DestinationReport]) -> d
         with suppress(DestinationNotFound):  # it was deleted a moment ago
             found[one.name] = await admin.explain(one.name)
     return found
+
+
+async def _setting_warnings(admin: Admin, pattern: str) -> SettingWarnings:
+    """Returns what the nodes find. If they cannot search now, that does not hide what else is known about the cluster."""
+    from spillway.client import SettingWarnings, SpillwayError
+
+    try:
+        return await admin.setting_warnings(pattern=pattern, timeout=SETTINGS_SECONDS)
+    except SpillwayError:
+        return SettingWarnings((), (), True)

@@ -12,7 +12,7 @@ from spillway.contract.text import arguments
 from spillway.system.program import as_called, program
 
 if TYPE_CHECKING:
-    from spillway.client import ClusterStatus, DestinationReport, DestinationStats, Explanation
+    from spillway.client import ClusterStatus, DestinationReport, DestinationStats, Explanation, SettingWarnings
 
 STUCK_SECONDS = 60.0  # most messages that fail succeed at the next attempt: shorter troubles are not worth a warning
 SKIPPED_SECONDS = 3600.0  # a skipped copy is a warning for this long, so that a monitor which looks rarely sees it
@@ -52,7 +52,7 @@ class Bounds:
 
 
 def judge(status: ClusterStatus, reports: Mapping[str, DestinationReport], bounds: Mapping[str, Bounds], today: datetime,
-          backlogs: Mapping[str, Explanation] | None = None) -> list[Finding]:
+          backlogs: Mapping[str, Explanation] | None = None, settings: SettingWarnings | None = None) -> list[Finding]:
     """Returns what is wrong, the worst first. `backlogs` explains some of the destinations."""
     found = [Finding(Level.CRITICAL, "", f"{f'shard {group.group}' if group.group else 'the meta group'} has no leader")
              for group in status.groups if not group.leader]
@@ -75,8 +75,25 @@ def judge(status: ClusterStatus, reports: Mapping[str, DestinationReport], bound
             level = Level.WARNING if values(reports[name].stats, today)["age"] >= BEHIND_SECONDS else Level.OK
             found.append(Finding(level, name, f"{told.sentence.removesuffix('.')}; {as_called(told.remedy)}"))
 
+    if settings is not None:
+        found += setting_findings(settings)
+
     order = (Level.CRITICAL, Level.UNKNOWN, Level.WARNING, Level.OK)
     return sorted(found, key=lambda one: order.index(one.level))
+
+
+def setting_findings(settings: SettingWarnings) -> list[Finding]:
+    """Words what the nodes have found in the settings of tenants. A name that is only rare, or a filter that takes the events of other
+    tenants, is worth knowing but no warning."""
+    from spillway.client import SettingWarningKind
+
+    found = []
+    for one in settings.warnings:
+        wrong = (one.drops_all and not one.may_be_intended) or one.kind is SettingWarningKind.LITERAL_WILDCARD
+        found.append(Finding(Level.WARNING if wrong else Level.OK, one.destination, f"tenant {one.tenant!r}: {one.text}"))
+    if settings.truncated:
+        found.append(Finding(Level.OK, "", "not all tenants were examined for settings that drop their events"))
+    return found
 
 
 def worst(findings: Sequence[Finding]) -> Level:

@@ -7,7 +7,7 @@ import { dryRun } from "./dialog.js";
 import { listsEvents, maskedPairs, needsOf } from "./needs.js";
 import { differences, outcome, tenantOf } from "./settings.js";
 import { customerOf, endpointFields, undeclared } from "./tenants.js";
-import { eventOption, sentNames, tickFields, ticked, unsent } from "./ticks.js";
+import { eventOption, sentNames, tickFields, ticked } from "./ticks.js";
 
 const ROUTES = 1000; // in which targets are looked for
 
@@ -103,7 +103,7 @@ export function subscribe(tenant, use) {
     },
     says: (form, { changes: [change] }) => differences(
       `From now on, “${name(chosen(form).target)}” gets what “${name(tenant)}” sends to “${name(chosen(form).source)}”.`,
-      { ...change, warnings: [...lacking(form), ...unsent(form), ...change.warnings] }),
+      { ...change, warnings: [...lacking(form), ...change.warnings] }),
     did: (answer) => outcome("It is switched on.", answer),
   };
 }
@@ -136,7 +136,7 @@ export function chooseEvents(use) {
     ready: (_, answer) => answer.differences.length > 0,
     command: (form) => ticked(form) && command("subscribe", [use.source, tenant, target], { "--event": eventOption(form) }),
     says: (form, answer) => differences(answer.differences.length ? `This changes which new events “${name(target)}” gets:`
-      : "Nothing is changed yet.", { ...answer, warnings: [...unsent(form), ...answer.warnings] }),
+      : "Nothing is changed yet.", answer),
     did: (answer) => outcome("Saved.", answer),
   };
 }

@@ -10,7 +10,7 @@ import { command, wordsOf } from "./command.js";
 import { dryRun } from "./dialog.js";
 import { listsEvents, maskedPairs, missingIn, needFields, needsOf } from "./needs.js";
 import { differences, formOf, outcome, tenantOf, textsOf } from "./settings.js";
-import { eventOption, sentNames, tickFields, ticked, unsent } from "./ticks.js";
+import { eventOption, sentNames, tickFields, ticked } from "./ticks.js";
 
 const FIRST = ["http.url", "http.headers", "http.values"];
 const OPERATORS_ONLY = /^http\.(mapping\.|secrets$)/;
@@ -75,7 +75,7 @@ export const edit = (subject) => ({
   ready: (_, answer) => answer.created || answer.differences.length > 0,
   says: (form, answer) => html`${backlogNotice(form, answer)}${differences(
     answer.created || answer.differences.length ? `This changes ${subjectName(subject)}:` : "Nothing is changed yet.",
-    { ...answer, warnings: [...unsent(form), ...otherWarnings(answer)] })}`,
+    { ...answer, warnings: otherWarnings(answer) })}`,
   command: (form, tried) => edited(form).mask.length > 0 && command("tenant apply", wordsOf(subject), {
     "--with": maskedPairs(form), "--event": eventOption(form), "--later-events-only": keeps(form, tried) }),
   did: (answer, form, tried) =>

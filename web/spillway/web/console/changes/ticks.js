@@ -1,6 +1,5 @@
 // Lets the viewer choose events by their names, from those that a customer has sent lately.
 import { call } from "../api.js";
-import { visible } from "../words.js";
 
 const lines = (text = "") => text.split("\n").filter(Boolean);
 
@@ -22,12 +21,3 @@ export function ticked({ values, changed }) {
 
 /** Returns the value of the option --event. */
 export const eventOption = (form) => (ticked(form)?.length === 0 ? "" : ticked(form));
-
-/** Returns a warning for each typed name that the customer has not sent, as it may be misspelt. */
-export function unsent(form) {
-  const { sent = [] } = form.known;
-  return lines(form.values.other_names).map((one) => one.trim()).filter((one) => one && !sent.includes(one)).map((one) => {
-    const meant = sent.find((other) => other.toLowerCase() === one.toLowerCase());
-    return `No event named “${visible(one)}” was sent lately.${meant ? ` Did you mean “${visible(meant)}”?` : ""}`;
-  });
-}

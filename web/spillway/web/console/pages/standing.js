@@ -1,15 +1,13 @@
-// Finds out what DescribeTenant does not say about a customer in a tool: who is stuck, and whether all its events are skipped.
+// Finds out what DescribeTenant does not say about a customer in a tool: who is stuck, and which events are dropped.
 import { call, filling, useCall } from "../api.js";
-import { useSubscription } from "../changes/subscriptions.js";
-import { customerOf } from "../changes/tenants.js";
+import { countsOf, reasonWords, warningsOf } from "../drops.js";
 import { link } from "../parts.js";
 import { html } from "../ui.js";
-import { plural, visible } from "../words.js";
+import { number, plural, sentence, visible } from "../words.js";
 import { state, stateOfUse } from "./states.js";
 
 const POLL_MS = 15_000;
 const STUCK_POLL_MS = 5000;
-const DAY_MS = 86_400_000;
 const TESTS_MAX = 20; // among more deliveries in a day, some are taken to be real
 const TEST_KEY_PREFIX = "spillway-test-"; // as in contract/trial.py
 const STUCK_NAMED = 3;
@@ -17,38 +15,31 @@ const STUCK_NAMED = 3;
 const nothing = async () => undefined;
 const filledPage = filling("queues");
 
-/** Works as `call`. Returns how many events of the last day were `delivered`, apart from test events, and `discarded`. */
-async function lastDay(method, { destination, tenant }, options) {
-  const since = new Date(Date.now() - DAY_MS).toISOString();
-  const { counts: [total] } = await call(method, { destination, tenant, start_time: since, total: true }, options);
-  const [delivered, discarded] = [total?.delivered, total?.discarded].map((count) => Number(count ?? 0));
-  if (!delivered || delivered > TESTS_MAX) return { delivered, discarded };
-  const request = { tenant, destinations: [destination], outcomes: ["DELIVERY_OUTCOME_DELIVERED"], start_time: since };
+/** Works as `call`. Returns the counts of the last day, in which `delivered` leaves out test events, and the nodes' `warnings`. */
+async function lastDay(_, subject, options) {
+  const [counts, warnings] = await Promise.all([countsOf(subject, 24, options), warningsOf(subject, options)]);
+  const { destination, tenant } = subject;
+  if (!counts.delivered || counts.delivered > TESTS_MAX) return { ...counts, warnings };
+  const request = { tenant, destinations: [destination], outcomes: ["DELIVERY_OUTCOME_DELIVERED"], start_time: counts.since };
   const { deliveries } = await call("ListDeliveries", request, options).catch(() => ({ deliveries: [] }));
   const tests = deliveries.filter((one) => one.tenant === tenant && one.key.startsWith(TEST_KEY_PREFIX));
-  return { delivered: delivered - tests.length, discarded };
+  return { ...counts, warnings, delivered: counts.delivered - tests.length };
 }
 
 /**
- * Returns the reason if a tool that seems up to date gets none of the customer's events, "" if not, and undefined while that is not known.
- * Nodes count what a destination skips, but not what a subscription leaves out.
+ * Returns the nodes' `warnings` about an entry of DescribeTenant, and what was `dropped` in the last day. `skipped` says why a tool that
+ * seems up to date gets none of the customer's events. It is "" if the tool does get some, and undefined while that is not known.
  */
-export function useAllSkipped(use) {
+export function useLastDay(use) {
+  const { data, error } = useCall("last day", { destination: use?.destination, tenant: use?.tenant },
+    { ms: POLL_MS, live: Boolean(use), fetcher: use ? lastDay : nothing, after: use?.last_attempt?.start_unix_ms });
   const idle = Boolean(use) && use.messages === "0" && stateOfUse(use)[0] === "good";
-  const day = useCall("ListDeliveryCounts", { destination: use?.destination, tenant: use?.tenant, idle },
-    { ms: POLL_MS, live: idle, fetcher: idle ? lastDay : nothing, after: use?.last_attempt?.start_unix_ms });
-  const starved = day.data?.delivered <= 0;
-  const subscription = useSubscription(starved ? use : undefined);
-  const chosen = subscription?.events ?? [];
-  const sent = useCall("ListEventNames", chosen.length ? { tenant: customerOf(use), destinations: [use.source] } : {},
-    { ms: POLL_MS, live: chosen.length > 0, fetcher: chosen.length ? call : nothing });
-  if (!idle || (day.error && !day.data)) return "";
-  if (!starved) return day.data && "";
-  if (day.data.discarded > 0) return `${plural(day.data.discarded, "event")} in the last day, and none was delivered`;
-  if (!subscription || (chosen.length && !sent.data && !sent.error)) return undefined;
-  const names = sent.data?.names ?? [];
-  return names.length && !names.some((one) => chosen.includes(one.name))
-    ? `it has lately sent none of the chosen events: ${visible(chosen.slice(0, 5).join(", "))}${chosen.length > 5 ? " …" : ""}` : "";
+  if (!data) return { warnings: [], dropped: [], skipped: idle && !error ? undefined : "" };
+  const cause = data.warnings.find((one) => one.drops_all);
+  const few = data.delivered <= 0 && data.discarded > 0 && `${plural(data.discarded, "event")} in the last day, and none was delivered`;
+  return {
+    warnings: data.warnings.filter((one) => !idle || one !== cause), dropped: data.dropped, skipped: (idle && (cause?.text || few)) || "",
+  };
 }
 
 /** Returns links to the users of a tenant whose first event keeps failing, if any does. It looks only while the tenant `waits`. */
@@ -61,10 +52,13 @@ export function useStuckUsers({ destination, tenant }, waits) {
 
 /** Shows the state of an entry of DescribeTenant. */
 export function Standing({ use }) {
-  const skipped = useAllSkipped(use);
+  const { skipped, warnings, dropped } = useLastDay(use);
   const stuck = useStuckUsers(use, use.messages > 0);
   if (skipped === undefined) return state(["", "nothing waits"]);
+  const drops = dropped.map((one) => `${number(one.count)} (${reasonWords(one.reason).toLowerCase()})`).join(", ");
   return html`
     ${state(skipped ? ["warn", "all skipped", skipped] : stateOfUse(use))}
+    ${warnings.map((one) => html`<div>${sentence(visible(one.text))}</div>`)}
+    ${drops && html`<div class="muted">Dropped in the last day: ${drops}</div>`}
     ${stuck && html`<div>Stuck: ${stuck}</div>`}`;
 }

@@ -8,6 +8,7 @@ import { offer } from "../changes/routes.js";
 import { chooseEvents, useSubscription } from "../changes/subscriptions.js";
 import * as tenants from "../changes/tenants.js";
 import { sendTest } from "../changes/trial.js";
+import { Drops } from "../drops.js";
 import { History } from "../history.js";
 import { Heading, badge, customerLink, facts, href, link, loaded } from "../parts.js";
 import { html } from "../ui.js";
@@ -15,7 +16,7 @@ import { age, bytes, name, number, plural, sentence, time, visible } from "../wo
 import { Attempts, Configured, Failing, Gates, Head, Queues, Tenants } from "./lists.js";
 import { Log } from "./log.js";
 import { Settings, settingsIn } from "./settings.js";
-import { useAllSkipped, useStuckUsers } from "./standing.js";
+import { useLastDay, useStuckUsers } from "./standing.js";
 import { headline, lackOf, lettersLink, oldestOf, toneOf } from "./states.js";
 
 const GATES = 1000; // among which a tenant's pause is looked for
@@ -111,9 +112,9 @@ function Tenant({ subject, access }) {
   const use = described.data?.destinations.find((one) => one.tenant === tenant);
   const values = { ...settingsIn(useCall("GetTenant", subject, { live: false }).data), ...(use && openValues(use)) };
   const { filter: copied, events: chosen = [] } = useSubscription(use) ?? {};
-  const [lack, skipped] = [use && lackOf(use), useAllSkipped(use)];
+  const [lack, { skipped, warnings }] = [use && lackOf(use), useLastDay(use)];
   const warning = lack ? sentence(visible(`${lack[1]}: ${lack[2].replace("missing:", "it lacks")}`))
-    : skipped && `All its events are skipped: ${skipped}`;
+    : skipped && `All its events are skipped: ${visible(skipped)}`;
   const replays = use?.keeps_delivered ?? Boolean(described.error); // a cluster before 0.5 does not say
   const unknown = use && use.messages === "0" && use.dead_letters === "0"
     && !(use.has_settings || use.last_attempt || use.source || use.paused);
@@ -136,6 +137,8 @@ function Tenant({ subject, access }) {
       ${use?.disabled && changeButton(tenants.enable(subject))}
       ${replays && changeButton(changes.replay(subject))}
     <//>
+    ${warnings.map((one) => html`<p class="notice warn">${sentence(visible(one.text))}</p>`)}
+    <${Drops} subject=${subject} title="Dropped events" />
     ${use?.http !== false && html`<${Attempts} subject=${subject} replays=${replays} />`}
     <${History} request=${{ destinations: [destination], tenant }} />
     ${use?.messages !== "0" && html`<${Failing} subject=${subject} />`}

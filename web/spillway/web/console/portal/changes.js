@@ -11,6 +11,7 @@ import { name, plural, visible } from "../words.js";
 import { ExternalId, signingSecrets } from "./connecting.js";
 import { LABELS, consentField, customersFields, needsOf } from "./forms.js";
 import { catalogue } from "./tools.js";
+import { warningNotices } from "./warnings.js";
 import { waiting } from "./words.js";
 
 const SENT_AGAIN = (count) => `${plural(count, "event")} will be sent again.`;
@@ -42,7 +43,8 @@ export const edit = (subject) => ({
       .map(([key, text]) => `${text ? "sets" : "removes"} ${labelOf(key, form.known.use)}`);
     const onlyConsent = Object.keys(form.changed()).join() === "consent_categories";
     const waiting = onlyConsent || keeps(form, tried) ? "No waiting event is deleted." : "It applies to waiting events, too.";
-    return parts.length ? html`${backlogNotice(form, tried)}This ${visible(parts.join(", "))}. ${waiting}` : "Nothing is changed yet.";
+    if (!parts.length) return "Nothing is changed yet.";
+    return html`${backlogNotice(form, tried)}${warningNotices(tried.setting_warnings)}This ${visible(parts.join(", "))}. ${waiting}`;
   },
   did: (answer, form) =>
     html`<p>Saved.</p>${signingSecrets(answer)}${form.changed()["http.aws.role_arn"] && html`<${ExternalId} subject=${subject} />`}`,

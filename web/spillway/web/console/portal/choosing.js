@@ -5,6 +5,7 @@ import { dryRun } from "../changes/dialog.js";
 import { html } from "../ui.js";
 import { plural, visible } from "../words.js";
 import { choiceOf, sentNames } from "./tools.js";
+import { warningNotices } from "./warnings.js";
 
 const linesOf = (text = "") => text.split("\n").filter(Boolean);
 
@@ -60,7 +61,7 @@ export function choose(customer, use) {
       const count = tickedIn(form.values).length;
       const which = count ? `only events with ${count === 1 ? "this name" : `these ${plural(count, "name")}`}` : "all your events";
       return html`
-        ${backlogNotice(form, tried)}
+        ${backlogNotice(form, tried)}${warningNotices(tried.setting_warnings)}
         It gets ${which}${form.values.filter.trim() && ", if they pass the filter"}.
         ${use.source && use.messages > 0 && " Events that wait now are still delivered."}`;
     },

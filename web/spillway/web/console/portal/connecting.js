@@ -13,6 +13,7 @@ import { tickFields, tickedIn } from "./choosing.js";
 import { customersFields, lacksLogin, logsIn, needsOf } from "./forms.js";
 import { logIn } from "./login.js";
 import { catalogue, sentNames } from "./tools.js";
+import { warningNotices } from "./warnings.js";
 import { lackingIn, reasonOf, toolOf, waiting } from "./words.js";
 
 const POLL_MS = 700;
@@ -132,10 +133,11 @@ export function connect(customer, given) {
       const [answer, test] = await Promise.all([call(this.method, request, options), login]);
       return { subject, answer, test };
     },
-    says({ known, values }) {
+    says({ known, values }, { changes: [tried] }) {
       const use = chosen(known, values);
       const empty = use.has_settings || needsOf(use).length ? [] : use.value_names.filter((one) => !values[`http.values.${one}`]);
       return html`
+        ${warningNotices(tried.setting_warnings)}
         ${empty.length > 0 && html`<p class="notice warn">Without ${empty.join(" and ")}, its requests may fail.</p>`}
         ${lacksLogin(use) ? `A window opens, in which you log in to ${toolOf(use)} and allow access.`
           : `From now on, your events also go to ${toolOf(use)}.`}

@@ -4,6 +4,7 @@ import { changeButton } from "../changes/dialog.js";
 import { listsEvents } from "../changes/needs.js";
 import { textsOf } from "../changes/settings.js";
 import { Deliveries } from "../deliveries.js";
+import { Drops } from "../drops.js";
 import { History } from "../history.js";
 import { Letters } from "../letters.js";
 import { Folded, Heading, Section, facts, href, loaded, table } from "../parts.js";
@@ -15,7 +16,8 @@ import { choose } from "./choosing.js";
 import { authorize, connect } from "./connecting.js";
 import { lacksLogin, logsIn, needsOf } from "./forms.js";
 import { isTest, useLately } from "./tools.js";
-import { reasonOf, stateOf, titleOf } from "./words.js";
+import { warningNotices } from "./warnings.js";
+import { reasonOf, stateOf, titleOf, untold } from "./words.js";
 
 const WORDS = { noun: "failed event", reason: reasonOf, actions: (subject, only) => changeButton(changes.putBack(subject, only)) };
 const FAILURES = 200; // in which the events that hold up users are looked for
@@ -94,6 +96,7 @@ function Details({ customer, subject, use }) {
         Waiting: use.messages > 0 && plural(use.messages, "event"), Failed: use.dead_letters > 0 && plural(use.dead_letters, "event") })}
       <div class="row">${[step, !step && tone === "bad" && changes.retry(subject)].map(changeButton)}</div>
     </div>
+    ${warningNotices(untold(lately, more))}
     ${lately.data?.stuck.length > 0 && !step && html`
       <${HeldUp} subject=${subject} stuck=${lately.data.stuck} more=${lately.data.moreStuck} />`}
     ${(active || use.has_settings) && html`
@@ -110,6 +113,7 @@ function Details({ customer, subject, use }) {
         <div class="heading"><h2>Failed events</h2>${changeButton(changes.putBack(subject))}</div>
         <${Letters} subject=${subject} words=${WORDS} />
       </section>`}
+    <${Drops} subject=${subject} title="Events that it did not get" />
     <${Log} ...${subject} titles=${{ [use.destination]: use.setup?.title }}>
       ${changeButton(use.keeps_delivered && changes.replay(subject))}
     <//>

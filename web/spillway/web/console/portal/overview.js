@@ -8,7 +8,8 @@ import { name, number, visible } from "../words.js";
 import { connect } from "./connecting.js";
 import { Log, nextStep } from "./integration.js";
 import { titlesOf, useCatalogue, useLately } from "./tools.js";
-import { stateOf, titleOf } from "./words.js";
+import { warningWords } from "./warnings.js";
+import { stateOf, titleOf, untold } from "./words.js";
 
 const Card = ({ subject: { destination, tenant }, title, description, children }) => html`
   <li class="card">
@@ -29,6 +30,7 @@ function Used({ customer, use }) {
     <${Card} subject=${use} title=${titleOf(customer, use)} description=${use.setup?.description}>
       <div class="state" aria-busy=${!lately.data && !lately.error}>
         ${badge(tone, word)} <span class="muted small">${counts.join(", ")}</span>${more && html`<p class="small">${more}</p>`}
+        ${untold(lately, more).slice(0, 1).map((one) => html`<p class="small">${warningWords(one)}</p>`)}
       </div>
       ${changeButton(nextStep(customer, use))}
     <//>`;

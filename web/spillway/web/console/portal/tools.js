@@ -1,10 +1,10 @@
 // Finds the tools that a link covers, and what has lately become of a customer's events in one of them.
 import { call, tooOld, useCall } from "../api.js";
 import { offers } from "../changes/subscriptions.js";
+import { countsOf, warningsOf } from "../drops.js";
 
 const OFFERED = 1000;
 const RECENT = 50; // records of the log that a state is judged by
-const DAY_MS = 86_400_000;
 const POLL_MS = 10_000;
 
 /** Nodes that are not yet upgraded have neither names nor a log, and the rest must work without them. */
@@ -45,9 +45,8 @@ async function outcomes({ destination, tenant }, options) {
   const log = await call("ListDeliveries", { tenant, destinations: [destination], page_size: RECENT }, options)
     .catch(orElse({ destinations_without_log: [destination] }));
   if (log.destinations_without_log.length) {
-    const since = new Date(Math.floor(Date.now() / 3_600_000) * 3_600_000 - DAY_MS).toISOString();
-    const { counts: [day] } = await call("ListDeliveryCounts", { destination, tenant, start_time: since, total: true }, options);
-    return { skipped: day?.delivered > 0 ? 0 : Number(day?.discarded ?? 0), arrived: day?.delivered > 0 };
+    const day = await countsOf({ destination, tenant }, 24, options);
+    return { skipped: day.delivered > 0 ? 0 : day.discarded, arrived: day.delivered > 0 };
   }
   const is = (outcome) => (one) => one?.outcome === `DELIVERY_OUTCOME_${outcome}`;
   const own = log.deliveries.filter((one) => one.tenant === tenant);
@@ -59,16 +58,14 @@ async function outcomes({ destination, tenant }, options) {
   };
 }
 
-/** Works as `useCall`. Adds to `outcomes` the `choice`, whether it is `unmatched` by all that was sent, and the `stuck` queues. */
+/** Works as `useCall`. Adds to `outcomes` the `choice`, the nodes' `warnings` about it, and the `stuck` queues. */
 export function useLately(customer, use) {
   const { destination, tenant } = use;
   async function fetcher(_, __, options) {
-    const [found, choice, stuck] = await Promise.all([
-      outcomes(use, options), choiceOf(customer, use, options),
+    const [found, choice, warnings, stuck] = await Promise.all([
+      outcomes(use, options), choiceOf(customer, use, options), warningsOf(use, options),
       use.messages > 0 ? call("ListStuckQueues", { destination, tenant, page_size: RECENT }, options) : { queues: [] }]);
-    const names = choice.events.length ? await sentNames(customer, use, options) : [];
-    const unmatched = names.length > 0 && !names.some((one) => choice.events.includes(one));
-    return { ...found, choice, unmatched, stuck: stuck.queues, moreStuck: Boolean(stuck.next_page_token) };
+    return { ...found, choice, warnings, stuck: stuck.queues, moreStuck: Boolean(stuck.next_page_token) };
   }
   const after = [use.source, use.messages > 0, use.last_attempt?.failed, use.explanation?.cause].join();
   return useCall("lately", { destination, tenant }, { fetcher, after, ms: POLL_MS });

@@ -1,7 +1,9 @@
 // Words states and reasons for customers. The sentences of nodes speak of things that only operators know.
+import { listsEvents } from "../changes/needs.js";
 import { lastWord, name, time, visible } from "../words.js";
 import { needsOf } from "./forms.js";
 import { isTest } from "./tools.js";
+import { warningWords } from "./warnings.js";
 
 const REASONS = [
   [/^nack policy is skip/, "It is not retried"], [/^older than [\d…]+ ms/, "It failed for too long"],
@@ -52,19 +54,26 @@ function heldUp({ stuck, moreStuck }, { last_failure: last }) {
 }
 
 /** Nothing waits. That is good only if events arrive. */
-function idle(use, { skipped, arrived, tested, recovered, unmatched, choice }) {
-  if (unmatched) return ["warn", "all events skipped", "None of the events that you sent lately has a name that you chose."];
+function idle(use, { skipped, arrived, tested, recovered, warnings, choice }) {
+  const cause = warnings.find((one) => one.drops_all);
+  if (cause && !cause.may_be_intended) return ["warn", "all events skipped", warningWords(cause)];
   const last = skipped === 1 ? "The last event was" : `The last ${skipped} events were`;
-  if (skipped && !arrived) return ["warn", "all events skipped", `${last} skipped. Check the settings, and which events it takes.`];
+  if (skipped && !arrived && listsEvents(use)) return ["warn", "all events skipped", `${last} skipped. Check its list of events.`];
   if (use.dead_letters > 0) return ["warn", "some events failed", ""];
   if (use.last_attempt?.failed && !recovered) return ["warn", "last request failed", ""];
+  // A tool may take only some kinds of events, such as identify calls. Then nothing is wrong.
+  if (cause) return ["", "no matching events", warningWords(cause)];
+  if (skipped && !arrived) return ["", "no matching events", `${last} skipped, as it does not take every event.`];
   if (skipped) return ["", "some events skipped", `${last} skipped.`];
   if (arrived || !(use.setup || choice.filter)) return ["good", "up to date", ""];
   if (choice.filter) return ["", "no events yet", "No event has passed your filter lately."];
   return tested ? ["good", "connected", "The test event has arrived."] : ["", "no events yet", "Send a test event to check the settings."];
 }
 
-/** Returns the same for an entry of DescribeTenant. `lately` is the result of `useLately`. */
+/** Returns the warnings that the sentence of a state does not tell. */
+export const untold = ({ data: lately }, told) => lately?.warnings.filter((one) => warningWords(one) !== told) ?? [];
+
+/** Returns [tone, word, sentence] for an entry of DescribeTenant. `lately` is the result of `useLately`. */
 export function stateOf(use, { data: lately, error }) {
   if (use.paused || use.destination_paused) return ["warn", "paused", "We have paused these deliveries. Your events are kept."];
   if (use.disabled) return ["warn", "turned off", use.disabled_reason ? "It was turned off because its requests kept failing." : ""];

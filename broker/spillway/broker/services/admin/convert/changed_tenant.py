@@ -125,6 +125,15 @@ def new_settings(item: Item, request: pb.PatchTenantsRequest, paths: list[Path],
     return replace(settings, earlier=earlier_filters(old or UNSET, settings.filter, item.backlog_end_ms))
 
 
+def new_choices(item: Item, paths: list[Path], old: TenantSettings) -> TenantSettings:
+    """Returns only those settings that choose events, as they are after a change that has been checked."""
+    new = patched(tenant_proto(item.given.name, old), item.given, paths)
+    subscriptions = {target: pb.Subscription(events=one.events, filter=one.filter, disabled=one.disabled)
+                     for target, one in new.subscriptions.items()}
+    return parse_tenant(item.field, pb.Tenant(name=new.name, events=new.events, filter=new.filter, subscriptions=subscriptions,
+                                              consent_categories=new.consent_categories), old)
+
+
 def stores_spare_secret(item: Item, row: bytes) -> bool:
     """Returns whether a tenant's new row has the item's spare secret, in clear or sealed."""
     return bool(item.spare_secret) and signing_secret_id(item.spare_secret) in map(

@@ -1,0 +1,30 @@
+// Words the nodes' warnings about a customer's settings. Each is an entry of ListSettingWarnings, or of a change's `setting_warnings`.
+import { html } from "../ui.js";
+import { number, visible } from "../words.js";
+
+function nothingPasses({ reason, dropped, may_be_intended: intended }) {
+  if (!(dropped > 0)) return "None of the events that you sent lately passes your filter.";
+  const none = `None of your last ${number(dropped)} events`;
+  if (reason === "DROP_REASON_NOT_CHOSEN") return `${none} has a name that you chose.`;
+  if (reason === "DROP_REASON_CONSENT") return `${none} has the consent that this tool needs. Check its consent categories under Edit.`;
+  return intended ? `${none} is of a kind that this tool takes.` : `${none} passes. Check the settings, and which events it takes.`;
+}
+
+export function warningWords(warning) {
+  const [name, meant] = [warning.name, warning.suggestion].map((text) => text && `“${visible(text)}”`);
+  const hint = meant && ` Did you mean ${meant}?`;
+  switch (warning.kind.replace("SETTING_WARNING_KIND_", "")) {
+    case "NAME_NOT_SENT":
+      return `You chose ${name}, but have sent no such event lately${warning.drops_all ? ", so it gets none of your events" : ""}.${hint}`;
+    case "LITERAL_WILDCARD":
+      return `${name} matches only an event with exactly that name. To let the * stand for any text, choose ${meant} in its place.`;
+    case "CATEGORY_NOT_SENT":
+      return `This tool needs consent to ${name}, which your events never mention, so it gets none that have consent preferences. `
+        + `Name your own consent categories under Edit.${hint}`;
+    default:
+      return nothingPasses(warning);
+  }
+}
+
+export const warningNotices = (warnings = []) =>
+  warnings.map((one) => html`<p class="notice ${one.may_be_intended ? "" : "warn"}">${warningWords(one)}</p>`);
