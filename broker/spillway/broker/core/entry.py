@@ -247,6 +247,7 @@ class HeadsEntry(Entry):
 
 
 _NOTES_OF_LEVELS = 3, 6  # fields at the feature levels 4 and 5
+_FAN_FIELDS_OF_LEVEL_6 = 6
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Entry).decode
 _decode_heads = msgspec.msgpack.Decoder(HeadsEntry).decode
@@ -261,6 +262,9 @@ def encode_entry(entry: Entry) -> bytes:
         for fields in _NOTES_OF_LEVELS:
             if not any(notes[fields:]):  # older nodes refuse more fields; a tuple is encoded like the struct
                 return _encode(msgspec.structs.replace(entry, notes=notes[:fields]))
+        if entry.version < VERSION_OF_DROPS and entry.notes.fans:  # msgspec writes `left_out` even if it is empty
+            fans = [msgspec.structs.astuple(fan)[:_FAN_FIELDS_OF_LEVEL_6] for fan in entry.notes.fans]
+            return _encode(msgspec.structs.replace(entry, notes=msgspec.structs.replace(entry.notes, fans=fans)))
     return _encode(entry)
 
 

@@ -11,11 +11,15 @@ from spillway.broker.core import rows
 from spillway.broker.core.bounds import COUNT_MAX, NUMBER_MAX, TIME_MS_MAX
 from spillway.broker.core.entry import (
     VERSION,
+    VERSION_OF_ACCOUNTS,
     Enqueue,
     Entry,
     Expire,
+    Fan,
     GateChange,
     Grant,
+    HeadsEntry,
+    Notes,
     Option,
     Settle,
     Trim,
@@ -213,3 +217,10 @@ def test_what_a_newer_version_wrote_says_what_to_run() -> None:
         rows.decode_row(rows.GateRow, msgspec.msgpack.encode([2, 5, 6, 7]))
     with pytest.raises(CorruptEntry, match="does not decode"):
         rows.decode_row(rows.GateRow, msgspec.msgpack.encode([1, 5, 6, 7]))
+
+
+def test_a_fan_of_feature_level_6_has_only_the_fields_of_that_level() -> None:
+    """Nodes of that level exit if it has more, even empty ones."""
+    entry = HeadsEntry(VERSION_OF_ACCOUNTS, 0, notes=Notes([], [], [], fans=[Fan(("a",), (), (), b"", True, ("b",))]))
+    assert msgspec.msgpack.decode(encode_entry(entry))[14][7] == [[["a"], [], [], b"", True, ["b"]]]
+    assert decode_entry(encode_entry(entry)) == entry
