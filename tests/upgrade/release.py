@@ -27,7 +27,7 @@ class Known(NamedTuple):
 
 # Nodes of this version must be able to work beside these: one release for each stored format.
 RELEASES = (Known("0.1.0", "8d6b66683c0d235888b597b249349ec47728ae8f", 1), Known("0.3.0", "0bb696f", 3),
-            Known("0.4.0", "ddbff2f", 4), Known("0.5.0", "0ef9b2c1", 5))
+            Known("0.4.0", "ddbff2f", 4), Known("0.5.0", "0ef9b2c1", 5), Known("0.6.0", "3d0a1466", 6))
 
 
 def write_source(commit: str, directory: Path, *folders: str) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 
 import aiohttp
 import pytest
-from spillway.broker.core.features import LEVEL_MAX
+from spillway.broker.core.features import COLOCATION, LEVEL_MAX
 from spillway.client import Client, Destination, HttpTarget, Route, RouteTarget
 
 from bench.harness.history import Delivery, judge
@@ -165,7 +165,8 @@ async def test_deliveries_go_on_through_an_upgrade(previous: Release, tmp_path: 
                 await exchange(processes, node, crash=node.node_id == "n2")
             await until(raised, "the level is raised")
             await job.flows()
-            assert not any(one.source for one in await client.admin.colocate_route(SOURCE, dry_run=True))
+            before = await client.admin.colocate_route(SOURCE, dry_run=True)
+            assert {one.source for one in before} == {SOURCE if previous.level >= COLOCATION else ""}  # then a new route is colocated
             await until(colocated, "the route is colocated")
             await job.flows()
             await exchange(processes, processes.nodes["n1"], crash=True)

@@ -18,7 +18,7 @@ from tests.upgrade.release import RELEASES, ROOT, Known, write_source
 
 FIRST = {"fan_out.py", "ordered_consumer.py", "produce.py", "redrive.py", "webhooks.py", "bridge.py", "guide.py", "raw.py"}
 PROGRAMS = {"0.3.0": FIRST, "0.4.0": FIRST | {"customer_data.py", "pools.py", "app.py"}}  # earlier releases have those of 0.3.0
-PROGRAMS["0.5.0"] = PROGRAMS["0.4.0"]
+PROGRAMS["0.5.0"] = PROGRAMS["0.6.0"] = PROGRAMS["0.4.0"]
 ARGUMENTS = {"customer_data.py": ["--imported", "5000"]}
 ENDLESS = ("receiver.py", "relay.py")  # they use nothing of Spillway
 # Parts of the programs that no page or example named, and that were rewritten.

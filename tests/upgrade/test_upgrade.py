@@ -78,10 +78,11 @@ async def test_a_cluster_is_upgraded_node_by_node(previous: Release, cluster: Ma
         async with Client(processes.addresses) as client, traffic(client) as flow:
             await flows(flow)
             assert (await client.admin.create_destination(HOOK)).http == HOOK.http
-            too_new, field, level = next(one for one in TOO_NEW if one[2] > previous.level)
-            (told,) = (await client.admin.update_destination(too_new)).warnings
-            assert told.startswith(f"destination.http.{field}") and "the node is too old for it" in told
-            await client.admin.update_destination(HOOK)
+            unknown = [one for one in TOO_NEW if one[2] > previous.level][:1]  # none if no later level has added an HTTP option
+            for too_new, field, _ in unknown:
+                (told,) = (await client.admin.update_destination(too_new)).warnings
+                assert told.startswith(f"destination.http.{field}") and "the node is too old for it" in told
+                await client.admin.update_destination(HOOK)
             for node_id in IDS:
                 node = processes.nodes[node_id]
                 node.env = {}
@@ -108,10 +109,11 @@ async def test_a_cluster_is_upgraded_node_by_node(previous: Release, cluster: Ma
                             return await client.admin.get_destination("hook") == changed
                         await until(known, "the node knows what it changed through an older one")
                     # Asks this node directly. The client would ask the old node next, and only warn as above.
-                    refusal = f"at feature level {previous.level}, and this needs {level}: upgrade every node"
-                    with grpc.insecure_channel(node.address) as channel, pytest.raises(grpc.RpcError, match=refusal):
-                        AdminServiceStub(channel).UpdateDestination(
-                            UpdateDestinationRequest(destination=destination_to_pb(too_new)), timeout=5)
+                    for too_new, _, level in unknown:
+                        refusal = f"at feature level {previous.level}, and this needs {level}: upgrade every node"
+                        with grpc.insecure_channel(node.address) as channel, pytest.raises(grpc.RpcError, match=refusal):
+                            AdminServiceStub(channel).UpdateDestination(
+                                UpdateDestinationRequest(destination=destination_to_pb(too_new)), timeout=5)
 
             async def raised() -> bool:
                 return (await client.cluster.status()).feature_level == LEVEL_MAX
@@ -190,7 +192,8 @@ async def test_an_upgrade_is_taken_back(previous: Release, cluster: Make) -> Non
             await flows(flow)
 
 
-@pytest.mark.parametrize("previous", PARAMETERS[1:], indirect=True)  # for a dispatcher all nodes before 0.4 are alike
+# For a dispatcher, all nodes before 0.4 are alike. test_job.py runs one beside each later release.
+@pytest.mark.parametrize("previous", [PARAMETERS[1], PARAMETERS[-1]], indirect=True)
 async def test_a_dispatcher_stands_beside_both(previous: Release, cluster: Make) -> None:
     """A dispatcher of this version delivers everything once and in order while the cluster is upgraded: from nodes of the earlier release,
     from both versions together, and from upgraded nodes."""
