@@ -75,7 +75,7 @@ def add_patterns(tenant: pb.Tenant, settings: TenantSettings) -> None:
 
 def has_patterns(settings: TenantSettings) -> bool:
     """Returns whether a tenant chooses events by a pattern anywhere."""
-    return any(patterns_in(one.filter) for one in (settings, *settings.subscriptions))
+    return any(map(patterns_in, (settings.filter, *(one.filter for one in settings.subscriptions))))
 
 
 def etag_of(settings: TenantSettings) -> str:
