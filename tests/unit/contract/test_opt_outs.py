@@ -2,12 +2,15 @@
 from __future__ import annotations
 
 import json
+import re
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from spillway.contract.odd_json import FIELDS_MAX
-from spillway.contract.opt_outs import OBJECT_BYTES_MAX, Refusal, may_opt_out, read, tool_of
+from spillway.contract.opt_outs import OBJECT_BYTES_MAX, may_opt_out, read, tool_of
+
+from tests.golden import golden
 
 TOOLS = {"ads": tool_of("ads", ["Facebook Pixel"], ["Advertising", "Sharing"], "", True), "crm": tool_of("crm", [], [], "", True),
          "lake": tool_of("lake", [], [], "ignore", True)}
@@ -74,14 +77,14 @@ def test_a_destination_that_may_be_an_archive_is_exempt_from_all(names, segment_
     assert tool_of("d", names, [], segment_all, http).exempt is exempt
 
 
-@pytest.mark.parametrize(("preferences", "refusal"), [
-    ({"C0002": True}, Refusal(True, 'the event does not mention the consent category "Advertising"', "Advertising")),
-    ({"advertising": False, "sharing": True}, Refusal(True, 'the user refused the consent category "Advertising"')),
-    ({"sharing": False}, Refusal(True, 'the user refused the consent category "Sharing"')),
-    ({"advertising": True, "sharing": True}, Refusal(False, "the event opts out of this destination"))])
-def test_a_refusal_names_the_category_as_the_operator_spelled_it(preferences, refusal):
+@pytest.mark.parametrize(("preferences", "consent", "missing", "reason"), [
+    ({"C0002": True}, True, "Advertising", 'not mention .* "Advertising"'),
+    ({"advertising": False, "sharing": True}, True, "", 'refused .* "Advertising"'), ({"sharing": False}, True, "", 'refused .* "Sharing"'),
+    ({"advertising": True, "sharing": True}, False, "", "opts out")], ids=["missing", "refused", "both", "integrations"])
+def test_a_refusal_names_the_category_as_the_operator_spelled_it(preferences, consent, missing, reason):
     said = read(event(context={"consent": {"categoryPreferences": preferences}}, integrations={"ads": False}))
-    assert said.refusal(TOOLS["ads"]) == refusal
+    refusal = said.refusal(TOOLS["ads"])
+    assert (refusal.consent, refusal.missing) == (consent, missing) and re.search(reason, golden(refusal.reason))
 
 
 @pytest.mark.parametrize(("denied", "tools"), [

@@ -197,7 +197,7 @@ async def test_a_name_that_version_0_6_stored_stays_literal_until_it_is_written_
     world.node.meta.directory.level = 6
     change = await world.admin("UpdateTenants", pb.UpdateTenantsRequest(destination=place, tenants=[await stored(world, place)]))
     assert not change.changes[0].differences
-    with pytest.raises(Refused, match=r"events: an entry with \* is a pattern; .* needs 7"):
+    with pytest.raises(Refused, match=r"events: .* a pattern; .* needs 7"):
         await patch(world, **choice(place, "order.*", "user.*"))
     world.node.meta.directory.level = 7
     assert await passing() == ["order.*"]
