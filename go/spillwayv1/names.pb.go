@@ -31,7 +31,9 @@ type ListEventNamesRequest struct {
 	Tenant string `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
 	// Only what was sent to these sources of routes, or reached these destinations; up to 1000. If
 	// empty, all that the caller may read.
-	Destinations  []string `protobuf:"bytes,2,rep,name=destinations,proto3" json:"destinations,omitempty"`
+	Destinations []string `protobuf:"bytes,2,rep,name=destinations,proto3" json:"destinations,omitempty"`
+	// Used between nodes.
+	AllTenants    bool `protobuf:"varint,15,opt,name=all_tenants,json=allTenants,proto3" json:"all_tenants,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -78,6 +80,13 @@ func (x *ListEventNamesRequest) GetDestinations() []string {
 		return x.Destinations
 	}
 	return nil
+}
+
+func (x *ListEventNamesRequest) GetAllTenants() bool {
+	if x != nil {
+		return x.AllTenants
+	}
+	return false
 }
 
 // Response of ListEventNames.
@@ -452,10 +461,12 @@ var File_spillway_v1_names_proto protoreflect.FileDescriptor
 
 const file_spillway_v1_names_proto_rawDesc = "" +
 	"\n" +
-	"\x17spillway/v1/names.proto\x12\vspillway.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"S\n" +
+	"\x17spillway/v1/names.proto\x12\vspillway.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"t\n" +
 	"\x15ListEventNamesRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\"\n" +
-	"\fdestinations\x18\x02 \x03(\tR\fdestinations\"\xcd\x01\n" +
+	"\fdestinations\x18\x02 \x03(\tR\fdestinations\x12\x1f\n" +
+	"\vall_tenants\x18\x0f \x01(\bR\n" +
+	"allTenants\"\xcd\x01\n" +
 	"\x16ListEventNamesResponse\x12,\n" +
 	"\x05names\x18\x01 \x03(\v2\x16.spillway.v1.EventNameR\x05names\x12%\n" +
 	"\x0eshards_missing\x18\x02 \x03(\rR\rshardsMissing\x12-\n" +

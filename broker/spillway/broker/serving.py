@@ -115,7 +115,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
     trials = FilterTrials(node.context, shards, node.links)
     deliveries, counts = Deliveries(node.context, leader, shards), DeliveryCounts(leader, shards, now_ms)
     names = EventNames(node.context, node.meta, shards, deliveries)
-    warnings = SettingWarnings(node.meta, shards, trials,
+    warnings = SettingWarnings(node.meta, shards, trials, names,
                                lambda: Examiner(node.meta.directory, trials, names, counts, deliveries, now_ms), now_ms)
     changes = TenantChanges(leader, shards, store, sealer, node.mapping_checks, BacklogChanges(node.meta, trials), warnings)
     return AdminService(
@@ -136,7 +136,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         deliveries, names, warnings,
         TenantNames(node.context, leader, shards),
         Trial(leader, Sending(intake_of(node), node.context.config.shards), tenants.GetTenant, now_ms),
-        DryRun(leader, sealer, node.context.config.payload_bytes_max, node.mapping_checks))
+        DryRun(leader, sealer, node.context.config.payload_bytes_max, node.mapping_checks, warnings))
 
 
 def cluster_service(node: Node, peer: bool = False) -> ClusterService:

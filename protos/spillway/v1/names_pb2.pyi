@@ -27,8 +27,11 @@ class ListEventNamesRequest(_message.Message):
 
     TENANT_FIELD_NUMBER: _builtins.int
     DESTINATIONS_FIELD_NUMBER: _builtins.int
+    ALL_TENANTS_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     """The tenant's name."""
+    all_tenants: _builtins.bool
+    """Used between nodes."""
     @_builtins.property
     def destinations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Only what was sent to these sources of routes, or reached these destinations; up to 1000. If
@@ -40,10 +43,11 @@ class ListEventNamesRequest(_message.Message):
         *,
         tenant: _builtins.str = ...,
         destinations: _abc.Iterable[_builtins.str] | None = ...,
+        all_tenants: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["destinations", b"destinations", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_tenants", b"all_tenants", "destinations", b"destinations", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

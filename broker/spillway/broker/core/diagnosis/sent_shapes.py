@@ -78,6 +78,10 @@ class SentShapes:
         return ({shape for (source, shape), ms in samples.shapes.items() if source in sources and ms > since},
                 {category for (source, category), ms in samples.categories.items() if source in sources and ms > since})
 
+    def tenants(self) -> list[str]:
+        """Returns the tenants that may have samples."""
+        return list(self._tenants)
+
     def forget(self, tenant: str) -> None:
         """Removes a tenant's samples."""
         self._tenants.pop(tenant, None)

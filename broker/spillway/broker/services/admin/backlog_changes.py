@@ -41,7 +41,7 @@ class BacklogChanges:
             return
         counts, incomplete = await self._trials.ask([FilterTrial(subject=item.subject) for item, _, _ in risky], Need.PART)
         results = {item.subject: count for (item, _, _), count in zip(risky, counts, strict=True)}
-        trials = []
+        trials: list[FilterTrial] = []
         for item, _, fields in risky:
             if results[item.subject].waiting and fields[-1] in CHOICE and not later_only and len(trials) < TRIED_MAX:
                 trials.append(await self._trial(item, paths))

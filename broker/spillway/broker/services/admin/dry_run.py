@@ -12,6 +12,7 @@ from spillway.broker.services.admin.convert.destination import check_replacement
 from spillway.broker.services.admin.convert.http_target import http_proto, warnings
 from spillway.broker.services.admin.convert.sealing import Sealer, builds_on_stored
 from spillway.broker.services.admin.routes import check_copies, parse_route
+from spillway.broker.services.admin.setting_warnings import SettingWarnings
 from spillway.broker.services.rpc.fields import check_size
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
@@ -27,17 +28,20 @@ AT_ONCE = 16  # definitions that are checked before others get a turn
 class DryRun:
     """Handles the call."""
 
-    def __init__(self, leader: MetaLeader, sealer: Sealer, payload_bytes_max: int, mappings: MappingChecks) -> None:
+    def __init__(self, leader: MetaLeader, sealer: Sealer, payload_bytes_max: int, mappings: MappingChecks,
+                 setting_warnings: SettingWarnings) -> None:
         self._leader = leader
         self._sealer = sealer
         self._payload_bytes_max = payload_bytes_max
         self._mappings = mappings
+        self._setting_warnings = setting_warnings
 
     async def ValidateDefinitions(self, request: pb.ValidateDefinitionsRequest, context: Any) -> pb.ValidateDefinitionsResponse:
         """See admin_service.proto. The meta group's leader answers, as it would make the changes."""
         response = await self.ValidateDefinitionsHere(request)
         for verdict in response.verdicts[-1:]:  # a refusal, as the caller may read it
             verdict.message = tell(verdict.message)
+        await self._setting_warnings.add_to_routes(request.routes, response.verdicts[len(request.destinations):])
         return response
 
     async def ValidateDefinitionsHere(self, request: pb.ValidateDefinitionsRequest,

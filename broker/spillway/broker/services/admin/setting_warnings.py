@@ -1,4 +1,4 @@
-"""Serves AdminService.ListSettingWarnings, and adds the same warnings to changes of tenants.
+"""Serves AdminService.ListSettingWarnings, and adds the same warnings to changes of tenants and routes.
 
 Without a tenant, each leader names suspects (`diagnosis/suspects.py`), and the node that was asked examines the likeliest of them.
 """
@@ -23,7 +23,8 @@ from spillway.broker.services.admin.convert.subscriptions import Offer
 from spillway.broker.services.admin.examination import Examiner
 from spillway.broker.services.auth.access import denied, restricted, visible
 from spillway.broker.services.diagnosis import setting_rules as rules
-from spillway.broker.services.diagnosis.suspects import Suspects, rank
+from spillway.broker.services.diagnosis.event_names import EventNames
+from spillway.broker.services.diagnosis.suspects import Suspects, is_likely, rank
 from spillway.broker.services.peer.filter_trials import FilterTrials
 from spillway.broker.services.rpc.fields import check_destination, check_name, check_some
 from spillway.broker.services.rpc.local_shards import LocalShards
@@ -31,13 +32,14 @@ from spillway.broker.services.rpc.principal import current
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.contract.event_names import choice_in
 from spillway.v1 import warnings_pb2 as pb
-from spillway.v1.admin_service_pb2 import TenantChange
+from spillway.v1.admin_service_pb2 import DefinitionVerdict, TenantChange
+from spillway.v1.admin_service_pb2 import Route as RouteProto
 
 DESTINATIONS_MAX = 16  # of a request, and subscriptions of a changed tenant
 LIKELY_MAX, OTHERS_MAX = 24, 8  # suspects that are examined: those that seem to get nothing, and those that get some events
 SEARCH_SECONDS = 1.0  # for the suspects, in each process
 EXAMINE_SECONDS = 6.0
-CHANGES_MAX = 8  # tenants of one request that are examined
+CHANGES_MAX = 8  # tenants or routes of one request that are examined
 CHANGE_SECONDS = 2.0  # for which the response to a change waits for its warnings
 _UNANSWERED = (BrokerError, grpc.aio.AioRpcError, TimeoutError)  # the warnings that were found until then are still returned
 _FIELDS = {pb.SETTING_WARNING_KIND_NOTHING_PASSES: "filter", pb.SETTING_WARNING_KIND_CATEGORY_NOT_SENT: "consent_categories"}
@@ -46,11 +48,12 @@ _FIELDS = {pb.SETTING_WARNING_KIND_NOTHING_PASSES: "filter", pb.SETTING_WARNING_
 class SettingWarnings:
     """Handles the call."""
 
-    def __init__(self, meta: MetaRuntime, shards: ShardLeaders, trials: FilterTrials, examiner: Callable[[], Examiner],
-                 now_ms: Callable[[], int]) -> None:
+    def __init__(self, meta: MetaRuntime, shards: ShardLeaders, trials: FilterTrials, names: EventNames,
+                 examiner: Callable[[], Examiner], now_ms: Callable[[], int]) -> None:
         self._meta = meta
         self._shards = shards
         self._trials = trials
+        self._names = names
         self._examiner = examiner
         self._now_ms = now_ms
 
@@ -96,15 +99,36 @@ class SettingWarnings:
 
         # Destinations take turns, so that one whose filter is meant to drop much hides no other.
         places: Counter[str] = Counter()
-        likely, others = [], []
+        turns: list[tuple[int, pb.SettingWarning]] = []
         for one in sorted(merged.values(), key=rank):
             places[one.destination] += 1
-            (others if rank(one)[0] else likely).append((places[one.destination], rank(one), one))
+            turns.append((places[one.destination], one))
+        ordered = [one for _, one in sorted(turns, key=lambda turn: turn[0])]
+        likely, others = [one for one in ordered if is_likely(one)], [one for one in ordered if not is_likely(one)]
         response.shards_missing.extend(missing)
         response.truncated = len(likely) > LIKELY_MAX or any(part.truncated for part in parts)
-        return [one for *_, one in sorted(likely)[:LIKELY_MAX] + sorted(others)[:OTHERS_MAX]]
+        return likely[:LIKELY_MAX] + others[:OTHERS_MAX]
 
-    # Changes of tenants
+    # Changes
+
+    async def add_to_routes(self, routes: Sequence[RouteProto], verdicts: Sequence[DefinitionVerdict]) -> None:
+        """Warns of the new filters of routes that no tenant's events pass."""
+        left = CHANGES_MAX
+        with suppress(*_UNANSWERED):
+            async with asyncio.timeout(CHANGE_SECONDS):
+                for route, verdict in zip(routes, verdicts, strict=False):
+                    old = self._meta.directory.routes.get(route.source)
+                    before = {(one.destination, one.filter) for one in (old.targets if old else ())}
+                    new = [one for one in route.targets if one.filter and (one.destination, one.filter) not in before]
+                    if not new or verdict.code or not left:
+                        continue
+                    left -= 1
+                    sent = await self._names.shapes_of_all(route.source)
+                    for one in new[:DESTINATIONS_MAX]:
+                        async with self._shards.page():
+                            if rules.passes_any(one.filter, None, sent) is False:
+                                where = f"route {route.source!r}, target {one.destination!r}"
+                                verdict.warnings.append(f"{where}: {rules.filter_warning().text}")
 
     async def add_to(self, items: Sequence[Item], changes: Sequence[TenantChange], paths: list[Path]) -> None:
         """Adds warnings to changes that were made or tried. It raises nothing, as they may be stored already."""

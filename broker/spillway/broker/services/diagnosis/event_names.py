@@ -2,12 +2,14 @@
 straight to a destination, and outlast a restart."""
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from heapq import nlargest
 from typing import Any
 
 from spillway.broker.core.access import READ
 from spillway.broker.core.diagnosis.sent_names import TENANT_NAMES_MAX
+from spillway.broker.core.diagnosis.sent_shapes import Shape
+from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.peers.all_leaders import Need
@@ -19,6 +21,8 @@ from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.contract.trial import TEST_KEY_PREFIX
 from spillway.v1 import names_pb2 as pb
 from spillway.v1.deliveries_pb2 import ListDeliveriesRequest
+
+ALL_SHAPES_MAX, ALL_SHAPES_SECONDS = 500, 1.0  # of all tenants together, in one process
 
 
 class EventNames:
@@ -59,14 +63,40 @@ class EventNames:
         response.shapes.extend({(one.name, *sorted(one.headers.items())): one for part in parts for one in part.shapes}.values())
         return response
 
+    async def shapes_of_all(self, source: str) -> pb.ListEventNamesResponse:
+        """Returns the shapes of what all tenants have lately sent to a route. `shards_missing` is set if that is not all of them."""
+        request = pb.ListEventNamesRequest(destinations=[source], all_tenants=True)
+        parts, missing = await self._shards.ask_all(self.ListEventNamesHere, request, Need.PART)
+        return pb.ListEventNamesResponse(shapes=[one for part in parts for one in part.shapes], shards_missing=missing)
+
+    async def _shapes_of_all_here(self, sources: set[str]) -> pb.ListEventNamesResponse:
+        """Raises Unavailable if there are too many."""
+        samples, now, found = self._context.sent_names.shapes, self._context.now_ms(), set[Shape]()
+
+        def steps() -> Iterator[None]:
+            for tenant in samples.tenants():
+                if len(found) <= ALL_SHAPES_MAX:
+                    found.update(samples.of(tenant, sources, now)[0])
+                    yield
+
+        if not await self._shards.look(steps(), ALL_SHAPES_SECONDS) or len(found) > ALL_SHAPES_MAX:
+            raise Unavailable("tenants send too many kinds of events to list them")
+        return pb.ListEventNamesResponse(shapes=_shape_protos(found))
+
     async def ListEventNamesHere(self, request: pb.ListEventNamesRequest, local: LocalShards) -> pb.ListEventNamesResponse:
         """Returns what this process remembers of the routes that the request names."""
+        if request.all_tenants:
+            return await self._shapes_of_all_here(set(request.destinations))
         sources, sent, now = set(request.destinations), self._context.sent_names, self._context.now_ms()
         response = _newest((name, ms) for source, name, ms in sent.of(request.tenant, now) if source in sources)
         shapes, categories = sent.shapes.of(request.tenant, sources, now)
-        response.shapes.extend(pb.EventShape(name=one.name, headers=dict(one.headers)) for one in sorted(shapes))
+        response.shapes.extend(_shape_protos(shapes))
         response.consent_categories.extend(sorted(categories))
         return response
+
+
+def _shape_protos(shapes: set[Shape]) -> list[pb.EventShape]:
+    return [pb.EventShape(name=one.name, headers=dict(one.headers)) for one in sorted(shapes)]
 
 
 def _newest(seen: Iterable[tuple[str, int]]) -> pb.ListEventNamesResponse:

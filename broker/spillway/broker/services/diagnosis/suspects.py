@@ -28,10 +28,14 @@ SUSPECTS_MAX = 200  # that a process reports
 SETTINGS_MAX = 20_000  # rows that a process searches for a `*`
 
 
-def rank(suspect: pb.SettingWarning) -> tuple[int, int, str, str]:
+def is_likely(suspect: pb.SettingWarning) -> bool:
+    """Returns whether a suspect probably has a mistake, and does not only leave out some events."""
+    return suspect.drops_all or suspect.kind == pb.SETTING_WARNING_KIND_LITERAL_WILDCARD
+
+
+def rank(suspect: pb.SettingWarning) -> tuple[bool, int, str, str]:
     """Sorts the likeliest mistakes first."""
-    likely = suspect.drops_all or suspect.kind == pb.SETTING_WARNING_KIND_LITERAL_WILDCARD
-    return 0 if likely else 1, -suspect.dropped, suspect.destination, suspect.tenant
+    return not is_likely(suspect), -suspect.dropped, suspect.destination, suspect.tenant
 
 
 class Suspects:
@@ -113,7 +117,7 @@ class Suspects:
         if some:
             ranked = sorted(self._found + some, key=rank)
             self._found = ranked[:SUSPECTS_MAX]
-            self.truncated |= any(rank(one)[0] == 0 for one in ranked[SUSPECTS_MAX:])
+            self.truncated |= any(map(is_likely, ranked[SUSPECTS_MAX:]))
 
 
 def _suspect(subject: bytes, dropped: int, drops_all: bool) -> pb.SettingWarning:

@@ -70,6 +70,9 @@ async def create(
 
     skip = by_subscription if skip_over_budget is None else skip_over_budget
     route = Route(source, tuple(RouteTarget(name, filter_, skip, by_subscription) for name in target), dedup_window=dedup_window)
+    for verdict in await Trial(admin, dry_run=False).of([], [route] if filter_ else []):
+        for warning in () if isinstance(verdict, Exception) else verdict.warnings:  # the change itself raises the error
+            remark(f"spillway: warning: {warning}")
     _print_one(await admin.create_route(route), output)
 
 

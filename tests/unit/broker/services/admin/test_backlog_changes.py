@@ -6,6 +6,7 @@ from spillway.broker.core import features
 from spillway.broker.core.earlier_filters import EARLIER_MAX
 from spillway.broker.core.rows import decode_settings, encode_settings
 from spillway.broker.core.tenant_settings import EarlierFilter, TenantSettings
+from spillway.broker.services.admin import setting_warnings
 from spillway.broker.services.admin.convert.tenant import etag_of
 from spillway.broker.services.peer import filter_trials
 from spillway.broker.serving import settings_service
@@ -107,8 +108,9 @@ async def test_a_later_change_for_all_counts_and_removes_what_was_kept(world):
     assert await delivered(world) == ["A"]
 
 
-async def test_other_leaders_count_their_messages_and_get_the_time_that_spares_them(world):
+async def test_other_leaders_count_their_messages_and_get_the_time_that_spares_them(world, monkeypatch):
     await fill(world, *"ABBB")
+    monkeypatch.setattr(setting_warnings, "CHANGES_MAX", 0)  # the other node only pretends to change tenants
     spread = service(world, {1: "n2", 2: "n2"}, {})
     changed = pb.PatchTenantsResponse(changes=[{"differences": ["events: default -> A"]}])
     other = SimpleNamespace(admin=Peer({"PatchTenants": changed}), settings=Myself(settings_service(world.node)))

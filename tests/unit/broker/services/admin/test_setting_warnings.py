@@ -139,6 +139,17 @@ async def test_a_new_filter_is_tried_on_what_the_samples_know(world, text, warns
     assert [one.partition(": ")[0] for one in change.warnings] == ["subscriptions.tool.filter"] * warns
 
 
+async def test_the_new_filter_of_a_route_is_tried_on_the_events_of_all_tenants(world):
+    await send(world, "Order Completed")
+    await send(world, "Signed Up", tenant="beta")
+    filters = ('headers.event == "signed up"', 'headers.event == "Signed Up"', 'tenant == "gamma"', 'key == "insider"')
+    route = {"source": "in", "targets": [{"destination": name, "filter": text, "by_subscription": True}
+                                         for name, text in zip(TARGETS, filters, strict=True)]}
+    (verdict,) = (await world.admin("ValidateDefinitions", pb.ValidateDefinitionsRequest(routes=[route]))).verdicts
+    (warning,) = verdict.warnings
+    assert "target 'tool'" in golden(warning)
+
+
 async def test_samples_keep_nothing_about_a_user_and_stay_between_nodes(world):
     await send(world, "Signed Up", email="ada@example.org", consent={"Analytics": True})
     shapes, _ = world.node.context.sent_names.shapes.of("acme", {"in"}, world.now)

@@ -9,6 +9,7 @@ const REASONS = [
   [/^nack policy is skip/, "It is not retried"], [/^older than [\d…]+ ms/, "It failed for too long"],
   [/^its time to live has passed/, "It could not be delivered in time"], [/^given up by an operator/, "It was skipped by hand"],
   [/mapping\.\w+: line \d+, column \d+: there is no field (\w+).*/, "“$1” is missing in the event, or in the integration's settings"],
+  [/^the mapping's filter leaves it out/, "the tool does not take this event"],
   [/\bthe tenant was\b/i, "The integration was"], [/\blease (has )?expired\b/i, "no response in time"],
 ];
 
