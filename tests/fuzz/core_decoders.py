@@ -9,11 +9,12 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 from spillway.broker.core import directory as d
+from spillway.broker.core import drops, rows, tallies
 from spillway.broker.core import erasure as x
-from spillway.broker.core import rows, tallies
 from spillway.broker.core.access import ADMIN, LEASE, Grants, Scope, Token
 from spillway.broker.core.directory.commands import PutV1
 from spillway.broker.core.directory.records import DestinationV1, HttpTargetV2
+from spillway.broker.core.drops import LeftOut
 from spillway.broker.core.entry import (
     ACK,
     DONE,
@@ -23,10 +24,12 @@ from spillway.broker.core.entry import (
     RETRY,
     VERSION,
     VERSION_OF_ACCOUNTS,
+    VERSION_OF_DROPS,
     Attempted,
     Enqueue,
     Entry,
     Expire,
+    Fan,
     GateChange,
     Grant,
     HeadsEntry,
@@ -162,6 +165,14 @@ def _logging(token: int, sequence: int) -> bytes:
         [], [], [], logs=[Logs(b"d", 3_600_000, 1 << 20)], labels={sequence: Label(b"m", b"Paid", 400)})))
 
 
+def _dropping() -> bytes:
+    """Returns an entry that counts drops: of a route's record, and of one that an erasure keeps out."""
+    fan = Fan(("d",), ("e",), (), b"", True, ("f",), (LeftOut("f", drops.CONSENT, "no Ads"), LeftOut("g\0#2", drops.NOT_CHOSEN, "why")))
+    records = Enqueue("", 0, [b"s\0t\0k", x.DROPPED + b"\2\0t"], [BODY, b""])
+    return encode_entry(HeadsEntry(VERSION_OF_DROPS, DUE, [records], purges=[QUEUE], notes=Notes(
+        [], [], [], fans=[fan], fanned={0: [0, 0]}, logs=[Logs(b"g", 3_600_000, 1 << 20)], labels={-1: Label(b"m", b"Paid", 0)})))
+
+
 def _entry_samples() -> tuple[bytes, ...]:
     log = _told()
     token, queue = next((t, q) for t, q in Shard(view_of(stored().items())).leases.items() if q.key == QUEUE)
@@ -175,7 +186,7 @@ def _entry_samples() -> tuple[bytes, ...]:
         [b"d\0t2\0"], [dead], [dead], [(b"e", 2)])
     old = [1, NOW, [["p", 7, [QUEUE, OTHER], [BODY, BODY], {1: DUE}]], [[token, 1, first, ACK, 0, ""]], [[token, True, 0, "x"]],
            [], [[OTHER, 1, DUE, 0]], ["c"]]
-    return (encode_entry(every), msgspec.msgpack.encode(old), _erasing(), _logging(token, first),
+    return (encode_entry(every), msgspec.msgpack.encode(old), _erasing(), _logging(token, first), _dropping(),
             encode_entry(Entry(VERSION, DUE, [], [Settle(token, 0, 0, REJECT, 0, "no")], [Expire(token, KEEP, DUE, "")])),
             encode_entry(Entry(VERSION, DUE, [], [Settle(token, 0, 0, EXTEND, DUE, "")], trims=[Trim(b"e\0t\0k", 1, 6 << 20, 1, "old")])),
             *(command for _, command in log.entries))

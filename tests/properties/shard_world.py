@@ -33,6 +33,7 @@ from spillway.broker.core.entry import (
     THROTTLED,
     VERSION,
     VERSION_OF_ACCOUNTS,
+    VERSION_OF_DROPS,
     VERSION_OF_HEADS,
     Enqueue,
     Entry,
@@ -50,6 +51,7 @@ from spillway.broker.core.entry import (
 )
 from spillway.broker.core.shard import Effects, Shard
 from spillway.broker.core.shard import queues as queues_module
+from spillway.broker.core.shard.counts import HOUR_MS, KEPT_HOURS
 from spillway.broker.core.view import Checkpoint, MemoryView, View
 from spillway.contract.hashing import PART
 
@@ -163,7 +165,8 @@ class World:
                       self.trims, self.purges, self.redrives, self.dead_purges, [(b"d", 2)] if a % 5 == 4 else [])
         if self.naive.accounts_since or a % 4 == 3:  # the cluster is upgraded at some point
             entry.overflows = [(b"d\0t", copies) for _, copies in entry.overflows]
-            entry = HeadsEntry(VERSION_OF_ACCOUNTS, *msgspec.structs.astuple(entry)[1:], self.heads)
+            version = VERSION_OF_DROPS if self.leader.version or c % 4 == 3 else VERSION_OF_ACCOUNTS
+            entry = HeadsEntry(version, *msgspec.structs.astuple(entry)[1:], self.heads)
             if self.redrives and b % 2:
                 entry.notes = Notes([], [], [], marked=list(range(c % 2, len(self.redrives))))
         elif self.heads:
@@ -559,6 +562,7 @@ class World:
                 if left:
                     expected.append((*shard.tenant(subject), subject))
             assert not self.naive.wrong_accounts(shard.held)
+            assert shard.drop_counts.kept(shard.now_ms) == self.naive.hourly_drops(HOUR_MS, KEPT_HOURS)
             assert shard.top_tenants(destination, 99) == sorted(expected, reverse=True)
             assert shard.queue_names(destination + b"\0", b"", 1 << 20) == sorted(
                 n for n, q in self.naive.queues.items() if q.left and n.split(b"\0")[0] == destination)

@@ -170,9 +170,8 @@ class Shard:
         effects.base = sequence = self.base(index)
         if not self.accounts.since and entry.version >= VERSION_OF_ACCOUNTS:
             self.accounts.begin(index)
-        if entry.version >= VERSION_OF_DROPS and entry.version > self.version:
-            self.version = entry.version
-            self._overlay.put(rows.ENTRY_VERSION, self.version.to_bytes(8, "big"))
+        if entry.version >= VERSION_OF_DROPS:
+            self.version = max(self.version, entry.version)
         if self.accounts.lapse_ms <= wall_ms:
             self.accounts.lapse(wall_ms)
         if self.log.lapse_ms <= wall_ms:
@@ -298,6 +297,8 @@ class Shard:
         self.log.save(made)
         self.erasures.save(made)
         made.puts.append((rows.CLOCK, rows.encode_row(rows.ClockRow(rows.VERSION, self.now_ms))))
+        if self.version:
+            made.puts.append((rows.ENTRY_VERSION, self.version.to_bytes(8, "big")))
         if self.placed or self.ahead:
             made.puts.append((rows.PLACED, rows.encode_row(rows.PlacedRow(rows.VERSION, self.placed, self.ahead))))
         return made
