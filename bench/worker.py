@@ -15,7 +15,8 @@ import uvloop
 from bench.harness.counters import Counters
 
 ROLES = {
-    "harness.limits": "echo stream", "roles.throughput": "produce consume", "roles.round_trip": "rounds", "roles.failover": "paced record",
+    "harness.limits": "echo stream", "roles.throughput": "produce consume", "roles.round_trip": "rounds",
+    "roles.failover": "paced record undelivered",
     "roles.storing": "fill", "roles.dispatch": "configure store_events count_events flood collector", "roles.web": "make_calls",
     "roles.real_job": "real_job slow_urls", "roles.soak": "come_and_go", "roles.plain_job": "full_speed hot_tenant",
     "roles.subscriptions": "subscribed", "roles.simple_calls": "send_singly receive_and_settle",

@@ -36,6 +36,7 @@ async def watch_company(counters: Counters, port: int, scale: list[int], rounds:
     size = Scale(*scale)
     async with open_company(receivers(size, port), **told) as company:
         job, tasks, web_port = _Job(Shape(size.customers), company), company.tasks, company.port
+        job.size = size
         quiet, subjects = job.neighbours[::LIVE_EVERY], Subjects(company.client, size)
         async with async_playwright() as playwright:
             browser = await playwright.chromium.launch(executable_path=CHROMIUM,
@@ -68,10 +69,12 @@ async def watch_company(counters: Counters, port: int, scale: list[int], rounds:
             await job.run(job.flat_out(quiet), 0.0, WARM_UP_TURNS * seconds)
             full = await in_turns(None)
             half = await in_turns(full["alone"]["copies_per_second"] / 2)
-    return {"pages": pages, "viewers": VIEWERS, "full": full, "half": half, **job.account()}
+        return {"pages": pages, "viewers": VIEWERS, "full": full, "half": half, **await job.account()}
 
 
 class _Job(Job):
+    size: Scale
+
     def at_rate(self, servers: list[Server], copies_per_second: float) -> Load:
         """Sends at a rate. `paced` assumes the plain job's number of tools, so the rate is scaled."""
         return self.paced(servers, copies_per_second * TOOLS / EACH)
@@ -87,7 +90,8 @@ class _Job(Job):
         await load
 
     async def _send(self, server: Server, due: float = 0.0) -> None:
-        await self._company.send(server[0], random.choices(range(USERS), k=self._batch), due, copies=EACH)
+        customer, users = server[0], random.choices(range(USERS), k=self._batch)
+        await self._company.send(customer, users, due, tools=self.size.tools_of(customer.number)[:EACH])
 
 
 class _Viewers:

@@ -1,6 +1,7 @@
 """Keeps account of what each customer has sent and what its receivers have taken, while a run goes on. Pure."""
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 HANGING, THROTTLED, BAD_GATEWAY, BAD_REQUEST, IMPORTING, REPLAYING = TROUBLES = ("hanging", "429", "502", "400", "importing", "replaying")
@@ -43,14 +44,18 @@ class Customer:
     _sent: dict[int, int] = field(default_factory=dict)  # user -> last position
     _latest: dict[tuple[int, int], int] = field(default_factory=dict)  # (tool, user) -> highest position that arrived
     _skipped: set[tuple[int, int, int]] = field(default_factory=set)  # (tool, user, position) that a later one has overtaken
+    _tools: dict[int, Sequence[int]] = field(default_factory=dict)  # user -> the tools that get its events, if not all do
 
     @property
     def name(self) -> str:
         """Returns its name as a tenant."""
         return f"c{self.number}"
 
-    def send(self, user: int, copies: int) -> int:
-        """Notes an event that must arrive at `copies` tools, and returns its position."""
+    def send(self, user: int, copies: int, tools: Sequence[int] = ()) -> int:
+        """Notes an event that must arrive at `copies` tools, and returns its position. `tools` says which, unless they are all; they must
+        be the same for all events of a user."""
+        if tools:
+            self._tools[user] = tools
         self._sent[user] = position = self._sent.get(user, 0) + 1
         self.outstanding += copies
         self.tally.sent += copies
@@ -72,6 +77,13 @@ class Customer:
         self.outstanding -= 1
         self.tally.arrived += 1
         return True
+
+    def missing(self, all_tools: Sequence[int]) -> Iterator[tuple[int, int, int]]:
+        """Yields the tool, user and position of each copy that has not arrived. Those that were overtaken come first."""
+        yield from sorted(self._skipped)
+        for user, last in self._sent.items() if self.outstanding else ():
+            for tool in self._tools.get(user, all_tools):
+                yield from ((tool, user, position) for position in range(self._latest.get((tool, user), 0) + 1, last + 1))
 
 
 class Ledger:

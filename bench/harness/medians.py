@@ -6,7 +6,7 @@ from statistics import median
 from typing import Any
 
 # A median would hide a fault that only one round had.
-FAULTS = frozenset({"missing", "failed", "refused_settlements", "wrong", "lost", "doubled", "reordered"})
+FAULTS = frozenset({"missing", "failed", "refused_settlements", "wrong", "late", "lost", "doubled", "reordered"})
 
 
 def medians(rounds: Sequence[Any], name: str = "") -> Any:

@@ -86,6 +86,7 @@ def compare(figure: Figure, pairs: Sequence[Sequence[Result]]) -> Result:
 
 
 def faults(result: Result) -> list[str]:
-    """Returns a phrase for each count of faults that is not 0, also in the parts of a result."""
-    return [phrase for name, value in result.items()
-            for phrase in (faults(value) if isinstance(value, dict) else [f"{value} {name}"] if name in FAULTS and value else [])]
+    """Returns a phrase for each count of faults that is not 0, also in the parts of a result, and names the first lost copy."""
+    found = [phrase for name, value in result.items()
+             for phrase in (faults(value) if isinstance(value, dict) else [f"{value} {name}"] if name in FAULTS and value else [])]
+    return [*found, f"the first lost copy is {result['first_lost']}"] if "first_lost" in result else found

@@ -45,7 +45,7 @@ async def at_each_load(counters: Counters, loads: list[str], seconds: float, ful
                 "burst": lambda: _flood(scene, 0, seconds), "importer": lambda: _flood(scene, LIGHT_RATE, seconds)}
         for name in loads:
             found[name] = await runs[name]()
-        return found | job.account() | ({"lost": 0} if "importer" in loads else {})  # its last quiet events are cut off
+        return found | (job.tallies() if "importer" in loads else await job.account())  # its last quiet events are cut off
 
 
 async def _singles(scene: Scene, rate: float, seconds: float) -> dict[str, Any]:

@@ -43,6 +43,7 @@ class Company:
         self.pids = pids | {"load": [os.getpid()]}
         self._idle: list[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = []
         self._turns: WeakValueDictionary[tuple[int, int], asyncio.Lock] = WeakValueDictionary()
+        self._numbers = {tool.name: number for number, tool in enumerate(tools.all)}
         self._users = itertools.count(_OTHER_USERS)
 
     async def set_up(self, timeout: float | None, keep_seconds: float | None, dedup_seconds: float | None = None,
@@ -58,12 +59,13 @@ class Company:
         await self.client.admin.create_route(Route(SOURCE, tuple(RouteTarget(tool.name) for tool in self.tools.all)))
 
     async def send(self, customer: Customer, users: Sequence[int], due: float = 0.0, server: int = 0, source: str = SOURCE,
-                   copies: int = 0) -> None:
+                   tools: Sequence[str] = ()) -> None:
         """Sends a batch with an event for each item of `users`. A user's events stay in order if they come from the same server.
 
-        `copies` says how many tools must get each event, if not all."""
-        copies = copies or len(self.tools.all)
-        events = [event(customer, user, customer.send(user, copies), due, users.index(user) < i) for i, user in enumerate(users)]
+        `tools` names those that must get each event, if not all."""
+        copies, chosen = len(tools or self.tools.all), [self._numbers[name] for name in tools]
+        events = [event(customer, user, customer.send(user, copies, chosen), due, users.index(user) < i)
+                  for i, user in enumerate(users)]
         await self._post(customer, f"/segment/{source}/{customer.name}/v1/batch", b'{"batch":[%b]}' % b",".join(events), server)
 
     async def send_import(self, customer: Customer, count: int) -> None:
@@ -72,8 +74,9 @@ class Company:
         for user in itertools.islice(self._users, count // 2):
             for _ in range(2):
                 position = customer.send(user, len(self.tools.all))
-                records.append(b'{"destination":"%b","tenant":"%b","key":"u%d","dedup_id":"%d","lane":"bulk","message":{"json":%b}}'
-                               % (SOURCE.encode(), customer.name.encode(), user, position, event(customer, user, position)))
+                records.append(b'{"destination":"%b","tenant":"%b","key":"u%d","dedup_id":"%d","lane":"bulk",'
+                               b'"message":{"id":"%d-%d","json":%b}}'
+                               % (SOURCE.encode(), customer.name.encode(), user, position, user, position, event(customer, user, position)))
         await self._post(customer, "/v1/send", b'{"records":[%b]}' % b",".join(records))
 
     async def replay(self, customer: Customer) -> None:

@@ -12,6 +12,7 @@ from spillway.client import Batch, Client, Destination, Endpoint, HttpMapping, H
 
 from bench.harness.counters import DELIVERED, SETTLED, STOP, Counters
 from bench.harness.ledger import Customer, Tally
+from bench.roles.losses import Copy, account_for
 from bench.roles.mapping_cases import VALUES, order
 from bench.roles.storing import create, store
 from bench.roles.throughput import until_finish
@@ -37,6 +38,11 @@ class Backlog(NamedTuple):
     orders: bool = False  # whether the events are like Segment's, and not only a text
     mapping: str = ""  # of the body
 
+    def queue(self, number: int) -> tuple[str, str, str]:
+        """Returns the destination, tenant and key of a queue."""
+        key, tenant = divmod(number // self.destinations, self.tenants)
+        return f"d{number % self.destinations}", f"t{tenant}", f"k{key}"
+
 
 async def configure(counters: Counters, addresses: list[str], port: int, backlog: list[Any]) -> dict[str, Any]:
     """Creates the destinations, and the tenants' own URLs."""
@@ -54,17 +60,17 @@ async def store_events(counters: Counters, addresses: list[str], backlog: list[A
     """Stores the events."""
     def record(number: int) -> Record:
         position, queue = divmod(number, size.queues)
-        key, tenant = divmod(queue // size.destinations, size.tenants)
+        destination, tenant, key = size.queue(queue)
         mark = b'"%d %d"' % (queue, position + 1)
         payload = order(mark) if size.orders else (b'{"details":%b,"text":"' % mark).ljust(PAYLOAD_BYTES - 2, b"x") + b'"}'
-        return Record(f"d{queue % size.destinations}", payload, f"t{tenant}", f"k{key}")
+        return Record(destination, payload, tenant, key)
 
     size = Backlog(*backlog)
     async with Client(addresses) as client:
         await store(client, map(record, range(size.events)))
 
 
-async def count_events(counters: Counters, port: int, backlog: list[Any]) -> dict[str, Any]:
+async def count_events(counters: Counters, addresses: list[str], port: int, backlog: list[Any]) -> dict[str, Any]:
     """Takes every event until `FINISH`. Counts requests to another tenant's URL as wrong, and those of `flood` as SETTLED."""
     size, tally, found = Backlog(*backlog), Tally(), Counter(requests=0, wrong=0)
     sender = Customer(0, tally)
@@ -82,8 +88,13 @@ async def count_events(counters: Counters, port: int, backlog: list[Any]) -> dic
 
     await Server(port, handle).open()
     await until_finish(counters)
+    for number in range(size.events):
+        sender.send(number % size.queues, 1)
+    async with Client(addresses) as client:
+        losses = await account_for(client, lambda: (Copy(*size.queue(queue), str(position), has_id=False)
+                                                    for _, queue, position in sender.missing([0])))
     return {"events_per_request": round(tally.arrived / max(1, found["requests"]), 1), "wrong": found["wrong"], "doubled": tally.doubled,
-            "reordered": tally.reordered, "missing": size.events - tally.arrived}
+            "reordered": tally.reordered, **losses}
 
 
 async def flood(counters: Counters, port: int) -> None:

@@ -2,13 +2,16 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import struct
 import time
+from pathlib import Path
 from typing import Any
 
 from spillway.client import Client, SpillwayError
 
 from bench.harness.counters import DELIVERED, READY_PRODUCER, STOP, Counters
+from bench.roles.losses import Copy, account_for
 from bench.roles.throughput import until_finish
 
 TENANT = "t0"
@@ -49,6 +52,14 @@ async def paced(counters: Counters, addresses: list[str], queues: int, destinati
                 tasks.create_task(send(number))
             await asyncio.sleep(TURN_SECONDS)
     return {"sent_at": sent_at, "stored_at": stored_at, "errors": errors[:10], "failed": len(errors)}
+
+
+async def undelivered(counters: Counters, addresses: list[str], queues: int, destinations: int, numbers_file: str) -> dict[str, Any]:
+    """Says which of the messages of `paced` are late, and which are lost. Their numbers are in a file, as they may be many."""
+    numbers = json.loads(await asyncio.to_thread(Path(numbers_file).read_text))
+    copies = [Copy(f"d{number % destinations}", TENANT, f"k{number % queues}", str(number), has_id=False) for number in numbers]
+    async with Client(addresses) as client:
+        return await account_for(client, lambda: copies)
 
 
 async def record(counters: Counters, addresses: list[str], destination: str, credit: int) -> dict[str, Any]:

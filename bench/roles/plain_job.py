@@ -11,8 +11,9 @@ from itertools import repeat, takewhile
 from typing import Any, NamedTuple
 
 from bench.harness.counters import Counters
-from bench.harness.ledger import HOT, Customer
+from bench.harness.ledger import FAILING, HOT, Customer
 from bench.roles.company import Company, open_company
+from bench.roles.losses import LOOK_SECONDS, complete_stats, count_lost, lost_figures
 from bench.roles.receivers import Tool, Tools
 
 TOOLS = 5
@@ -22,7 +23,8 @@ SENDERS = 16  # requests under way at full speed
 OUTSTANDING_MAX = 4_000  # copies that are sent and have not arrived, at full speed
 USERS = 5_000  # of each server of a tenant
 AFTER_SECONDS = 0.5  # the last events that count meet the same load as the others
-PATIENCE_SECONDS = 60.0
+PATIENCE_SECONDS = 60.0  # a copy that takes longer after the end of a run is late
+DRAIN_SECONDS_MAX = 240.0  # to find out whether it is lost
 
 Server = tuple[Customer, int]  # a tenant, and the number of one of its servers
 Load = Coroutine[Any, Any, None]
@@ -39,7 +41,7 @@ class Shape(NamedTuple):
 async def full_speed(counters: Counters, shape: list[Any], lead_in: float, seconds: float, **told: Any) -> dict[str, Any]:
     """Runs the job as fast as it goes. Returns the copies and the CPU time of the counted seconds, and the faults of the whole run."""
     async with _job(Shape(*shape), **told) as job:
-        return job.costs(await job.run(job.flat_out(job.neighbours), lead_in, seconds)) | job.account()
+        return job.costs(await job.run(job.flat_out(job.neighbours), lead_in, seconds)) | await job.account()
 
 
 async def hot_tenant(counters: Counters, leaders: list[str], lead_in: float, seconds: float, **told: Any) -> dict[str, Any]:
@@ -47,7 +49,7 @@ async def hot_tenant(counters: Counters, leaders: list[str], lead_in: float, sec
     async with _job(Shape(), **told) as job:
         everyone, one = [await job.run(job.flat_out(servers), lead_in, seconds) for servers in (job.neighbours, job.hot)]
         shares = {node: sum(one[shard] for shard, its in enumerate(leaders, 1) if its == node) / one["hot"] for node in sorted(leaders)}
-        return {"all_tenants": job.costs(everyone), "one_tenant": job.costs(one), "its_share_of_node": shares, **job.account()}
+        return {"all_tenants": job.costs(everyone), "one_tenant": job.costs(one), "its_share_of_node": shares, **await job.account()}
 
 
 @asynccontextmanager
@@ -67,6 +69,7 @@ class Job:
         self._batch, self._company, self._tools, self._tasks, self.pids = shape.batch, company, company.tools, company.tasks, company.pids
         self._ledger = ledger = company.tools.ledger
         self._going, self._counted = False, (0.0, 0.0)
+        self._overdue = 0  # the most copies that were missing when the wait after a run ended
         # A customer that began its positions again would repeat message ids, and those events would be dropped as duplicates.
         self.neighbours: list[Server] = [(ledger.customers.get(number) or ledger.add(number), 0) for number in range(shape.tenants)]
         self.hot: list[Server] = list(zip(repeat(ledger.add(shape.tenants, HOT)), range(shape.tenants)))
@@ -111,6 +114,7 @@ class Job:
         self._going = False
         await asyncio.gather(*running)
         await self._until(lambda: not self._outstanding())
+        self._overdue = max(self._overdue, self._outstanding())
         return used
 
     def costs(self, used: Counter[Any]) -> dict[str, Any]:
@@ -125,11 +129,29 @@ class Job:
         since, until = self._counted
         return [seconds for due, seconds, _ in self._tools.waits if since <= due < until]
 
-    def account(self) -> dict[str, int]:
-        """Says what became of all copies."""
-        tallies = (self._ledger.healthy, self._ledger.troubled)
-        return {"lost": self._ledger.outstanding,
-                **{name: sum(getattr(one, name) for one in tallies) for name in ("sent", "doubled", "reordered", "refusals")}}
+    async def account(self) -> dict[str, Any]:
+        """Says what became of all copies. If some are late or seem lost, it first lets the nodes deliver what they still store."""
+        client, missing, overdue = self._company.client, self._tools.missing, max(self._overdue, self._awaited())
+        lost = await count_lost(client, missing)
+        if overdue or lost:
+            await self._drain()
+            lost = await count_lost(client, missing)
+        return {"late": overdue - min(lost.total(), self._awaited()), **await lost_figures(client, missing, lost), **self.tallies()}
+
+    def tallies(self) -> dict[str, int]:
+        """Returns the counts that the receivers and senders know by themselves."""
+        groups = (self._ledger.healthy, self._ledger.troubled)
+        return {name: sum(getattr(one, name) for one in groups) for name in ("sent", "doubled", "reordered", "refusals")}
+
+    async def _drain(self) -> None:
+        deadline = time.monotonic() + DRAIN_SECONDS_MAX
+        for name in {one.destination for one in self._tools.missing()}:
+            while self._ledger.outstanding and time.monotonic() < deadline and (await complete_stats(self._company.client, name)).messages:
+                await asyncio.sleep(LOOK_SECONDS)
+
+    def _awaited(self) -> int:
+        """Returns how many copies have not arrived though their receivers never failed."""
+        return sum(one.outstanding for one in self._ledger.customers.values() if one.trouble not in FAILING)
 
     def _outstanding(self) -> int:
         return self._ledger.outstanding

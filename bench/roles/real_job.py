@@ -12,6 +12,7 @@ from spillway.client import Client, Destination, Endpoint, HttpTarget, Record, T
 from bench.harness.counters import DELIVERED, FINISH, READY_PRODUCER, Counters
 from bench.harness.ledger import FAILING, trouble_of
 from bench.roles.company import HOOKS, TOOLS, open_company
+from bench.roles.losses import account_for, complete_stats
 from bench.roles.plain_job import Job, Server, Shape
 from bench.roles.receivers import Tool, Tools, event
 from bench.roles.storing import store
@@ -39,13 +40,19 @@ async def real_job(counters: Counters, port: int, customers: int, outstanding_ma
             customer.failing = False
         start = time.monotonic()
         while True:
-            stats = [await client.admin.destination_stats(tool.name) for tool in TOOLS]
-            waiting, dead = sum(one.messages for one in stats), sum(one.dead_letters for one in stats)
+            waiting, dead = await _stored(client)
             if (not waiting and ledger.outstanding <= dead) or time.monotonic() > start + drain_max:
                 break
             await asyncio.sleep(0.5)
-    return {"customers": customers, **costs, **job.account(), "drain_seconds": round(time.monotonic() - start, 1), "waiting": waiting,
-            "dead_letters": dead, "lost": max(ledger.outstanding - waiting - dead, ledger.healthy.outstanding)}
+        drain_seconds, account = round(time.monotonic() - start, 1), await job.account()
+        waiting, dead = await _stored(client)
+    return {"customers": customers, **costs, **account, "drain_seconds": drain_seconds, "waiting": waiting, "dead_letters": dead}
+
+
+async def _stored(client: Client) -> tuple[int, int]:
+    """Returns how many copies wait, and how many are dead letters."""
+    stats = [await complete_stats(client, tool.name) for tool in TOOLS]
+    return sum(one.messages for one in stats), sum(one.dead_letters for one in stats)
 
 
 class _Job(Job):
@@ -80,5 +87,7 @@ async def slow_urls(counters: Counters, addresses: list[str], port: int, custome
         if ledger.arrived and ledger.outstanding:
             under_way.append(tools.under_way)
         await asyncio.sleep(0.02)
+    async with Client(addresses) as client:
+        losses = await account_for(client, lambda: (one._replace(has_id=False) for one in tools.missing()))
     return {"under_way": round(median(under_way or [0])), "under_way_max": max(under_way, default=0), "sent": events,
-            "doubled": ledger.healthy.doubled, "reordered": ledger.healthy.reordered, "missing": ledger.outstanding}
+            "doubled": ledger.healthy.doubled, "reordered": ledger.healthy.reordered, **losses}

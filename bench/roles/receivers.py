@@ -11,10 +11,11 @@ import re
 import resource
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple, cast
 
-from bench.harness.ledger import BAD_GATEWAY, BAD_REQUEST, HOT, THROTTLED, Customer, Ledger
+from bench.harness.ledger import BAD_GATEWAY, BAD_REQUEST, FAILING, HOT, THROTTLED, Customer, Ledger
+from bench.roles.losses import Copy
 from demo.http_server import BACKLOG, response
 
 _MARK = re.compile(rb'"mark":"(\d+) (\d+) (\d+) ([\d.]+) (\d)"')
@@ -66,6 +67,12 @@ class Tools:
     def url(self, tool: Tool, customer: Customer | None = None) -> str:
         """Returns a tool's shared URL, or a customer's own."""
         return f"http://{self._host(customer.number) if customer else '127.0.0.1'}:{self._port}/{self.all.index(tool)}"
+
+    def missing(self, customers: Iterable[Customer] | None = None) -> Iterator[Copy]:
+        """Yields the copies that have not arrived, of some customers or of all."""
+        for customer in self.ledger.customers.values() if customers is None else customers:
+            for tool, user, position in customer.missing(range(len(self.all))):
+                yield Copy(self.all[tool].name, customer.name, f"u{user}", f"{user}-{position}", may_die=customer.trouble in FAILING)
 
     def _host(self, number: int) -> str:
         high, low = divmod(number % self._hosts, 250)

@@ -13,6 +13,7 @@ from spillway.client import Client, Endpoint, Limit, Retention, Tenant, TenantPo
 from bench.harness.counters import DELIVERED, PRODUCED, STOP, Counters
 from bench.harness.ledger import FAILING, IMPORTING, REPLAYING, Customer, trouble_of
 from bench.roles.company import ANALYTICS, HOOKS, TOOLS, Company, open_company
+from bench.roles.losses import first_lost
 from bench.roles.receivers import Tools
 
 CUSTOMERS_PER_SECOND = 0.5
@@ -28,7 +29,8 @@ _POLICY = TenantPolicy(2.0, Limit(50, leases_max=8), Retention(10 << 20))
 async def come_and_go(counters: Counters, port: int, stay_seconds: float, **told: Any) -> dict[str, Any]:
     """Lets customers come until STOP, and waits until all have left. Counts them as PRODUCED, and copies as DELIVERED."""
     tools = Tools(TOOLS, port, HOSTS)
-    ledger, ends = tools.ledger, Counter(lost=0, purged=0, dead_letters=0)
+    ledger, ends = tools.ledger, Counter(late=0, lost=0, purged=0, dead_letters=0)
+    named: dict[str, str] = {}
 
     async def live(number: int) -> None:
         customer = ledger.add(number, trouble_of(number))
@@ -38,7 +40,7 @@ async def come_and_go(counters: Counters, port: int, stay_seconds: float, **told
         await company.client.admin.update_tenants(HOOKS.name, [Tenant(customer.name, own, _POLICY, filter=passes_all)])
         await company.client.admin.update_tenants(ANALYTICS.name, [Tenant(customer.name, policy=_POLICY, filter=passes_all)])
         await _work(company, customer, stay_seconds)
-        ends.update(await _leave(company.client, customer))
+        ends.update(await _leave(company, customer, named))
         del ledger.customers[number]
         counters[PRODUCED] += 1
         counters[DELIVERED] = ledger.arrived
@@ -48,8 +50,8 @@ async def come_and_go(counters: Counters, port: int, stay_seconds: float, **told
         numbers = itertools.takewhile(lambda _: not counters[STOP], itertools.count())
         await company.pace(CUSTOMERS_PER_SECOND, (lambda _, number=number: live(number) for number in numbers))
     tallies = (ledger.healthy, ledger.troubled)
-    return {"customers": counters[PRODUCED], "arrived": ledger.arrived, **ends, "doubled": sum(one.doubled for one in tallies),
-            "reordered": sum(one.reordered for one in tallies)}
+    return {"customers": counters[PRODUCED], "arrived": ledger.arrived, **ends, **named,
+            "doubled": sum(one.doubled for one in tallies), "reordered": sum(one.reordered for one in tallies)}
 
 
 async def _work(company: Company, customer: Customer, seconds: float) -> None:
@@ -63,8 +65,10 @@ async def _work(company: Company, customer: Customer, seconds: float) -> None:
             await company.replay(customer)
 
 
-async def _leave(client: Client, customer: Customer) -> dict[str, int]:
-    """Removes a customer, and says what became of the copies that did not arrive. Half of the failing receivers are mended before."""
+async def _leave(company: Company, customer: Customer, named: dict[str, str]) -> dict[str, int]:
+    """Removes a customer, and says what became of the copies that did not arrive. Half of the failing receivers are mended before.
+    Puts the `first_lost` of the soak into `named`."""
+    client = company.client
     customer.failing = customer.failing and random.random() < 0.5
     dead = 0
     deadline = time.monotonic() + DRAIN_SECONDS_MAX
@@ -72,12 +76,22 @@ async def _leave(client: Client, customer: Customer) -> dict[str, int]:
         await asyncio.sleep(5)
         if customer.trouble:
             dead = sum([await client.admin.purge_dead_letters(tool.name, customer.name, dry_run=True) for tool in TOOLS])
+    if customer.outstanding > dead and not named and customer.outstanding > await _stored(client, customer):
+        named["first_lost"] = await first_lost(client, lambda: company.tools.missing([customer]))
     purged = dead = 0
-    for tool in TOOLS if customer.trouble else (HOOKS,):
+    for tool in TOOLS if customer.trouble or customer.outstanding else (HOOKS,):
         purged += (await client.admin.purge(tool.name, customer.name)).messages
         dead += await client.admin.purge_dead_letters(tool.name, customer.name)
     for tool in (HOOKS, ANALYTICS):
         await client.admin.delete_tenants(tool.name, [customer.name])
-    if not customer.failing:  # what a working receiver has not got by now counts as lost, even if it was still stored
-        purged = 0
-    return {"purged": purged, "dead_letters": dead, "lost": max(customer.outstanding - purged - dead, 0)}
+    dead *= bool(customer.trouble)  # a healthy customer's dead letter counts as lost
+    left = max(customer.outstanding - dead, 0)
+    stored = {"purged": purged} if customer.failing else {"late": min(purged, left)}
+    return {**stored, "dead_letters": dead, "lost": max(left - purged, 0)}
+
+
+async def _stored(client: Client, customer: Customer) -> int:
+    """Returns how many of a customer's copies wait, or are dead letters that its trouble explains."""
+    waiting = sum([(await client.admin.purge(tool.name, customer.name, dry_run=True)).messages for tool in TOOLS])
+    dead = [await client.admin.purge_dead_letters(tool.name, customer.name, dry_run=True) for tool in TOOLS if customer.trouble]
+    return waiting + sum(dead)

@@ -46,7 +46,7 @@ async def subscribed(counters: Counters, port: int, tools: int, customers: int, 
         return {"tools": tools, "customers": customers, "each": EACH,
                 **{source: job.costs(one) for source, one in used.items()},
                 "switches": summary(job.switch_seconds), "stored": sum(stored.values()), "delivered": receivers.ledger.arrived,
-                "wrong": sum(abs(count - job.due[name]) for name, count in stored.items()), **job.account()}
+                "wrong": sum(abs(count - job.due[name]) for name, count in stored.items()), **await job.account()}
 
 
 class _Job(Job):
@@ -103,7 +103,7 @@ class _Job(Job):
     async def _copy(self, customer: Customer, source: str, users: list[int]) -> None:
         tools = self._uses[source][customer.name]
         self.due.update(dict.fromkeys(tools, len(users)))
-        await self._company.send(customer, users, source=source, copies=len(tools))
+        await self._company.send(customer, users, source=source, tools=tools)
 
 
 def _key(customer: Customer) -> Endpoint:

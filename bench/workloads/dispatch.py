@@ -8,6 +8,7 @@ from typing import Any
 from bench.harness.children import Children, Worker, command, poll
 from bench.harness.counters import DELIVERED, FINISH, READY_CONSUMER, SETTLED, STOP, Counters
 from bench.harness.nodes import Nodes, open_nodes
+from bench.harness.pairs import faults
 from bench.harness.stats import ratio
 from bench.harness.usage import descendants_cpu_seconds, exact_cpu_seconds, meter, rss_bytes
 from bench.plan import Plan
@@ -57,7 +58,7 @@ def measure(directory: Path, backlog: Backlog, processes: int = 1, restart: bool
     """Configures one node, and restarts it if asked to. Then stores a backlog, and has one dispatcher deliver it."""
     counters, (port,) = Counters(), free_ports(1)
     with open_nodes(directory, processes=processes) as nodes:
-        receiver = nodes.started.start(Worker("count_events", directory, counters, port=port, backlog=backlog))
+        receiver = nodes.started.start(Worker("count_events", directory, counters, addresses=nodes.addresses, port=port, backlog=backlog))
         receiver.reach(READY_CONSUMER)
         limit = _receiver_limit(nodes.started, receiver, nodes.started.start(Worker("flood", directory, counters, port=port)))
         found = nodes.role("configure", port=port, backlog=backlog).result(SECONDS_MAX)
@@ -67,8 +68,8 @@ def measure(directory: Path, backlog: Backlog, processes: int = 1, restart: bool
         found["node_mb_at_rest"] = sum(map(rss_bytes, nodes.pids.values())) / 1e6
         nodes.role("store_events", backlog=backlog).result(SECONDS_MAX)
         found |= deliver(nodes, receiver, backlog.events, SECONDS_MAX)
-    if found["missing"]:
-        raise RuntimeError(f"{found['missing']} of {backlog.events} events did not arrive")
+    if found["late"] or found["lost"]:
+        raise RuntimeError(f"not all {backlog.events} events arrived: {', '.join(faults(found))}")
     return found | {"of_receivers_limit": ratio(found["events_per_second"] / found["events_per_request"], limit)}
 
 

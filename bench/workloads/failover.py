@@ -1,6 +1,7 @@
 """Workload failover: measures what it costs messages when one of three nodes is killed and comes back."""
 from __future__ import annotations
 
+import json
 import time
 from collections import Counter
 from contextlib import suppress
@@ -28,6 +29,7 @@ class SteadyLoad:
     """Sends messages at a rate and consumes them, from now until `end`."""
 
     def __init__(self, nodes: Nodes, per_second: float, credit: int, destinations: int = 1) -> None:
+        self._nodes, self._destinations = nodes, destinations
         self._consumer = nodes.role("record", addresses=nodes.addresses[:3], credit=credit, destination="d*" if destinations > 1 else "d0")
         self._producer = nodes.role("paced", addresses=nodes.addresses[:3], queues=QUEUES, destinations=destinations,
                                     per_second=per_second, payload_bytes=PAYLOAD_BYTES)
@@ -36,9 +38,9 @@ class SteadyLoad:
         self._producer.reach(READY_PRODUCER)
 
     def end(self) -> tuple[dict[str, Any], list[Trace]]:
-        """Waits for the last messages. Returns whether any was lost, repeated or reordered, and the times of each."""
+        """Waits for the last messages. Returns whether any was late, lost, repeated or reordered, and the times of each."""
         sent = self._producer.finish(STOP, 90)
-        with suppress(TimeoutError):  # they count as lost
+        with suppress(TimeoutError):  # the nodes then say whether they are late or lost
             self._consumer.reach(DELIVERED, len(sent["sent_at"]))
         time.sleep(0.5)  # so that repeated deliveries can arrive, too
         got = self._consumer.finish(FINISH)
@@ -47,8 +49,13 @@ class SteadyLoad:
         first = {number: at for number, *_, at in reversed(got["deliveries"])}
         traces = [Trace(n % QUEUES, at, stored, first.get(n))
                   for n, (at, stored) in enumerate(zip(sent["sent_at"], sent["stored_at"], strict=True))]
+        losses = self._losses([n for n, trace in enumerate(traces) if trace.delivered_at is None]) if verdict.lost else {"late": 0}
         return {"sends_failed": sent["failed"], "send_errors": sent["errors"], "stale_settlements": got["stale_settlements"],
-                **asdict(verdict), "clean": verdict.clean and not sent["failed"]}, traces
+                **asdict(verdict), **losses, "clean": verdict.clean and not sent["failed"]}, traces
+
+    def _losses(self, numbers: list[int]) -> dict[str, Any]:
+        (file := self._nodes.directory / "undelivered.json").write_text(json.dumps(numbers))
+        return self._nodes.role("undelivered", queues=QUEUES, destinations=self._destinations, numbers_file=str(file)).result(300)
 
 
 def measure(directory: Path, seconds: float) -> dict[str, Any]:
