@@ -7,12 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, Protocol
 
 import msgspec
 from spillway.contract.odd_json import TooLarge, fields_in, is_object, text_of
 from spillway.contract.text import cut, printable
-from spillway.v1.message_pb2 import Message
 
 EVENT_NAME_BYTES_MAX: Final = 100
 # The first of these that is a text, and not empty, is the name. Segment's track calls have the first, its other calls and CloudEvents the
@@ -37,7 +36,19 @@ _named: Final = msgspec.json.Decoder(_Named).decode
 _string: Final = msgspec.json.Decoder(str).decode
 
 
-def name_of_message(message: Message) -> str:
+class Content(Protocol):
+    """Is what is read of a message. The broker's core uses this module, and may not import the protocol's classes."""
+
+    @property
+    def payload(self) -> bytes:
+        """Its payload."""
+
+    @property
+    def headers(self) -> Mapping[str, str]:
+        """Its headers."""
+
+
+def name_of_message(message: Content) -> str:
     """Returns the name of an event as it is shown; "" if neither its payload nor its headers have one."""
     return name_of(message.payload) or name_in_headers(message.headers)
 

@@ -7,9 +7,8 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from spillway.contract import opt_outs
-from spillway.contract.event_names import NAME_HEADER, shown_name
+from spillway.contract.event_names import NAME_HEADER, Content, shown_name
 from spillway.primitives.bounded_map import BoundedMap
-from spillway.v1.message_pb2 import Message
 
 NAMING_HEADERS = frozenset(("type", "event", NAME_HEADER))
 HEADERS_MAX = 16  # of a sampled event. One with more has no shape
@@ -54,7 +53,7 @@ class SentShapes:
         samples = self._tenants.get(tenant)
         return new_name or samples is None or samples.taken < WINDOW_SAMPLES or samples.window != now_ms // WINDOW_MS
 
-    def add(self, tenant: str, source: str, name: str, message: Message, now_ms: int) -> None:
+    def add(self, tenant: str, source: str, name: str, message: Content, now_ms: int) -> None:
         """Notes an event with this name."""
         self._taken = self._taken + 1 if self._second == now_ms // 1000 else 1
         self._second = now_ms // 1000
