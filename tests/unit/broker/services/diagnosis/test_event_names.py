@@ -100,7 +100,7 @@ async def test_the_log_outlasts_the_memory_but_test_events_do_not_count(world):
     assert sorted(await delivered(world)) == ["Logged", "Test Event"]
     assert await names(world) == ["Logged", "Unwanted"]
     world.node.context.sent_names.clear()
-    assert await names(world) == await names(world, "in") == ["Logged"]
+    assert await names(world) == await names(world, "in") == ["Logged", "Unwanted"]  # the log has a sample of what nobody got
 
 
 async def test_names_are_erased_with_their_tenant_and_stay_out_while_it_is_suppressed(world, monkeypatch):
