@@ -232,7 +232,7 @@ def fields(descriptor: Descriptor) -> dict[str, tuple[int, int, bool]]:
 
 
 ADDED = {"AckScope": "AckRequest", "Copies": "ProduceRequest"}  # messages with only what is added to a public one
-OWN = {"RouteChoice"}  # of which the public protocol knows nothing
+OWN = {"RouteChoice", "LeftOutTarget"}  # of which the public protocol knows nothing
 BETWEEN_NODES = 14  # numbers from here on
 
 

@@ -15,7 +15,9 @@ from spillway.broker.core.queue import Queue
 from spillway.broker.core.shard import Shard
 from spillway.broker.core.shard.leases import Leases
 from spillway.broker.core.tenant_settings import UNSET
+from spillway.broker.runtime.base import fanout
 from spillway.broker.runtime.base.calls import RecordBatch
+from spillway.broker.runtime.base.fanout import Fanout
 from spillway.broker.runtime.base.lease_frames import run_parts
 from spillway.broker.runtime.jobs.backup import Backups
 from spillway.broker.runtime.jobs.releasing import Releasing
@@ -32,8 +34,7 @@ from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.admin import counts, replay
 from spillway.broker.services.admin.convert import changed_tenant
 from spillway.broker.services.rpc.meta_leader import MetaLeader
-from spillway.broker.services.traffic import by_shard, fanout
-from spillway.broker.services.traffic.fanout import Fanout
+from spillway.broker.services.traffic import by_shard
 from spillway.client.consumer.consumer import Consumer as ClientConsumer
 from spillway.client.consumer.lease_streams import LeaseStream as ClientStream
 from spillway.client.consumer.settlements import Settlement

@@ -9,6 +9,7 @@ from spillway.broker.core import directory as d
 from spillway.broker.core import features
 from spillway.broker.core.access import ADMIN, READ
 from spillway.broker.errors import NotFound, PermissionDenied, RequestError
+from spillway.broker.runtime.base.fanout import COPIES_MAX, FILTERS_MICROSECONDS_MAX, cost_of
 from spillway.broker.runtime.jobs.moves.driver import Mover
 from spillway.broker.services.admin.convert.differences import differences
 from spillway.broker.services.admin.convert.tenant import checked_filter
@@ -21,7 +22,6 @@ from spillway.broker.services.rpc.pages import page_size, take_page, token, toke
 from spillway.broker.services.rpc.principal import current
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS
 from spillway.broker.services.rpc.status import tolerating
-from spillway.broker.services.traffic.fanout import COPIES_MAX, FILTERS_MICROSECONDS_MAX, cost_of
 from spillway.contract.limits import DEDUP_MS_MAX, DEDUP_MS_MIN
 from spillway.v1 import admin_service_pb2 as pb
 

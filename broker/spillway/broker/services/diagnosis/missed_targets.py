@@ -12,9 +12,9 @@ from spillway.broker.core.access import READ, Grants
 from spillway.broker.core.outbox import place_of
 from spillway.broker.core.policy import owner_of
 from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.base.fanout import Conditions, Fanout
 from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.peers.tenant_cache import TenantCache
-from spillway.broker.services.traffic.fanout import Conditions, Fanout
 from spillway.contract.event_names import choice_in, is_chosen, patterns_in
 from spillway.contract.text import printable
 from spillway.contract.trial import TEST_KEY_PREFIX

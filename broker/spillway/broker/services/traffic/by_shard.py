@@ -18,13 +18,13 @@ from spillway.broker.core.shard.deliveries import records
 from spillway.broker.errors import RequestError
 from spillway.broker.runtime.base.calls import RECORD_BYTES, Call, RecordBatch, Targets
 from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.base.fanout import COPIES_MAX, Fanout
 from spillway.broker.runtime.base.lease_frames import LENGTHS
 from spillway.broker.runtime.limits.budgets import Budgets
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.broker.services.auth.origins import Origins
 from spillway.broker.services.traffic.budget_check import Charges, Refused
-from spillway.broker.services.traffic.fanout import COPIES_MAX, Fanout
 from spillway.broker.services.traffic.record_checks import check_message, check_names, headers_bytes, option_of, passed_option
 from spillway.broker.services.traffic.rules import PLAIN, UNKNOWN, Rule, Rules
 from spillway.contract.event_names import name_of_message

@@ -10,8 +10,8 @@ from spillway.broker.core.admission import accounts, prices
 from spillway.broker.core.policy import tenant_policy
 from spillway.broker.runtime.base.admission import BURSTS, IMPORTS, JOB_WEIGHT
 from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.base.fanout import Fanout, Subscriptions
 from spillway.broker.runtime.peers.tenant_cache import Reading, TenantCache
-from spillway.broker.services.traffic.fanout import Fanout, Subscriptions
 from spillway.broker.services.traffic.fast_parse import Plain
 from spillway.broker.services.traffic.rules import Rules
 from spillway.contract.limits import NAME_BYTES_MAX

@@ -12,11 +12,11 @@ from spillway.broker.core import drops
 from spillway.broker.core.access import PRODUCE
 from spillway.broker.core.drops import LeftOut
 from spillway.broker.core.outbox import Choice
+from spillway.broker.runtime.base.fanout import Fanout
 from spillway.broker.runtime.base.spare_time import SpareTime
 from spillway.broker.runtime.peers.leaders import WAIT_SECONDS
 from spillway.broker.runtime.peers.tenant_cache import TenantCache
 from spillway.broker.services.traffic.by_shard import Request
-from spillway.broker.services.traffic.fanout import Fanout
 from spillway.broker.services.traffic.rules import UNKNOWN, Rules
 from spillway.contract import opt_outs
 from spillway.contract.limits import NAME_BYTES_MAX

@@ -6,9 +6,9 @@ from spillway.broker.core.outbox import DESTINATION, CopyTo, place_of
 from spillway.broker.core.policy import UNBOUNDED, Policy, owner_of
 from spillway.broker.core.tenant_settings import BUDGETS, CONSENT
 from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.base.fanout import Fanout, dedup_ms_of, filtered_sources
 from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.limits.disk_share import DiskShare
-from spillway.broker.services.traffic.fanout import Fanout, dedup_ms_of, filtered_sources
 from spillway.contract.opt_outs import WAREHOUSE_QUERY, Tool, tool_of
 
 

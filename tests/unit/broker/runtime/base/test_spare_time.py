@@ -11,9 +11,9 @@ from spillway.broker.core.admission.controller import RATE_START
 from spillway.broker.core.directory import Target
 from spillway.broker.runtime.base.admission import CHORE_PART, IDLE_WORK, Admission
 from spillway.broker.runtime.base.calls import Call, RecordBatch
+from spillway.broker.runtime.base.fanout import FILTERS_MICROSECONDS_MAX, Fanout
 from spillway.broker.runtime.base.spare_time import AT_ONCE_SECONDS, SpareTime
 from spillway.broker.runtime.peers import reroute
-from spillway.broker.services.traffic.fanout import FILTERS_MICROSECONDS_MAX, Fanout
 from spillway.broker.serving import intake_of
 from spillway.peer.v1.queue_view_pb2 import ProduceRequestView
 from spillway.v1 import admin_service_pb2 as pb

@@ -2,7 +2,7 @@
 from __future__ import annotations
 
 from spillway.broker.core.directory import Directory, Route, Target
-from spillway.broker.services.traffic.fanout import Fanout
+from spillway.broker.runtime.base.fanout import Fanout
 
 
 def test_a_tenant_whose_messages_are_filtered_out_does_not_lower_the_price_of_others():
