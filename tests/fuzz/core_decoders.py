@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 from spillway.broker.core import directory as d
-from spillway.broker.core import drops, rows, tallies
+from spillway.broker.core import drops, rows
 from spillway.broker.core import erasure as x
 from spillway.broker.core.access import ADMIN, LEASE, Grants, Scope, Token
 from spillway.broker.core.directory.commands import PutV1
@@ -61,6 +61,7 @@ from spillway.broker.core.policy import (
     park_ms,
 )
 from spillway.broker.core.row_values import RecordRow
+from spillway.broker.core.scheduler import tallies
 from spillway.broker.core.shard import Shard
 from spillway.broker.core.shard.deliveries.records import decode_record, encode_record
 from spillway.broker.core.tenant_settings import TenantSettings
@@ -423,7 +424,7 @@ def decoders() -> list[Decoder]:
                 (*_DIRECTORY, "spillway.broker.core.policy")),
         Decoder("meta-rows", plain(_directory), corrupt, _directory_samples(), _DIRECTORY),
         Decoder("tallies", plain(_tallies), corrupt, (tallies.encode({b"d\0t": tallies.Tally(1, NOW, 2, 3, 1, DUE, 1, 1)}),),
-                ("spillway.broker.core.tallies",)),
+                ("spillway.broker.core.scheduler.tallies",)),
         Decoder("filter", plain(_filter_text), (FilterError,), tuple(text.encode() for text in FILTERS),
                 ("spillway.contract.filters",)),
     ]

@@ -7,7 +7,7 @@ from collections import defaultdict
 from contextlib import suppress
 from typing import NamedTuple
 
-from spillway.broker.core.diagnosis.search import names_of
+from spillway.broker.core.search import names_of
 from spillway.broker.core.shard.fans import names_of_copies, rest_of
 from spillway.v1 import deliveries_pb2 as pb
 from spillway.v1.message_pb2 import Message

@@ -34,7 +34,7 @@ class PoolRequest(_message.Message):
     down: _builtins.bool
     """This is a total on its way back."""
     tallies: _builtins.bytes
-    """The report or the total, as spillway.broker.core.tallies encodes it."""
+    """The report or the total, as spillway.broker.core.scheduler.tallies encodes it."""
     included: _builtins.bytes
     """With `down`: the receiver's report that is part of the total."""
     urgent: _builtins.bool

@@ -11,7 +11,7 @@ from collections import defaultdict
 from heapq import nsmallest
 
 from spillway.broker.core.scheduler.flows import TenantFractions
-from spillway.broker.core.tallies import Tallies, Tally
+from spillway.broker.core.scheduler.tallies import Tallies, Tally
 
 DEMAND_MIN = 0.05  # fraction of all demand that a node with any is taken to have at least, so that it can start
 TENANTS_MAX = 65_536  # that all processes together report; about 40 bytes each

@@ -15,11 +15,11 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 import grpc
-from spillway.broker.core import features, tallies
+from spillway.broker.core import features
 from spillway.broker.core.policy import UNLIMITED, Adaptive, Policy
-from spillway.broker.core.scheduler import Scheduler
+from spillway.broker.core.scheduler import Scheduler, tallies
 from spillway.broker.core.scheduler.limit_parts import NOBODY, TenantParts, part_of_limit, pooled_part, weight_of
-from spillway.broker.core.tallies import Tallies, Tally
+from spillway.broker.core.scheduler.tallies import Tallies, Tally
 from spillway.broker.core.tenant_settings import LIMITS
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.base.context import Context

@@ -11,9 +11,9 @@ import logging
 from typing import NamedTuple
 
 import grpc
-from spillway.broker.core import tallies
 from spillway.broker.core.errors import CorruptEntry
-from spillway.broker.core.tallies import Tallies
+from spillway.broker.core.scheduler import tallies
+from spillway.broker.core.scheduler.tallies import Tallies
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.peers.leaders import Leaders

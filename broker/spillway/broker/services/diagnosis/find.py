@@ -11,7 +11,6 @@ from contextlib import closing, suppress
 from typing import Any
 
 from spillway.broker.core.access import ANY
-from spillway.broker.core.diagnosis.search import Search, message_in, names_of, ways_out
 from spillway.broker.core.directory import Directory
 from spillway.broker.core.message import Message as QueuedMessage
 from spillway.broker.core.outbox import (
@@ -27,6 +26,7 @@ from spillway.broker.core.outbox import (
 )
 from spillway.broker.core.queue import Queue
 from spillway.broker.core.redaction import SOME
+from spillway.broker.core.search import Search, message_in, names_of, ways_out
 from spillway.broker.errors import NotFound, RequestError, Unavailable
 from spillway.broker.runtime.base.spare_time import SpareTime
 from spillway.broker.runtime.jobs.moves.steps import MoveSteps

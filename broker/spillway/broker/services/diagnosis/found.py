@@ -3,10 +3,10 @@ from __future__ import annotations
 
 from collections.abc import Generator
 
-from spillway.broker.core.diagnosis.search import count_ahead, names_of
 from spillway.broker.core.message import Message as QueuedMessage
 from spillway.broker.core.queue import Queue
 from spillway.broker.core.rows import DeadRow
+from spillway.broker.core.search import count_ahead, names_of
 from spillway.broker.core.shard import Shard
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.diagnosis.explain import Explain

@@ -6,8 +6,8 @@ from contextlib import closing
 
 from spillway.broker.core import outbox, rows
 from spillway.broker.core.access import ANY, READ, RESEND, Grants
-from spillway.broker.core.diagnosis.search import Search, held_copy, message_in
 from spillway.broker.core.directory import Directory
+from spillway.broker.core.search import Search, held_copy, message_in
 from spillway.broker.core.shard.kept import REPLAYED
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.replica.shard import ShardRuntime

@@ -17,9 +17,9 @@ from typing import NamedTuple
 from spillway.broker.core import outbox, rows
 from spillway.broker.core.access import ANY, READ, Grants, Pattern
 from spillway.broker.core.bounds import NUMBER_MAX
-from spillway.broker.core.diagnosis.search import names_of
 from spillway.broker.core.directory.colocation import Colocation
 from spillway.broker.core.policy import Policy, endpoints_of, owner_of
+from spillway.broker.core.search import names_of
 from spillway.broker.core.shard import Shard
 from spillway.broker.runtime.replica.id_index import IdIndex
 from spillway.broker.services.diagnosis import search_token as stages

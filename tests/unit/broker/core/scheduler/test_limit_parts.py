@@ -4,10 +4,9 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
-from spillway.broker.core import tallies
 from spillway.broker.core.gates import CLOSED, FOR_EVER
 from spillway.broker.core.policy import Limit, Policy
-from spillway.broker.core.scheduler import Consumer, Scheduler, limit_parts
+from spillway.broker.core.scheduler import Consumer, Scheduler, limit_parts, tallies
 from spillway.broker.core.scheduler.limit_parts import TenantParts
 
 STEP_MS, ROUND_MS = 50, 250

@@ -6,10 +6,11 @@ import json
 from contextlib import suppress
 
 import pytest
-from spillway.broker.core import erasure, features, rows, tallies
+from spillway.broker.core import erasure, features, rows
 from spillway.broker.core.directory import Target
 from spillway.broker.core.policy import Policy, Retention
-from spillway.broker.core.tallies import Tally
+from spillway.broker.core.scheduler import tallies
+from spillway.broker.core.scheduler.tallies import Tally
 from spillway.broker.runtime.jobs.notices import EVENTS
 from spillway.broker.runtime.limits.budgets import USAGE_MS
 from spillway.broker.serving import incident_service

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 from spillway.broker.core.scheduler.limit_parts import pooled_part, weight_of
-from spillway.broker.core.tallies import Tally
+from spillway.broker.core.scheduler.tallies import Tally
 from spillway.broker.runtime.limits import report_tree
 from spillway.contract.processes import Process, node_of, process_id
 from spillway.peer.v1.share_service_pb2 import PoolRequest

@@ -6,11 +6,11 @@ from contextlib import closing
 
 import pytest
 from spillway.broker.core.access import READ, Grants, Scope
-from spillway.broker.core.diagnosis.search import names_of
 from spillway.broker.core.directory.colocation import Colocation
 from spillway.broker.core.entry import ACK, REJECT, VERSION_OF_SHARES, Attempted, Keep, Notes, Settle
 from spillway.broker.core.policy import Policy, owner_of
 from spillway.broker.core.rows import sequence_of
+from spillway.broker.core.search import names_of
 from spillway.broker.core.shard import queues
 from spillway.broker.runtime.replica import id_index
 from spillway.broker.services.diagnosis import search_rows

@@ -157,7 +157,7 @@ async def test_a_joined_call_that_runs_out_of_time_ends_between_two_requests(sen
 
 
 async def test_request_sizes_must_fit_the_records(send, time):
-    with pytest.raises(Refused, match="request_sizes: .* 5"):
+    with pytest.raises(Refused, match=r"request_sizes: .* 5"):
         await time.finish(send(records(5), request_sizes=[2, 2]))
 
 

@@ -5,9 +5,9 @@ import random
 from collections.abc import Iterator
 
 import pytest
-from spillway.broker.core.diagnosis.search import Search, count_ahead, ways_out
 from spillway.broker.core.entry import ACK, REJECT
 from spillway.broker.core.queue import Counters
+from spillway.broker.core.search import Search, count_ahead, ways_out
 from spillway.contract.hashing import PART
 
 from tests.unit.broker.core.shard_log import OTHER, QUEUE, Log
