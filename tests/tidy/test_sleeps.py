@@ -9,7 +9,7 @@ from tests.checkout import ROOT
 
 # What may sleep for a fixed time: folders, files, and functions of files. Each stays right if its sleep lasts much longer.
 MAY_SLEEP = {
-    "runs on SimLoop": ["simulation/", "unit/dispatcher/http/test_refresh_tokens.py"],
+    "runs on SimLoop": ["simulation/", "unit/dispatcher/http/test_refresh_tokens.py", "unit/web/test_holding.py"],
     "paces load, or is a schedule of faults": [
         "delivery/", "hostile/", "torture/", "integration/stops.py", "go/test_behaviours.py:in_python", "web/test_leaders.py:cluster",
         "integration/broker/test_cluster.py:test_all_nodes_killed_under_load", "unit/broker/node_world.py:World",
