@@ -41,8 +41,10 @@ def describe(name: str, policy: admin.DeliveryPolicy) -> None:
 
 
 def has_own_categories(world: World) -> bool:
-    """Returns whether OWN_CATEGORIES is stored for the whole run. Other scenarios replace or erase the settings of tenants."""
-    return world.options.opt_outs and not world.options.tenants and not world.options.erasures
+    """Returns whether OWN_CATEGORIES is stored for the whole run. Other scenarios replace or erase the settings of tenants, and
+    the operator that uses the Python client does not store it."""
+    options = world.options
+    return options.opt_outs and not (options.tenants or options.erasures or options.applications)
 
 
 def as_event(world: World, tenant: str, name: str) -> bytes:
