@@ -122,8 +122,9 @@ class ArchiveWorld(World):
             raise Violation("progress", f"the last replay and scrub take over {REST_SECONDS:.0f} s: {self._restless()}")
 
     def received(self) -> set[tuple[int, int]]:
-        """Adds the events that the store has had."""
-        return super().received() | set(self.store.ever)
+        """Adds the events that the store has had. Ingest itself consumes the overflow, and `checkers.ingested` follows those records."""
+        overflowed = {(copy.shard, copy.sequence) for copy in self.copies[OVERFLOW]}
+        return super().received() | set(self.store.ever) | overflowed
 
     def _orders(self) -> None:
         """Checks the programs' promises instead."""
