@@ -3,7 +3,10 @@ from __future__ import annotations
 
 from typing import Any
 
+from spillway.broker.core.errors import CorruptEntry
+from spillway.broker.core.rows import decode_settings
 from spillway.broker.core.tenant_settings import ALL_TRAITS
+from spillway.broker.errors import RequestError
 from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.peers.settings_promises import Promises
 from spillway.broker.services.peer.filter_trials import TRIALS_MAX, FilterTrials
@@ -38,4 +41,9 @@ class SettingsService(SettingsServiceServicer):
         """See settings_service.proto."""
         count("shards", len(request.shards), SHARDS_MAX)
         count("trials", len(request.trials), TRIALS_MAX)
+        for i, trial in enumerate(request.trials):
+            try:
+                decode_settings(trial.row)
+            except CorruptEntry:
+                raise RequestError(f"trials[{i}].row", "is no row of settings") from None
         return await self._trials.answer(request)
