@@ -1,5 +1,5 @@
 // Shows how many of a tenant's events a destination did not get, and why. Operators and customers read the same words.
-import { call, tooOld, useCall } from "./api.js";
+import { call, passes, tooOld, useCall } from "./api.js";
 import { Section, table } from "./parts.js";
 import { html } from "./ui.js";
 import { number } from "./words.js";
@@ -28,10 +28,10 @@ export async function countsOf({ destination, tenant }, hours, options) {
   return { since, delivered: Number(total?.delivered ?? 0), discarded: Number(total?.discarded ?? 0), dropped: total?.dropped ?? [] };
 }
 
-/** Returns the entries of ListSettingWarnings for a tenant of a destination. Nodes that are not yet upgraded have none. */
+/** Returns the entries of ListSettingWarnings for a tenant of a destination. The page must also work while nodes cannot tell. */
 export const warningsOf = ({ destination, tenant }, options) =>
   call("ListSettingWarnings", { tenant, destinations: [destination] }, options)
-    .then(({ warnings }) => warnings, (error) => (tooOld(error) ? [] : Promise.reject(error)));
+    .then(({ warnings }) => warnings, (error) => (tooOld(error) || passes(error) ? [] : Promise.reject(error)));
 
 /** Is empty unless something was dropped in the last 30 days. */
 export function Drops({ subject: { destination, tenant }, title }) {
