@@ -548,7 +548,7 @@ def test_forms_ask_for_what_a_destination_declares_and_for_the_names_of_events(p
     send(server, "alerts", "wayne", "Page Viewed")
     page.visit("show", destination="pager", tenant="wayne")
     shows(page, "All its events are skipped: no event named")
-    expect(page.get_by_role("row").filter(has_text="Not among the chosen events").locator(".number")).to_have_text(["1", "1"])
+    expect(page.locator("section", has_text="Dropped events").locator("td")).to_have_text(["Not among the chosen events", "1", "1"])
     inspect(page, "dropped")
     done = shell(server, "spillway check --filter pager; echo exit $?")
     assert "tenant 'wayne': no event named 'order completed'" in done and done.endswith("exit 1\n")
