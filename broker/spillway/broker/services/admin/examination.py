@@ -167,7 +167,7 @@ class Examiner:
             return 0, DROP_REASON_FILTER
         reason = next(one for one in dropped if one).most_common(1)[0][0]
 
-        # The log tells test events from real ones, and what has happened within the hour. It lacks the events that got no copy.
+        # The log tells test events from real ones, and what happened within the hour. Of events without a copy it has a sample.
         page = await self._deliveries.ListDeliveries(log.ListDeliveriesRequest(
             tenant=tenant, destinations=[known.name], start_time=request.start_time, page_size=LOG_RECORDS), None)
         records = [(one.outcome == log.DELIVERY_OUTCOME_SKIPPED, one) for one in page.deliveries if one.tenant == tenant]

@@ -124,7 +124,7 @@ async def test_older_nodes_could_not_read_the_row(world, monkeypatch):
     await fill(world, "B")
     monkeypatch.setattr(features, "LATER_EVENTS", features.LEVEL_MAX + 1)
     assert not (await choose(world, dry=True, events=["A"])).backlog.can_be_kept
-    with pytest.raises(Refused, match="later_events_only: .* feature level"):
+    with pytest.raises(Refused, match=r"later_events_only: .* feature level"):
         await choose(world, later=True, events=["A"])
 
 
