@@ -9,7 +9,6 @@ from spillway.broker.runtime.jobs.skipped_copies import SkippedCopies
 from spillway.broker.runtime.jobs.tenant_watch import TenantWatch
 from spillway.broker.runtime.node import Node
 from spillway.broker.services.admin.attempts import Attempts
-from spillway.broker.services.admin.backlog_changes import BacklogChanges
 from spillway.broker.services.admin.cluster import ClusterService, View
 from spillway.broker.services.admin.convert.aws_roles import AwsRoles
 from spillway.broker.services.admin.convert.sealing import Sealer
@@ -20,7 +19,6 @@ from spillway.broker.services.admin.destination_stats import Stats
 from spillway.broker.services.admin.destinations import Destinations
 from spillway.broker.services.admin.dry_run import DryRun
 from spillway.broker.services.admin.erasure import Erasure
-from spillway.broker.services.admin.examination import Examiner
 from spillway.broker.services.admin.gates import OperatedGates
 from spillway.broker.services.admin.login_states import LoginStates
 from spillway.broker.services.admin.messages import Messages
@@ -28,7 +26,6 @@ from spillway.broker.services.admin.queues import Queues
 from spillway.broker.services.admin.replay import Replay
 from spillway.broker.services.admin.routes import Routes
 from spillway.broker.services.admin.service import AdminService
-from spillway.broker.services.admin.setting_warnings import SettingWarnings
 from spillway.broker.services.admin.signing_secrets import SigningSecrets
 from spillway.broker.services.admin.stuck_queues import StuckQueues
 from spillway.broker.services.admin.tenant_changes import TenantChanges
@@ -36,6 +33,9 @@ from spillway.broker.services.admin.tenant_store import TenantStore
 from spillway.broker.services.admin.tenants import Tenants
 from spillway.broker.services.admin.tokens import Tokens
 from spillway.broker.services.admin.top_tenants import TopTenants
+from spillway.broker.services.admin.warnings.backlog_changes import BacklogChanges
+from spillway.broker.services.admin.warnings.examination import Examiner
+from spillway.broker.services.admin.warnings.setting_warnings import SettingWarnings
 from spillway.broker.services.auth.audit import Audit
 from spillway.broker.services.auth.oauth_flow import OAuthFlow
 from spillway.broker.services.diagnosis.dead_letter_summary import DeadLetterSummary

@@ -33,7 +33,7 @@ class LeftOut(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
 
     target: str  # see `outbox.place_of`
     reason: Annotated[int, msgspec.Meta(ge=NOT_CHOSEN, le=ERASURE)]
-    sentence: str  # for the delivery log. A target that a name or a filter leaves out gets a record only if it has a sentence
+    sentence: str  # for the delivery log. With NOT_CHOSEN, there is a record only if there is a sentence; with FILTER, never
 
 
 def refused_by_event(left_out: Iterable[LeftOut]) -> tuple[str, ...]:
@@ -47,5 +47,5 @@ def not_copyable(left_out: Iterable[LeftOut]) -> tuple[str, ...]:
 
 
 def sampled(left_out: Iterable[LeftOut]) -> tuple[str, ...]:
-    """Returns the targets that a name or a filter leaves out, and that get a record in the delivery log all the same."""
-    return tuple([one.target for one in left_out if one.sentence and one.reason in (NOT_CHOSEN, FILTER)])
+    """Returns the targets that have not chosen an event, and that get a record in the delivery log all the same."""
+    return tuple([one.target for one in left_out if one.sentence and one.reason == NOT_CHOSEN])

@@ -99,8 +99,8 @@ async def _by_id(admin: Admin, message_id: str, destination: str | None, tenant:
         return EXIT_UNAVAILABLE
     if not found.copies:
         remark(f"no message has the id {message_id!r}. One that was delivered is found only while it is in the log of deliveries "
-               "(--delivery-log), is kept (--keep-delivered), or is among its tenant's last attempts. Of the events that all their "
-               "destinations leave out, only a sample is logged; `spillway counts` has them all")
+               "(--delivery-log), is kept (--keep-delivered), or is among its tenant's last attempts. An event that all its "
+               "destinations leave out may be only counted; see `spillway counts`")
     return 0 if found.copies else EXIT_NOT_FOUND
 
 

@@ -1,8 +1,9 @@
-"""Chooses which of the events that all their targets leave out get a record in the delivery log.
+"""Chooses which of the events that no subscription has chosen get a record in the delivery log.
 
 An event that a subscription or a filter leaves out is only counted, because a tenant may send a hundred times as many events as it has
 chosen. If another destination has a record of the event, a search explains from that why the others have none. But an event that no
 destination gets would be found nowhere, and that is the event that somebody who is setting things up looks for. So a few are logged.
+Those that a filter leaves out are not, because operators use filters to keep events from customers, and customers read the log.
 """
 from __future__ import annotations
 

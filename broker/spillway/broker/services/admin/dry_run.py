@@ -12,7 +12,7 @@ from spillway.broker.services.admin.convert.destination import check_replacement
 from spillway.broker.services.admin.convert.http_target import http_proto, warnings
 from spillway.broker.services.admin.convert.sealing import Sealer, builds_on_stored
 from spillway.broker.services.admin.routes import check_copies, parse_route
-from spillway.broker.services.admin.setting_warnings import SettingWarnings
+from spillway.broker.services.admin.warnings.setting_warnings import SettingWarnings
 from spillway.broker.services.rpc.fields import check_size
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader

@@ -17,15 +17,15 @@ from spillway.broker.core.directory import Destination, Route
 from spillway.broker.core.rows import decode_settings
 from spillway.broker.errors import RequestError
 from spillway.broker.runtime.base.mapping_checks import Check, MappingChecks
-from spillway.broker.services.admin.backlog_changes import BacklogChanges
 from spillway.broker.services.admin.convert.changed_tenant import Item, described, new_settings, stored_settings, stores_spare_secret
 from spillway.broker.services.admin.convert.http_target import http_proto
 from spillway.broker.services.admin.convert.patches import ALL, WHOLE, Path, parse_mask, patched, subscriptions_in
 from spillway.broker.services.admin.convert.sealing import Sealer
 from spillway.broker.services.admin.convert.subscriptions import Offer
 from spillway.broker.services.admin.convert.tenant import etag_of, tenant_proto, traits_of
-from spillway.broker.services.admin.setting_warnings import SettingWarnings
 from spillway.broker.services.admin.tenant_store import CHANGE_SECONDS, TenantStore, check_names
+from spillway.broker.services.admin.warnings.backlog_changes import BacklogChanges
+from spillway.broker.services.admin.warnings.setting_warnings import SettingWarnings
 from spillway.broker.services.auth.access import restricted
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.auth.tenant_scopes import check_subscriptions, is_customer, may_create

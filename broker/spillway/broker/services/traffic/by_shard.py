@@ -43,7 +43,6 @@ from spillway.v1.queue_service_pb2 import LANE_BULK, LANE_LIVE, ProduceRecord
 
 LEFT_OUT_BYTES: Final = 8  # that a target without a copy takes in an entry, beside its name and its sentence
 NO_ROOM: Final = "no copy was made: the destination's budget, or the tenant's budget there, was full"
-SAMPLED: Final = {drops.NOT_CHOSEN: records.NOT_CHOSEN, drops.FILTER: "the filter of the route or of the subscription leaves it out"}
 TOO_LARGE: Final = "no copy was made: the event is larger than the destination takes"
 
 
@@ -194,7 +193,7 @@ class Sorter:
             return
 
         if in_sample := bool(left_out) and self._is_in_sample(record.tenant, chosen, left_out):
-            left_out = [LeftOut(one.target, one.reason, SAMPLED.get(one.reason, one.sentence)) for one in left_out]
+            left_out = [LeftOut(one.target, one.reason, records.NOT_CHOSEN) if one.reason == drops.NOT_CHOSEN else one for one in left_out]
         if skipped or too_small or in_sample:
             self._chosen = None
             copied = tuple([copy.destination for copy in chosen if copy.destination not in skipped + too_small])
@@ -214,12 +213,12 @@ class Sorter:
             sent.shapes.add(tenant, record.destination, event, message, self._now_ms)
 
     def _is_in_sample(self, tenant: str, chosen: list[CopyTo], left_out: list[LeftOut]) -> bool:
-        """Returns whether to log why targets leave out a message that no delivery log would have otherwise; see `left_out_sample`."""
+        """Returns whether to log that a message was not chosen, because no log would have it otherwise; see `left_out_sample`."""
         for copy in chosen:
             if self._rules.of_target(copy.destination)[0].logs:
                 return False
         for one in left_out:
-            if one.reason in SAMPLED and self._rules.of_target(one.target)[0].logs:
+            if one.reason == drops.NOT_CHOSEN and self._rules.of_target(one.target)[0].logs:
                 return self._context.left_out_sample.takes(tenant, self._now_ms)
         return False
 

@@ -6,8 +6,8 @@ from spillway.broker.core import features
 from spillway.broker.core.earlier_filters import EARLIER_MAX
 from spillway.broker.core.rows import decode_settings, encode_settings
 from spillway.broker.core.tenant_settings import EarlierFilter, TenantSettings
-from spillway.broker.services.admin import setting_warnings
 from spillway.broker.services.admin.convert.tenant import etag_of
+from spillway.broker.services.admin.warnings import setting_warnings
 from spillway.broker.services.peer import filter_trials
 from spillway.broker.serving import settings_service
 from spillway.v1 import admin_service_pb2 as pb

@@ -6,8 +6,8 @@ import pytest
 from spillway.broker.core.access import MANAGE, Scope
 from spillway.broker.core.diagnosis import sent_shapes
 from spillway.broker.core.tenant_settings import Subscription, TenantSettings
-from spillway.broker.services.admin import setting_warnings
 from spillway.broker.services.admin.tenant_store import TenantStore
+from spillway.broker.services.admin.warnings import setting_warnings
 from spillway.broker.services.diagnosis.setting_rules import streak_of
 from spillway.broker.serving import _leaders
 from spillway.contract.event_names import filter_of

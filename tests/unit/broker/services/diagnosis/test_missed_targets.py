@@ -95,12 +95,18 @@ async def test_a_token_is_told_only_of_what_it_may_read(tools, time):
 async def test_of_the_events_that_no_destination_gets_only_a_sample_is_logged(tools, time):
     await subscribe(tools, {"crm": {"events": ["Paid"]}, "slack": {"filter": "false"}})
     await send(tools, time, *map(str, range(3 * left_out_sample.BURST)))
-    found = (await search(tools, "0")).messages
-    assert {(one.destination, one.fate) for one in found} == {("crm", pb.MESSAGE_FATE_SKIPPED), ("slack", pb.MESSAGE_FATE_SKIPPED)}
-    assert {one.destination: "chosen" in one.sentence for one in found} == {"crm": True, "slack": False}
+    found = await search(tools, "0")
+    assert [(one.destination, one.fate, "chosen" in one.sentence) for one in found.messages] == [("crm", pb.MESSAGE_FATE_SKIPPED, True)]
+    assert [one.destination for one in found.missed] == ["slack"]
 
     request = ListDeliveriesRequest(tenant="t", destinations=["crm"], page_size=1000)
     assert len((await tools.ask("ListDeliveries", request)).deliveries) == left_out_sample.BURST
     tools.now += left_out_sample.EVERY_MS + 1
     await send(tools, time, "later", "too many")
-    assert (len((await search(tools, "later")).messages), len((await search(tools, "too many")).messages)) == (2, 0)
+    assert (len((await search(tools, "later")).messages), len((await search(tools, "too many")).messages)) == (1, 0)
+
+
+async def test_what_the_operators_filter_withholds_is_not_in_the_log_that_customers_read(tools, time):
+    await route(tools, "private", {"destination": "crm", "filter": "false"})
+    await send(tools, time, "m", source="private")
+    assert not (await tools.ask("ListDeliveries", ListDeliveriesRequest(tenant="t"))).deliveries

@@ -20,7 +20,7 @@ from spillway.broker.runtime.peers.all_leaders import Need
 from spillway.broker.services.admin.convert.changed_tenant import Item, new_choices
 from spillway.broker.services.admin.convert.patches import Path
 from spillway.broker.services.admin.convert.subscriptions import Offer
-from spillway.broker.services.admin.examination import Examiner
+from spillway.broker.services.admin.warnings.examination import Examiner
 from spillway.broker.services.auth.access import denied, restricted, visible
 from spillway.broker.services.diagnosis import setting_rules as rules
 from spillway.broker.services.diagnosis.event_names import EventNames
