@@ -367,6 +367,7 @@ class ProduceRecordView(_message.Message):
     DEDUP_UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
     CHOICE_FIELD_NUMBER: _builtins.int
     HELD_FIELD_NUMBER: _builtins.int
+    THROTTLED_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """As in spillway.v1."""
     tenant: _builtins.str
@@ -397,6 +398,10 @@ class ProduceRecordView(_message.Message):
     """Position of the record's choice in the request's `choices`, from 1. 0: evaluate the filters."""
     held: _builtins.bool
     """The record is elastic, and has not paid for its copies. They wait in a holding queue."""
+    throttled: _builtins.bool
+    """With `held`: its tenant sends faster than the node that took it lets records in. So the shard's
+    leader, too, spends little on the tenant's deliveries for now. Nodes before 0.7.0 ignore it.
+    """
     @_builtins.property
     def delay(self) -> _duration_pb2.Duration:
         """As in spillway.v1."""
@@ -429,10 +434,11 @@ class ProduceRecordView(_message.Message):
         dedup_until_unix_ms: _builtins.int = ...,
         choice: _builtins.int = ...,
         held: _builtins.bool = ...,
+        throttled: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["delay", b"delay", "deliver_at", b"deliver_at", "ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["choice", b"choice", "copy_sequence", b"copy_sequence", "dedup_digest", b"dedup_digest", "dedup_id", b"dedup_id", "dedup_until_unix_ms", b"dedup_until_unix_ms", "delay", b"delay", "deliver_at", b"deliver_at", "deliver_unix_ms", b"deliver_unix_ms", "destination", b"destination", "expire_unix_ms", b"expire_unix_ms", "held", b"held", "key", b"key", "lane", b"lane", "message", b"message", "producer_sequence", b"producer_sequence", "tenant", b"tenant", "ttl", b"ttl"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["choice", b"choice", "copy_sequence", b"copy_sequence", "dedup_digest", b"dedup_digest", "dedup_id", b"dedup_id", "dedup_until_unix_ms", b"dedup_until_unix_ms", "delay", b"delay", "deliver_at", b"deliver_at", "deliver_unix_ms", b"deliver_unix_ms", "destination", b"destination", "expire_unix_ms", b"expire_unix_ms", "held", b"held", "key", b"key", "lane", b"lane", "message", b"message", "producer_sequence", b"producer_sequence", "tenant", b"tenant", "throttled", b"throttled", "ttl", b"ttl"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

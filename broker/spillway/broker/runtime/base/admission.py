@@ -7,7 +7,7 @@ where it enters, accounts in turn, and goes in slices under one rate and one win
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Collection, Iterable
 from math import inf
 
 from spillway.broker.core.admission.accounts import JOB, Accounts
@@ -55,7 +55,7 @@ class Admission:
         self.refused = 0  # calls so far
         self.busy = 0.0
         """The part of the last step in which the event loop ran, or waited for a core."""
-        self.in_turn: Container[bytes] = ()
+        self.in_turn: Collection[bytes] = ()
         """The accounts with Send calls that have not entered whole. Between two slices, those calls are in no line."""
         self._on = on
         self._clock = clock

@@ -72,7 +72,7 @@ class RecordBatch:
     """Holds the messages of one call for one shard, in order. They come from one producer, and its sequence has no gap in them."""
 
     __slots__ = ("bodies", "call", "choices", "copies", "epoch", "fans", "first", "give_up", "held", "names", "options", "originals",
-                 "positions", "producer", "promised", "size")
+                 "positions", "producer", "promised", "size", "throttled")
 
     def __init__(self, call: Call, producer: str, first: int) -> None:
         self.call = call
@@ -84,6 +84,7 @@ class RecordBatch:
         self.options: dict[int, Option] | None = None  # by position in the batch
         self.promised: dict[int, Targets] | None = None  # by position in the batch: of messages to routes, if this node leads the shard
         self.held: set[int] | None = None  # positions in the batch of those that have paid only for a holding queue
+        self.throttled = False  # the held ones are of a tenant that sends faster than admission lets it
         self.fans: list[Fan | None] | None = None  # for each message, once the batch is staged; see `replica.fanning`
         self.choices: dict[int, Choice] | None = None  # by position in the batch: what the routes' filters chose, for the shard's leader
         self.copies: list[int] | None = None  # numbers of the messages if they are a route's copies; `first` is then the one before them
@@ -116,6 +117,7 @@ class RecordBatch:
             self.promised.update({count + i: one for i, one in other.promised.items()})
         if other.held:
             self.held = (self.held or set()) | {count + i for i in other.held}
+            self.throttled |= other.throttled
         if other.choices:
             self.choices = self.choices or {}
             self.choices.update({count + i: one for i, one in other.choices.items()})
@@ -163,8 +165,9 @@ class Releases(Protocol):
     def inherit(self, shard: int, name: bytes) -> None:
         """Notes that a holding queue is from an earlier leader, so that `expect` was never called for its messages."""
 
-    def expect(self, name: bytes, targets: Iterable[str], expires: bool) -> None:
-        """Notes that a holding queue has got a message for some targets. `expires`: it has a time to live of its own."""
+    def expect(self, name: bytes, targets: Iterable[str], expires: bool, throttled: bool) -> None:
+        """Notes that a holding queue has got a message for some targets. `expires`: it has a time to live of its own. `throttled`: its
+        tenant sends faster than admission lets it, here or at another process."""
 
     def leased(self, tenants: Iterable[bytes]) -> None:
         """Notes that the scheduler has picked queues of some tenants, which may want more."""

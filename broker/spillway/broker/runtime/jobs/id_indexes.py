@@ -36,7 +36,7 @@ class IdIndexes:
 
     async def look(self) -> None:
         """Does what is due."""
-        now, spare_time = self._context.clock.monotonic, self._context.searches
+        now, spare_time, admission = self._context.clock.monotonic, self._context.searches, self._context.admission
         indexes = [shard.ids for shard in self._shards.led()]
         for index in indexes:
             index.retry()
@@ -49,8 +49,11 @@ class IdIndexes:
         steps, done = self._steps(tidy), False
         while not done:
             async with spare_time.page(patient=True):
+                began = now()
                 done = spare_time.begin(steps)
             pause, self._bytes = self._bytes / BYTES_PER_SECOND, 0
+            if admission.limited and admission.in_turn:  # senders are waiting, and a search is complete without the index
+                pause = max(pause, admission.rest_after(now() - began))
             await asyncio.sleep(min(pause, PAUSE_SECONDS_MAX))
 
     def _steps(self, tidy: bool) -> Iterator[None]:

@@ -18,7 +18,7 @@ from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.core.scheduler.flows import Destination, Tenant
 from spillway.broker.core.scheduler.names import NameQueue
 from spillway.broker.errors import Unavailable
-from spillway.broker.runtime.base.admission import HELD, IMPORTS
+from spillway.broker.runtime.base.admission import HELD, IMPORTS, STORING_SECONDS
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.replica.holding import Release
 from spillway.broker.runtime.replica.shards import Shards
@@ -50,6 +50,7 @@ class _Line:
         self.expires = False  # a message has a time to live of its own
         self.price = 0.0  # of a queue in the last slice
         self.arrived = 0  # messages since then
+        self.throttled_until = 0.0  # until then, the tenant counts as sending at full speed
         self.rests_since = 0.0
 
 
@@ -87,10 +88,12 @@ class Releasing:
             holding = self._shards[shard].holding
             self._learn(line, holding.possible_targets(name, line.targets), holding.head_expires(name))
 
-    def expect(self, name: bytes, targets: Iterable[str], expires: bool) -> None:
+    def expect(self, name: bytes, targets: Iterable[str], expires: bool, throttled: bool) -> None:
         """See calls.Releases."""
         line = self._line(name)
         line.arrived += 1
+        if throttled:
+            line.throttled_until = self._context.clock.monotonic() + STORING_SECONDS
         self._learn(line, targets, expires)
 
     def _learn(self, line: _Line, targets: Iterable[str], expires: bool) -> None:
@@ -228,7 +231,9 @@ class Releasing:
             most = likely = prices.ENTRY
         line.arrived = 0
         account, weight = line.tenant + (IMPORTS if line.bulk else b""), 1.0
-        if storing := admission.weight_while_storing(account):
+        began = self._context.clock.monotonic()
+        throttled = admission.limited and began < line.throttled_until
+        if storing := admission.weight_while_storing(account) or float(throttled):
             # A small slice, because it may enter at a moment when no record waits, and the next one then waits until it is paid for.
             most, weight = min(most, SLICE_MIN), storing * PART_WHILE_STORING / (1 - PART_WHILE_STORING)
         waiter = await admission.enter(account + HELD, most, likely, weight)
@@ -256,6 +261,11 @@ class Releasing:
             with suppress(Unavailable):  # the next leader goes on
                 await done
         admission.leave(waiter, single=price > 2 * SLICE_MAX)
+        if throttled:
+            # A weight counts only while other work waits in this process, and the tenant's records may be waiting in another. This one
+            # still has to store them, so it leaves the time free.
+            due = began + min(STORING_SECONDS, price / (PART_WHILE_STORING * admission.controller.rate))
+            await asyncio.sleep(max(0.0, due - self._context.clock.monotonic()))
 
 
 def _share(among: int, most: int) -> int:

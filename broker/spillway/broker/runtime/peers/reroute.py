@@ -312,7 +312,7 @@ def _encode(shard: int, batch: RecordBatch) -> bytes:
         if BULK in name:
             record.lane = LANE_BULK
         if batch.held and i in batch.held:
-            record.held = True
+            record.held, record.throttled = True, batch.throttled
 
         if copies is not None:
             record.copy_sequence = copies[i]

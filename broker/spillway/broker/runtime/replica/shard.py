@@ -639,7 +639,8 @@ class ShardRuntime:
             option = batch.options.get(i) if batch.options else None
             expires = option is not None and option.expire_ms > 0
             if fan.holding:
-                self._shared.releases.expect(holding_of(fan.holding, batch.names[i]), fan.here, expires)
+                throttled = batch.throttled and batch.held is not None and i in batch.held
+                self._shared.releases.expect(holding_of(fan.holding, batch.names[i]), fan.here, expires, throttled)
             elif expires:
                 for name in names_of_copies(fan.here, rest_of(batch.names[i])):
                     self.chores.note(name)

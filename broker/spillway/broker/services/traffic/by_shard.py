@@ -300,6 +300,7 @@ class Sorter:
         if record.held:
             held = batch.held = batch.held or set()
             held.add(at)
+            batch.throttled |= record.throttled
         if i in self._request.choices:
             choices = batch.choices = batch.choices or {}
             choices[at] = self._request.choices[i]

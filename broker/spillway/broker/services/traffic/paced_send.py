@@ -23,6 +23,7 @@ BEGIN_SECONDS, END_SECONDS = 6.0, 9.0
 # A request that would not end in time is refused whole, unless it has waited less than this. Then it is too large for any call, and gets
 # in only because each repetition stores some more.
 FRESH_SECONDS = 1.0
+THROTTLED_SECONDS = 0.05  # a call that waits this long behind its own tenant's calls shows that the tenant sends at full speed
 PACE_MEMORY = 0.7  # weight of earlier slices in the estimate of how fast a tenant's records enter
 ACCOUNT_BYTES_MAX, BYTES_MAX = 32 << 20, 128 << 20  # of the calls that wait
 SMALL_BYTES = 16 << 10  # an account may have this much waiting when all is taken
@@ -125,6 +126,9 @@ class PacedSending:
             async with asyncio.timeout_at(came + BEGIN_SECONDS):
                 is_first = await waiting.first.acquire()
             last_entered = now()
+            if last_entered > came + THROTTLED_SECONDS:
+                for i in plan.positions:
+                    sent.views[i].throttled = True
             while start < len(costs) and now() <= came + END_SECONDS:
                 end, waited = plan.slice_end(start, admission.slice * repeated), now() - came
                 if plan.begins_request(start) and not plan.begins_request(end) and waited > FRESH_SECONDS and (

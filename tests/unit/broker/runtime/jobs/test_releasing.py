@@ -12,8 +12,10 @@ from spillway.broker.runtime.base.admission import IMPORTS
 from spillway.broker.runtime.jobs import releasing
 from spillway.broker.services.rpc.held_places import HeldPlaces
 from spillway.broker.services.rpc.pages import token
+from spillway.broker.services.traffic.produce import call_of
 from spillway.broker.services.traffic.send import Sent
 from spillway.broker.serving import simple_service
+from spillway.peer.v1.queue_view_pb2 import ProduceRequestView
 from spillway.primitives.cancelling import cancel_all
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.erasure_pb2 import EraseRequest, GetErasuresRequest
@@ -276,5 +278,26 @@ async def test_a_tenant_that_sends_at_full_speed_spends_a_tenth_of_its_share_on_
     await time.run(5)
     assert 0.08 < spent[b"t" + IMPORTS + ACCOUNT_OF_HELD] / spent.total() < 0.13
     await cancel_all(senders)
+    await time.run(30)
+    assert hub.totals("a").held == 0
+
+
+@pytest.mark.parametrize("admits", [True])
+@pytest.mark.parametrize("throttled", [False, True])
+async def test_deliveries_also_yield_to_records_that_wait_at_another_process(hub, time, monkeypatch, throttled):
+    """Nothing waits in this process. Only the records that the other one passes on say that their tenant sends at full speed."""
+    monkeypatch.setattr(accounts, "QUIET_SECONDS", 1000.0)
+    monkeypatch.setattr(controller.Controller, "step", lambda *_: None)
+    monkeypatch.setattr(releasing, "READY_MAX", 10**6)
+    monkeypatch.setattr(controller.Controller, "slice", releasing.SLICE_MIN)
+    admission, intake = hub.node.context.admission, hub.service._intake
+    admission.is_prompt(b"quiet", 0.0)
+    monkeypatch.setattr(intake, "peer", True)
+    for number in range(50):
+        records = [{"destination": "s", "tenant": "t", "key": f"{number}-{key}", "held": True, "throttled": throttled} for key in range(50)]
+        await call_of(intake.ingest(1, ProduceRequestView(records=records).SerializeToString()))
+        await time.run(0.2)
+    part = admission.elastic / (10 * admission.controller.rate)
+    assert 0.08 < part < 0.13 if throttled else part > 0.5
     await time.run(30)
     assert hub.totals("a").held == 0
