@@ -15,6 +15,7 @@ from spillway.broker.core.admission.controller import (
     HIGH,
     REST_ALONE,
     REST_LONG,
+    REST_SHORT,
     SLICE_ALONE,
     SLICE_MAX,
     STEP_SECONDS,
@@ -83,7 +84,10 @@ class Admission:
     @property
     def rest_max(self) -> float:
         """The longest rest between rounds."""
-        return self.controller.rest_max if self.limited else REST_ALONE if self._on else REST_LONG
+        if not self.limited:
+            return REST_ALONE if self._on else REST_LONG
+        # While senders wait, fewer rounds leave more time for storing. Quiet tenants then wait no longer than in any busy process.
+        return max(self.controller.rest_max, REST_SHORT) if self.in_turn else self.controller.rest_max
 
     @property
     def idle(self) -> bool:

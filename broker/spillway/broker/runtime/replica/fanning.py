@@ -33,6 +33,9 @@ from spillway.broker.runtime.base.context import Context
 from spillway.contract.hashing import BULK, PART
 
 TRACE_MS: Final = 86_400_000  # for which the receipt of a record that was passed on leads to its message
+# What a held record of a burst counts for when rounds are timed. Without it, a process that stores much and delivers little would take
+# itself for idle, and spend its time on small entries.
+HELD_OPERATIONS: Final = 4
 _NO_OPTION: Final = Option(0, 0, b"", 0)
 
 
@@ -64,7 +67,8 @@ class Fanning:
         return batch.copies is not None and any(self._colocation.shard_of(name, self._shard_count) != self._number for name in batch.names)
 
     def decide(self, batches: list[RecordBatch]) -> int:
-        """Sets the `fans` of an entry's batches. Returns how many copies it makes, or holds for prompt records."""
+        """Sets the `fans` of an entry's batches. Returns how many operations that is for `rounds`: the copies that it makes or holds for
+        prompt records, and HELD_OPERATIONS for each elastic record that it holds."""
         self._holds = any(one.messages for one in self._state.holdings)
         copies = size = later = 0
         for batch in batches:
@@ -85,6 +89,8 @@ class Fanning:
                     size += len(fan.here) * len(batch.bodies[i])
                 elif not elastic:
                     later += len(fan.here)
+                elif self._context.admission.limited:  # otherwise it waits for no round
+                    later += HELD_OPERATIONS
         self._fans.clear()
         self._holdings.clear()
         if copies:

@@ -23,7 +23,7 @@ BEGIN_SECONDS, END_SECONDS = 6.0, 9.0
 # A request that would not end in time is refused whole, unless it has waited less than this. Then it is too large for any call, and gets
 # in only because each repetition stores some more.
 FRESH_SECONDS = 1.0
-THROTTLED_SECONDS = 0.05  # a call that waits this long behind its own tenant's calls shows that the tenant sends at full speed
+THROTTLED_SECONDS = 0.05  # if one of several calls of a tenant has waited this long, the tenant is sending at full speed
 PACE_MEMORY = 0.7  # weight of earlier slices in the estimate of how fast a tenant's records enter
 ACCOUNT_BYTES_MAX, BYTES_MAX = 32 << 20, 128 << 20  # of the calls that wait
 SMALL_BYTES = 16 << 10  # an account may have this much waiting when all is taken
@@ -34,7 +34,8 @@ class _Waiting:
     """The calls of one account that have records waiting."""
 
     def __init__(self) -> None:
-        self.size = 0  # in bytes
+        self.calls = 0
+        self.size = 0  # of them all, in bytes
         self.first = asyncio.Lock()  # is held by the oldest call until its last slice has entered; the others get it in order
         self._seconds = self._price = 0.0  # of the last slices: how long they took to enter, and their work
 
@@ -105,6 +106,7 @@ class PacedSending:
             return
 
         self._waiting[part.account], waiting.size = waiting, own
+        waiting.calls += 1
         self._waiting_bytes += size
         try:
             plan = _Plan(part.positions, costs, outcome.shards, list(sent.request_sizes))
@@ -113,8 +115,9 @@ class PacedSending:
         finally:
             self._waiting_bytes -= size
             waiting.size -= size
-            if not waiting.size:
-                self._waiting.pop(part.account, None)
+            waiting.calls -= 1
+            if not waiting.calls:
+                del self._waiting[part.account]
 
     async def _in_slices(self, sent: Sent, grants: Grants | None, part: Part, plan: _Plan, outcome: Outcome, waiting: _Waiting) -> int:
         """Stores the records of a plan until the time is up. Returns how many it got through."""
@@ -126,9 +129,6 @@ class PacedSending:
             async with asyncio.timeout_at(came + BEGIN_SECONDS):
                 is_first = await waiting.first.acquire()
             last_entered = now()
-            if last_entered > came + THROTTLED_SECONDS:
-                for i in plan.positions:
-                    sent.views[i].throttled = True
             while start < len(costs) and now() <= came + END_SECONDS:
                 end, waited = plan.slice_end(start, admission.slice * repeated), now() - came
                 if plan.begins_request(start) and not plan.begins_request(end) and waited > FRESH_SECONDS and (
@@ -146,6 +146,9 @@ class PacedSending:
                     self._make_way(part.account, waiting, is_first)
 
                 some, unused = plan.positions[start:end], 0.0
+                if waiting.calls > 1 and now() > came + THROTTLED_SECONDS:
+                    for i in some:
+                        sent.views[i].throttled = True
                 try:
                     await self._sending.store(sent, sorted(some), grants, outcome)
                     # Duplicates make no copies. So the retry of a call that was stored in part gets further.
