@@ -7,11 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
+from hashlib import blake2b
 from typing import Final, Protocol
 
 import msgspec
 from spillway.contract.odd_json import TooLarge, fields_in, is_object, text_of
 from spillway.contract.text import cut, printable
+from spillway.primitives.bounded_map import BoundedMap
 
 EVENT_NAME_BYTES_MAX: Final = 100
 # The first of these that is a text, and not empty, is the name. Segment's track calls have the first, its other calls and CloudEvents the
@@ -22,6 +24,8 @@ EVENTS_MAX: Final = 200  # that a subscription or a tenant can choose
 WILDCARD: Final = "*"
 _CHOSEN: Final = "events:\t"  # begins a stored filter that has names. No expression does, and no name has a tab or a line end
 _PATTERN: Final = "\x01"  # begins a stored entry that is a pattern, from feature level 7 on. No name has a control character
+REMEMBERED_BYTES_MIN: Final = 32 << 10
+_odd_names: Final = BoundedMap[bytes, str](1024)  # by the digest of the payload
 _NONE: Final = msgspec.Raw(b"null")
 
 
@@ -74,6 +78,16 @@ def name_of(payload: bytes) -> str:
 
 
 def _name_of_odd(payload: bytes) -> str:
+    """A megabyte that is made to be slow takes a tenth of a second to read, and a node asks for an event's name several times. So the
+    names of large payloads are remembered."""
+    if len(payload) < REMEMBERED_BYTES_MIN:
+        return _read_name(payload)
+    if (name := _odd_names.get(digest := blake2b(payload, digest_size=16).digest())) is None:
+        name = _odd_names[digest] = _read_name(payload)
+    return name
+
+
+def _read_name(payload: bytes) -> str:
     found: dict[str, bytes] = {}
     with suppress(TooLarge):
         for field, value in fields_in(payload):

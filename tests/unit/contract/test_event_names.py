@@ -7,6 +7,7 @@ import re
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from spillway.contract import event_names
 from spillway.contract.event_names import choice_in, filter_of, is_chosen, literal_wildcards, name_of, name_of_message, patterns_in
 from spillway.contract.filters import compile_filter, passes
 from spillway.contract.odd_json import CHUNK_BYTES, FIELDS_MAX, NAME_BYTES_MAX, STRINGS_MAX, TooLarge, fields_in, text_of
@@ -99,3 +100,10 @@ def test_what_version_0_6_stored_stays_literal():
     assert (choice_in(mixed), patterns_in(mixed)) == (([*events, "user.*"], expression), ["user.*"])
     assert [compile_filter(mixed).chooses(name) for name in ("order.paid", "user.new", "")] == [False, True, False]
     assert not compile_filter(mixed).matches({}, "", "bot", "", "user.new") and compile_filter(expression).chooses("")
+
+
+def test_a_large_odd_payload_is_read_only_once(monkeypatch):
+    payload, reads = b'{"pad": "%b", "sum": NaN, "event": "Paid"}' % (b"once" * event_names.REMEMBERED_BYTES_MIN), []
+    monkeypatch.setattr(event_names, "fields_in", lambda text: reads.append(text) or fields_in(text))
+    assert [name_of(payload), name_of(payload), name_of(payload.replace(b"Paid", b"Left"))] == ["Paid", "Paid", "Left"]
+    assert len(reads) == 2
