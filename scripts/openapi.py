@@ -266,6 +266,7 @@ def document() -> dict[str, Any]:
     record, message = schemas["ProduceRecord"]["properties"], schemas["Message"]["properties"]
     del record["producer_sequence"], schemas["PatchTenantsRequest"]["properties"]["places"], schemas["TenantPlace"]  # only for nodes
     del schemas["SendRequest"]["properties"]["prompt_only"], schemas["SendResponse"]["properties"]["deferred"]  # only over gRPC
+    del schemas["SendRequest"]["properties"]["request_sizes"]
     schemas["SendResponse"]["required"].remove("deferred")
     message["payload"] = {**TEXT, "contentEncoding": "base64", "description": (
         f"The payload in base64. In responses only if it is not UTF-8, or if the request has the header Accept: {PROTOBUF_JSON}.")}

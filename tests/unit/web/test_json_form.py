@@ -44,6 +44,7 @@ def test_every_request_is_read_as_protobuf_writes_it(style):
     wanted.records.add(destination="d", message={})
     got = records.of_json(json_format.MessageToJson(wanted, **style).encode(), {})
     wanted.records[0].producer_sequence, wanted.prompt_only = 0, False
+    wanted.ClearField("request_sizes")
     assert got == wanted
 
 

@@ -64,6 +64,8 @@ class JsonRequest(msgspec.Struct, forbid_unknown_fields=True):
     listErrors: bool | None = None
     prompt_only: bool | None = None  # ignored: no request over HTTP is handed back
     promptOnly: bool | None = None
+    request_sizes: list[int | str] | None = None  # ignored, too: a request over HTTP counts as one
+    requestSizes: list[int | str] | None = None
 
 
 _REQUEST = msgspec.json.Decoder(JsonRequest)

@@ -13,7 +13,7 @@ from itertools import accumulate
 
 from spillway.broker.core.access import Grants
 from spillway.broker.core.admission import prices
-from spillway.broker.runtime.base.admission import Admission
+from spillway.broker.runtime.base.admission import STUCK_SECONDS, Admission
 from spillway.broker.services.traffic.pricing import Part, slice_end
 from spillway.broker.services.traffic.send import Outcome, Sending, Sent
 from spillway.v1.message_pb2 import ERROR_CODE_RESOURCE_EXHAUSTED, ItemError
@@ -47,6 +47,31 @@ class _Waiting:
     def seconds_for(self, price: float) -> float:
         """Returns how long some work will probably take to enter."""
         return price * self._seconds / self._price if self._price else 0.0
+
+
+class _Place:
+    """The place of one call in the order of its account's calls."""
+
+    def __init__(self, account: bytes, waiting: _Waiting, entering: Counter[bytes]) -> None:
+        self._account = account
+        self._waiting = waiting
+        self._entering = entering
+        self._is_first = self._is_given_up = False
+        entering[account] += 1
+
+    async def wait(self) -> None:
+        """Returns when all earlier calls have given up their places."""
+        self._is_first = await self._waiting.first.acquire()
+
+    def give_up(self) -> None:
+        """Lets the next call begin. A second time, it does nothing."""
+        if self._is_given_up:
+            return
+        self._is_given_up = True
+        if left := self._entering.pop(self._account) - 1:
+            self._entering[self._account] = left
+        if self._is_first:
+            self._waiting.first.release()
 
 
 class _Plan:
@@ -121,16 +146,15 @@ class PacedSending:
 
     async def _in_slices(self, sent: Sent, grants: Grants | None, part: Part, plan: _Plan, outcome: Outcome, waiting: _Waiting) -> int:
         """Stores the records of a plan until the time is up. Returns how many it got through."""
-        admission, now = self._admission, asyncio.get_running_loop().time
-        came, costs = now(), plan.costs
-        start, repeated, is_first, has_entered = 0, 1, False, False
-        self._entering[part.account] += 1
+        admission, loop = self._admission, asyncio.get_running_loop()
+        came, costs, place = loop.time(), plan.costs, _Place(part.account, waiting, self._entering)
+        start, repeated = 0, 1
         try:
             async with asyncio.timeout_at(came + BEGIN_SECONDS):
-                is_first = await waiting.first.acquire()
-            last_entered = now()
-            while start < len(costs) and now() <= came + END_SECONDS:
-                end, waited = plan.slice_end(start, admission.slice * repeated), now() - came
+                await place.wait()
+            last_entered = loop.time()
+            while start < len(costs) and (waited := loop.time() - came) <= END_SECONDS:
+                end = plan.slice_end(start, admission.slice * repeated)
                 if plan.begins_request(start) and not plan.begins_request(end) and waited > FRESH_SECONDS and (
                         waited + waiting.seconds_for(sum(costs[start:plan.request_end(start)])) > END_SECONDS):
                     break
@@ -139,37 +163,30 @@ class PacedSending:
                     entered = await admission.enter(part.account, sum(costs[start:end]), sum(costs[start:]), part.weight, start > 0)
                 end = min(end, plan.slice_end(start, admission.slice * repeated))  # slices are smaller once a quiet tenant has come
                 admission.shrink(entered, sum(costs[start:end]))
-                waiting.note_slice(now() - last_entered, sum(costs[start:end]))
-                last_entered = now()
+                waiting.note_slice(loop.time() - last_entered, sum(costs[start:end]))
+                last_entered = loop.time()
                 if end == len(costs):  # the next call need not wait until this one is committed
-                    has_entered = True
-                    self._make_way(part.account, waiting, is_first)
+                    place.give_up()
 
                 some, unused = plan.positions[start:end], 0.0
-                if waiting.calls > 1 and now() > came + THROTTLED_SECONDS:
+                if waiting.calls > 1 and last_entered > came + THROTTLED_SECONDS:
                     for i in some:
                         sent.views[i].throttled = True
+                stuck = loop.call_later(STUCK_SECONDS, place.give_up)  # a shard without a leader must not stop the calls to other shards
                 try:
                     await self._sending.store(sent, sorted(some), grants, outcome)
                     # Duplicates make no copies. So the retry of a call that was stored in part gets further.
                     unused = sum([max(0.0, cost - 2 * prices.MESSAGE) for i, cost in zip(some, costs[start:end], strict=True)
                                   if i in outcome.duplicates])
                 finally:
+                    stuck.cancel()
                     admission.leave(entered, unused, single=len(some) == 1)
                 start, repeated = end, 2 if outcome.duplicates.issuperset(some) else 1
         except TimeoutError:
             pass
         finally:
-            if not has_entered:
-                self._make_way(part.account, waiting, is_first)
+            place.give_up()
         return start
-
-    def _make_way(self, account: bytes, waiting: _Waiting, is_first: bool) -> None:
-        """Takes a call out of its account's order, so that the next one can begin."""
-        if left := self._entering.pop(account) - 1:
-            self._entering[account] = left
-        if is_first:
-            waiting.first.release()
 
     def _refuse(self, positions: list[int], outcome: Outcome) -> None:
         self._admission.refused += 1

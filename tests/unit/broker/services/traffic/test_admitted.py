@@ -7,12 +7,12 @@ from math import ceil
 import pytest
 from spillway.broker.core.access import PRODUCE, Grants, Scope
 from spillway.broker.core.admission import accounts, controller, prices
-from spillway.broker.runtime.base.admission import BACKLOGS
+from spillway.broker.runtime.base.admission import BACKLOGS, STUCK_SECONDS
 from spillway.broker.runtime.leasing.granting import BACKLOG_MS
 from spillway.broker.services.rpc.principal import Principal, enter
 from spillway.broker.services.traffic import paced_send
 from spillway.broker.services.traffic.produce import call_of
-from spillway.broker.services.traffic.send import Sent
+from spillway.broker.services.traffic.send import Sending, Sent
 from spillway.broker.serving import simple_service
 from spillway.contract.ids import unique_id
 from spillway.v1 import message_pb2 as codes
@@ -146,6 +146,14 @@ async def test_a_small_call_does_not_pass_one_of_its_tenant_that_is_between_two_
         small.append(send(records(1)))
     last = max(receipt.sequence for receipt in (await time.finish(large)).receipts)
     assert all(one.receipts[0].sequence > last for one in await time.finish(asyncio.gather(*small)))
+
+
+async def test_a_call_whose_slice_is_stuck_holds_up_its_tenants_next_one_only_for_a_moment(send, time, monkeypatch):
+    store, never = Sending.store, asyncio.Event()
+    monkeypatch.setattr(Sending, "store", lambda self, sent, *rest: never.wait() if len(sent.views) > 1 else store(self, sent, *rest))
+    stuck = send(records(3 * SLICE))
+    assert stored(await time.finish(send(records(1)), 2 * STUCK_SECONDS)) == [0]
+    assert stuck.cancel()
 
 
 @pytest.mark.parametrize("size", [3, 3 * SLICE])
