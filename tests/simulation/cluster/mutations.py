@@ -314,7 +314,7 @@ SEEN = {
     "events that are not chosen leave no trace": Mutation(_leave_out_silently, "chosen names", "balance"),
     "half an emoji hides an event's name": Mutation(_strict_names, "chosen names", "switch"),
     "purged events leave no trace": Mutation(_hide_drops, "purge", "balance"),
-    "a new leader does not ask what it holds": Mutation(lambda: patch.object(Releasing, "inherit", lambda *_: None),
+    "a new leader does not ask what it holds": Mutation(lambda: patch.object(Releasing, "inherit", lambda *_: 0),
                                                         "held over a restart", "held"),
 }
 

@@ -162,8 +162,9 @@ class Releases(Protocol):
     def add(self, shard: int, name: bytes) -> None:
         """Takes a holding queue that is new, or has messages left after a release."""
 
-    def inherit(self, shard: int, name: bytes) -> None:
-        """Notes that a holding queue is from an earlier leader, so that `expect` was never called for its messages."""
+    def inherit(self, shard: int, name: bytes) -> int:
+        """Notes that a holding queue is from an earlier leader, so that `expect` was never called for its messages. Returns about how many
+        rows it has read to find their targets."""
 
     def expect(self, name: bytes, targets: Iterable[str], expires: bool, throttled: bool) -> None:
         """Notes that a holding queue has got a message for some targets. `expires`: it has a time to live of its own. `throttled`: its

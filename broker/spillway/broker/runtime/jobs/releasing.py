@@ -80,13 +80,15 @@ class Releasing:
             names[shard] = NameQueue()
         names[shard].append(name)
 
-    def inherit(self, shard: int, name: bytes) -> None:
+    def inherit(self, shard: int, name: bytes) -> int:
         """See calls.Releases."""
         line = self._line(name)
-        if shard not in line.inherited:
-            line.inherited.add(shard)
-            holding = self._shards[shard].holding
-            self._learn(line, holding.possible_targets(name, line.targets), holding.head_expires(name))
+        if shard in line.inherited:
+            return 0
+        line.inherited.add(shard)
+        holding = self._shards[shard].holding
+        self._learn(line, holding.possible_targets(name, line.targets), holding.head_expires(name))
+        return holding.reads_for_targets()
 
     def expect(self, name: bytes, targets: Iterable[str], expires: bool, throttled: bool) -> None:
         """See calls.Releases."""

@@ -242,7 +242,7 @@ class Granting:
         budget = REBUILD_PER_TURN
         now = self._context.now_ms()
 
-        while unscheduled and budget:
+        while unscheduled and budget > 0:
             shard = unscheduled[0]
             source = shard.rebuild
             if source is None or self._colocation.revision < shard.state.placed:
@@ -252,9 +252,9 @@ class Granting:
                 if not_before > now:
                     self._timers.add(not_before, shard.number, name)
                 else:
-                    shard.schedule_inherited(name)
+                    budget -= shard.schedule_inherited(name)
                 budget -= 1
-                if not budget:
+                if budget <= 0:
                     break
             else:
                 shard.rebuild = iter(())

@@ -111,6 +111,11 @@ class Holding:
                         found.append(target)
         return found
 
+    def reads_for_targets(self) -> int:
+        """Returns about how many rows `possible_targets` reads, or work of that size."""
+        counters = self._state.counters.values()
+        return 1 + len(counters) // 32 + sum([1 + len(suffixes_of(self._context.policy(one.name))) for one in counters if one.held])
+
     def head_expires(self, name: bytes) -> bool:
         """Returns whether the first message of a holding queue has a time to live of its own."""
         queue = self._state.open(name)

@@ -267,11 +267,11 @@ class ShardRuntime:
         else:
             self._shared.releases.add(self.number, name)
 
-    def schedule_inherited(self, name: bytes) -> None:
-        """Does the same for a queue that this leader has found when it took over."""
-        if is_holding(name):
-            self._shared.releases.inherit(self.number, name)
+    def schedule_inherited(self, name: bytes) -> int:
+        """Does the same for a queue that this leader has found when it took over. Returns about how many further rows it has read."""
+        reads = self._shared.releases.inherit(self.number, name) if is_holding(name) else 0
         self.schedule(name)
+        return reads
 
     def foresee(self) -> None:
         """Tells the scheduler now of the queues that the staged messages will create, so that their entry can lease them."""
