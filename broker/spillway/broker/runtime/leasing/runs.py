@@ -64,8 +64,8 @@ class Runs:
             for stored in queue.front:
                 message = Message.FromString(stored.body)
                 event = name_for(test, message, key)
-                passes = (self._passes_earlier(settings, stored.enqueue_ms, message, tenant, key)
-                          or test.matches(message.headers, tenant, key, message.id, event))
+                passes = (self._passes_any(settings, stored.enqueue_ms, message, tenant, key) if settings.earlier
+                          else test.matches(message.headers, tenant, key, message.id, event))
                 self.work += test.cost // PICK_MICROSECONDS + (len(stored.body) // PICK_NAME_BYTES if test.events else 0)
                 if unwanted if passes else passing:
                     break
@@ -88,17 +88,23 @@ class Runs:
             shard.chores.filter_out(queue, unwanted, fate)
         return passing
 
-    def _passes_earlier(self, settings: TenantSettings, enqueue_ms: int, message: Message, tenant: str, key: str) -> bool:
-        """Returns whether a filter takes a message that waited when that filter was replaced. Raises FilterError."""
-        for earlier in settings.earlier:
-            if enqueue_ms < earlier.end_ms:
-                if not earlier.filter:
-                    return True
-                test = compile_filter(earlier.filter)
+    def _passes_any(self, settings: TenantSettings, enqueue_ms: int, message: Message, tenant: str, key: str) -> bool:
+        """Returns whether the present filter takes a message, or one that was replaced while the message waited. Raises FilterError if
+        none takes it and one has failed. So a customer who repairs a failing filter gets the events that wait."""
+        failure: FilterError | None = None
+        for text in [one.filter for one in settings.earlier if enqueue_ms < one.end_ms] + [settings.filter]:
+            if not text:
+                return True
+            try:
+                test = compile_filter(text)
                 self.work += (test.unpaid + test.cost) // PICK_MICROSECONDS + len(message.payload) // PICK_NAME_BYTES
                 test.unpaid = 0
                 if test.matches(message.headers, tenant, key, message.id, name_for(test, message, key)):
                     return True
+            except FilterError as error:
+                failure = error
+        if failure is not None:
+            raise failure
         return False
 
 

@@ -133,3 +133,11 @@ def test_only_a_row_with_earlier_filters_has_version_3():
     assert encode_settings(plain) == bytes.fromhex("9d02c400c2c2a566616c7365cb0000000000000000c0c007900000a0")
     kept = TenantSettings(3, filter="false", earlier=(EarlierFilter(5, "true"),))
     assert decode_settings(encode_settings(kept)) == kept
+
+
+async def test_a_failing_filter_that_is_repaired_for_later_events_removes_none_that_the_new_one_takes(world):
+    await choose(world, filter='headers["missing"] == "x"')
+    await fill(world, *"AB")
+    await choose(world, later=True, filter='key != "nobody"')
+    runs = await world.drain(world.consumer(10, 1 << 20, "tool"))
+    assert (sum(len(run.messages) for run in runs), world.totals("tool").dead) == (2, 0)
