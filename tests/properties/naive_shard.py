@@ -324,7 +324,7 @@ class NaiveShard:
     def _keep_out(self, subject: bytes, fan: Fan | None) -> None:
         destination, _, tenant = subject.partition(b"\0")
         self.totals.update([(destination, "enqueued"), (destination, "discarded")])
-        if fan is None:
+        if fan is None or not fan.routed:
             self._count_drop(subject, drops.ERASURE)
             return
         for target in (*fan.here, *fan.away):

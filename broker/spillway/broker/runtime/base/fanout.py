@@ -178,7 +178,9 @@ class Fanout:
             source = front.pop()
             for way, _ in self._ways(source, subscriptions):
                 if (name := way.copy.destination) not in refused:
-                    refused[name] = refused[source]
+                    # An operator's filter may withhold the event, and then the log must not have it; see `left_out_sample`.
+                    unsure = refused[source] == drops.NOT_CHOSEN and way.filter is not None
+                    refused[name] = drops.FILTER if unsure else refused[source]
                     if name in self._routes and name not in entered:
                         front.append(name)
         return [LeftOut(name, reason, FILTER_FAILED if reason == drops.FILTER_ERROR else "")

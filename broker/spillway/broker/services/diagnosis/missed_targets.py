@@ -60,6 +60,8 @@ class MissedTargets:
         sources = self._sources_of({destination for destination, _ in reached})
         common: dict[tuple[str, str], Conditions] | None = None
         for source in sources if len(sources) <= ROUTES_MAX else ():
+            if source not in self._meta.directory.routes:  # it was deleted while the subscriptions of another route were read
+                continue
             fanout = Fanout(self._meta.directory, source, self._meta.index_of_revision())
             subjects = {one: f"{one}\0{tenant}".encode() for one in fanout.subscribed_sources}
             reading = self._settings.read(set(subjects.values()))

@@ -6,6 +6,8 @@ import json
 
 import pytest
 from spillway.broker.core import drops, rows
+from spillway.broker.core.entry import VERSION_OF_DROPS, Enqueue, Fan, Notes, Option
+from spillway.broker.core.erasure import DROPPED
 from spillway.broker.runtime.peers.choices import decode_choice, encode_choice
 from spillway.broker.services.traffic.produce import call_of
 from spillway.broker.telemetry.meters import Meters
@@ -15,6 +17,7 @@ from spillway.v1.counts_pb2 import DropReason, ListDeliveryCountsRequest
 from spillway.v1.erasure_pb2 import EraseRequest
 from spillway.v1.queue_service_pb2 import ProduceRequest
 
+from tests.unit.broker.core.shard_log import Log
 from tests.unit.broker.hub import stored
 
 
@@ -120,6 +123,14 @@ async def test_purges_erasures_and_suppressions_are_counted(hub, time):
     await send(hub, time, event())
     await send(hub, time, event(), destination="b")
     assert (await dropped(hub, "a"), await dropped(hub, "b")) == ({"purge": 2, "erasure": 1}, {"erasure": 4})
+
+
+def test_an_erased_record_that_would_wait_behind_held_ones_is_counted_for_its_own_endpoint():
+    log, held = Log(), Fan(("a\0#2",), (), (), b"s", False)
+    log.version_of_notes = VERSION_OF_DROPS
+    effects = log.apply(enqueues=[Enqueue("", 0, [DROPPED + b"a\0t#2"], [b""], None, {0: Option(0, 0, b"", 0)})],
+                        notes=Notes([], [], [], fans=[held], fanned={0: [0]}))
+    assert effects.dropped == [(b"a\0t#2", drops.ERASURE, 1)]
 
 
 async def test_counts_outlast_a_restart_and_take_no_row_for_each_event(hub, time):

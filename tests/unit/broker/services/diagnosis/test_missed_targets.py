@@ -110,3 +110,12 @@ async def test_what_the_operators_filter_withholds_is_not_in_the_log_that_custom
     await route(tools, "private", {"destination": "crm", "filter": "false"})
     await send(tools, time, "m", source="private")
     assert not (await tools.ask("ListDeliveries", ListDeliveriesRequest(tenant="t"))).deliveries
+
+
+async def test_nor_is_it_if_the_customer_has_not_chosen_it_at_an_outer_route(tools, time):
+    await route(tools, "private", {"destination": "crm", "filter": "false"})
+    await route(tools, "outer", {"destination": "private", "by_subscription": True})
+    await tools.ask("PatchTenants", pb.PatchTenantsRequest(destination="outer", tenants=[
+        {"name": "t", "subscriptions": {"private": {"events": ["Paid"]}}}]))
+    await send(tools, time, "m", source="outer")
+    assert not (await tools.ask("ListDeliveries", ListDeliveriesRequest(tenant="t"))).deliveries
