@@ -116,7 +116,7 @@ def tool_of(destination: str, names: Sequence[str], categories: Sequence[str], s
     exempt = segment_all == IGNORE if segment_all else not ((http and not warehouse_query) or names)
     own = {destination.casefold(), *(name.casefold() for name in names if not name.startswith(ONLY_REFUSES))}
     refused_by = frozenset(name[1:].casefold() for name in names if name.startswith(ONLY_REFUSES))
-    return Tool(frozenset(own - {_WAREHOUSES}), tuple(categories), exempt, warehouse_query or _WAREHOUSES in own, refused_by)
+    return Tool(frozenset(own - refused_by - {_WAREHOUSES}), tuple(categories), exempt, warehouse_query or _WAREHOUSES in own, refused_by)
 
 
 def has_integrations(data: bytes) -> bool:
