@@ -93,7 +93,12 @@ func (tenants) try(ctx context.Context, c *cluster, t trial) error {
 		}
 	})
 	if !unsettled {
-		_, err := replaceTenant(ctx, c, t.values, t.message, true)
+		change, err := replaceTenant(ctx, c, t.values, t.message, true)
+		if backlog := change.GetBacklog(); backlog.GetRemovedMax() > 0 {
+			t.warn("This change deletes waiting events", fmt.Sprintf("It deletes up to %d of the tenant's %d waiting events. To keep "+
+				"them, wait until they are delivered, or first make the same change of `events` or `filter` with "+
+				"`spillway tenant apply --later-events-only`.", backlog.GetRemovedMax(), backlog.GetWaiting()))
+		}
 		switch status.Code(err) {
 		case codes.InvalidArgument:
 			return &refused{spillway.Field(err), refusal(err)}

@@ -169,6 +169,11 @@ async def test_a_plan_refuses_nothing_that_the_same_apply_allows(tofu, client):
     tofu.write(destination={"d": destination}, route=routes, tenant=tenants)
     async with client.producer() as producer:
         await producer.send_many([Record("grows", b"1", "acme#2")])
+    filtering = {name: one | {"filter": "false"} if one["name"] == "acme#2" else one for name, one in tenants.items()}
+    tofu.write(destination={"d": destination}, route=routes, tenant=filtering)
+    tofu.plan()
+    assert "up to 1 of" in warned(tofu)
+    tofu.write(destination={"d": destination}, route=routes, tenant=tenants)
     tofu.plan("-destroy")
     assert '"grows" has 1 messages' in warned(tofu) and '"acme#2" has 1 messages' in warned(tofu)
 
