@@ -52,7 +52,7 @@ async def check(
 
     Warning: anything else is wrong with the cluster, or a destination is parked, has failed for a minute, or has no dispatcher. Or its
     messages have waited for a minute behind full slots: see concurrency_max. Or a route has skipped a copy for it in the last hour.
-    Or a tenant's chosen events, consent categories or filters drop all that it sends.
+    Or a tenant's chosen events, consent categories or filters drop all that it sends, or a chosen name has a `*` that is no pattern.
 
     Of many destinations, it checks the worst of each kind; for JSON and Prometheus, it reports all."""
     from spillway.cli.commands.check.formats import print_report

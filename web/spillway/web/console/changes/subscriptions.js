@@ -120,7 +120,8 @@ export function chooseEvents(use) {
   const [tenant, target] = [customerOf(use), targetOf(use)];
   return {
     label: "Choose events", verb: "Save", method: "PatchTenants",
-    allowed: [use.source, use.destination].every((destination) => viewer.access.may("manage", { destination, tenant })),
+    allowed: !listsEvents(use) // such a tool has its own list, among the tenant's values
+      && [use.source, use.destination].every((destination) => viewer.access.may("manage", { destination, tenant })),
     async load(_, options) {
       const [sent, stored] = await Promise.all([sentNames(tenant, use, options), subscriptionsOn(use.source, tenant, options)]);
       return { sent, events: stored[target]?.events };

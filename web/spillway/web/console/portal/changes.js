@@ -54,6 +54,12 @@ export const edit = (subject) => ({
 export const editEventList = (subject) => ({
   ...edit(subject), label: "Choose events",
   fields: (typed, known) => edit(subject).fields(typed, known).filter((one) => one.key === `http.${EVENT_LIST}`),
+  // Nodes cannot tell what a mapping will do with a new value, so they warn of every change. A list that only grows deletes nothing.
+  async check(form, options) {
+    const tried = await edit(subject).check.call(this, form, options);
+    const [before, after] = [form.known.values, form.values].map((all) => (all[`http.${EVENT_LIST}`] ?? "").split(/\s*,\s*/));
+    return before.every((one) => after.includes(one)) ? { ...tried, backlog: undefined } : tried;
+  },
 });
 
 /** `queue` is an entry of ListStuckQueues. */
