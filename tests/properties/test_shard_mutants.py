@@ -437,9 +437,9 @@ class DropsWhatIsDone(Chores):
 class PurgesAndKeepsTheLease(Chores):
     """Keeps the lease of a queue that was purged."""
 
-    def purge(self, name: bytes, effects: Effects) -> int:
+    def purge(self, name: bytes, reason: int, effects: Effects) -> int:
         leases = dict(self._leases.live)
-        count = super().purge(name, effects)
+        count = super().purge(name, reason, effects)
         self._leases.live.update(leases)
         return count
 

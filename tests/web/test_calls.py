@@ -50,8 +50,9 @@ def test_protobufs_own_parser_reads_the_responses_that_are_asked_for_in_its_json
 
 
 def test_the_quick_reader_has_the_fields_of_the_protocol():
+    ignored = {"producer_sequence", "prompt_only", "request_sizes"}  # accepted, but without effect over HTTP, and so not documented
     for name, kind in (("SendRequest", records.JsonRequest), ("ProduceRecord", records.JsonRecord), ("Message", records.JsonMessage)):
-        assert set(filter(str.islower, kind.__struct_fields__)) - {"producer_sequence", "prompt_only"} == set(SCHEMAS[name]["properties"])
+        assert set(filter(str.islower, kind.__struct_fields__)) - ignored == set(SCHEMAS[name]["properties"])
 
 
 def one(**fields):
