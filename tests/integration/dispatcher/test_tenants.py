@@ -160,7 +160,7 @@ async def test_a_customer_breaks_its_endpoint_mends_it_and_asks_for_a_replay(nod
     await admin.update_tenants(name, [tenant("broken", receiver.url)])
     await until(all_kept)
     assert "thanks" in await asyncio.to_thread(spillway, *["attempts", name, "good"])
-    assert "good" in await asyncio.to_thread(spillway, *["attempts", name])
+    assert "broken" in await asyncio.to_thread(spillway, *["attempts", name])  # its attempts are the newest, and may fill the table
     said = await asyncio.to_thread(spillway, *["replay", name, "--id evt-1 --since 1h --dry-run"])
     golden(said, "1 message would be.* to 20")
     killed = nodes.leader(passed.shard)
