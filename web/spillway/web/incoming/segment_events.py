@@ -118,10 +118,14 @@ def _add_address(event: dict[str, Any], address: str) -> None:
 
 
 def _is_from_device(context: Fields) -> bool:
-    if (direct := bytes(context.get("direct", b""))) in (b"true", b"false"):
-        return direct == b"true"
-    library = fields_of(context.get("library", b""))
-    return library is not None and bytes(library.get("name", b"")) in _DEVICE_NAMES
+    # No `get` with bytes as the default: compiled code would then insist on bytes, which a Raw is only for the type checker.
+    direct, library = _given(context, "direct"), _given(context, "library")
+    if direct is not None and bytes(direct) in (b"true", b"false"):
+        return bytes(direct) == b"true"
+    if library is None or (fields := fields_of(library)) is None:
+        return False
+    name = _given(fields, "name")
+    return name is not None and bytes(name) in _DEVICE_NAMES
 
 
 def _header(event: Fields, field: str) -> str:
