@@ -44,8 +44,9 @@ async def test_a_filter_works_while_its_tenant_is_stopped(leader: World, stop: s
     assert not await leader.take(consumer)
 
     await leader.set_tenant(filter=WANTED, http=OWN)
+    at_once = await leader.drain(consumer)  # before time passes, in which their leases would expire
     leader.tick(600_000)
-    assert sorted(payloads(await leader.drain(consumer))) == [b"first", b"second"]
+    assert sorted(payloads(at_once + await leader.drain(consumer))) == [b"first", b"second"]
 
 
 async def test_a_large_backlog_goes_at_a_bounded_rate_and_holds_up_nobody(leader: World, time: VirtualTime) -> None:
