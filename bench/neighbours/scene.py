@@ -114,8 +114,8 @@ class Scene:
         self.confirmed.append((due, time.monotonic()))
 
     async def post(self, path: str, body: bytes) -> bool:
-        """Makes a troublemaker's request, and returns whether it was taken. After a refusal, it waits as told, or else a second.
-        Segment's paths never tell, as that would make its libraries give up sooner."""
+        """Makes a troublemaker's request, and returns whether it was taken. After a refusal, it waits for the time in `Retry-After`,
+        or else a second. Segment's paths never send that header, as it would make Segment's libraries give up sooner."""
         try:
             with self.call():
                 async with asyncio.timeout(TIMEOUT_SECONDS):

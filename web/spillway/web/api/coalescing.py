@@ -122,6 +122,7 @@ class Joining:
         mixed = shared is None and len({one.customer for one in call.requests}) > 1
         held, now = call.requests, asyncio.get_running_loop().time
         began = now()
+
         try:
             ending = kind.ending + _PROMPT_ONLY if mixed else kind.ending
             if kind is _SEND and not mixed and len(call.requests) > 1:  # these may have to wait, and each must be stored whole

@@ -129,7 +129,7 @@ class Intake:
         if not by_tenant:
             return
 
-        if fan is None or not fan.routed:  # the subject then names the only copy
+        if fan is None or not fan.routed:  # without a route, the event has only one destination, which is in `subject`
             effects.dropped.append((subject, drops.ERASURE, 1))
         else:
             effects.dropped += [(subject_of_copy(target, tenant), drops.ERASURE, 1) for target in fan.here + fan.away]

@@ -102,6 +102,7 @@ class TenantChanges:
         for http in (one.http for one in tenants if ECHO in one.http.secrets):
             echoed = http.secrets.pop(ECHO).split()
             http.set_by_customer[:] = http.set_by_customer or echoed
+
         place = await self._leader.destination_or_route("destination", request.destination)
         self._leader.meta.require(max([features.PATCHES if isinstance(place, Route) else level,
                                        *(needed for one in tenants for needed in levels(one.http).values())]))
@@ -111,6 +112,7 @@ class TenantChanges:
             self._leader.meta.require(features.TENANT_CONSENT, "consent_categories: ")
         if request.later_events_only:
             self._leader.meta.require(features.LATER_EVENTS, "later_events_only: ")
+
         items = [Item(f"tenants[{i}]", place, one) for i, one in enumerate(tenants)]
         request.as_customer |= is_customer(request.destination)
         request.keep_shared_url |= current().link is not None
@@ -130,6 +132,7 @@ class TenantChanges:
             changes = await self._at_leaders(items, request, request.validate_only)
             if request.validate_only and not self._shards.peer:
                 await self._backlogs.describe(items, changes, paths, request.later_events_only)
+
         if not self._shards.peer and self._leader.meta.feature(features.NAMES):
             await self._warnings.add_to(items, changes, paths)
         changed = [f"{tenants[i].name}: {'; '.join(one.differences)}" for i, one in enumerate(changes) if one.differences]

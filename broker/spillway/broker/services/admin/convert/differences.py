@@ -34,7 +34,7 @@ def _values(message: Message) -> dict[str, Any]:
     found = {field.name: value for field, value in message.ListFields()}
     if "set_by_customer" in found:  # a set, whose entries have no places
         found["set_by_customer"] = " ".join(found["set_by_customer"])
-    for name in ("events", "consent_categories") if isinstance(message, Tenant) else ():  # likewise
+    for name in ("events", "consent_categories") if isinstance(message, Tenant) else ():  # these are sets, too
         if name in found:
             found[name] = ", ".join(found[name])
     if found.pop("concurrency_auto", False):
