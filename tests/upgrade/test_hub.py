@@ -72,6 +72,9 @@ async def test_held_events_the_log_and_a_grant_of_a_release_are_used(previous: R
             return (await client.cluster.status()).feature_level == level
         await until(reached, f"the feature level is {level}")
 
+    async def holds_nothing() -> bool:
+        return await held(metrics) == 0
+
     try:
         await asyncio.to_thread(processes.start)
         await receiver.server.start_server()
@@ -91,6 +94,7 @@ async def test_held_events_the_log_and_a_grant_of_a_release_are_used(previous: R
                 for name in TARGETS:
                     await client.admin.pause(name)
                 await track(session, WAITING)
+                await until(holds_nothing, "the waiting events are copied")  # as they are a burst, some of them may be held at first
                 await track(session, HELD)
                 assert (await held(metrics), crm.grants) == (len(HELD), ["authorization_code"])
             await asyncio.to_thread(node.kill)
