@@ -4,7 +4,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import cached_property
 
+from spillway.client.admin.admin import Admin
 from spillway.client.client import Client
 from spillway.client.consumer.on_demand import Listener
 from spillway.client.errors import Unavailable
@@ -76,9 +78,18 @@ class ClientBroker:
         """See Broker."""
         return {found.name: found.etag async for found in self._client.admin.list_destinations() if found.http is not None}
 
+    def leader_of_tenant(self, destination: str, tenant: str) -> str:
+        """See Broker."""
+        return self._client.topology.leader_of_tenant(destination, tenant) or ""
+
+    @cached_property
+    def _reporting(self) -> Admin:
+        """Is kept, because a new Admin would make its stub for each leader again."""
+        return self._client.admin
+
     async def record(self, attempts: RecordAttemptsRequest) -> None:
         """See Broker."""
-        await self._client.admin.record(attempts, READ_SECONDS_MAX)
+        await self._reporting.record(attempts, READ_SECONDS_MAX)
 
     async def swap_login_state(self, request: SwapLoginStateRequest) -> SwapLoginStateResponse:
         """See Broker."""

@@ -8,7 +8,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from spillway.dispatcher.engine.attempts import REPORT_SECONDS
 from spillway.dispatcher.engine.counts import Counts
 from spillway.dispatcher.engine.courier import LEASE_SECONDS
 from spillway.dispatcher.engine.fallback_consumers import FallbackConsumers
@@ -147,8 +146,7 @@ class Dispatcher:
 
     async def _report_attempts(self) -> None:
         while not self.stopping:
-            await self._pause(REPORT_SECONDS)
-            await self.destinations.attempts.report()
+            await self.destinations.attempts.report_round(self._pause)
 
     async def _watch(self, leases: Leases) -> None:
         """Looks after everything now and then, until `stop` or until the broker refuses the subscription."""

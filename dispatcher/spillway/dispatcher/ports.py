@@ -245,8 +245,11 @@ class Broker(Protocol):
     async def destinations(self) -> dict[str, str]:
         """Returns the etags of all destinations with an HTTP target, by name. Raises SpillwayError."""
 
+    def leader_of_tenant(self, destination: str, tenant: str) -> str:
+        """Names the process that stores a tenant's attempts, or returns "" if it is not known."""
+
     async def record(self, attempts: RecordAttemptsRequest) -> None:
-        """Reports attempts. Raises SpillwayError."""
+        """Reports attempts to the leader of their first tenant, which passes on what belongs elsewhere. Raises SpillwayError."""
 
     async def swap_login_state(self, request: SwapLoginStateRequest) -> SwapLoginStateResponse:
         """Returns what dispatchers share about a login, after replacing it if it is the expected one. Raises SpillwayError."""

@@ -776,5 +776,6 @@ def underneath(world: World) -> Iterator[None]:
 
     with (patch.object(security, "grpc", world.rpc.module()), patch.object(ids, "secrets", secrets),
           patch.object(consumer_module, "time", SimpleNamespace(time=now, time_ns=lambda: int(now() * 1e9))),
+          patch("spillway.client.net.topology.random", rnd),
           patch.object(retry.Backoff.__init__, "__defaults__", (rnd.random,))):
         yield

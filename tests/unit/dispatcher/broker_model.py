@@ -302,6 +302,10 @@ class FakeBroker:
     async def swap_login_state(self, request: object) -> SwapLoginStateResponse:
         return SwapLoginStateResponse(unsupported=True)
 
+    def leader_of_tenant(self, destination: str, tenant: str) -> str:
+        """See Broker."""
+        return ""
+
     async def record(self, attempts: object) -> None:
         """See Broker. Keeps the last report."""
         self.reported = attempts

@@ -47,6 +47,18 @@ class Calls:
         except NotFound as error:
             raise missing(str(error)) from None
 
+    async def _call_at(self, address: str | None, request: Message, timeout: float) -> Any:
+        """Works as `_call`, but first tries the process at `address`. Other calls stay with their node."""
+        if address is not None and self._router.health.is_up(address):
+            try:
+                return await getattr(self._stub(address), request.DESCRIPTOR.name.removesuffix("Request"))(request, timeout=timeout)
+            except grpc.aio.AioRpcError as error:
+                if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+                    self._channels.replace(address, "control")
+                if error.code() not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.UNIMPLEMENTED):
+                    raise translated(error) from None
+        return await self._call(request, timeout)
+
     async def _at_any_node(self, call: Callable[[Any, float], Awaitable[T]], timeout: float,
                            attempt_seconds_max: float = ATTEMPT_SECONDS_MAX) -> T:
         """Makes a call, and tries the next node as long as nodes are UNAVAILABLE. That includes nodes that do not know the call, as
@@ -125,7 +137,7 @@ class Calls:
         self._router.watch.suspect(address)
 
     def _address(self, turn: int, older: Container[str] = ()) -> str:
-        known = sorted(self._router.watch.addresses, key=lambda address: address != self._router.answered)
+        known = self._router.any_node()
         addresses = [a for a in known if a not in older] or known
         order = [addresses[(turn + i) % len(addresses)] for i in range(len(addresses))]
         return next((a for a in order if self._router.health.is_up(a)), order[0])

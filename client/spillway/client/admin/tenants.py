@@ -218,8 +218,10 @@ class TenantCalls(Calls):
         return history_from_pb(await self._call(request, timeout))
 
     async def record(self, request: history_pb2.RecordAttemptsRequest, timeout: float) -> None:
-        """Reports attempts. For the dispatcher."""
-        await self._call(request, timeout)
+        """Reports attempts, if possible to the process that stores those of the first tenant. For the dispatcher."""
+        tenants = request.tenants
+        leader = self._router.watch.current.leader_of_tenant(tenants[0].destination, tenants[0].tenant) if tenants else None
+        await self._call_at(leader, request, timeout)
 
     async def swap_login_state(self, request: logins_pb2.SwapLoginStateRequest, timeout: float) -> logins_pb2.SwapLoginStateResponse:
         """Reads the state of a login, and may replace it. For the dispatcher."""

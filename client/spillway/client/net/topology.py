@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import random
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
@@ -14,6 +15,7 @@ import grpc
 from spillway.client.errors import InternalError, SpillwayError, Unavailable, from_rpc_error, said
 from spillway.client.net.connection import Channels, Health
 from spillway.client.net.retry import Backoff, is_final
+from spillway.contract.hashing import shard_of_tenant
 from spillway.contract.limits import SHARDS_MAX
 from spillway.contract.processes import node_of
 from spillway.v1 import cluster_service_pb2 as pb
@@ -25,6 +27,8 @@ REFRESH_SECONDS_MIN = 0.1  # between questions to other nodes after failures
 ASK_SECONDS_MAX = 1.0
 FIRST_SECONDS_MAX = 5.0  # for a node to send its first topology; it may hang, or not have joined yet
 FOREIGN_MAX = 100  # other clusters that are logged
+# Up to this many processes, all clients make their administrative calls at the first, and so see each other's changes at once.
+SMALL_CLUSTER_PROCESSES = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +46,10 @@ class Topology:
     def leader_of(self, shard: int) -> str | None:
         """Returns the address of the node that leads a shard, or None if it is not known."""
         return self.nodes.get(self.leaders[shard - 1]) if 1 <= shard <= len(self.leaders) else None
+
+    def leader_of_tenant(self, destination: str, tenant: str) -> str | None:
+        """Does the same for the shard that stores a tenant's settings and attempts."""
+        return self.leader_of(shard_of_tenant(f"{destination}\0{tenant}".encode(), self.shard_count)) if self.shard_count else None
 
     def leads(self, node: str) -> frozenset[int]:
         """Returns the shards that a node leads."""
@@ -264,6 +272,14 @@ class Router:
         self.watch = watch
         self.health = health
         self.answered = ""  # the address that answered the last of the calls that any node can serve
+
+    def any_node(self) -> list[str]:
+        """Returns the addresses for a call that any node can serve, beginning with the one that answered last. In a large cluster the
+        others are in random order. That spreads clients, and spares a call from trying each process of a dead node in turn."""
+        addresses = self.watch.addresses
+        if len(self.watch.current.nodes) > SMALL_CLUSTER_PROCESSES:
+            random.shuffle(addresses)
+        return sorted(addresses, key=lambda address: address != self.answered)
 
     def route(self, shard: int) -> str:
         """Returns the address to send a shard's requests to now. Raises Unavailable if no address is known at all."""

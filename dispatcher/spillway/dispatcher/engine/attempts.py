@@ -1,9 +1,13 @@
-"""Collects the last requests of each tenant, and reports them to the broker now and then. Deliveries never wait for that."""
+"""Collects the last requests of each tenant, and reports them to the broker now and then. Deliveries never wait for that.
+
+A tenant's attempts are stored in one shard, and a dispatcher may serve all tenants. So it reports to the shards' leaders in turn, at a
+fixed pace. In a larger cluster such a round takes longer, but no process gets more calls or more successes in a second.
+"""
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 
 from spillway.client.errors import SpillwayError
 from spillway.contract.limits import ATTEMPTS_KEPT
@@ -14,14 +18,19 @@ from spillway.v1 import queue_service_pb2
 
 log = logging.getLogger("spillway.dispatcher")
 
-REPORT_SECONDS = 2.0
+REPORT_SECONDS = 2.0  # the shortest round
+LEADER_SECONDS = 0.125  # between the reports to two leaders
 TESTS_PAUSE_SECONDS = 0.2  # between reports of test events, which somebody waits for
 TESTED_MAX = 64  # tenants in such a report; the tests of others are reported like any attempt
-WAITING_MAX = 32_768  # attempts; more are dropped
-SUCCESSES_MAX = 2048  # in a report, or one for each tenant; all of them would cost a twentieth of the deliveries, here and in the nodes
+WAITING_MAX = 32_768  # successes, and as many failures; more are dropped
+SUCCESSES_MAX = 2048  # in REPORT_SECONDS; all of them would cost a twentieth of the deliveries, here and in the nodes
+# A success that would wait for more rounds is dropped. Shards recognise the late attempts of an erased user only for an hour.
+ROUNDS_MAX = 8
 AT_ONCE = 256  # attempts in one call, roughly
 # People read these, so a tenant that is parked is not called throttled.
 _OUTCOMES = {action: queue_service_pb2.Outcome.Value(f"OUTCOME_{'DOWN' if action is Action.PARK else action.name}") for action in Action}
+
+_Key = tuple[str, str, bool]  # destination, tenant, and whether the attempts failed
 
 
 class _Attempt:
@@ -46,9 +55,12 @@ class AttemptLog:
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
-        self._waiting: dict[tuple[str, str, bool], list[_Attempt]] = {}  # by destination, tenant, and whether they failed
-        self._count = 0
-        self._tests: dict[tuple[str, str, bool], list[_Attempt]] = {}
+        self._waiting: dict[_Key, list[_Attempt]] = {}
+        self._counts = [0, 0]  # of the successes that wait, and of the failures
+        # Each key of `_waiting` is in one of these two, the oldest first.
+        self._unsorted: list[_Key] = []
+        self._by_leader: dict[str, list[_Key]] = {}
+        self._tests: dict[_Key, list[_Attempt]] = {}
         self._tested = asyncio.Event()
 
     def note(self, report: Report, seconds: float, run: Run, message: Message, outcome: Outcome, messages: int, failed: int) -> None:
@@ -59,19 +71,36 @@ class AttemptLog:
                 tests.append(_Attempt(report, seconds, run, message, outcome, messages, failed))
                 self._tested.set()
                 return
-        if self._count >= WAITING_MAX:
-            return
-        last = self._waiting.setdefault((run.destination, run.tenant, bool(failed)), [])
-        last.append(_Attempt(report, seconds, run, message, outcome, messages, failed))
-        if len(last) > ATTEMPTS_KEPT:
+
+        key, count = (run.destination, run.tenant, bool(failed)), self._counts[bool(failed)]
+        last = self._waiting.get(key)
+        if last is None:
+            if count >= WAITING_MAX:
+                return
+            last = self._waiting[key] = []
+            self._unsorted.append(key)
+        # Half of the room is reserved for tenants that have nothing waiting, so that busy ones cannot crowd them out.
+        if len(last) >= (ATTEMPTS_KEPT if count < WAITING_MAX // 2 else 1):
             del last[0]
         else:
-            self._count += 1
+            self._counts[bool(failed)] += 1
+        last.append(_Attempt(report, seconds, run, message, outcome, messages, failed))
+
+    async def report_round(self, pause: Callable[[float], Awaitable[None]]) -> None:
+        """Reports to each leader for which attempts wait, with a `pause` after each. What a leader does not take is dropped."""
+        self._sort()
+        leaders = list(self._by_leader)
+        seconds = max(REPORT_SECONDS, len(leaders) * LEADER_SECONDS)
+        for leader in leaders:
+            self._sort()
+            await self._send(self._take(leader, int(SUCCESSES_MAX * seconds / REPORT_SECONDS / len(leaders))))
+            await pause(LEADER_SECONDS)
+        await pause(seconds - len(leaders) * LEADER_SECONDS)
 
     async def report(self) -> None:
-        """Sends what has been noted. Drops it if the broker does not take it."""
-        waiting, self._waiting, self._count = self._waiting, {}, 0
-        await self._send(waiting)
+        """Reports to all leaders at once, for a dispatcher that stops."""
+        self._sort()
+        await asyncio.gather(*[self._send(self._take(leader, SUCCESSES_MAX)) for leader in list(self._by_leader)])
         await self._send_tests()
 
     async def report_tests(self) -> None:
@@ -81,23 +110,46 @@ class AttemptLog:
             await self._send_tests()
             await asyncio.sleep(TESTS_PAUSE_SECONDS)
 
+    def _sort(self) -> None:
+        for key in self._unsorted:
+            self._by_leader.setdefault(self._broker.leader_of_tenant(key[0], key[1]), []).append(key)
+        self._unsorted = []
+
+    def _take(self, leader: str, room: int) -> dict[_Key, list[_Attempt]]:
+        """Removes and returns a leader's failures, and up to `room` successes. Tenants that get no room are first in the next round."""
+        keys = self._by_leader.pop(leader)
+        taken = {key: self._remove(key) for key in keys if key[2]}
+        succeeded = [key for key in keys if not key[2]]
+        share = _share([len(self._waiting[key]) for key in succeeded[:room]], room)
+        for key in succeeded[:room]:
+            taken[key] = self._remove(key)[-share:]
+
+        if len(succeeded) > room:
+            self._by_leader[leader] = succeeded[room:room * ROUNDS_MAX]
+        for key in succeeded[room * ROUNDS_MAX:]:
+            self._remove(key)
+        return taken
+
+    def _remove(self, key: _Key) -> list[_Attempt]:
+        attempts = self._waiting.pop(key)
+        self._counts[key[2]] -= len(attempts)
+        return attempts
+
     async def _send_tests(self) -> None:
         tests, self._tests = self._tests, {}
         self._tested.clear()
         await self._send(tests)
 
-    async def _send(self, waiting: dict[tuple[str, str, bool], list[_Attempt]]) -> None:
+    async def _send(self, waiting: dict[_Key, list[_Attempt]]) -> None:
         try:
             for request in self._requests(waiting):
                 await self._broker.record(request)
         except SpillwayError as error:
             log.debug("attempts cannot be reported: %s", error)
 
-    def _requests(self, waiting: dict[tuple[str, str, bool], list[_Attempt]]) -> Iterator[pb.RecordAttemptsRequest]:
+    def _requests(self, waiting: dict[_Key, list[_Attempt]]) -> Iterator[pb.RecordAttemptsRequest]:
         request, count = pb.RecordAttemptsRequest(), 0
-        share = _share([len(attempts) for (_, _, failed), attempts in waiting.items() if not failed])
-        for (destination, tenant, failed), noted in waiting.items():
-            attempts = noted if failed else noted[-share:]
+        for (destination, tenant, _), attempts in waiting.items():
             add = request.tenants.add(destination=destination, tenant=tenant).attempts.add
             for one in attempts:
                 add(start_unix_ms=int(one.start * 1000), duration_ms=round(one.seconds * 1000), status=one.code,
@@ -111,11 +163,11 @@ class AttemptLog:
             yield request
 
 
-def _share(successes: list[int]) -> int:
+def _share(successes: list[int], room: int) -> int:
     """Returns how many successes each tenant may report, by how many each has. What some leave goes to the others."""
-    left, tenants = SUCCESSES_MAX, len(successes)
+    left, tenants = room, len(successes)
     for count in sorted(successes):
         if count * tenants > left:
-            return max(1, left // tenants)
+            return left // tenants
         left, tenants = left - count, tenants - 1
     return ATTEMPTS_KEPT

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from spillway.contract.limits import ATTEMPTS_KEPT
 from spillway.contract.trial import TEST_KEY_PREFIX, TESTS_KEPT
-from spillway.dispatcher.engine.attempts import SUCCESSES_MAX, AttemptLog
+from spillway.dispatcher.engine.attempts import LEADER_SECONDS, REPORT_SECONDS, SUCCESSES_MAX, WAITING_MAX, AttemptLog
 from spillway.dispatcher.ports import DELIVERED, Action, Outcome, Report
 
 
@@ -18,7 +18,7 @@ async def test_the_busiest_tenants_report_their_latest_successes_and_all_failure
     async def record(request) -> None:
         reported.update({one.tenant: [attempt.sequence for attempt in one.attempts] for one in request.tenants})
 
-    attempts = AttemptLog(SimpleNamespace(record=record))
+    attempts = AttemptLog(SimpleNamespace(record=record, leader_of_tenant=lambda *_: ""))
     count = ATTEMPTS_KEPT if busy < SUCCESSES_MAX else 3
     for tenant, requests, outcome in (("quiet", 3, DELIVERED), ("failing", 9, Outcome(Action.RETRY)),
                                       *((f"t{i}", count, DELIVERED) for i in range(busy))):
@@ -36,7 +36,7 @@ async def test_a_test_event_is_reported_at_once_however_busy_its_tenant_is() -> 
     async def record(request) -> None:
         reports.put_nowait([attempt.key for one in request.tenants for attempt in one.attempts])
 
-    attempts = AttemptLog(SimpleNamespace(record=record))
+    attempts = AttemptLog(SimpleNamespace(record=record, leader_of_tenant=lambda *_: ""))
     reporting = asyncio.create_task(attempts.report_tests())
     for key in [TEST_KEY_PREFIX] * 100 + ["k"] * 100:  # a producer can use such keys, too
         attempts.note(Report(DELIVERED, {}, None, False, 1.0, 200, None), 0.1,
@@ -46,3 +46,53 @@ async def test_a_test_event_is_reported_at_once_however_busy_its_tenant_is() -> 
     reporting.cancel()
     await attempts.report()
     assert reports.get_nowait() == ["k"] * ATTEMPTS_KEPT and reports.empty()
+
+
+class Cluster:
+    """Takes reports. Tenants are numbers, which are dealt out to the processes."""
+
+    def __init__(self, processes: int) -> None:
+        self.processes = processes
+        self.log = AttemptLog(self)
+        self.seconds = 0.0
+        self.calls: list[list] = []
+
+    def leader_of_tenant(self, destination: str, tenant: str) -> str:
+        return str(int(tenant) % self.processes)
+
+    async def record(self, request) -> None:
+        self.calls.append(list(request.tenants))
+
+    async def pause(self, seconds: float) -> None:
+        self.seconds += seconds
+
+    def note(self, tenants: range, sequence: int, outcome: Outcome = DELIVERED) -> None:
+        report, message = Report(outcome, {}, None, False, 1.0, 200, None), SimpleNamespace(id="", sequence=sequence)
+        for tenant in tenants:
+            run = SimpleNamespace(destination="d", tenant=str(tenant), key="k", shard=0)
+            self.log.note(report, 0.1, run, message, outcome, 1, int(outcome is not DELIVERED))
+
+    def latest(self) -> dict[int, int]:
+        return {int(one.tenant): one.attempts[-1].sequence for call in self.calls for one in call}
+
+
+@pytest.mark.parametrize("processes", [3, 16, 128])
+async def test_calls_and_successes_in_a_second_do_not_grow_with_the_cluster_and_each_tenants_last_success_arrives(processes: int) -> None:
+    cluster, tenants = Cluster(processes), range(150 * processes)
+    cluster.note(tenants, 1)
+    cluster.note(tenants, 2)
+    await cluster.log.report_round(cluster.pause)
+    assert len(cluster.calls) <= cluster.seconds / LEADER_SECONDS
+    assert sum(len(one.attempts) for call in cluster.calls for one in call) <= SUCCESSES_MAX * cluster.seconds / REPORT_SECONDS
+    assert all(len({int(one.tenant) % processes for one in call}) == 1 for call in cluster.calls), "no process has to pass anything on"
+
+    await cluster.log.report_round(cluster.pause)
+    assert cluster.latest() == dict.fromkeys(tenants, 2)
+
+
+async def test_a_failure_is_reported_in_the_next_round_however_many_successes_wait() -> None:
+    cluster = Cluster(3)
+    cluster.note(range(1, WAITING_MAX + 2), 1)
+    cluster.note(range(1), 7, Outcome(Action.RETRY))
+    await cluster.log.report_round(cluster.pause)
+    assert cluster.latest()[0] == 7
