@@ -282,7 +282,7 @@ class App:
         add_ErasureServiceServicer_to_server(ErasureService(self.node.erasure_steps, self.node.erasure_feed, self.node.meta),
                                              self.peer_server)
         add_MoveServiceServicer_to_server(MoveService(self.node.move_steps, self.node.meta), self.peer_server)
-        add_ShareServiceServicer_to_server(ShareService(self.node.reports), self.peer_server)
+        add_ShareServiceServicer_to_server(ShareService(self.node.reports, self.node.lender, self.node.borrower), self.peer_server)
         add_IncidentServiceServicer_to_server(self.events, self.peer_server)
         add_MemberServiceServicer_to_server(member_service(self.node), self.peer_server)
 

@@ -366,7 +366,7 @@ class SimNode:
         add_SettingsServiceServicer_to_server(settings_service(node), peers)
         add_MoveServiceServicer_to_server(MoveService(node.move_steps, node.meta), peers)
         add_ErasureServiceServicer_to_server(ErasureService(node.erasure_steps, node.erasure_feed, node.meta), peers)
-        add_ShareServiceServicer_to_server(ShareService(node.reports), peers)
+        add_ShareServiceServicer_to_server(ShareService(node.reports, node.lender, node.borrower), peers)
         add_ProcessServiceServicer_to_server(ProcessService(node.siblings), peers)
         add_MemberServiceServicer_to_server(member_service(node), peers)
         if options.events_after_seconds:

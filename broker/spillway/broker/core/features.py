@@ -35,6 +35,7 @@ LEVELS = {
                       "mappings in filters and batches, and its new variables; erasures that redact the answers to batches; the log of "
                       "deliveries"),
     7: Level("0.7.0", "counts of dropped events by reason; filters of tenants for later events only; patterns among chosen events; "
+                      "limits on leases and probes that hold for any number of processes; "
                       "consent categories of tenants; records and counts that follow a corrected clock"),
 }
 LEVEL_MIN, LEVEL_MAX = 1, 7  # at which this version can work
@@ -80,6 +81,7 @@ DROPS = 7  # entries of shards of version 6, and the rows that count drops by re
 PATTERNS = 7  # among the names of events in stored filters
 TENANT_CONSENT = 7  # `consent_categories` in rows of tenant settings of version 3, and their trait
 LATER_EVENTS = 7  # rows of tenant settings of version 3, with earlier filters
+PERMITS = 7  # Borrow and WakeBorrower, and the rank of probers in reports
 SEARCHES = 5  # older leaders do not know SearchMessages
 
 

@@ -16,6 +16,7 @@ PROBING: Final = 3
 PASSABLE: Final = (OPEN, HALF_OPEN)
 """States in which the scheduler may lease something."""
 FOR_EVER = -1  # in place of a time: closed until an operator opens it
+PROBERS = 3  # However many processes have closed a gate, it is probed as often as by this many.
 
 
 class Event(Enum):
@@ -42,3 +43,11 @@ _NEXT = {
 def after(state: int, event: Event) -> int:
     """Returns the state that follows. An event that does not concern a gate in its state, because it comes late, changes nothing."""
     return _NEXT.get((state, event), state)
+
+
+def probe_chance(others: int, first: bool) -> float:
+    """Returns the probability with which a process sends a probe that is due, if so many `others` have closed the same gate.
+
+    The `first` by rank always does, so no pause is longer than the policy says. The others must have a chance, because the first may have
+    only messages that never succeed."""
+    return 1.0 if first or others < PROBERS else (PROBERS - 1) / others

@@ -40,6 +40,8 @@ from spillway.broker.runtime.limits.backlog_sizes import BacklogSizes
 from spillway.broker.runtime.limits.budgets import Budgets
 from spillway.broker.runtime.limits.disk_share import DiskShare
 from spillway.broker.runtime.limits.peer_reports import PeerReports
+from spillway.broker.runtime.limits.permit_borrower import PermitBorrower
+from spillway.broker.runtime.limits.permit_lender import PermitLender
 from spillway.broker.runtime.limits.report_tree import ReportTree
 from spillway.broker.runtime.membership.balance import Balance
 from spillway.broker.runtime.membership.feature_levels import Levels
@@ -132,6 +134,8 @@ class Node:
         self.backlog_sizes = BacklogSizes(shards, meta, context.searches)
         self.reports = PeerReports(context, self.backlog_sizes, scheduler, gates, members, links, news,
                                    ReportTree(context, members, leaders, links, news), self._pooled)
+        self.lender = PermitLender(context, shards, members, links)
+        self.borrower = PermitBorrower(context, scheduler, members, leaders, links, self.lender, self._demanded)
         self.disk_share = DiskShare(context, shards, host.process.of)
         self.budgets = Budgets(context, self.backlog_sizes, self.reports, self.disk_share, self.settings)
         self.disk = Disk(config)
@@ -202,6 +206,7 @@ class Node:
 
     def _meta_changed(self) -> None:
         self.granting.meta_changed = True
+        self.borrower.follow_cluster()
         if self._placed != self.context.colocation.revision:
             self._placed = self.context.colocation.revision
             for shard in self.shards.led():
@@ -221,6 +226,7 @@ class Node:
         self.freshness.start()
         for one in (self.upkeep.tick(), self.upkeep.run(), self.backlog_sizes.watch_ages(self.context.idle_timer), self.reports.run(),
                     self.balance.run(), self.settings.run(), self.freshness.run(), self.erasures.run(),
+                    self.lender.run(), self.borrower.run(),
                     self.scrubber.run(), self.history_upkeep.run(), self.id_indexes.run(), self.mover.run()):
             self._tasks.append(self.context.start(one))
 

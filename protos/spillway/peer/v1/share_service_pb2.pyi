@@ -19,6 +19,185 @@ else:
 DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
+class BorrowRequest(_message.Message):
+    """Carries what has changed at a borrower; see spillway.broker.runtime.limits.permit_borrower."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROCESS_ID_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    FOLLOWS_FIELD_NUMBER: _builtins.int
+    REQUESTS_FIELD_NUMBER: _builtins.int
+    process_id: _builtins.str
+    """Id of the process that calls."""
+    number: _builtins.int
+    """Grows with every call of the process."""
+    follows: _builtins.int
+    """The number of its previous call to this lender. If 0, its earlier requests no longer count."""
+    @_builtins.property
+    def requests(self) -> _containers.RepeatedCompositeFieldContainer[Global___PermitRequest]:
+        """Each replaces the earlier request for its subject. At most 256."""
+
+    def __init__(
+        self,
+        *,
+        process_id: _builtins.str = ...,
+        number: _builtins.int = ...,
+        follows: _builtins.int = ...,
+        requests: _abc.Iterable[Global___PermitRequest] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["follows", b"follows", "number", b"number", "process_id", b"process_id", "requests", b"requests"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BorrowRequest: _TypeAlias = BorrowRequest  # noqa: Y015
+
+@_typing.final
+class PermitRequest(_message.Message):
+    """Says what a process has and wants of one limit."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SUBJECT_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    KEPT_FIELD_NUMBER: _builtins.int
+    WANTED_FIELD_NUMBER: _builtins.int
+    URGENT_FIELD_NUMBER: _builtins.int
+    subject: _builtins.bytes
+    """The destination's name, or destination NUL tenant."""
+    limit: _builtins.int
+    """Its `leases_max`, as the caller knows it."""
+    kept: _builtins.int
+    """The caller has at most this many leases out until it is granted more."""
+    wanted: _builtins.int
+    """How many leases it could have out."""
+    urgent: _builtins.bool
+    """A tenant without a backlog waits."""
+    def __init__(
+        self,
+        *,
+        subject: _builtins.bytes = ...,
+        limit: _builtins.int = ...,
+        kept: _builtins.int = ...,
+        wanted: _builtins.int = ...,
+        urgent: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kept", b"kept", "limit", b"limit", "subject", b"subject", "urgent", b"urgent", "wanted", b"wanted"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PermitRequest: _TypeAlias = PermitRequest  # noqa: Y015
+
+@_typing.final
+class BorrowResponse(_message.Message):
+    """Answer to BorrowRequest."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OUT_OF_STEP_FIELD_NUMBER: _builtins.int
+    SHARDS_FIELD_NUMBER: _builtins.int
+    GRANTS_FIELD_NUMBER: _builtins.int
+    out_of_step: _builtins.bool
+    """The lender has forgotten the caller or missed a call, and ignored this one. All permits from
+    it are void.
+    """
+    @_builtins.property
+    def shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The shards for whose limits the process lends permits now."""
+
+    @_builtins.property
+    def grants(self) -> _containers.RepeatedCompositeFieldContainer[Global___PermitGrant]:
+        """Grants for the requests of this call, and earlier grants that have changed."""
+
+    def __init__(
+        self,
+        *,
+        out_of_step: _builtins.bool = ...,
+        shards: _abc.Iterable[_builtins.int] | None = ...,
+        grants: _abc.Iterable[Global___PermitGrant] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["grants", b"grants", "out_of_step", b"out_of_step", "shards", b"shards"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BorrowResponse: _TypeAlias = BorrowResponse  # noqa: Y015
+
+@_typing.final
+class PermitGrant(_message.Message):
+    """Says how many leases of a subject a process may have out from now on."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SUBJECT_FIELD_NUMBER: _builtins.int
+    PERMITS_FIELD_NUMBER: _builtins.int
+    SCARCITY_FIELD_NUMBER: _builtins.int
+    subject: _builtins.bytes
+    """The destination's name, or destination NUL tenant."""
+    permits: _builtins.int
+    """The number of leases."""
+    scarcity: _builtins.int
+    """Whether others wait; see spillway.broker.core.scheduler.permit_pool."""
+    def __init__(
+        self,
+        *,
+        subject: _builtins.bytes = ...,
+        permits: _builtins.int = ...,
+        scarcity: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["permits", b"permits", "scarcity", b"scarcity", "subject", b"subject"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PermitGrant: _TypeAlias = PermitGrant  # noqa: Y015
+
+@_typing.final
+class WakeBorrowerRequest(_message.Message):
+    """Names a lender that has news."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROCESS_ID_FIELD_NUMBER: _builtins.int
+    process_id: _builtins.str
+    """Id of the process that calls."""
+    def __init__(
+        self,
+        *,
+        process_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["process_id", b"process_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WakeBorrowerRequest: _TypeAlias = WakeBorrowerRequest  # noqa: Y015
+
+@_typing.final
+class WakeBorrowerResponse(_message.Message):
+    """Answer to WakeBorrowerRequest."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WakeBorrowerResponse: _TypeAlias = WakeBorrowerResponse  # noqa: Y015
+
+@_typing.final
 class PoolRequest(_message.Message):
     """Carries a report or a total; see spillway.broker.runtime.limits.report_tree."""
 

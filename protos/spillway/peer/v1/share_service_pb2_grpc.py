@@ -47,6 +47,16 @@ class ShareServiceStub:
                 request_serializer=spillway_dot_peer_dot_v1_dot_share__service__pb2.PoolRequest.SerializeToString,
                 response_deserializer=spillway_dot_peer_dot_v1_dot_share__service__pb2.PoolResponse.FromString,
                 _registered_method=True)
+        self.Borrow = channel.unary_unary(
+                '/spillway.peer.v1.ShareService/Borrow',
+                request_serializer=spillway_dot_peer_dot_v1_dot_share__service__pb2.BorrowRequest.SerializeToString,
+                response_deserializer=spillway_dot_peer_dot_v1_dot_share__service__pb2.BorrowResponse.FromString,
+                _registered_method=True)
+        self.WakeBorrower = channel.unary_unary(
+                '/spillway.peer.v1.ShareService/WakeBorrower',
+                request_serializer=spillway_dot_peer_dot_v1_dot_share__service__pb2.WakeBorrowerRequest.SerializeToString,
+                response_deserializer=spillway_dot_peer_dot_v1_dot_share__service__pb2.WakeBorrowerResponse.FromString,
+                _registered_method=True)
 
 
 class ShareServiceServicer:
@@ -71,6 +81,21 @@ class ShareServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Borrow(self, request, context):
+        """Asks for permits of limits on leases, returns some, and renews all others that the caller has
+        from this process. From feature level 7 on.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def WakeBorrower(self, request, context):
+        """Asks a process to call Borrow at once, because its grants have changed.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ShareServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -83,6 +108,16 @@ def add_ShareServiceServicer_to_server(servicer, server):
                     servicer.Pool,
                     request_deserializer=spillway_dot_peer_dot_v1_dot_share__service__pb2.PoolRequest.FromString,
                     response_serializer=spillway_dot_peer_dot_v1_dot_share__service__pb2.PoolResponse.SerializeToString,
+            ),
+            'Borrow': grpc.unary_unary_rpc_method_handler(
+                    servicer.Borrow,
+                    request_deserializer=spillway_dot_peer_dot_v1_dot_share__service__pb2.BorrowRequest.FromString,
+                    response_serializer=spillway_dot_peer_dot_v1_dot_share__service__pb2.BorrowResponse.SerializeToString,
+            ),
+            'WakeBorrower': grpc.unary_unary_rpc_method_handler(
+                    servicer.WakeBorrower,
+                    request_deserializer=spillway_dot_peer_dot_v1_dot_share__service__pb2.WakeBorrowerRequest.FromString,
+                    response_serializer=spillway_dot_peer_dot_v1_dot_share__service__pb2.WakeBorrowerResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -142,6 +177,60 @@ class ShareService:
             '/spillway.peer.v1.ShareService/Pool',
             spillway_dot_peer_dot_v1_dot_share__service__pb2.PoolRequest.SerializeToString,
             spillway_dot_peer_dot_v1_dot_share__service__pb2.PoolResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Borrow(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.peer.v1.ShareService/Borrow',
+            spillway_dot_peer_dot_v1_dot_share__service__pb2.BorrowRequest.SerializeToString,
+            spillway_dot_peer_dot_v1_dot_share__service__pb2.BorrowResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def WakeBorrower(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.peer.v1.ShareService/WakeBorrower',
+            spillway_dot_peer_dot_v1_dot_share__service__pb2.WakeBorrowerRequest.SerializeToString,
+            spillway_dot_peer_dot_v1_dot_share__service__pb2.WakeBorrowerResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -44,6 +44,12 @@ class ShareServiceStub:
     """Passes a report one step towards the meta group's leader, or a total one step back. Replaces
     what the caller passed before.
     """
+    Borrow: _grpc.UnaryUnaryMultiCallable[_share_service_pb2.BorrowRequest, _share_service_pb2.BorrowResponse]
+    """Asks for permits of limits on leases, returns some, and renews all others that the caller has
+    from this process. From feature level 7 on.
+    """
+    WakeBorrower: _grpc.UnaryUnaryMultiCallable[_share_service_pb2.WakeBorrowerRequest, _share_service_pb2.WakeBorrowerResponse]
+    """Asks a process to call Borrow at once, because its grants have changed."""
 
 @_typing.type_check_only
 class ShareServiceAsyncStub(ShareServiceStub):
@@ -61,6 +67,12 @@ class ShareServiceAsyncStub(ShareServiceStub):
     """Passes a report one step towards the meta group's leader, or a total one step back. Replaces
     what the caller passed before.
     """
+    Borrow: _aio.UnaryUnaryMultiCallable[_share_service_pb2.BorrowRequest, _share_service_pb2.BorrowResponse]  # type: ignore[assignment]
+    """Asks for permits of limits on leases, returns some, and renews all others that the caller has
+    from this process. From feature level 7 on.
+    """
+    WakeBorrower: _aio.UnaryUnaryMultiCallable[_share_service_pb2.WakeBorrowerRequest, _share_service_pb2.WakeBorrowerResponse]  # type: ignore[assignment]
+    """Asks a process to call Borrow at once, because its grants have changed."""
 
 class ShareServiceServicer(metaclass=_abc_1.ABCMeta):
     """Lets nodes tell each other about destinations whose queues they share, so that gates, limits and
@@ -87,5 +99,23 @@ class ShareServiceServicer(metaclass=_abc_1.ABCMeta):
         """Passes a report one step towards the meta group's leader, or a total one step back. Replaces
         what the caller passed before.
         """
+
+    @_abc_1.abstractmethod
+    def Borrow(
+        self,
+        request: _share_service_pb2.BorrowRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_share_service_pb2.BorrowResponse, _abc.Awaitable[_share_service_pb2.BorrowResponse]]:
+        """Asks for permits of limits on leases, returns some, and renews all others that the caller has
+        from this process. From feature level 7 on.
+        """
+
+    @_abc_1.abstractmethod
+    def WakeBorrower(
+        self,
+        request: _share_service_pb2.WakeBorrowerRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_share_service_pb2.WakeBorrowerResponse, _abc.Awaitable[_share_service_pb2.WakeBorrowerResponse]]:
+        """Asks a process to call Borrow at once, because its grants have changed."""
 
 def add_ShareServiceServicer_to_server(servicer: ShareServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -8,7 +8,7 @@ and not ready, `withdraw` takes the demand back, sooner or later. A destination 
 from __future__ import annotations
 
 from spillway.broker.core.gates import HALF_OPEN, PASSABLE
-from spillway.broker.core.scheduler.flows import Consumer, Destination, Subscription
+from spillway.broker.core.scheduler.flows import Consumer, Destination, Subscription, Tenant
 from spillway.broker.core.scheduler.index import Index
 from spillway.contract.limits import DEMAND_LEASES_MAX
 
@@ -69,13 +69,13 @@ class Demands(Index):
         # What parked tenants have does not count. A consumer would keep slots for it that other nodes have work for.
         count = 0
         for _, _, tenant in destination.heap:
-            count += min(self._leasable(tenant), max(0, tenant.slots - tenant.held) if tenant.slots else DEMAND_LEASES_MAX)
+            count += min(_permitted(tenant, self._room_of(tenant)), DEMAND_LEASES_MAX)
             if count >= DEMAND_LEASES_MAX:
                 break
         count = max(1, count)  # only a pick takes a tenant out of the heap, and sets the timer that brings it back
         if destination.limited:
             if destination.slots:
-                count = min(count, destination.slots - destination.held)
+                count = _permitted(destination, min(count, destination.slots - destination.held))
             if destination.bucket is not None:
                 count = min(count, destination.bucket.whole())
         return 1 if destination.gate == HALF_OPEN else count
@@ -113,3 +113,9 @@ class Demands(Index):
         del self.demands[destination.name]
         self.stirred.pop(subscription, None)
         destination.subscriptions.remove(subscription)
+
+
+def _permitted(who: Destination | Tenant, leases: int) -> int:
+    """Returns for how many of some further leases a flow has permits."""
+    permits = who.permits
+    return leases if permits is None or not permits.limit else min(leases, max(0, permits.allowed - who.held))

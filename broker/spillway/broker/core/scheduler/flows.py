@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from spillway.broker.core.admission import prices
 from spillway.broker.core.gates import FOR_EVER, OPEN
 from spillway.broker.core.policy import UNLIMITED, Adaptive, Limit, Policy, TenantPolicy, tenant_limit, tenant_policy
-from spillway.broker.core.scheduler.limits import Congestion, RateLimit, lower, slots
+from spillway.broker.core.scheduler.limits import Congestion, Permits, RateLimit, lower, permits_for, slots
 from spillway.broker.core.scheduler.names import NameQueue
 from spillway.broker.core.tenant_settings import UNIFORM, UNSET, SettingsSource, Tenancy, TenantSettings
 from spillway.contract.patterns import fits
@@ -59,8 +59,8 @@ class Tenant(FlowAccount):
     """A tenant inside a destination."""
 
     __slots__ = ("asleep_until", "blocked", "bucket", "choosy", "concurrency", "destination", "failing_until", "failures", "gate", "hold",
-                 "leases_max", "limit_fraction", "limited", "name", "pressed", "price", "prober", "probes", "queued", "ready", "settings",
-                 "sheds", "slots", "ticket", "waits_until", "weight")
+                 "leases_max", "limit_fraction", "limited", "name", "permits", "pressed", "price", "prober", "probes", "queued", "ready",
+                 "settings", "sheds", "slots", "ticket", "waits_until", "weight")
 
     def __init__(self, name: bytes, destination: Destination, hold: int, now_ms: int) -> None:
         super().__init__()
@@ -77,6 +77,7 @@ class Tenant(FlowAccount):
         self.weight = 1.0
         self.bucket: RateLimit | None = None
         self.leases_max = 0
+        self.permits: Permits | None = None  # with `leases_max`, each lease needs one, too
         self.slots = 0  # leases that may be out at a time on this node; 0: no limit
         self.limit_fraction = destination.fraction_of(name)  # this node's part of its limits
         self.pressed = False  # that part has been too small, and the tenant has not been idle since
@@ -104,6 +105,7 @@ class Tenant(FlowAccount):
         limit = self.settings.limit or tenant_limit(policy, name)
         self.bucket = _bucket(self.bucket, limit, self.limit_fraction, now_ms)
         self.leases_max = limit.leases_max
+        self.permits = permits_for(self.permits, limit.leases_max if self.destination.uses_permits else 0)
         self.look()
         self.limited = limit != UNLIMITED or self.hold != 0 or self.slots > 0
 
@@ -129,7 +131,7 @@ class Tenant(FlowAccount):
 
     def look(self) -> None:
         """Updates how many leases may be out on this node."""
-        self.slots = slots(self.leases_max, self.limit_fraction)
+        self.slots = self.destination.slots_of(self.leases_max, self.limit_fraction)
         if most := self.destination.tenancy.requests_max:
             if self.concurrency is not None and self.destination.tenancy.requests_auto:
                 most = self.concurrency.limit
@@ -143,11 +145,14 @@ class Destination:
     """A destination with work or leases."""
 
     __slots__ = ("asleep_until", "blocked", "bucket", "congestion", "crowded", "failing_held", "gate", "heap", "held", "hold", "light",
-                 "light_ms", "limit_fraction", "limited", "name", "policy", "prober", "ready", "slots", "source", "special",
-                 "subscriptions", "tenancy", "tenant_fractions", "tenants", "usual_ms", "virtual", "weight", "weights", "well_ms")
+                 "light_ms", "limit_fraction", "limited", "name", "permits", "policy", "prober", "ready", "slots", "source", "special",
+                 "subscriptions", "tenancy", "tenant_fractions", "tenants", "uses_permits", "usual_ms", "virtual", "weight", "weights",
+                 "well_ms")
 
-    def __init__(self, name: bytes, policy: Policy, hold: int, limit_fraction: float, now_ms: int, source: SettingsSource) -> None:
+    def __init__(self, name: bytes, policy: Policy, hold: int, limit_fraction: float, now_ms: int, source: SettingsSource,
+                 uses_permits: bool) -> None:
         self.name = name
+        self.uses_permits = uses_permits  # see `Index.use_permits`
         self.source = source
         self.tenancy: Tenancy = UNIFORM
         self.tenants: dict[bytes, Tenant] = {}
@@ -168,6 +173,7 @@ class Destination:
         self.blocked = False
         self.asleep_until = 0
         self.slots = 0
+        self.permits: Permits | None = None
         self.bucket: RateLimit | None = None
 
         self.limit_fraction = limit_fraction  # this node's part of the destination's limits
@@ -184,6 +190,7 @@ class Destination:
         self.tenancy = self.source.tenancy(self.name)
         self.weight = policy.weight
         self.bucket = _bucket(self.bucket, policy.limit, self.limit_fraction, now_ms)
+        self.permits = permits_for(self.permits, policy.limit.leases_max if self.uses_permits else 0)
         self.congestion.follow(self._adaptive())
         self.special = bool(policy.tenants) or policy.tenant_limit != UNLIMITED or self.tenancy != UNIFORM
         self.look()
@@ -192,13 +199,17 @@ class Destination:
         """Returns this node's part of a tenant's limits."""
         return self.tenant_fractions.special.get(tenant, self.tenant_fractions.usual)
 
+    def slots_of(self, leases_max: int, fraction: float) -> int:
+        """Returns the most that this process can get of a `leases_max`."""
+        return leases_max if self.uses_permits else slots(leases_max, fraction)
+
     def _adaptive(self) -> Adaptive:
         # Whether the node can take what it sends to itself says nothing about an endpoint.
         return _NEVER if self.name.startswith(INTERNAL) else self.policy.adaptive
 
     def look(self) -> None:
         """Updates how many leases may be out on this node, and whether limits must be checked before it is picked."""
-        self.slots = lower(slots(self.policy.limit.leases_max, self.limit_fraction),
+        self.slots = lower(self.slots_of(self.policy.limit.leases_max, self.limit_fraction),
                            slots(self.congestion.policy.pinned, self.limit_fraction))
         self.limited = self.hold != 0 or self.policy.limit != UNLIMITED or self.slots > 0
 

@@ -24,6 +24,7 @@ _PLAIN = Policy()
 _UNDIVIDED = 1.0, WHOLE
 PRESSED_MS = 5_000  # a tenant keeps a part of its own of its limit for this long after its last lease
 YIELD_MS = 50  # between looks at the tenants whose elastic leases wait, and at unsifted queues
+QUIET_MS = 2_000  # a tenant that has had no lease for this long has no backlog
 WELL_MS = 2_000  # for which a success shows that a destination has a tenant that is not failing
 LINGER_MS = 60_000  # an empty flow is remembered for this long after one of its leases came back
 LINGERING_MAX = 32  # flows of a destination, or of a subscription, that are remembered so; among more, some always have something
@@ -63,6 +64,10 @@ class Index:
         self.settings = NO_SETTINGS
         self.funds = LeaseFunds()
         self.unsifted = Unsifted()
+        self._uses_permits = False
+        self.permit_changes: dict[Destination | Tenant, None] = {}  # flows that may need more permits or fewer; in order
+        self.on_permit_change: Callable[[], object] = lambda: None
+        """Is called when `permit_changes` is no longer empty."""
         self._yielding: dict[Tenant, bool] = {}  # tenants that wait for funds, in order, and whether a new queue can end that
         self._order = 0  # of flows with the same tag, the first one that came goes first
         self._now_ms = 0  # the latest time that a caller gave
@@ -95,6 +100,8 @@ class Index:
         else:
             tenant.ready.append(queue)
         tenant.destination.ready += 1
+        if tenant.permits is not None or tenant.destination.permits is not None:
+            self._claim_permits(tenant)
         if tenant.blocked and self._yielding.get(tenant) and not tenant.is_elastic():
             del self._yielding[tenant]
             tenant.blocked = False
@@ -106,7 +113,7 @@ class Index:
         if destination is None:
             fraction, tenants = self._limit_fractions.get(name, _UNDIVIDED)
             destination = self.destinations[name] = Destination(
-                name, self._policy_of(name), self._holds.get(name, 0), fraction, self._now_ms, self.settings)
+                name, self._policy_of(name), self._holds.get(name, 0), fraction, self._now_ms, self.settings, self._uses_permits)
             destination.tenant_fractions = tenants
             destination.subscriptions = [s for s in self.subscriptions.values() if s.matches(name)]
         return destination
@@ -391,9 +398,11 @@ class Index:
                 until = FOR_EVER  # the end of a lease wakes it
             elif who.bucket is not None and not who.bucket.available(self._now_ms, who.limit_fraction):
                 until = who.bucket.ready_ms(who.limit_fraction)
+            elif self._lacks_permit(who):
+                until = FOR_EVER  # `permit` or the end of a lease wakes it
             else:
                 return False
-            if isinstance(who, Tenant):
+            if isinstance(who, Tenant) and (who.bucket is not None or not self._uses_permits):
                 who.pressed = True
         who.blocked = True
         if until != FOR_EVER:
@@ -420,6 +429,75 @@ class Index:
             self._wake_tenant(who)
         else:
             self._wake(who)
+
+    # Permits
+
+    def use_permits(self, used: bool) -> None:
+        """Sets whether leases under a `leases_max` need permits. Otherwise that limit is divided like a rate, and each process gets at
+        least one lease."""
+        if used != self._uses_permits:
+            self._uses_permits = used
+            for name, destination in self.destinations.items():
+                destination.uses_permits = used
+                self.policy_changed(name)
+
+    def permit(self, who: Destination | Tenant, allowed: int) -> None:
+        """Sets how many permits a flow has."""
+        permits = who.permits
+        assert permits is not None
+        permits.allowed = allowed
+        if permits.lacking and allowed > who.held:
+            permits.lacking = False
+            self._unblock(who)
+
+    def permits_wanted(self, who: Destination | Tenant) -> int:
+        """Returns how many more leases of a flow could go out now if it had the permits. One that was refused a lease wants at least one,
+        since only a permit brings it back."""
+        assert who.permits is not None
+        least = int(who.permits.lacking)
+        destination = who.destination if isinstance(who, Tenant) else who
+        if (who.blocked and not least) or destination.gate not in PASSABLE or self._held_until(destination):
+            return least
+        if isinstance(who, Tenant):
+            return max(least, self._room_of(who))
+
+        count = 0
+        for _, _, tenant in who.heap:
+            count += self._room_of(tenant)
+            if count >= who.permits.limit:
+                break
+        return max(least, count, int(_has_work(who)))
+
+    def _room_of(self, tenant: Tenant) -> int:
+        leasable = self._leasable(tenant)
+        return min(leasable, max(0, tenant.slots - tenant.held)) if tenant.slots else leasable
+
+    def _claim_permits(self, tenant: Tenant) -> None:
+        """Asks for permits as soon as a tenant has work, so that they are on their way before a consumer wants a lease."""
+        destination = tenant.destination
+        if len(tenant.ready) > 1:
+            return
+        quiet = tenant.start <= destination.virtual or self._now_ms - tenant.voted_ms > QUIET_MS
+        if destination.permits is not None and quiet and not tenant.held and not tenant.failures:
+            destination.permits.urgent = tenant.name
+        self._review_permits(tenant)
+        self._review_permits(destination)
+
+    def _lacks_permit(self, who: Destination | Tenant) -> bool:
+        permits = who.permits
+        if permits is None or not permits.limit or who.held < permits.allowed or not _has_work(who):
+            return False
+        permits.lacking = True
+        self._review_permits(who)
+        return True
+
+    def _review_permits(self, who: Destination | Tenant) -> None:
+        permits = who.permits
+        if permits is not None and permits.limit:
+            if not self.permit_changes:
+                self.on_permit_change()
+            permits.claimed = True
+            self.permit_changes[who] = None
 
     # Gates
 
@@ -515,7 +593,10 @@ class Index:
     def leases_limit(self, name: bytes) -> int:
         """Returns how many leases of a destination may be out at a time on this node; 0: no limit."""
         destination = self.destinations.get(name)
-        return 0 if destination is None else lower(destination.slots, self._adaptive(destination))
+        if destination is None:
+            return 0
+        most, permits = lower(destination.slots, self._adaptive(destination)), destination.permits
+        return min(most, max(permits.allowed, destination.held)) if permits is not None and permits.limit else most
 
     def _adaptive(self, destination: Destination) -> int:
         """Returns the adaptive limit if it holds for all tenants that have work, else 0."""
@@ -561,6 +642,8 @@ class Index:
             most = lower(tenant.slots, destination.congestion.slots(destination.limit_fraction) if crowded else 0)
             full = crowded or 0 < most <= tenant.held
 
+        if not full and who.permits is not None and who.permits.lacking:
+            most, full = who.permits.limit, True
         bucket = who.bucket
         dry = bucket is not None and not bucket.available(self._now_ms, who.limit_fraction)
         return Waiting(ready, who.held, hold, who.gate, bucket.ready_ms(who.limit_fraction) if dry and bucket is not None else 0,
@@ -606,6 +689,8 @@ class Index:
                     tenant.bucket is None or tenant.bucket.is_full(now, tenant.limit_fraction)):
                 if tenant.pressed and tenant.name in destination.tenant_fractions.special and now - tenant.voted_ms < PRESSED_MS:
                     continue  # or it would begin again with an equal part
+                if tenant.permits is not None and tenant.permits.claimed:
+                    continue
                 if lingering < LINGERING_MAX and tenant.proven and now - tenant.voted_ms < LINGER_MS:
                     lingering += 1
                     continue
@@ -619,6 +704,8 @@ class Index:
         """Returns whether a destination has nothing, holds nothing and owes nothing."""
         if destination.tenants or destination.held or destination.gate != OPEN or self._wanted(destination):
             return False
+        if destination.permits is not None and destination.permits.claimed:
+            return False
         if destination.bucket is not None and not destination.bucket.is_full(now, destination.limit_fraction):
             return False
         return destination.congestion.idle(now) and not any(
@@ -631,6 +718,13 @@ class Index:
             for tenant in destination.tenants.values():
                 tenant.ready.retain(lambda queue: shard_of(queue) not in belongs)
             destination.ready = sum(len(tenant.ready) for tenant in destination.tenants.values())
+
+
+def _has_work(who: Destination | Tenant) -> bool:
+    """Returns whether a flow may have a use for a permit. One whose last queue has gone stays in its heap until its next turn."""
+    if isinstance(who, Tenant):
+        return who.waits_until != FOR_EVER
+    return who.ready > 0 and bool(who.heap)
 
 
 def _lingers(destination: Destination, guests: Counter[Subscription], now: int) -> bool:

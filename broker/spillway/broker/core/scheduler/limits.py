@@ -15,6 +15,7 @@ CLEAN_WINDOW_MIN = 5  # if the limit is in use and none fails; at a limit of 2, 
 DECREASE = 0.7  # as in CUBIC (RFC 9438): on average nearer to what the destination can take than with a half
 UNBINDING = 4.0  # a limit that is this many times what is in use is dropped
 FORGET_MS = 60_000  # a destination's limit is forgotten after this time without deliveries
+TURN_MS = 100  # for which a process may use a permit that others wait for; handing it over takes about a tenth of that
 _EPSILON = 1e-9
 
 
@@ -62,6 +63,41 @@ def slots(limit: int, fraction: float) -> int:
 def lower(one: int, other: int) -> int:
     """Returns the lower of two limits of leases; 0: no limit."""
     return min(one, other) if one and other else one or other
+
+
+class Permits:
+    """Holds what this process has borrowed of a `leases_max`; see `permit_claims`."""
+
+    __slots__ = ("allowed", "claimed", "lacking", "limit", "since_ms", "takes_turns", "turn_for", "urgent", "used")
+
+    def __init__(self) -> None:
+        self.limit = 0  # of the whole cluster; 0 if it was lifted
+        self.allowed = 0  # leases that may be out in this process
+        self.since_ms = 0  # when it last got more
+        self.takes_turns = False  # Other processes wait for their turn.
+        self.lacking = False  # A lease was refused for lack of a permit, and none has become free since.
+        self.urgent: bytes | None = None  # a tenant without a backlog that has got work since the last permit came
+        self.turn_for: bytes | None = None  # the same tenant once the permit is here
+        self.used = False  # A lease has ended since the claim was last reviewed.
+        self.claimed = False  # A claim refers to the destination or tenant, so the scheduler must not forget that.
+
+    def lease_ended(self, tenant: bytes, now_ms: int) -> None:
+        """Frees a permit. A turn ends only here, so each turn has at least one lease. It has a second if another tenant took the one
+        that was meant for the urgent tenant."""
+        self.used, self.lacking = True, False
+        if self.takes_turns and abs(now_ms - self.since_ms) >= TURN_MS and (self.turn_for is None or self.turn_for == tenant):
+            self.allowed = 0
+        self.turn_for = None
+
+
+def permits_for(old: Permits | None, limit: int) -> Permits | None:
+    """Returns the permits for a new limit. Old ones stay even without a limit, because they have yet to be returned."""
+    if old is None and not limit:
+        return None
+    permits = old or Permits()
+    permits.limit = limit
+    permits.lacking = permits.lacking and limit > 0
+    return permits
 
 
 class Congestion:

@@ -158,6 +158,8 @@ class Scheduler(Demands):
                         continue
             heappop(heap)
             subscription.queued.discard(destination)
+            if destination.permits is not None:
+                self._review_permits(destination)
 
         for entry in restrained:
             heappush(heap, entry)
@@ -221,6 +223,8 @@ class Scheduler(Demands):
                     break
             heappop(heap)
             tenant.queued = False
+            if tenant.permits is not None:
+                self._review_permits(tenant)
 
         if restrained is not None:
             for entry in restrained:
@@ -443,6 +447,12 @@ class Scheduler(Demands):
         if now_ms - subscription.busy_ms >= USE_MS:
             subscription.use(now_ms)
 
+        if tenant.permits is not None:
+            tenant.permits.lease_ended(tenant.name, now_ms)
+            self._review_permits(tenant)
+        if destination.permits is not None:
+            destination.permits.lease_ended(tenant.name, now_ms)
+            self._review_permits(destination)
         if tenant.blocked:
             self._unblock(tenant)
         if destination.blocked:

@@ -1,7 +1,7 @@
 """Tells the other nodes about destinations whose queues they share, several times a second: bytes and ages (for budgets), demand (for
 limits), and closed gates. All of it is a hint. What must survive is in the shards and in the meta group.
 
-Reports are always a little late. So a budget may be exceeded by what comes in between two of them. A limit, which is divided by demand, may
+Reports are always a little late. So a budget may be exceeded by what comes in between two of them. A rate, which is divided by demand, may
 be exceeded while demand moves between nodes. A node that has not heard from another one for a while forgets what it told.
 
 Reports travel through the `pool`. Below feature level LARGE, every node calls every other one instead.
@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 
 import grpc
 from spillway.broker.core import features
+from spillway.broker.core.gates import probe_chance
 from spillway.broker.core.policy import UNLIMITED, Adaptive, Policy
 from spillway.broker.core.scheduler import Scheduler, tallies
 from spillway.broker.core.scheduler.limit_parts import NOBODY, TenantParts, part_of_limit, pooled_part, weight_of
@@ -29,6 +30,7 @@ from spillway.broker.runtime.peers.links import Links
 from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.replica.gates import Gates
 from spillway.peer.v1.share_service_pb2 import SharedSubject, ShareRequest, ShareResponse
+from xxhash import xxh32_intdigest
 
 SHARE_SECONDS, SHARE_SECONDS_MAX = 0.25, 1.0
 PAGE = 500  # destinations looked at before others get a turn
@@ -147,7 +149,8 @@ class PeerReports:
         tallies.add(own, self._tenants.tell(demands, processes, now))
         tallies.add(own, dict.fromkeys(self._questions, Tally(asked=1)))
         tallies.add(own, {subject: Tally(oldest_ms=oldest) for subject, oldest in self._backlog_sizes.oldest.items()})
-        tallies.add(own, {subject: Tally(closed=1, until_ms=until) for subject, until in self._gates.closed_for_others()})
+        tallies.add(own, {subject: Tally(closed=1, until_ms=until, prober=self._rank(subject))
+                          for subject, until in self._gates.closed_for_others()})
         tallies.add(own, dict.fromkeys(self._gates.opened_lately(), Tally(opened=1)))
         return own
 
@@ -190,6 +193,13 @@ class PeerReports:
                 elif told.opened:
                     opened.add(subject)
         self._gates.follow_others(closed, opened)
+        if self._context.feature(features.PERMITS):
+            # After a success elsewhere, every process should find out at once whether its own messages pass, too.
+            self._gates.share_probes({subject: probe_chance(told.closed, self._rank(subject) >= told.prober)
+                                      for subject, told in self._others.items() if told.closed and not told.opened})
+
+    def _rank(self, subject: bytes) -> int:
+        return xxh32_intdigest(self._members.process_id.encode() + subject)
 
     async def divide_limits(self) -> None:
         """Takes this node's part of every limit. Lets others have a turn now and then."""

@@ -7,6 +7,7 @@ place that opens and closes them:
 - Operators pause and park; the meta group knows it.
 - Another node that keeps a gate closed says so several times a second, and probes. This one delivers nothing there meanwhile.
   If that lasts, it probes, too: the other node may have only messages that will never succeed.
+- Where many processes have closed a gate, most of them skip a probe that is due, and pause as if it had failed.
 """
 from __future__ import annotations
 
@@ -98,6 +99,9 @@ class Gates:
         """Closed by failures, of all shards that this node leads: subject -> (until in ms since 1970, how often in a row)."""
         self._stepped_ms: dict[bytes, int] = {}  # those of them whose steps are counted here -> when the last one was
         self._emptied: set[bytes] = set()  # those of them that may have no messages left
+        self._skips: dict[bytes, int] = {}  # those of them that have skipped probes -> how many; each is a step of the backoff
+        self._skipping: dict[bytes, None] = {}  # those of them whose present pause follows a skipped probe
+        self._chances: Mapping[bytes, float] = {}  # see `share_probes`
         self._followed: dict[bytes, Hold] = {}  # operators' gates that the scheduler knows
 
         self._elsewhere: dict[bytes, int] = {}  # closed by other nodes -> until, as the scheduler knows it
@@ -115,7 +119,10 @@ class Gates:
             return max(until, now + delay_ms)
         if until > now or (until and self._is_counted(subject, granted_ms)):
             return until
-        return now + park_ms(self._context.policy(subject.split(b"\0")[0]), step, self._context.random())
+        return now + self._pause_ms(subject, step)
+
+    def _pause_ms(self, subject: bytes, step: int) -> int:
+        return park_ms(self._context.policy(subject.split(b"\0")[0]), step + self._skips.get(subject, 0), self._context.random())
 
     def count_failure(self, subject: bytes, granted_ms: int) -> None:
         """Counts a step of a gate's backoff for a failed lease. All leases that were out together make one step, however late they end.
@@ -134,6 +141,7 @@ class Gates:
         until = max(until, known_until)
         self.failed[subject] = (until, known_step if subject in self._stepped_ms else max(step, known_step))
         self._overruled.discard(subject)
+        self._skipping.pop(subject, None)
         self._tell(subject, Event.FAILED)
         self._timers.add(until, GATE, subject)
         if self._elsewhere.get(subject):
@@ -142,10 +150,29 @@ class Gates:
 
     def due(self, subject: bytes, now: int) -> None:
         """Half-opens a gate that is due: the scheduler lets one probe through."""
-        until, _ = self.failed.get(subject, (0, 0))
-        if until and until <= now and self._scheduler.gate(subject) == CLOSED:
+        until, step = self.failed.get(subject, (0, 0))
+        if not until or until > now or self._scheduler.gate(subject) != CLOSED:
+            return
+        chance = self._chances.get(subject, 1.0)
+        if chance < 1 and self._scheduler.has_ready(subject) and self._context.random() >= chance:
+            until = now + self._pause_ms(subject, step)
+            self.failed[subject] = (until, step)
+            self._skips[subject] = self._skips.get(subject, 0) + 1
+            self._skipping[subject] = None
+            self._timers.add(until, GATE, subject)
+        else:
+            self._skipping.pop(subject, None)
             self._tell(subject, Event.DUE)
             self._take_turn()
+
+    def share_probes(self, chances: Mapping[bytes, float]) -> None:
+        """Sets the probability with which this process sends a probe that is due; it is 1 for all other subjects. Where it has become 1,
+        a probe that was skipped goes out now."""
+        self._chances = chances
+        now = self._context.now_ms()
+        for subject in [subject for subject in self._skipping if chances.get(subject, 1.0) == 1]:
+            self.failed[subject] = (now, self.failed[subject][1])
+            self.due(subject, now)
 
     def probe_succeeded(self, pick: Pick) -> None:
         """Opens the gates that let a probe through, which was acknowledged."""
@@ -160,8 +187,7 @@ class Gates:
     def open(self, subject: bytes) -> bool:
         """Opens a gate that failures closed, on this node; returns whether it was closed."""
         found = self.failed.pop(subject, None) is not None
-        self._stepped_ms.pop(subject, None)
-        self._tell(subject, Event.RESET)
+        self._reset(subject)
         for shard in self._shards.values():
             if shard.leading and subject in shard.gates:
                 shard.open_gate(subject)
@@ -188,6 +214,12 @@ class Gates:
         return (any(shard.has_messages(subject) for shard in led if subject in shard.gates)
                 or any(shard.has_messages(subject) for shard in led))
 
+    def _reset(self, subject: bytes) -> None:
+        self._stepped_ms.pop(subject, None)
+        self._skips.pop(subject, None)
+        self._skipping.pop(subject, None)
+        self._tell(subject, Event.RESET)
+
     def _tell(self, subject: bytes, event: Event) -> None:
         self._scheduler.set_gate(subject, after(self._scheduler.gate(subject), event))
 
@@ -197,8 +229,7 @@ class Gates:
         for subject in subjects:
             if subject in self.failed and not any(shard.leading and subject in shard.gates for shard in self._shards.values()):
                 until, _ = self.failed.pop(subject)
-                self._stepped_ms.pop(subject, None)
-                self._tell(subject, Event.RESET)
+                self._reset(subject)
                 if not self._alone():
                     now = self._context.now_ms()
                     self._heard_ms[subject] = now

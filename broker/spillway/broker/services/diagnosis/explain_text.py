@@ -182,6 +182,9 @@ class Causes:
             return None
 
         tenant, out = self._scheduler.known_tenant(subject) if subject != name else None, counted(limit.held, "lease")
+        permits = (tenant or flow).permits
+        if permits is not None and limit.leases_max == permits.limit:
+            return Cause(pb.STALL_CAUSE_LIMIT, f"{what} has reached its concurrency limit ({counted(permits.limit, 'lease')})", remedy)
         chosen = (flow.policy.limit.leases_max, flow.policy.adaptive.pinned) if tenant is None else (tenant.leases_max,)
         if limit.leases_max in [slots(one, flow.limit_fraction) for one in chosen]:
             return Cause(pb.STALL_CAUSE_LIMIT, f"{what} has reached its concurrency limit ({out})", remedy)

@@ -1,0 +1,107 @@
+"""Decides how many permits of a `leases_max` this process asks for, and when it returns them. Pure; `permit_pool` is the lender's side.
+
+A lease may need two permits, its tenant's and its destination's. A process keeps the tenant's while it waits for the destination's, but
+never the other way round, so two processes cannot wait for each other.
+"""
+from __future__ import annotations
+
+from spillway.broker.core.scheduler.flows import Destination, Tenant
+from spillway.broker.core.scheduler.index import Index
+from spillway.broker.core.scheduler.limits import slots
+from spillway.broker.core.scheduler.permit_pool import ENOUGH, TURNS, Grant, Request
+
+IDLE_SECONDS = 2.0  # Unused permits are kept for this long, if there are enough for all processes.
+# A permit that others wait for is returned if no consumer takes a lease for this long. Consumers that are at work get more time.
+UNUSED_SECONDS, UNUSED_SECONDS_AT_WORK = 1.0, 5.0
+
+
+class Claim:
+    """Follows the permits of one destination or tenant in this process."""
+
+    def __init__(self, index: Index, flow: Destination | Tenant, now: float) -> None:
+        assert flow.permits is not None
+        self._index = index
+        self._flow = flow
+        self._destination = flow.destination if isinstance(flow, Tenant) else flow
+        self._permits = flow.permits
+        self._sent = Request()
+        self._booked = 0  # the permits that the lender counts as out
+        self._wanted = 0
+        self.scarcity = ENOUGH
+
+        self._wanted_at = now
+        self._moved_at = now  # when consumers last took leases, or could not have taken any
+        self._virtual = self._destination.virtual  # It grows with the leases of any tenant.
+        self._unused = False  # No consumer takes its work, so it asks for nothing until one tries.
+
+    def review(self, now: float, processes: int, cut_off: bool) -> bool:
+        """Gives up the permits that are not needed. Returns whether the lender should get a new `request`. A process that is `cut_off`
+        from the lender helps itself to an equal part of the limit."""
+        permits, held = self._permits, self._flow.held
+        self._watch_use(now)
+        wanted = self._wanted = min(permits.limit, held + (0 if self._unused else self._index.permits_wanted(self._flow)))
+        if wanted:
+            self._wanted_at = now
+
+        idle = now - self._wanted_at > IDLE_SECONDS
+        if cut_off and not idle:
+            self._index.permit(self._flow, slots(permits.limit, 1 / processes))
+        elif idle or self.scarcity != ENOUGH or permits.limit < processes:
+            permits.allowed = min(permits.allowed, wanted)
+
+        sent = self._sent
+        if self.is_over():
+            return bool(sent.limit or self._booked)
+        if self._kept() != self._booked or permits.limit != sent.limit:
+            return True
+        if wanted <= permits.allowed:
+            return False
+        # A request that is not met yet stays in the lender's line, and is repeated only if it has changed much.
+        now_urgent = permits.urgent is not None and not sent.urgent and not self._booked
+        return sent.wanted <= permits.allowed or wanted >= 2 * sent.wanted or now_urgent
+
+    def _watch_use(self, now: float) -> None:
+        permits, destination = self._permits, self._destination
+        if permits.used:
+            self._wanted_at = now
+        if permits.used or permits.lacking:
+            self._unused = False
+
+        waits = permits.allowed <= self._flow.held or (destination.permits is not None and destination.permits.lacking)
+        if waits or permits.used or destination.virtual != self._virtual:
+            self._moved_at, self._virtual = now, destination.virtual
+        elif self.scarcity != ENOUGH and now - self._moved_at > (UNUSED_SECONDS_AT_WORK if destination.held else UNUSED_SECONDS):
+            self._unused = True
+        permits.used = False
+
+    def _kept(self) -> int:
+        return max(self._permits.allowed, self._flow.held) if self._permits.limit else 0
+
+    def is_over(self) -> bool:
+        """Returns whether it neither has nor wants a permit, as of the last `review`."""
+        return not self._wanted and not self._kept()
+
+    def end(self) -> None:
+        """Lets the scheduler forget the destination or tenant again."""
+        self._permits.claimed = self._flow in self._index.permit_changes
+
+    def request(self) -> Request:
+        """Returns what to tell the lender. Call `review` first."""
+        self._booked = self._kept()
+        self._sent = Request(self._permits.limit, self._booked, self._wanted, self._permits.urgent is not None)
+        return self._sent
+
+    def granted(self, grant: Grant, now: float, now_ms: int) -> None:
+        """Applies a grant of the lender."""
+        permits = self._permits
+        if grant.permits > self._booked:
+            self._booked, self._moved_at = grant.permits, now
+            permits.since_ms, permits.turn_for, permits.urgent = now_ms, permits.urgent, None
+        self.scarcity = grant.scarcity
+        permits.takes_turns = grant.scarcity == TURNS
+        self._index.permit(self._flow, grant.permits)
+
+    def revoke(self) -> None:
+        """Stops using the permits, because the lender may not know of them. The leases that are out run on."""
+        self._sent, self._booked = Request(), 0
+        self._permits.allowed, self._permits.takes_turns = 0, False

@@ -1,0 +1,235 @@
+"""Borrows the permits that this process needs for leases under a `leases_max`; see `core.scheduler.permit_claims`.
+
+Calls carry only what has changed, and any call renews all permits from that lender. After a call has failed, the borrower stops using
+those permits and asks for them anew. A process without work under such a limit makes no calls.
+"""
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import islice
+
+import grpc
+from spillway.broker.core import features
+from spillway.broker.core.scheduler import Scheduler, Tenant
+from spillway.broker.core.scheduler.permit_claims import Claim
+from spillway.broker.core.scheduler.permit_pool import ENOUGH, Grant, lending_shard
+from spillway.broker.errors import Unavailable
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.limits.permit_lender import CALL_SECONDS, PAGE, RENEW_SECONDS, TICK_SECONDS, PermitLender
+from spillway.broker.runtime.peers.leaders import Leaders
+from spillway.broker.runtime.peers.links import Links
+from spillway.broker.runtime.peers.members import Members
+from spillway.peer.v1.share_service_pb2 import BorrowRequest, BorrowResponse
+
+CUT_OFF_SECONDS = 10.0  # No election takes this long. From then on it is better to exceed a limit than to deliver nothing.
+RETRY_SECONDS = 0.25
+# Calls for which no other process waits are this far apart for each process of the cluster, so that all together cannot flood a lender.
+REST_SECONDS, REST_SECONDS_MAX = 0.002, 0.1
+
+
+@dataclass(slots=True, eq=False)
+class _Session:
+    """Holds the state of the calls to one lender."""
+
+    process: str
+    number: int = 0  # of the last call if that succeeded, otherwise 0
+    due: dict[bytes, None] = field(default_factory=dict)  # the subjects of the next call
+    wanted: asyncio.Event = field(default_factory=asyncio.Event)  # There is a reason to call.
+    hurried: asyncio.Event = field(default_factory=asyncio.Event)  # Another process may wait for that call.
+
+
+@dataclass(slots=True, eq=False)
+class _Source:
+    """Holds the claims that the leader of one shard serves."""
+
+    served_at: float  # when a lender last said that it does
+    session: _Session | None = None  # None while the shard has no leader
+    cut_off: bool = False
+    claims: dict[bytes, Claim] = field(default_factory=dict)
+
+
+class PermitBorrower:
+    """Gets permits for the scheduler of this process."""
+
+    def __init__(self, context: Context, scheduler: Scheduler, members: Members, leaders: Leaders, links: Links, lender: PermitLender,
+                 take_turn: Callable[[], None]) -> None:
+        """`lender` is that of this process. `take_turn` has the process look for leases to grant."""
+        self._context = context
+        self._now = context.clock.monotonic
+        self._scheduler = scheduler
+        self._members = members
+        self._leaders = leaders
+        self._links = links
+        self._lender = lender
+        self._take_turn = take_turn
+        lender.wake_own_borrower = lambda: self.wake(members.process_id)
+
+        self._sources: dict[int, _Source] = {}  # by shard
+        self._source_of: OrderedDict[bytes, _Source] = OrderedDict()  # by subject, in the order of their next regular review
+        self._sessions: dict[str, _Session] = {}
+        self._number = context.now_ms() * 1000  # higher than before any restart
+        self._needed = asyncio.Event()
+        self._running = False
+
+    def follow_cluster(self) -> None:
+        """Switches permits on once there are several processes, and all of them know permits."""
+        if self._running:
+            self._scheduler.use_permits(len(self._members.processes) > 1 and self._context.feature(features.PERMITS))
+
+    def wake(self, process: str) -> None:
+        """Calls a lender at once, because it has news."""
+        if (session := self._sessions.get(process)) is not None:
+            session.wanted.set()
+            session.hurried.set()
+
+    async def run(self) -> None:
+        """Follows changes of leaders, and reviews some claims in each tick, as pauses, purges and time change them without notice."""
+        loop = asyncio.get_running_loop()
+        self._scheduler.on_permit_change = lambda: loop.call_soon(self._follow_scheduler)
+        self._members.on_change.append(self.follow_cluster)
+        self._running = True
+        self.follow_cluster()
+        while True:
+            if not self._sources:
+                self._needed.clear()
+                await self._needed.wait()
+            await asyncio.sleep(TICK_SECONDS)
+            self._sources = {shard: source for shard, source in self._sources.items() if source.claims}
+            for shard, source in self._sources.items():
+                self._follow_leader(shard, source)
+                source.cut_off = self._now() - source.served_at > CUT_OFF_SECONDS
+            for subject in list(islice(self._source_of, PAGE)):
+                self._source_of.move_to_end(subject)
+                self._review(subject)
+
+    # Claims
+
+    def _follow_scheduler(self) -> None:
+        changes = self._scheduler.permit_changes
+        for flow in list(islice(changes, PAGE)):
+            del changes[flow]
+            subject = flow.destination.name + b"\0" + flow.name if isinstance(flow, Tenant) else flow.name
+            if subject not in self._source_of:
+                source = self._source_of[subject] = self._source(lending_shard(subject, self._context.config.shards))
+                source.claims[subject] = Claim(self._scheduler, flow, self._now())
+            self._review(subject)
+        if changes:
+            self._scheduler.on_permit_change()
+
+    def _source(self, shard: int) -> _Source:
+        source = self._sources.get(shard)
+        if source is None:
+            source = self._sources[shard] = _Source(self._now())
+            self._follow_leader(shard, source)
+            self._needed.set()
+        return source
+
+    def _review(self, subject: bytes) -> None:
+        source = self._source_of[subject]
+        claim, session = source.claims[subject], source.session
+        if claim.review(self._now(), len(self._members.processes), source.cut_off) and session is not None:
+            session.due[subject] = None
+            session.wanted.set()
+            if claim.scarcity != ENOUGH:
+                session.hurried.set()
+        if claim.is_over():
+            claim.end()
+            del source.claims[subject], self._source_of[subject]
+        elif source.cut_off:
+            self._take_turn()
+
+    def _follow_leader(self, shard: int, source: _Source) -> None:
+        leader, former = self._leaders.of(shard), source.session
+        if leader == (former and former.process) or self._links.closed:
+            return
+        if former is not None:
+            former.due.update(dict.fromkeys(source.claims))
+        if leader is not None and leader not in self._sessions:
+            session = self._sessions[leader] = _Session(leader)
+            self._links.start(self._keep_calling(session)).add_done_callback(self._context.task_done)
+        source.session = None if leader is None else self._sessions[leader]
+        self._ask_anew(source)
+
+    def _ask_anew(self, source: _Source) -> None:
+        for claim in source.claims.values():
+            claim.revoke()
+        if source.session is not None:
+            source.session.due.update(dict.fromkeys(source.claims))
+            source.session.wanted.set()
+
+    # Calls
+
+    async def _keep_calling(self, session: _Session) -> None:
+        while session.due or self._sources_at(session):
+            response = await self._call(session.process, call := self._next_call(session))
+            if response is None or response.out_of_step:
+                session.number, session.due = 0, {}
+                for source in self._sources_at(session):
+                    self._ask_anew(source)
+                await asyncio.sleep(RETRY_SECONDS)
+                continue
+
+            session.number = call.number
+            self._apply(session, response)
+            rest = min(REST_SECONDS_MAX, REST_SECONDS * len(self._members.processes))
+            await asyncio.sleep(REST_SECONDS)
+            if len(call.requests) < PAGE:
+                await _wait(session.hurried, rest - REST_SECONDS)
+                await _wait(session.wanted, RENEW_SECONDS - rest)
+        del self._sessions[session.process]
+
+    def _sources_at(self, session: _Session) -> list[_Source]:
+        return [source for source in self._sources.values() if source.session is session]
+
+    def _claim_at(self, session: _Session, subject: bytes) -> Claim | None:
+        source = self._source_of.get(subject)
+        return source.claims[subject] if source is not None and source.session is session else None
+
+    def _next_call(self, session: _Session) -> BorrowRequest:
+        self._number += 1
+        call = BorrowRequest(process_id=self._members.process_id, number=self._number, follows=session.number)
+        for subject in list(islice(session.due, PAGE)):
+            if subject in self._source_of:
+                self._review(subject)
+            del session.due[subject]
+            entry = call.requests.add(subject=subject)  # Without a claim it stays empty, which returns all permits.
+            if (claim := self._claim_at(session, subject)) is not None:
+                entry.limit, entry.kept, entry.wanted, entry.urgent = claim.request()
+        session.wanted.clear()
+        session.hurried.clear()
+        return call
+
+    async def _call(self, process: str, call: BorrowRequest) -> BorrowResponse | None:
+        if process == self._members.process_id:
+            return self._lender.borrow(call)
+        try:
+            response: BorrowResponse = await self._links.to(process).share.Borrow(call, timeout=CALL_SECONDS)
+        except (grpc.aio.AioRpcError, Unavailable):
+            return None
+        return response
+
+    def _apply(self, session: _Session, response: BorrowResponse) -> None:
+        now = self._now()
+        for shard in response.shards:
+            if (source := self._sources.get(shard)) is not None and source.session is session:
+                if source.cut_off:
+                    self._ask_anew(source)
+                source.served_at, source.cut_off = now, False
+        for grant in response.grants:
+            if (claim := self._claim_at(session, grant.subject)) is not None:
+                claim.granted(Grant(grant.permits, grant.scarcity), now, self._context.now_ms())
+                self._review(grant.subject)
+            elif grant.permits:  # The claim has ended meanwhile, and another process may wait for these.
+                self.wake(session.process)
+        if response.grants:
+            self._take_turn()
+
+
+async def _wait(event: asyncio.Event, seconds: float) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()
