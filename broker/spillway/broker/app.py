@@ -35,6 +35,7 @@ from spillway.broker.services.peer.erasure import ErasureService
 from spillway.broker.services.peer.moves import MoveService
 from spillway.broker.services.peer.process import ProcessService
 from spillway.broker.services.peer.reports import ShareService
+from spillway.broker.services.rpc import accepting
 from spillway.broker.services.rpc.idle_connections import keep_room
 from spillway.broker.services.rpc.intercept import Wrappers
 from spillway.broker.services.rpc.parsing import with_parse_errors
@@ -176,10 +177,10 @@ class App:
         self._authenticate = Authenticate(authenticator, self._sessions, quotas, audit)
         checks = Wrappers([self._authenticate.guarded, with_parse_errors, Authorize(quotas, audit).guarded],
                           Admission(node.freshness, config.auth == "tokens").guarded)
-        self.server = grpc.aio.server(options=[*CLIENT_OPTIONS, at_most(client_connections_max())], interceptors=[checks])
+        self.server = accepting.server(options=[*CLIENT_OPTIONS, at_most(client_connections_max())], interceptors=[checks])
         named = [PeerNames(node.members)] if self.peer_tls else []
-        self.peer_server = grpc.aio.server(options=[*PEER_OPTIONS, at_most(peer_connections_max())],
-                                           interceptors=[Wrappers([with_parse_errors]), *named])
+        self.peer_server = accepting.server(options=[*PEER_OPTIONS, at_most(peer_connections_max())],
+                                            interceptors=[Wrappers([with_parse_errors]), *named])
         self.health = health.aio.HealthServicer()
         self._running: asyncio.Task[None] | None = None
         self._joining = False
@@ -264,7 +265,8 @@ class App:
 
     async def start(self, clients: bool = True) -> None:
         """Binds the ports, then starts the groups. Raises ConfigError if a port is taken. `clients`: serve them, too."""
-        self.server.add_generic_rpc_handlers((self.queue.handler(), self._simple.handler()))
+        accepting.add_service(self.server, queue_service_pb2.DESCRIPTOR.services_by_name["QueueService"], self.queue.handler())
+        accepting.add_service(self.server, simple_service_pb2.DESCRIPTOR.services_by_name["SimpleService"], self._simple.handler())
         admin_service(self.node).add_to(self.server)
         add_ClusterServiceServicer_to_server(cluster_service(self.node), self.server)
         health_pb2_grpc.add_HealthServicer_to_server(self.health, self.server)

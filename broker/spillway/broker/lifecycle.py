@@ -32,6 +32,7 @@ from spillway.cluster.errors import StorageFailed, StoreRefused
 from spillway.cluster.raft.host import end_process
 from spillway.contract.processes import ONLY, Process, address_of, process_id
 from spillway.primitives.cancelling import cancel_all
+from spillway.system.grpc_wakeups import drain_grpc_wakeups
 
 try:
     from uvloop import run as run_loop
@@ -101,8 +102,12 @@ def _hangs(probes: Probes) -> bool:
 
 
 def _exit_code(main: Callable[[], Coroutine[Any, Any, int]]) -> int:
+    async def run() -> int:
+        drain_grpc_wakeups(asyncio.get_running_loop())
+        return await main()
+
     try:
-        return run_loop(main())
+        return run_loop(run())
     except (ConfigError, DataDirError, StoreRefused, StorageFailed) as error:
         return _refused(error)
 

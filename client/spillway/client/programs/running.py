@@ -14,6 +14,7 @@ from spillway.client.programs.contexts import ContextError
 from spillway.client.programs.exit_codes import EXIT_USAGE, exit_code_of
 from spillway.client.programs.monitoring import configure_logs
 from spillway.client.programs.servers import event_loop
+from spillway.system.grpc_wakeups import drain_grpc_wakeups
 
 T = TypeVar("T")
 
@@ -41,6 +42,7 @@ def run_program(parser: argparse.ArgumentParser, argv: Sequence[str] | None,
     gc.freeze()  # the modules, which every full collection would go through
     try:
         with asyncio.Runner(loop_factory=event_loop) as runner:
+            drain_grpc_wakeups(runner.get_loop())
             runner.run(work(options))
     except (Failed, ContextError, SpillwayError) as error:
         complain(str(error))

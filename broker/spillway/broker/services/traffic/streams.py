@@ -48,6 +48,7 @@ from spillway.v1.queue_service_pb2 import (
 STREAM_BYTES_MAX = 1 << 20  # of the requests of a stream that are not answered yet
 STREAM_CALLS_MAX = 64  # requests of a stream that are not answered yet
 PARCEL_CALLS_MAX = 1024  # of ForwardService, whose streams carry the requests of all clients of a node
+PARCEL_BYTES_MAX = 16 << 20  # has room for several of the largest records, so that other tenants' records do not wait for their commits
 HEARTBEAT_SECONDS = 10.0
 _HEARTBEAT = LeaseResponse().SerializeToString()
 
@@ -154,12 +155,12 @@ class QueueService:
         calls: deque[Call] = deque()
         state = _Pump()
         quota = current_quota() if produces else None
-        calls_max = PARCEL_CALLS_MAX if parcels else STREAM_CALLS_MAX
+        calls_max, bytes_max = (PARCEL_CALLS_MAX, PARCEL_BYTES_MAX) if parcels else (STREAM_CALLS_MAX, STREAM_BYTES_MAX)
 
         async def read() -> None:
             try:
                 async for data in _unpacked(requests) if parcels else requests:
-                    while len(calls) >= calls_max or (calls and (state.size + len(data) > STREAM_BYTES_MAX or full())):
+                    while len(calls) >= calls_max or (calls and (state.size + len(data) > bytes_max or full())):
                         state.taken.clear()
                         await state.taken.wait()
                     if quota is not None:

@@ -180,6 +180,23 @@ async def test_a_response_does_not_wait_for_those_of_other_clients(tmp_path) -> 
     world.store.close()
 
 
+async def test_a_large_forwarded_record_does_not_hold_up_those_behind_it(tmp_path) -> None:
+    world = World(tmp_path)
+    world.know("d")
+    world.host.lead()
+    requests = [ProduceRequest(records=[{"destination": "d", "message": {"payload": bytes(size)}}]).SerializeToString()
+                for size in (1 << 20, 10)]
+
+    async def incoming():
+        yield Parcel(items=requests).SerializeToString()
+
+    serving = asyncio.create_task(queue_service(world.node, peer=True).produce(incoming(), SimpleNamespace(), True))
+    await until(lambda: world.node.load.ingress_bytes)
+    assert world.node.load.ingress_bytes == sum(map(len, requests)), "both are taken in before anything is committed"
+    serving.cancel()
+    world.store.close()
+
+
 class Leader(QueueServiceServicer, ClusterServiceServicer):
     """Another node, over a real connection."""
 
