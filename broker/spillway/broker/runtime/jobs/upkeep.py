@@ -93,6 +93,8 @@ class Upkeep:
     def _expire(self, now: int) -> None:
         """Ends messages whose time has passed, and begins to end such leases. Only work can give a shard some, so an idle process need
         not look again."""
+        if self._shards.outdated:
+            return  # the policies decide what becomes of them, and whether that is logged
         if self._expiring or self._looked_at != self._host.busy_at:
             self._looked_at = self._host.busy_at
             has_ttl = bool(self._meta.ttl_destinations())

@@ -25,7 +25,7 @@ class Shards(dict[int, ShardRuntime]):
         self.stopping = False
         """Whether the node is stopping, and grants no new leases while it hands over its leaderships."""
         self.outdated = False
-        """Whether pauses, policies and the homes of shards may have changed unheard, so that nothing is granted or moved by them."""
+        """Whether pauses, policies and the homes of shards may have changed unheard, so that nothing is granted, expired or moved."""
 
     def led(self) -> list[ShardRuntime]:
         """Returns the shards that this node leads."""

@@ -124,6 +124,8 @@ class Acks:
             runtime = self._shards.get(shard)
             if runtime is None or not runtime.leading:
                 return None
+            if self._peer and self._shards.outdated:
+                return None  # this process may not know the policies yet, so the other node has to try again
             here[shard] = runtime
         return runtime
 
