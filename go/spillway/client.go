@@ -12,6 +12,7 @@ import (
 	"net"
 	"os"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"go.opentelemetry.io/otel"
@@ -65,6 +66,7 @@ type Client struct {
 	calls     *calls
 	life      context.Context
 	end       context.CancelCauseFunc
+	silentAt  atomic.Pointer[time.Time] // when a process that spread had chosen last failed to respond in time
 }
 
 // NewClient checks the configuration. It does not connect yet, so a program can start while the cluster is away.

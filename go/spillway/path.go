@@ -29,6 +29,7 @@ type path struct {
 	next    int
 	current *link
 	closed  bool
+	spreads bool
 }
 
 // link is a connection. It closes when its path has moved on, and its last call has ended.
@@ -40,6 +41,22 @@ type link struct {
 
 func (c *Client) newPath() *path { return &path{client: c, next: rand.IntN(len(c.addresses))} }
 
+// newStreamPath returns a path that may lead to any process of the cluster.
+func (c *Client) newStreamPath() *path {
+	p := c.newPath()
+	p.spreads = true
+	return p
+}
+
+func (c *Client) dial(address string) (*link, error) {
+	// gRPC's own resolver would keep the old address of a restarted pod for 30 s.
+	connection, err := grpc.NewClient("passthrough:///"+address, c.options...)
+	if err != nil {
+		return nil, invalid("DialOptions", "%v", err)
+	}
+	return &link{ClientConn: connection, address: address}, nil
+}
+
 func (p *path) acquire() (*link, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -49,12 +66,14 @@ func (p *path) acquire() (*link, error) {
 	if p.current == nil {
 		address := p.client.addresses[p.next%len(p.client.addresses)]
 		p.next++
-		// gRPC's own resolver would keep the old address of a restarted pod for 30 s.
-		connection, err := grpc.NewClient("passthrough:///"+address, p.client.options...)
+		l, err := p.client.dial(address)
 		if err != nil {
-			return nil, invalid("DialOptions", "%v", err)
+			return nil, err
 		}
-		p.current = &link{ClientConn: connection, address: address}
+		if p.spreads {
+			l = p.client.spread(l)
+		}
+		p.current = l
 	}
 	p.current.users++
 	return p.current, nil

@@ -114,7 +114,7 @@ func (l *link) shardCount(ctx context.Context) (int, error) {
 
 // send makes one request after another for the shards of a line.
 func (p *Producer) send(from *line[*shard]) {
-	stream := exchange[pb.ProduceRequest, pb.ProduceResponse]{path: p.client.newPath(), open: pb.QueueServiceClient.Produce}
+	stream := exchange[pb.ProduceRequest, pb.ProduceResponse]{path: p.client.newStreamPath(), open: pb.QueueServiceClient.Produce}
 	defer stream.close()
 	// In a cluster with other shards, two records could get the same number, and one would pass for a repetition.
 	stream.check = func(ctx context.Context, l *link) error {

@@ -27,7 +27,7 @@ func (c *consumer) report(r *run) {
 
 // settle makes one request after another for the runs of a line.
 func (c *consumer) settle(ctx context.Context, from *line[*run]) {
-	stream := exchange[pb.AckRequest, pb.AckResponse]{path: c.client.newPath(), open: pb.QueueServiceClient.Ack}
+	stream := exchange[pb.AckRequest, pb.AckResponse]{path: c.client.newStreamPath(), open: pb.QueueServiceClient.Ack}
 	defer stream.close()
 	for failures := 0; ; {
 		var request pb.AckRequest

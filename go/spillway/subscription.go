@@ -26,7 +26,7 @@ var (
 
 // subscribe keeps a Lease stream open until draining begins.
 func (c *consumer) subscribe(talking context.Context) {
-	path := c.client.newPath()
+	path := c.client.newStreamPath()
 	defer path.close()
 	session := newID()
 	for number, failures := uint64(1), 0; c.taking.Err() == nil; number++ {
