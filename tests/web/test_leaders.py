@@ -13,7 +13,7 @@ from spillway.v1.cluster_service_pb2 import GetTopologyResponse
 from spillway.v1.simple_service_pb2 import SendRequest, SendResponse
 from spillway.v1.token_pb2 import GetCallerResponse
 from spillway.web import nodes
-from spillway.web.api import leaders
+from spillway.web.api import coalescing, leaders
 from spillway.web.api.coalescing import Joining
 from spillway.web.errors import Refusal
 from spillway.web.guards.tokens import Tokens
@@ -64,7 +64,8 @@ async def cluster(monkeypatch):
     for node in both:
         await node.server.start()
     made = nodes.Nodes(addresses[:1], channels, needs_tokens=True)
-    joining = Joining(made, following := leaders.Leaders(made, Tokens(made)))
+    following = leaders.Leaders(made, Tokens(made))
+    joining = Joining(made, following, following.rate_of)
 
     async def send(*shards, token="free"):
         result = await joining.send(SendRequest(records=[{"destination": "d", "key": KEYS[shard]} for shard in shards]), token)
@@ -95,7 +96,17 @@ async def test_a_call_goes_to_the_leader_of_most_of_its_records(monkeypatch):
         assert await send(2, 1, 1) == 1
 
 
-@pytest.mark.parametrize("why", ["limited", "at-an-old-node", "another cluster", "no authentication", "unreachable"])
+async def test_a_token_with_a_rate_uses_all_processes_but_gets_its_rate_only_once(monkeypatch):
+    async with cluster(monkeypatch) as (send, _, _):
+        while await send(2, token="limited") != 2:
+            pass
+        monkeypatch.setattr(coalescing, "CALL_SECONDS", 0.2)
+        sent = await asyncio.gather(*(send(*[shard] * 4000, token="limited") for shard in (1, 2)), return_exceptions=True)
+        assert any(isinstance(one, Refusal) and "messages_per_second" in str(one) for one in sent), "each process would have taken one"
+        assert await send(1) == 1, "other tokens do not wait"
+
+
+@pytest.mark.parametrize("why", ["at-an-old-node", "another cluster", "no authentication", "unreachable"])
 async def test_calls_stay_at_the_node_in_use(monkeypatch, why):
     async with cluster(monkeypatch) as (send, first, second):
         second.cluster_id, second.asks_for_tokens = "theirs" if why == "another cluster" else "ours", why != "no authentication"

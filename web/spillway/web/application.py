@@ -37,7 +37,8 @@ def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[],
     """Makes the server. `hosts` are the names by which it may be called; None allows all, because callers need tokens. Pages of
     `origins` may send events. With `addresses`, Segment events from devices get a `context.ip`. Raises InvalidArgument."""
     tokens, parse_time = Tokens(nodes), ParseTime()
-    joining = Joining(nodes, leaders := Leaders(nodes, tokens))
+    leaders = Leaders(nodes, tokens)
+    joining = Joining(nodes, leaders, leaders.rate_of)
     receiving, bodies, holding = Receiving(nodes, joining), Bodies(parse_time), Holding(joining)
     messages, segment, cors = Messages(receiving, joining), Segment(holding, tokens, bodies, parse_time, addresses), Cors(origins)
     administration, previewer = Administration(nodes), Previewer()

@@ -48,6 +48,10 @@ class Node:
             response: bytes = await call
         return response
 
+    async def serves(self, seconds: float) -> bool:
+        """Returns whether it passes a health check within `seconds`."""
+        return await _probe(self.channel, _HEALTH, seconds) == _SERVING
+
     @contextmanager
     def making(self, call: Any) -> Iterator[None]:
         """Keeps track of a call while it is awaited. Raises Refusal."""

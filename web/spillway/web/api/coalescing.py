@@ -6,19 +6,20 @@ and they go again in a call of their tenant.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import chain, islice
 from typing import Any, NamedTuple
 
 from spillway.contract.hashing import queue_key
 from spillway.contract.item_errors import moved
+from spillway.primitives.shared_rate import Rate
 from spillway.v1.message_pb2 import ERROR_CODE_UNAVAILABLE, ItemError
 from spillway.v1.queue_service_pb2 import LANE_BULK, ProduceRecord
 from spillway.v1.simple_service_pb2 import Receipt, SendRequest, SendResponse, SettleRequest, SettleResponse
 from spillway.web.api.leaders import Leaders
 from spillway.web.errors import Refusal
 from spillway.web.guards.memory_shares import Customer, Shares
-from spillway.web.nodes import Nodes
+from spillway.web.nodes import CALL_SECONDS, Node, Nodes
 
 # For more requests, while another call is under way. Nodes that work in rounds are slow to respond, and gain most from fewer calls.
 WAIT_SECONDS, WAIT_SECONDS_MAX, WAIT_PART = 0.002, 0.025, 0.4
@@ -68,7 +69,9 @@ class _Call:
 class Joining:
     """Makes Send and Settle calls. Its methods raise Refusal if a whole call fails."""
 
-    def __init__(self, nodes: Nodes, leaders: Leaders) -> None:
+    def __init__(self, nodes: Nodes, leaders: Leaders, rate_of: Callable[[str], Rate | None] = lambda token: None) -> None:
+        """`rate_of`: see Leaders.rate_of."""
+        self._rate_of = rate_of
         self._nodes = nodes
         self._leaders = leaders
         self._filling: dict[_Key, _Call] = {}
@@ -115,15 +118,16 @@ class Joining:
         if self._filling.get(key) is call:
             del self._filling[key]
         kind, token, shared = key
-        sample = islice(chain.from_iterable(one.records for one in call.requests), SAMPLE)
-        queues = (queue_key(one.destination, one.tenant, one.key) for one in sample)
-        leader = None if call.size > LARGE_BYTES * call.items else self._leaders.node_for(queues, token)
-        node = leader or self._nodes.node
         mixed = shared is None and len({one.customer for one in call.requests}) > 1
         held, now = call.requests, asyncio.get_running_loop().time
-        began = now()
 
         try:
+            handed_back = shared == call.requests[0].customer  # then its records have waited for the rate before
+            if kind is _SEND and not handed_back and (rate := self._rate_of(token)) is not None:
+                await _wait_for(rate, call.items)
+            leader = self._leader_for(call, token)
+            node, began = leader or self._nodes.node, now()
+
             ending = kind.ending + _PROMPT_ONLY if mixed else kind.ending
             if kind is _SEND and not mixed and len(call.requests) > 1:  # these may have to wait, and each must be stored whole
                 ending += SendRequest(request_sizes=[one.items for one in call.requests]).SerializeToString()
@@ -143,6 +147,11 @@ class Joining:
             for one in held:
                 self._shares.give_back(one.customer, len(one.data))
 
+    def _leader_for(self, call: _Call, token: str) -> Node | None:
+        sample = islice(chain.from_iterable(one.records for one in call.requests), SAMPLE)
+        queues = (queue_key(one.destination, one.tenant, one.key) for one in sample)
+        return None if call.size > LARGE_BYTES * call.items else self._leaders.node_for(queues, token)
+
     def _respond(self, key: _Key, call: _Call, response: Any) -> list[_Request]:
         """Gives each request its part of a response, or sends it again. Returns those that have ended."""
         kind, token, _ = key
@@ -161,3 +170,12 @@ class Joining:
                 request.result.set_result(Result(receipts[start:end], own))
             ended.append(request)
         return ended
+
+
+async def _wait_for(rate: Rate, records: int) -> None:
+    """Waits for as long as a node would. Raises Refusal."""
+    try:
+        async with asyncio.timeout(CALL_SECONDS):
+            await rate.take(records)
+    except TimeoutError:
+        raise Refusal("RESOURCE_EXHAUSTED", "this token sends faster than its messages_per_second; nothing was stored, so retry") from None

@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from spillway.contract.hashing import shards_of
+from spillway.primitives.shared_rate import Rate
 from spillway.v1.cluster_service_pb2 import GetTopologyResponse, Topology
 from spillway.web.errors import Refusal
 from spillway.web.guards.tokens import Tokens
@@ -19,7 +20,7 @@ from spillway.web.nodes import Node, Nodes
 
 LOOK_SECONDS = 2.0  # between looks at the topology and the leaders, and for their answers
 IDLE_SECONDS = 30.0  # after the last call, nothing is looked at any more
-PROCESSES_MAX = 64  # that are used; each costs a connection and a call for each look
+PROCESSES_MAX = 512  # that are used; each costs a connection, and a health check for each look
 _TOPOLOGY = "ClusterService/GetTopology"
 
 
@@ -37,13 +38,17 @@ class Leaders:
         self._following: asyncio.Task[None] | None = None
 
     def node_for(self, queues: Iterable[bytes], token: str) -> Node | None:
-        """Returns where to send records for these queues; None: to the node in use. A token with a rate limit stays there, because each
-        process would grant it the whole rate."""
-        if self._of_shard and self._tokens.has_no_rate(token):
+        """Returns where to send records for these queues; None: to the node in use. The caller must keep to `rate_of`, because each
+        process would grant a token its whole rate. So a token whose rate is not known stays at the node in use."""
+        if self._of_shard and self._tokens.knows_rate(token):
             for node, _ in Counter(map(self._of_shard.get, shards_of(list(queues), self._shard_count))).most_common():
                 if node is not None and node.usable:
                     return node
         return None
+
+    def rate_of(self, token: str) -> Rate | None:
+        """Returns the rate for which a token's records must wait here. While all calls go to one process, that enforces it."""
+        return self._tokens.rate_of(token) if self._of_shard else None
 
     def succeeded(self, token: str) -> None:
         """Notes that a node has taken a call with this token."""
@@ -83,7 +88,10 @@ class Leaders:
 
     async def _reach(self, address: str, cluster_id: str, token: str) -> Node | None:
         """Returns the process at an address if it answers. From here, the address may lead nowhere, or to another cluster."""
-        node = await self._nodes.other(address, self._reached.get(address))
+        node = await self._nodes.other(address, known := self._reached.get(address))
+        if node is not None and node is known:
+            # Its connection has lasted, so it is the same process. A topology grows with the cluster, and a health check does not.
+            return node if await node.serves(LOOK_SECONDS) else None
         with suppress(Refusal):
             if node is not None and _topology(await node.call(_TOPOLOGY, b"", token, LOOK_SECONDS)).cluster_id == cluster_id != "":
                 node.doubted = False

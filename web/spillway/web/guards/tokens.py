@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from spillway.primitives.bounded_map import BoundedMap
+from spillway.primitives.shared_rate import Rate
 from spillway.v1.token_pb2 import TOKEN_ACTION_PRODUCE, GetCallerResponse, TokenScope
 from spillway.web.nodes import Nodes
 
@@ -25,7 +26,8 @@ class Place(NamedTuple):
 class _Known(NamedTuple):
     valid_until: float
     place: Place | None
-    no_rate: bool  # the node has said that it has no rate limit
+    per_second: int | None  # its rate limit; 0 if it has none, and None if the node is too old to say
+    rate: Rate | None
     link_tenant: str
 
 
@@ -48,17 +50,26 @@ class Tokens:
         """Returns whether a token is known to be that of a customer's link."""
         return token in self._known and bool(self._known[token].link_tenant)
 
-    def has_no_rate(self, token: str) -> bool:
-        """Returns whether a token is known to have no rate limit."""
-        return token in self._known and self._known[token].no_rate
+    def knows_rate(self, token: str) -> bool:
+        """Returns whether a node has said which rate limit a token has, if any."""
+        return token in self._known and self._known[token].per_second is not None
+
+    def rate_of(self, token: str) -> Rate | None:
+        """Returns the rate that a token's records share in this server, if it is known to have a limit."""
+        return self._known[token].rate if token in self._known else None
 
     async def check(self, token: str) -> Place | None:
         """Returns the place that a token stands for, if there is exactly one. Raises Refusal unless the token is valid."""
         if not self.knows(token):
             caller = GetCallerResponse.FromString(await self._nodes.call("AdminService/GetCaller", b"", token))
             place = _only_place(scopes) if (scopes := caller.scopes or caller.unenforced_scopes) else _named_place(token)
-            no_rate = caller.HasField("messages_per_second") and not caller.messages_per_second
-            self._known.put(token, _Known(time.monotonic() + min(VALID_SECONDS, seconds_left(caller)), place, no_rate, caller.link_tenant))
+            per_second = caller.messages_per_second if caller.HasField("messages_per_second") else None
+            if (before := self._known.get(token)) is not None and before.per_second == per_second:
+                rate = before.rate  # a new one would forgive what the token has used
+            else:
+                rate = Rate(per_second, time.monotonic) if per_second else None
+            valid_until = time.monotonic() + min(VALID_SECONDS, seconds_left(caller))
+            self._known.put(token, _Known(valid_until, place, per_second, rate, caller.link_tenant))
         return self._known[token].place
 
 

@@ -21,8 +21,8 @@ from contextvars import ContextVar
 
 from spillway.broker.errors import TooMuch
 from spillway.broker.services.auth.customer_limits import REQUEST_BYTES_MAX, CallLimit
-from spillway.broker.services.auth.rates import Rate
 from spillway.broker.services.rpc.principal import Limits, Principal
+from spillway.primitives.shared_rate import Rate
 
 IDLE_SECONDS = 2.0  # how long an account without streams or calls is kept, so that opening a stream again does not bring a fresh rate
 RETRY_SECONDS = 1.0  # after which a refused stream may be tried again

@@ -5,7 +5,7 @@ import asyncio
 import random
 
 import pytest
-from spillway.broker.services.auth.rates import Rate, Shares
+from spillway.primitives.shared_rate import Rate, Shares
 
 
 def test_what_a_second_gives_comes_at_once() -> None:
