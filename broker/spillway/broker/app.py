@@ -289,8 +289,8 @@ class App:
         add_MemberServiceServicer_to_server(member_service(self.node), self.peer_server)
 
         if self.process.of > 1:
-            samples = None if self.telemetry is None else self.telemetry.samples
-            add_ProcessServiceServicer_to_server(ProcessService(self.node.siblings, samples), self.peer_server)
+            metrics = () if self.telemetry is None else (self.telemetry.samples, self.telemetry.measure)
+            add_ProcessServiceServicer_to_server(ProcessService(self.node.siblings, *metrics), self.peer_server)
         if clients:
             port = _bind("listen", address_of(self.config.listen, self.process.number), self.server, self.tls)
             self._watching.append(asyncio.create_task(keep_room(port, client_connections_max(), self._authenticate.calling)))

@@ -112,18 +112,29 @@ class Collector:
 
     # What is told
 
-    async def collect(self) -> list[Family]:
-        """Returns all metrics, as of now."""
-        samples: dict[Metric, list[Sample]] = {metric: [] for metric in r.ALL}
+    async def collect(self, destinations: bool = True) -> list[Family]:
+        """Returns all metrics, as of now. Without `destinations`, it leaves out those that `of_destinations` returns."""
+        samples: dict[Metric, list[Sample]] = {metric: [] for metric in r.ALL if destinations or metric not in r.OF_DESTINATIONS}
 
         def tell(metric: Metric, value: Value, *labels: str) -> None:
             samples[metric].append((labels, value))
 
-        await self._destinations(tell)
+        if destinations:
+            await self._destinations(tell)
         self._raft(tell)
         self._admission(tell)
         self._process(tell)
         return [self._of_process(metric, found) for metric, found in samples.items()]
+
+    async def of_destinations(self) -> list[Family]:
+        """Returns the metrics about destinations, without the label of the process."""
+        samples: dict[Metric, list[Sample]] = {metric: [] for metric in r.OF_DESTINATIONS}
+        await self._destinations(lambda metric, value, *labels: samples[metric].append((labels, value)))
+        return [Family(metric, found) for metric, found in samples.items()]
+
+    def exists(self, name: str) -> bool:
+        """Returns whether a name is that of a destination or of a route's source."""
+        return name in self._meta.directory.destinations or name in self._meta.directory.routes
 
     def _of_process(self, metric: Metric, found: list[Sample]) -> Family:
         """Labels samples with their process, if there are several. A sum over processes would fall whenever one of them restarts."""

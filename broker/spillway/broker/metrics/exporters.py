@@ -4,23 +4,27 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 import grpc
 from spillway.broker.config import split_address
 from spillway.broker.errors import ConfigError, Unavailable
 from spillway.broker.metrics.collect import Collector
+from spillway.broker.metrics.node_sums import NodeSums, measured
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.peers.links import Links
 from spillway.broker.runtime.peers.members import Members
-from spillway.peer.v1.process_service_pb2 import ScrapeRequest
+from spillway.broker.telemetry.registry import LABELLED_PROCESSES_MAX
+from spillway.peer.v1.process_service_pb2 import MeasureRequest, MeasureResponse, ScrapeRequest
 from spillway.primitives.cancelling import cancel_all
-from spillway.system.telemetry.metrics import sample_lines
+from spillway.system.telemetry.metrics import Family, sample_lines
 from spillway.system.telemetry.scrape import PATH, Fields, ScrapeServer, Seen
 
 log = logging.getLogger(__name__)
 
 SCRAPE_SECONDS = 5.0  # for another process of the node; Prometheus waits for ten
+MEASURE_SECONDS = 3.0  # for its numbers, which are asked for afterwards
 
 
 class Telemetry:
@@ -33,6 +37,10 @@ class Telemetry:
         self.collector = collector
         self._server: ScrapeServer | None = None
         self._tasks: list[asyncio.Task[None]] = []
+        self._monotonic = context.clock.monotonic
+        self._started = self._monotonic()
+        self._sums = NodeSums(self._started)
+        self._adding = asyncio.Lock()  # a scrape and a push must not add up their numbers out of order
         config = self._config = context.config
         self._push: Any = None  # what only OTLP needs is imported only if there is an endpoint for it
         self._spans: Any = None
@@ -41,7 +49,7 @@ class Telemetry:
             from spillway.system.telemetry import otlp
 
             who = otlp.resource("spillway", members.process_id, **{"spillway.cluster": config.cluster})
-            self._push = otlp.MetricsPush(config.otlp_endpoint, who, self.collector.collect)
+            self._push = otlp.MetricsPush(config.otlp_endpoint, who, self.collect)
             sender = self._spans = otlp.SpanSender(config.otlp_endpoint, who)
             tracing = context.instruments.tracing = Tracing(sender.take, config.trace_sample_ratio)
             self.collector.spans = lambda: (tracing.made, tracing.dropped, sender.lost)
@@ -50,7 +58,7 @@ class Telemetry:
         """Serves the Prometheus endpoint, if the settings ask for one. `seen`: see ScrapeServer. Raises ConfigError if it cannot listen."""
         address, self._seen = self._config.metrics_listen, seen
         if address and self._members.process.first:
-            self._server = ScrapeServer(self.collector.collect, seen, self._of_siblings)
+            self._server = ScrapeServer(self.collect, seen, self._of_siblings)
             host, port = split_address("metrics_listen", address)
             try:
                 port = await self._server.start(host, port)
@@ -58,13 +66,36 @@ class Telemetry:
                 raise ConfigError(f"metrics_listen {address} cannot be used: {error.strerror}") from None
             log.info("metrics on http://%s:%d%s", f"[{host}]" if ":" in host else host, port, PATH)
 
+    async def collect(self) -> list[Family]:
+        """Returns what this process exports. In a large cluster, the first one exports the metrics of destinations for the whole node."""
+        members = self._members
+        if not members.siblings or len(members.processes) <= LABELLED_PROCESSES_MAX:
+            self._sums = NodeSums(self._monotonic())
+            return await self.collector.collect()
+        sums = await self._add_up() if members.process.first else []
+        return sums + await self.collector.collect(destinations=False)
+
+    async def measure(self) -> MeasureResponse:
+        """Returns this process's part of the node's sums."""
+        return measured(await self.collector.of_destinations(), self._started)
+
+    async def _add_up(self) -> list[Family]:
+        async def ask(process: str) -> None:
+            with suppress(grpc.aio.AioRpcError, Unavailable):
+                parts[process] = await self._links.to(process).process.Measure(MeasureRequest(), timeout=MEASURE_SECONDS)
+
+        async with self._adding:
+            parts = {self._members.process_id: await self.measure()}
+            await asyncio.gather(*map(ask, self._members.siblings))
+            return await self._sums.add_up(parts, self.collector.exists)
+
     async def samples(self, authorization: str) -> dict[str, str]:
         """Returns this process's part of a scrape: the lines of each metric that has some."""
         try:
             seen = None if self._seen is None else await self._seen({"authorization": authorization})
         except PermissionError:
             return {}
-        families = [family if seen is None else seen(family) for family in await self.collector.collect()]
+        families = [family if seen is None else seen(family) for family in await self.collect()]
         return {family.metric.name: "\n".join(sample_lines(family)) for family in families if family.samples}
 
     async def _of_siblings(self, fields: Fields) -> list[Mapping[str, str]]:

@@ -9,6 +9,7 @@ from spillway.system.telemetry import process
 from spillway.system.telemetry.metrics import COUNTER, GAUGE, HISTOGRAM, MICROSECOND_POWERS, MILLISECOND_POWERS, Metric
 
 DESTINATIONS_MAX = 256  # destinations with series of their own; each has about a hundred
+LABELLED_PROCESSES_MAX = 16  # in a larger cluster, each node adds up the series of destinations over its processes
 TENANTS_MAX = 20
 GROUPS_MAX = 129  # Raft groups with series of their own
 OTHER = "other"  # the label of all destinations, or groups, beyond these
@@ -137,6 +138,9 @@ ALL += process.ALL
 
 OF_NODE = frozenset((RAFT_LEADERLESS, RAFT_PEERS, MEMBERS, FEATURE_LEVEL, INFO, DISK_FREE, DISK_FULL, CERTIFICATE_END, PROCESSES))
 """What a node of several processes reports once. All other metrics then get the label `process`."""
+
+OF_DESTINATIONS = (*[metric for metric in ALL if "destination" in metric.labels], OUTBOX, FOLDED)
+"""What a node adds up over its processes, and reports without that label, in a cluster beyond LABELLED_PROCESSES_MAX."""
 
 assert {m.kind for m in ALL} == {COUNTER, GAUGE, HISTOGRAM}
 assert len({m.name for m in ALL}) == len(ALL)

@@ -45,6 +45,11 @@ class ProcessServiceStub:
                 request_serializer=spillway_dot_peer_dot_v1_dot_process__service__pb2.ScrapeRequest.SerializeToString,
                 response_deserializer=spillway_dot_peer_dot_v1_dot_process__service__pb2.ScrapeResponse.FromString,
                 _registered_method=True)
+        self.Measure = channel.unary_unary(
+                '/spillway.peer.v1.ProcessService/Measure',
+                request_serializer=spillway_dot_peer_dot_v1_dot_process__service__pb2.MeasureRequest.SerializeToString,
+                response_deserializer=spillway_dot_peer_dot_v1_dot_process__service__pb2.MeasureResponse.FromString,
+                _registered_method=True)
 
 
 class ProcessServiceServicer:
@@ -67,6 +72,13 @@ class ProcessServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Measure(self, request, context):
+        """Returns its metrics about destinations as numbers, which the first process adds up.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ProcessServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -79,6 +91,11 @@ def add_ProcessServiceServicer_to_server(servicer, server):
                     servicer.Scrape,
                     request_deserializer=spillway_dot_peer_dot_v1_dot_process__service__pb2.ScrapeRequest.FromString,
                     response_serializer=spillway_dot_peer_dot_v1_dot_process__service__pb2.ScrapeResponse.SerializeToString,
+            ),
+            'Measure': grpc.unary_unary_rpc_method_handler(
+                    servicer.Measure,
+                    request_deserializer=spillway_dot_peer_dot_v1_dot_process__service__pb2.MeasureRequest.FromString,
+                    response_serializer=spillway_dot_peer_dot_v1_dot_process__service__pb2.MeasureResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -136,6 +153,33 @@ class ProcessService:
             '/spillway.peer.v1.ProcessService/Scrape',
             spillway_dot_peer_dot_v1_dot_process__service__pb2.ScrapeRequest.SerializeToString,
             spillway_dot_peer_dot_v1_dot_process__service__pb2.ScrapeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Measure(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.peer.v1.ProcessService/Measure',
+            spillway_dot_peer_dot_v1_dot_process__service__pb2.MeasureRequest.SerializeToString,
+            spillway_dot_peer_dot_v1_dot_process__service__pb2.MeasureResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -40,6 +40,8 @@ class ProcessServiceStub:
     """
     Scrape: _grpc.UnaryUnaryMultiCallable[_process_service_pb2.ScrapeRequest, _process_service_pb2.ScrapeResponse]
     """Returns the metrics of the process that is called."""
+    Measure: _grpc.UnaryUnaryMultiCallable[_process_service_pb2.MeasureRequest, _process_service_pb2.MeasureResponse]
+    """Returns its metrics about destinations as numbers, which the first process adds up."""
 
 @_typing.type_check_only
 class ProcessServiceAsyncStub(ProcessServiceStub):
@@ -53,6 +55,8 @@ class ProcessServiceAsyncStub(ProcessServiceStub):
     """
     Scrape: _aio.UnaryUnaryMultiCallable[_process_service_pb2.ScrapeRequest, _process_service_pb2.ScrapeResponse]  # type: ignore[assignment]
     """Returns the metrics of the process that is called."""
+    Measure: _aio.UnaryUnaryMultiCallable[_process_service_pb2.MeasureRequest, _process_service_pb2.MeasureResponse]  # type: ignore[assignment]
+    """Returns its metrics about destinations as numbers, which the first process adds up."""
 
 class ProcessServiceServicer(metaclass=_abc_1.ABCMeta):
     """Connects the processes of one node, on the peers' port. They always run the same version."""
@@ -75,5 +79,13 @@ class ProcessServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_process_service_pb2.ScrapeResponse, _abc.Awaitable[_process_service_pb2.ScrapeResponse]]:
         """Returns the metrics of the process that is called."""
+
+    @_abc_1.abstractmethod
+    def Measure(
+        self,
+        request: _process_service_pb2.MeasureRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_process_service_pb2.MeasureResponse, _abc.Awaitable[_process_service_pb2.MeasureResponse]]:
+        """Returns its metrics about destinations as numbers, which the first process adds up."""
 
 def add_ProcessServiceServicer_to_server(servicer: ProcessServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -13,10 +13,12 @@ from spillway.peer.v1 import process_service_pb2_grpc
 class ProcessService(process_service_pb2_grpc.ProcessServiceServicer):
     """Handles the calls."""
 
-    def __init__(self, siblings: Siblings, samples: Callable[[str], Awaitable[dict[str, str]]] | None = None) -> None:
-        """`samples`: see Telemetry.samples; None if the node has no metrics."""
+    def __init__(self, siblings: Siblings, samples: Callable[[str], Awaitable[dict[str, str]]] | None = None,
+                 measure: Callable[[], Awaitable[pb.MeasureResponse]] | None = None) -> None:
+        """`samples` and `measure` are the methods of Telemetry; None if the node has no metrics."""
         self._siblings = siblings
         self._samples = samples
+        self._measure = measure
         guard(self, "Follow")
 
     async def Follow(self, requests: Any, context: Any) -> None:  # type: ignore[override]
@@ -27,3 +29,7 @@ class ProcessService(process_service_pb2_grpc.ProcessServiceServicer):
     async def Scrape(self, request: pb.ScrapeRequest, context: Any) -> pb.ScrapeResponse:
         """See process_service.proto."""
         return pb.ScrapeResponse(samples={} if self._samples is None else await self._samples(request.authorization))
+
+    async def Measure(self, request: pb.MeasureRequest, context: Any) -> pb.MeasureResponse:
+        """See process_service.proto."""
+        return pb.MeasureResponse() if self._measure is None else await self._measure()
