@@ -859,7 +859,12 @@ type Subscribe struct {
 	Reopened bool `protobuf:"varint,16,opt,name=reopened,proto3" json:"reopened,omitempty"`
 	// With `http_only`: the consumer puts `uid_tag` into the names that it sends. While one is
 	// connected that does not, the node's shards do not begin to tag. Since 0.6.0.
-	UidTags       bool `protobuf:"varint,17,opt,name=uid_tags,json=uidTags,proto3" json:"uid_tags,omitempty"`
+	UidTags bool `protobuf:"varint,17,opt,name=uid_tags,json=uidTags,proto3" json:"uid_tags,omitempty"`
+	// With `on_demand` and a session: the id of a process that the consumer cannot reach. The node
+	// subscribes there for a moment in the consumer's name, and leases nothing. That ends the
+	// session's dead streams there, and gives back the leases that were lost on them. An unknown id
+	// is ignored. Since 0.7.0.
+	RelayTo       string `protobuf:"bytes,20,opt,name=relay_to,json=relayTo,proto3" json:"relay_to,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1013,6 +1018,13 @@ func (x *Subscribe) GetUidTags() bool {
 	return false
 }
 
+func (x *Subscribe) GetRelayTo() string {
+	if x != nil {
+		return x.RelayTo
+	}
+	return ""
+}
+
 // Names one lease that a consumer holds.
 type HeldLease struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1146,7 +1158,10 @@ type LeaseResponse struct {
 	Wanted uint32 `protobuf:"varint,6,opt,name=wanted,proto3" json:"wanted,omitempty"`
 	// With `hints`, set when it changes. True: nothing is ready here, so this stream needs no credit.
 	// False: something waits. Nodes before 0.4.0 never set it.
-	Dry           *bool `protobuf:"varint,7,opt,name=dry,proto3,oneof" json:"dry,omitempty"`
+	Dry *bool `protobuf:"varint,7,opt,name=dry,proto3,oneof" json:"dry,omitempty"`
+	// On demand, set in the first response and when it changes: from now on, responses come at least
+	// this often. Nodes before 0.7.0 never set it.
+	HeartbeatMs   uint32 `protobuf:"varint,8,opt,name=heartbeat_ms,json=heartbeatMs,proto3" json:"heartbeat_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1228,6 +1243,13 @@ func (x *LeaseResponse) GetDry() bool {
 		return *x.Dry
 	}
 	return false
+}
+
+func (x *LeaseResponse) GetHeartbeatMs() uint32 {
+	if x != nil {
+		return x.HeartbeatMs
+	}
+	return 0
 }
 
 // Names a destination that has something to lease.
@@ -1855,7 +1877,7 @@ const file_spillway_v1_queue_service_proto_rawDesc = "" +
 	"\x05bytes\x18\x02 \x01(\rR\x05bytes\x12\x17\n" +
 	"\await_ms\x18\x03 \x01(\rR\x06waitMs\x12\"\n" +
 	"\rone_per_queue\x18\x04 \x01(\bR\vonePerQueue\x12\x18\n" +
-	"\abatches\x18\x05 \x01(\rR\abatches\"\xe9\x04\n" +
+	"\abatches\x18\x05 \x01(\rR\abatches\"\x84\x05\n" +
 	"\tSubscribe\x12\"\n" +
 	"\fdestinations\x18\x01 \x03(\tR\fdestinations\x12\x1a\n" +
 	"\bconsumer\x18\x02 \x01(\tR\bconsumer\x12+\n" +
@@ -1875,13 +1897,14 @@ const file_spillway_v1_queue_service_proto_rawDesc = "" +
 	"\x05hints\x18\x0e \x01(\bR\x05hints\x12\x1c\n" +
 	"\tendpoints\x18\x0f \x01(\bR\tendpoints\x12\x1a\n" +
 	"\breopened\x18\x10 \x01(\bR\breopened\x12\x19\n" +
-	"\buid_tags\x18\x11 \x01(\bR\auidTags\"F\n" +
+	"\buid_tags\x18\x11 \x01(\bR\auidTags\x12\x19\n" +
+	"\brelay_to\x18\x14 \x01(\tR\arelayTo\"F\n" +
 	"\tHeldLease\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\aR\x05shard\x12#\n" +
 	"\rfencing_token\x18\x02 \x01(\x06R\ffencingToken\":\n" +
 	"\x06Credit\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\x03R\bmessages\x12\x14\n" +
-	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\"\x98\x02\n" +
+	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\"\xbb\x02\n" +
 	"\rLeaseResponse\x12*\n" +
 	"\x04runs\x18\x01 \x03(\v2\x16.spillway.v1.LeasedRunR\x04runs\x12\x1a\n" +
 	"\bdraining\x18\x02 \x01(\bR\bdraining\x123\n" +
@@ -1889,7 +1912,8 @@ const file_spillway_v1_queue_service_proto_rawDesc = "" +
 	"\x06unused\x18\x04 \x03(\v2\x1e.spillway.v1.DestinationDemandR\x06unused\x12\x1b\n" +
 	"\ton_demand\x18\x05 \x01(\bR\bonDemand\x12\x16\n" +
 	"\x06wanted\x18\x06 \x01(\rR\x06wanted\x12\x15\n" +
-	"\x03dry\x18\a \x01(\bH\x00R\x03dry\x88\x01\x01B\x06\n" +
+	"\x03dry\x18\a \x01(\bH\x00R\x03dry\x88\x01\x01\x12!\n" +
+	"\fheartbeat_ms\x18\b \x01(\rR\vheartbeatMsB\x06\n" +
 	"\x04_dry\"`\n" +
 	"\x10ReadyDestination\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x16\n" +

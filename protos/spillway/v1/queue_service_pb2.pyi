@@ -467,6 +467,7 @@ class Subscribe(_message.Message):
     ENDPOINTS_FIELD_NUMBER: _builtins.int
     REOPENED_FIELD_NUMBER: _builtins.int
     UID_TAGS_FIELD_NUMBER: _builtins.int
+    RELAY_TO_FIELD_NUMBER: _builtins.int
     consumer: _builtins.str
     """The consumer's display name, also used by Explain; up to 255 bytes."""
     run_messages_max: _builtins.int
@@ -508,6 +509,12 @@ class Subscribe(_message.Message):
     uid_tags: _builtins.bool
     """With `http_only`: the consumer puts `uid_tag` into the names that it sends. While one is
     connected that does not, the node's shards do not begin to tag. Since 0.6.0.
+    """
+    relay_to: _builtins.str
+    """With `on_demand` and a session: the id of a process that the consumer cannot reach. The node
+    subscribes there for a moment in the consumer's name, and leases nothing. That ends the
+    session's dead streams there, and gives back the leases that were lost on them. An unknown id
+    is ignored. Since 0.7.0.
     """
     @_builtins.property
     def destinations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -565,10 +572,11 @@ class Subscribe(_message.Message):
         endpoints: _builtins.bool = ...,
         reopened: _builtins.bool = ...,
         uid_tags: _builtins.bool = ...,
+        relay_to: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["credit", b"credit", "lease_duration", b"lease_duration", "release_after", b"release_after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consumer", b"consumer", "credit", b"credit", "destinations", b"destinations", "endpoints", b"endpoints", "held", b"held", "hints", b"hints", "http_only", b"http_only", "lease_duration", b"lease_duration", "local_only", b"local_only", "on_demand", b"on_demand", "release_after", b"release_after", "reopened", b"reopened", "run_messages_max", b"run_messages_max", "session", b"session", "stream", b"stream", "streams_open", b"streams_open", "uid_tags", b"uid_tags"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consumer", b"consumer", "credit", b"credit", "destinations", b"destinations", "endpoints", b"endpoints", "held", b"held", "hints", b"hints", "http_only", b"http_only", "lease_duration", b"lease_duration", "local_only", b"local_only", "on_demand", b"on_demand", "relay_to", b"relay_to", "release_after", b"release_after", "reopened", b"reopened", "run_messages_max", b"run_messages_max", "session", b"session", "stream", b"stream", "streams_open", b"streams_open", "uid_tags", b"uid_tags"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -642,6 +650,7 @@ class LeaseResponse(_message.Message):
     ON_DEMAND_FIELD_NUMBER: _builtins.int
     WANTED_FIELD_NUMBER: _builtins.int
     DRY_FIELD_NUMBER: _builtins.int
+    HEARTBEAT_MS_FIELD_NUMBER: _builtins.int
     draining: _builtins.bool
     """The node is stopping and gives no more leases over this stream. Settle what you hold, and
     subscribe at another node.
@@ -655,6 +664,10 @@ class LeaseResponse(_message.Message):
     dry: _builtins.bool
     """With `hints`, set when it changes. True: nothing is ready here, so this stream needs no credit.
     False: something waits. Nodes before 0.4.0 never set it.
+    """
+    heartbeat_ms: _builtins.int
+    """On demand, set in the first response and when it changes: from now on, responses come at least
+    this often. Nodes before 0.7.0 never set it.
     """
     @_builtins.property
     def runs(self) -> _containers.RepeatedCompositeFieldContainer[Global___LeasedRun]:
@@ -682,10 +695,11 @@ class LeaseResponse(_message.Message):
         on_demand: _builtins.bool = ...,
         wanted: _builtins.int = ...,
         dry: _builtins.bool | None = ...,
+        heartbeat_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_dry", b"_dry", "dry", b"dry"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_dry", b"_dry", "draining", b"draining", "dry", b"dry", "on_demand", b"on_demand", "ready", b"ready", "runs", b"runs", "unused", b"unused", "wanted", b"wanted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_dry", b"_dry", "draining", b"draining", "dry", b"dry", "heartbeat_ms", b"heartbeat_ms", "on_demand", b"on_demand", "ready", b"ready", "runs", b"runs", "unused", b"unused", "wanted", b"wanted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__dry: _TypeAlias = _typing.Literal["dry"]  # noqa: Y015
     _WhichOneofArgType__dry: _TypeAlias = _typing.Literal["_dry", b"_dry"]  # noqa: Y015

@@ -13,10 +13,14 @@ import grpc
 from spillway.client.errors import SpillwayError, Unavailable, from_rpc_error
 from spillway.client.net.connection import Channels
 from spillway.client.net.retry import Backoff, is_final
+from spillway.primitives.backoff import exponential
 from spillway.v1 import queue_service_pb2 as pb
 
 METHOD = "/spillway.v1.QueueService/Lease"
 SILENCE_SECONDS_MAX = 25.0  # heartbeats come every 10 s
+# How late a heartbeat may be whose time the node has named. A node that stands still for half as long loses its shards. The time doubles
+# whenever it runs out, so that a slow path is not given up again and again, until a call has worked for STEADY_SECONDS.
+LATE_SECONDS, STEADY_SECONDS = 3.0, 60.0
 WATCH_SECONDS = 1.0
 OPENING_SECONDS = 0.05  # between checks whether a stream has connected
 FORWARD_SECONDS = 2.0  # how long a leader may be unreachable before another node is asked to forward its messages
@@ -96,6 +100,8 @@ class LeaseStream:
         self._again = asyncio.Event()  # set to subscribe again
         self._now = asyncio.Event()  # set to try again without waiting any longer
         self._closing = False
+        self._heartbeat_seconds = 0.0  # as the node has named it; 0 if it has not
+        self._silences = 0  # how often such a heartbeat did not come lately
         self._call: _Call | None = None
         self._backoff = Backoff(0.05, 2.0)
         self._loop = asyncio.get_running_loop()
@@ -142,11 +148,13 @@ class LeaseStream:
         self.task.cancel()
         await asyncio.gather(self.task, return_exceptions=True)
 
-    async def report(self) -> None:
+    async def report(self, relay_to: str = "") -> None:
         """Tells the node which leases have arrived, by subscribing once more without credit. The node then gives back those that were
-        lost on the way, instead of waiting until they expire. Call it once nothing more is delivered."""
+        lost on the way, instead of waiting until they expire. Call it once nothing more is delivered. On demand, the node can pass the
+        report on to the process `relay_to`."""
         consumer = self.consumer
         subscribe = consumer.subscription(0, 0, self.local_only)
+        subscribe.subscribe.relay_to = relay_to
         call = _lease(consumer.channels.get(self.address, "lease"))
         try:
             async with asyncio.timeout(CLOSE_READ_SECONDS):
@@ -214,19 +222,27 @@ class LeaseStream:
             asyncio.create_task(self._again.wait())]
         try:
             while True:
-                done, _ = await asyncio.wait(tasks, timeout=WATCH_SECONDS if self.open else OPENING_SECONDS,
-                                             return_when=asyncio.FIRST_COMPLETED)
+                pause = WATCH_SECONDS if self.open else OPENING_SECONDS
+                due = self._loop.time() + pause
+                done, _ = await asyncio.wait(tasks, timeout=pause, return_when=asyncio.FIRST_COMPLETED)
                 if done:
                     break
 
                 now = self._loop.time()
-                if now - self.heard_at > SILENCE_SECONDS_MAX:
+                # Time in which this process stood still is no silence: what the node sent meanwhile has yet to be read.
+                self.heard_at = min(now, self.heard_at + max(0.0, now - due))
+                if self.heard_at - started > STEADY_SECONDS:
+                    self._silences = 0
+                if now - self.heard_at > self._silence_seconds_max():
+                    self._silences += 1
+                    consumer.delivering.discard(number)
                     consumer.channels.replace(self.address, "lease")
                     consumer.silent(self.address)
                     return Unavailable(f"{self.address} is silent")
 
                 if not self.open:
-                    if channel.get_state() is grpc.ChannelConnectivity.READY:
+                    # A node that names its heartbeats responds at once. After a silence, only that proves the path.
+                    if channel.get_state() is grpc.ChannelConnectivity.READY and not (self._silences and self._heartbeat_seconds):
                         self.opened()
                     elif self.failing_since is None and now - started > FORWARD_SECONDS:
                         self.failing_since = started
@@ -250,6 +266,11 @@ class LeaseStream:
         if self._again.is_set():
             return "again"
         return "draining" if ended[0] is True else Unavailable(f"{self.address} ended the stream")
+
+    def _silence_seconds_max(self) -> float:
+        if not self._heartbeat_seconds:
+            return SILENCE_SECONDS_MAX
+        return self._heartbeat_seconds + exponential(LATE_SECONDS, SILENCE_SECONDS_MAX - self._heartbeat_seconds, self._silences)
 
     def opened(self) -> None:
         """Notes that the stream works."""
@@ -278,6 +299,8 @@ class LeaseStream:
                 self.complete = True
                 return False
             self.heard_at = self._loop.time()
+            if response.heartbeat_ms or response.on_demand:  # The first response of an older node names none.
+                self._heartbeat_seconds = response.heartbeat_ms / 1000
             if not self.open:
                 self.opened()
             if response.runs:

@@ -26,6 +26,7 @@ from spillway.client.net.topology import Router
 from spillway.client.outcomes import ACK, SKIP
 from spillway.contract.credits import Change
 from spillway.contract.limits import DEMAND_DESTINATIONS_MAX
+from spillway.contract.processes import node_of
 from spillway.v1 import queue_service_pb2 as pb
 
 if TYPE_CHECKING:
@@ -34,7 +35,8 @@ if TYPE_CHECKING:
 RELEASE_SECONDS = 3.0
 LET_GO_SECONDS = 2.0  # the rest of RELEASE_SECONDS allows for clocks that differ, and for requests on their way
 ANSWER_SECONDS = 1.5  # for a node to say that it knows such streams
-UNREACHABLE_SECONDS = 10.0  # by then, a node that is down has lost its leaderships
+UNREACHABLE_SECONDS = 5.0  # by then, a node that is down has lost its leaderships
+REOPEN_SECONDS = 1.0  # for a stream that has worked to be opened again
 GATHER_SECONDS_MAX = 0.1  # far below the shortest lease, which is not extended meanwhile
 TIMED_SECONDS_MAX = 1.0  # then another settlement is timed instead
 
@@ -164,7 +166,7 @@ class OnDemandConsumer(Consumer):
         leaders = set(self._router.watch.current.leaders)
         return self.reachable and any(
             stream.node in leaders and stream.failing_since is not None and now - stream.failing_since > UNREACHABLE_SECONDS
-            for stream in self._streams.values())
+            and now - stream.closed_at > REOPEN_SECONDS for stream in self._streams.values())
 
     # Streams
 
@@ -217,6 +219,18 @@ class OnDemandConsumer(Consumer):
         if self._streams.get(stream.node, stream) is stream:  # no other stream has replaced it
             self._listener.ended(stream.node)
         super().stream_ended(stream)
+
+    def silent(self, address: str) -> None:
+        """Also tells the silent process through another that its stream has ended. It may not notice that for a long time, and the leases
+        that it sent last would block their queues until they expire."""
+        super().silent(address)
+        process = next((stream.node for stream in self._streams.values() if stream.address == address), None)
+        others = [stream for stream in self._streams.values() if stream in self._able and stream.address != address]
+        if process is not None and others and not self._closed:
+            best = max(others, key=lambda stream: (node_of(stream.node) != node_of(process), stream.heard_at))
+            task = asyncio.create_task(best.report(relay_to=process))
+            self._closing_streams.add(task)
+            task.add_done_callback(self._closing_streams.discard)
 
     def _close_stream(self, stream: LeaseStream) -> asyncio.Task[None]:
         self._listener.ended(stream.node)

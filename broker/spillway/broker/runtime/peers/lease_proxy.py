@@ -26,6 +26,7 @@ from spillway.v1.queue_service_pb2 import Credit, LeasedRun, LeaseRequest, Lease
 log = logging.getLogger(__name__)
 
 WITHDRAWN_SECONDS = 1.0  # how long leases may still come that were granted on credit which the client has taken back since
+RELAY_SECONDS = 2.0  # A process that takes longer is about to lose its shards.
 LEASES_END_SECONDS = 2.0  # how long other nodes' leases may still come for a consumer that is gone: they are given back
 
 
@@ -88,6 +89,20 @@ class Network(NamedTuple):
     links: Links
     reroute: Reroute
     scheduler: Scheduler
+
+
+async def relay(network: Network, subscribe: Subscribe) -> None:
+    """Passes a subscription on demand to the process `relay_to`, and ends it at once; see queue_service.proto."""
+    if subscribe.relay_to == network.members.process_id:
+        return
+    try:
+        call: Any = network.links.to(subscribe.relay_to).channel.stream_stream("/spillway.v1.QueueService/Lease")(timeout=RELAY_SECONDS)
+        await call.write(LeaseRequest(subscribe=subscribe).SerializeToString())
+        await call.done_writing()
+        while await call.read() is not grpc.aio.EOF:
+            pass
+    except (Unavailable, grpc.aio.AioRpcError, asyncio.InvalidStateError, grpc.aio.UsageError, grpc.aio.InternalError):
+        pass  # The process is probably down, and then the next leaders of its shards give the leases back.
 
 
 class LeaseProxy:

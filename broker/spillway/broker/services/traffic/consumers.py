@@ -17,7 +17,7 @@ from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.lease_buffers import LeaseBuffer, Taker, session_of
 from spillway.broker.runtime.leasing.granting import Granting
 from spillway.broker.runtime.leasing.on_demand import DemandStream, OnDemand
-from spillway.broker.runtime.peers.lease_proxy import LeaseProxy, Network
+from spillway.broker.runtime.peers.lease_proxy import LeaseProxy, Network, relay
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.broker.services.auth.access import denied, restricted
 from spillway.broker.services.auth.origins import session_from
@@ -46,6 +46,7 @@ from spillway.v1.queue_service_pb2 import (
 )
 
 RUNS_PER_TURN = 256  # leased runs that are given back before others get a turn
+RELAYS_MAX = 1024  # at a time. Without its relay, a consumer's lost leases expire instead.
 _DRAINING = LeaseResponse(draining=True).SerializeToString()
 _ON_DEMAND = LeaseResponse(on_demand=True).SerializeToString()
 
@@ -72,6 +73,8 @@ class Subscriptions:
         self._scheduler = network.scheduler
         self._peer = peer
         self._buffers: dict[LeaseBuffer, None] = {}  # ordered, so that a simulation can be replayed
+        self.demand_streams = 0  # how many subscribers lease on demand
+        self._relays = 0  # under way
 
     def open(self, subscribe: Subscribe, taker: Taker | None = None) -> Subscriber:
         """Subscribes the caller. Its leases go to the subscriber's buffer, or else to `taker`. Raises RequestError, PermissionDenied."""
@@ -89,9 +92,13 @@ class Subscriptions:
             subscriber.proxy = LeaseProxy(self._network, subscribe, numbered, consumer, buffer, self._credit)
         buffer.on_close = partial(self._unsubscribe, buffer, subscriber.proxy)
         self._buffers[buffer] = None
+        self.demand_streams += subscribe.on_demand
 
         if subscribe.session:
             self._resume_session(subscribe, buffer)
+            if subscribe.on_demand and subscribe.relay_to and not self._peer and self._relays < RELAYS_MAX:
+                self._relays += 1
+                self._network.links.start(self._relay(subscribe))
         self._start(subscriber, patterns, grants, admin)
         if self._shards.stopping:
             _drain(buffer)
@@ -117,6 +124,7 @@ class Subscriptions:
         buffer, session, streams = subscriber.buffer, subscriber.subscribe.session, self._granting.lease_streams
         buffer.close()
         self._buffers.pop(buffer, None)
+        self.demand_streams -= subscriber.subscribe.on_demand
         streams.ended(session, subscriber.subscribe.stream, buffer)
         if session and subscriber.release_after_ms:
             streams.call_if_absent(session, subscriber.release_after_ms / 1000, self._granting.release_all)
@@ -144,6 +152,12 @@ class Subscriptions:
         if not subscribe.reopened:
             held = {(h.shard, h.fencing_token) for h in subscribe.held}
             self._granting.release_lost(subscribe.session, subscribe.stream, open_, held)
+
+    async def _relay(self, subscribe: Subscribe) -> None:
+        try:
+            await relay(self._network, subscribe)
+        finally:
+            self._relays -= 1
 
     def _start(self, subscriber: Subscriber, patterns: list[str], grants: Grants | None, admin: Grants | None) -> None:
         subscribe, buffer, proxy, consumer = subscriber.subscribe, subscriber.buffer, subscriber.proxy, subscriber.buffer.consumer

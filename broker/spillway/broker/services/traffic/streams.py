@@ -28,6 +28,7 @@ from spillway.broker.services.rpc.redaction import tell
 from spillway.broker.services.rpc.status import abort
 from spillway.broker.services.traffic.acks import Acks
 from spillway.broker.services.traffic.consumers import Subscriber, Subscriptions
+from spillway.broker.services.traffic.heartbeats import Heartbeats
 from spillway.broker.services.traffic.produce import Intake, in_doubt_if_repeated
 from spillway.contract.limits import (
     FRAME_BYTES_SOFT_MAX,
@@ -41,7 +42,6 @@ from spillway.v1.message_pb2 import (
 from spillway.v1.queue_service_pb2 import (
     AckResponse,
     LeaseRequest,
-    LeaseResponse,
     ProduceResponse,
 )
 
@@ -49,8 +49,6 @@ STREAM_BYTES_MAX = 1 << 20  # of the requests of a stream that are not answered 
 STREAM_CALLS_MAX = 64  # requests of a stream that are not answered yet
 PARCEL_CALLS_MAX = 1024  # of ForwardService, whose streams carry the requests of all clients of a node
 PARCEL_BYTES_MAX = 16 << 20  # has room for several of the largest records, so that other tenants' records do not wait for their commits
-HEARTBEAT_SECONDS = 10.0
-_HEARTBEAT = LeaseResponse().SerializeToString()
 
 
 class StreamCount:
@@ -229,13 +227,15 @@ class QueueService:
     async def _serve(self, subscriber: Subscriber, requests: AsyncIterator[bytes], context: Any) -> None:
         """Writes frames, or a heartbeat now and then, until the subscription ends."""
         buffer = subscriber.buffer
+        heartbeats = Heartbeats(subscriber.subscribe.on_demand)
         unsent: deque[bytes] = deque()
         reader = self._loop.create_task(self._read_credit(subscriber, requests))
         try:
             while True:
-                unsent.extend(await buffer.frames(HEARTBEAT_SECONDS) or (() if buffer.closed else (_HEARTBEAT,)))
-                if not unsent:
+                frames = await buffer.frames(heartbeats.seconds)
+                if not frames and buffer.closed:
                     break
+                unsent.extend(heartbeats.complete(frames, self.subscriptions.demand_streams))
                 while unsent:
                     await context.write(unsent.popleft())
             if reader.done():
