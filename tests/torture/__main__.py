@@ -59,13 +59,17 @@ def _run(options: argparse.Namespace, kinds: list[str], network_name: str, progr
     if any(KINDS[kind].needs == "disk" for kind in kinds) and (why := Disks.missing(directory / "try")):
         skipped.append(f"disk faults are left out: {why}")
         kinds = [kind for kind in kinds if KINDS[kind].needs != "disk"]
+    if "slow-disk" in kinds and (sys.platform != "linux" or shutil.which("gcc") is None):
+        skipped.append("slow-disk is left out: it needs Linux and gcc")
+        kinds = [kind for kind in kinds if kind != "slow-disk"]
     if network_name == "loopback":
         left_out = [kind for kind in kinds if KINDS[kind].needs == "network"]
         skipped += [f"{kind} is left out: on loopback nothing is lost" for kind in left_out]
         kinds = [kind for kind in kinds if kind not in left_out]
     disk_mib = DISK_MIB if any(KINDS[kind].needs == "disk" for kind in kinds) else 0
     network = _network(network_name)
-    world = World(directory, options.nodes, network, options.seed, per_second=options.rate, disk_mib=disk_mib, program=program)
+    world = World(directory, options.nodes, network, options.seed, per_second=options.rate, disk_mib=disk_mib, program=program,
+                  slow_disks="slow-disk" in kinds)
     print(f"history in {directory}; nodes and load write their logs there", flush=True)
     early = ""
     try:

@@ -1,4 +1,4 @@
-"""Defines faults of disks: full disks, and damaged files."""
+"""Defines faults of disks: full disks, slow disks, and damaged files."""
 from __future__ import annotations
 
 import shutil
@@ -15,6 +15,32 @@ from tests.waiting import block_until
 EXIT_DATA, EXIT_FATAL = 3, 70
 REMEDIES = ("replace this node by an empty one", "name an empty one", "set it back", "start that node", "name another")
 FULL_SECONDS = 15.0  # within which a node that cannot write notices it; it may also have had enough room
+
+
+@dataclass(frozen=True)
+class SlowDisk:
+    """Makes every sync of a shard's leader slow. All shards must store and deliver meanwhile."""
+
+    kind: ClassVar[str] = "slow-disk"
+    needs: ClassVar[str] = "gcc"
+    pick: int
+    milliseconds: int
+    seconds: float
+
+    @classmethod
+    def planned(cls, chance: Random) -> Self:
+        """See Fault."""
+        return cls(chance.randrange(1 << 16), chance.choice((20, 100, 300)), chance.uniform(3.0, 40.0))
+
+    def strike(self, world: World) -> None:
+        """See Fault."""
+        assert world.syncs is not None
+        victim, shards = world.victim(self.pick)
+        with (world.fault(self.kind, shards, node=victim, milliseconds=self.milliseconds, seconds=self.seconds) as at,
+              world.syncs.slowed(victim, self.milliseconds)):
+            time.sleep(self.seconds)
+            world.wait_moving(world.progress.shards, at)
+        world.recover()
 
 
 @dataclass(frozen=True)

@@ -17,7 +17,7 @@ class Fault(Protocol):
 
     kind: ClassVar[str]
     needs: ClassVar[str]
-    """What the fault needs beside processes: "network", "disk", or nothing."""
+    """What the fault needs beside processes: "network", "disk", "gcc", or nothing."""
 
     @classmethod
     def planned(cls, chance: Random) -> Self:

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import ClassVar, Protocol
 
 from demo.ports import free_ports
+from tests.torture.delay_line import DelayLine
 from tests.torture.proxy import Link
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -37,7 +38,7 @@ class Network(Protocol):
     """Carries messages, and can lose them."""
 
     modes: frozenset[str]
-    """Modes of `proxy.MODES` that it supports."""
+    """Modes of `proxy.MODES` that it supports, and "late" if it can delay packets without limiting their rate."""
 
     def places(self, nodes: list[str]) -> dict[str, Place]:
         """Makes room for nodes."""
@@ -132,7 +133,7 @@ class Namespaces:
     """Puts every node into a network namespace of its own. A bridge in another namespace connects them with each other and with the
     clients' namespace, and the kernel drops packets. Needs root, and must run inside the clients' namespace: see `enter`."""
 
-    modes = frozenset({"pass", "drop", "refuse", "lossy", "slow"})
+    modes = frozenset({"pass", "drop", "refuse", "lossy", "slow", "late"})
     LOSSY_PERCENT = 8
     _LOST: ClassVar = {"drop": "drop", "lossy": f"numgen random mod 100 < {LOSSY_PERCENT} drop"}
     _SLOW = ("tbf", "rate", "4mbit", "burst", "16kb", "latency", "200ms")
@@ -143,6 +144,7 @@ class Namespaces:
         self._addresses: dict[str, str] = {CLIENT: "10.111.0.1"}
         self._modes: dict[Link, str] = {}
         self._slow: set[str] = set()
+        self._lines: dict[str, DelayLine] = {}
 
     @staticmethod
     def missing() -> str:
@@ -152,6 +154,8 @@ class Namespaces:
         tools = [tool for tool in ("ip", "nft", "tc") if shutil.which(tool) is None]
         if tools:
             return f"no {', '.join(tools)}"
+        if not Path("/dev/net/tun").exists():
+            return "no /dev/net/tun"
         name = f"spillway-{os.getpid()}-try"
         if subprocess.run(["ip", "netns", "add", name], capture_output=True).returncode:
             return "namespaces are not allowed"
@@ -213,6 +217,8 @@ class Namespaces:
 
     def close(self) -> None:
         """See Network. The namespaces of the clients and of the bridge go when `enter` ends."""
+        for line in self._lines.values():
+            line.close()
         for namespace in self._namespaces:
             _run("ip", "netns", "del", namespace)
 
@@ -233,6 +239,24 @@ class Namespaces:
             self._slow ^= {party}
             _run("ip", "netns", "exec", namespace, "tc", "qdisc", *(("add", "dev", "eth0", "root", *self._SLOW) if slow else
                                                                      ("del", "dev", "eth0", "root")))
+        self._delay(party, [self._addresses[b] for (a, b), mode in self._modes.items() if a == party and mode == "late"])
+
+    def _delay(self, party: str, addresses: list[str]) -> None:
+        """Puts a delay line between a party and the bridge, or takes it out if there are no addresses."""
+        namespace = f"{self._name}-bridge"
+        link = ("ip", "-n", namespace, "link")
+        joint, near, far = f"{party}-joint", f"{party}-near", f"{party}-far"
+        if party in self._lines:
+            _run(*link, "set", party, "master", "bridge")
+            self._lines.pop(party).close()
+            _run(*link, "del", joint)
+        if addresses:
+            self._lines[party] = DelayLine(near, far, addresses)
+            _run(*link, "add", joint, "up", "type", "bridge")
+            for tap, bridge in ((near, joint), (far, "bridge")):
+                _run("ip", "link", "set", tap, "netns", namespace)
+                _run(*link, "set", tap, "master", bridge, "up")
+            _run(*link, "set", party, "master", joint)
 
 
 def _join(bridge: str, namespace: str, name: str, address: str) -> None:

@@ -6,9 +6,11 @@ from dataclasses import dataclass
 from random import Random
 from typing import ClassVar, Self
 
+from tests.torture.delay_line import DELAY_SECONDS
 from tests.torture.network import CLIENT, between
 from tests.torture.proxy import Link
 from tests.torture.world import World
+from tests.waiting import block_until
 
 
 @dataclass(frozen=True)
@@ -61,6 +63,63 @@ class OneWay:
         with world.fault(self.kind, shards, node=victim, deaf=self.deaf, seconds=self.seconds):
             world.network.set(between(world.nodes.ids, [victim]) if self.deaf else between([victim], world.nodes.ids), "drop")
             time.sleep(self.seconds)
+            world.network.heal()
+        world.recover()
+
+
+@dataclass(frozen=True)
+class Pair:
+    """Cuts the path from the leader of a shard to one other node, or both directions. Every shard keeps a majority."""
+
+    kind: ClassVar[str] = "pair"
+    needs: ClassVar[str] = "network"
+    pick: int
+    both_ways: bool
+    seconds: float
+
+    @classmethod
+    def planned(cls, chance: Random) -> Self:
+        """See Fault."""
+        return cls(chance.randrange(1 << 16), chance.random() < 0.5, chance.uniform(3.0, 30.0))
+
+    def strike(self, world: World) -> None:
+        """See Fault."""
+        victim, shards = world.victim(self.pick)
+        other = world.nodes.ids[world.nodes.ids.index(victim) - 1]
+        pair = [victim, other]
+        with world.fault(self.kind, shards, nodes=pair, both_ways=self.both_ways, seconds=self.seconds):
+            world.network.set(between(pair if self.both_ways else [victim], pair), "drop")
+            time.sleep(self.seconds)
+            world.network.heal()
+        world.recover()
+
+
+@dataclass(frozen=True)
+class Delay:
+    """Delays all that the leader of a shard sends. All shards must store and deliver meanwhile."""
+
+    kind: ClassVar[str] = "delay"
+    needs: ClassVar[str] = "network"
+    pick: int
+    seconds: float
+
+    @classmethod
+    def planned(cls, chance: Random) -> Self:
+        """See Fault."""
+        return cls(chance.randrange(1 << 16), chance.uniform(3.0, 40.0))
+
+    def strike(self, world: World) -> None:
+        """See Fault."""
+        victim, shards = world.victim(self.pick)
+        mode = "late" if "late" in world.network.modes else "slow"  # The proxy's slow links are late, too.
+        with world.fault(self.kind, shards, node=victim, mode=mode, seconds=self.seconds):
+            world.network.set(between([victim], [CLIENT, *world.nodes.ids]), mode)
+            since = time.monotonic()
+            block_until(lambda: world.nodes.seen_by(world.nodes.nodes[victim]) is not None, f"{victim} responds")
+            if mode == "late" and time.monotonic() - since < DELAY_SECONDS:
+                raise RuntimeError(f"the packets of {victim} are not delayed")
+            time.sleep(self.seconds)
+            world.wait_moving(world.progress.shards, since)
             world.network.heal()
         world.recover()
 

@@ -15,6 +15,7 @@ from spillway.v1.cluster_service_pb2_grpc import ClusterServiceStub
 from demo import signals
 from tests.integration.cluster_process import ClusterProcesses, NodeProcess
 from tests.torture.network import ROOT, Network
+from tests.torture.slow_syncs import SlowSyncs
 from tests.waiting import block_until
 
 CALL_SECONDS = 2.0
@@ -47,7 +48,7 @@ class Node(NodeProcess):
 class Nodes(ClusterProcesses):
     """A cluster whose nodes can be reached, frozen and observed during faults."""
 
-    def __init__(self, directory: Path, count: int, network: Network, disk_mib: int = 0) -> None:
+    def __init__(self, directory: Path, count: int, network: Network, disk_mib: int = 0, syncs: SlowSyncs | None = None) -> None:
         """Prepares the nodes. With `disk_mib`, each node's directory is a disk of that size (see `disk`), which must be mounted there."""
         ids = [f"n{i + 1}" for i in range(count)]
         self.addresses_of_clients: list[str] = []
@@ -60,8 +61,9 @@ class Nodes(ClusterProcesses):
             if disk_mib:
                 node.data_dir = directory / node_id / "data"  # beside the file that fills the disk
                 node.argv[node.argv.index("--data-dir") + 1] = str(node.data_dir)
-            if place.prefix or disk_mib:  # any other node is forked, and ends with this process anyway
-                node.argv = [*end_with_me(), *place.prefix, *node.argv]
+            prefix = place.prefix + (syncs.prefix(node_id) if syncs else [])
+            if prefix or disk_mib:  # any other node is forked, and ends with this process anyway
+                node.argv = [*end_with_me(), *prefix, *node.argv]
             self.nodes[node_id] = node
             self.addresses_of_clients.append(place.address)
 

@@ -11,16 +11,16 @@ from pathlib import Path
 from typing import Any
 
 from tests.torture.checker import judge
-from tests.torture.disk_faults import Damaged, DiskFull
+from tests.torture.disk_faults import Damaged, DiskFull, SlowDisk
 from tests.torture.faults import Fault, Freeze, Kill, KillAll, KillConsumer, Rolling
 from tests.torture.history import read
 from tests.torture.network import ROOT
-from tests.torture.network_faults import Bad, Cut, Flapping, OneWay
+from tests.torture.network_faults import Bad, Cut, Delay, Flapping, OneWay, Pair
 from tests.torture.progress import Progress, outages
 from tests.torture.world import SHARDS, World
 
 KINDS: dict[str, type[Fault]] = {kind.kind: kind for kind in (
-    Kill, KillAll, Freeze, Rolling, KillConsumer, Cut, OneWay, Bad, Flapping, DiskFull, Damaged)}
+    Kill, KillAll, Freeze, Rolling, KillConsumer, Cut, OneWay, Pair, Bad, Delay, Flapping, DiskFull, SlowDisk, Damaged)}
 CALM_SECONDS = 1.5  # at most, between two faults
 
 

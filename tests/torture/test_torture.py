@@ -16,7 +16,7 @@ PER_SECOND = 120.0  # two processors deliver 150 while other tests run; a higher
 
 def strike(directory: Path, network: Network, *faults: Fault) -> World:
     """Causes faults on three nodes under load, and waits until everything is delivered. Every promise must have been kept."""
-    world = World(directory, 3, network, seed=1, per_second=PER_SECOND)
+    world = World(directory, 3, network, seed=1, per_second=PER_SECOND, slow_disks=any(fault.needs == "gcc" for fault in faults))
     try:
         world.start()
         for fault in faults:

@@ -18,6 +18,7 @@ from tests.torture.load import CLIENT_DESTINATIONS, KEYS, PLAIN, TENANTS, descri
 from tests.torture.network import Network
 from tests.torture.nodes import WAIT_SECONDS, Nodes, Worker
 from tests.torture.progress import Progress, Tail
+from tests.torture.slow_syncs import SlowSyncs
 from tests.waiting import block_until
 
 SHARDS = 16
@@ -29,9 +30,9 @@ class World:
     """Holds the nodes, their network and disks, the processes of the load, and what these have seen so far."""
 
     def __init__(self, directory: Path, nodes: int, network: Network, seed: int, *, per_second: float, messages: int = 0,
-                 disk_mib: int = 0, program: Sequence[str] = PYTHON) -> None:
+                 disk_mib: int = 0, program: Sequence[str] = PYTHON, slow_disks: bool = False) -> None:
         """Prepares a run. `messages` limits how many are produced, 0 means no limit. `disk_mib` is the size of each node's own disk, if
-        any. `program` runs the roles "produce" and "consume"."""
+        any. `program` runs the roles "produce" and "consume". With `slow_disks`, the nodes' syncs can be delayed."""
         directory.mkdir(parents=True, exist_ok=True)
         for old in directory.glob("*.jsonl"):
             old.unlink()
@@ -39,7 +40,8 @@ class World:
         self.network = network
         self.seed = seed
         self.disks = Disks(directory, disk_mib)
-        self.nodes = Nodes(directory, nodes, network, disk_mib)
+        self.syncs = SlowSyncs(directory) if slow_disks else None
+        self.nodes = Nodes(directory, nodes, network, disk_mib, self.syncs)
         self.history = Writer(directory / "run.jsonl", "run")
         self.progress = Progress(SHARDS)
         self.notes: list[str] = []
