@@ -734,7 +734,10 @@ type BundleDemand struct {
 	OnePerQueue bool `protobuf:"varint,4,opt,name=one_per_queue,json=onePerQueue,proto3" json:"one_per_queue,omitempty"`
 	// For how many batches a bundle may have messages; 1 to 16. Replaces `run_messages_max`, also
 	// that of the policy.
-	Batches       uint32 `protobuf:"varint,5,opt,name=batches,proto3" json:"batches,omitempty"`
+	Batches uint32 `protobuf:"varint,5,opt,name=batches,proto3" json:"batches,omitempty"`
+	// Ends a tenant's wait at fixed moments, `wait_ms` apart, which are the same at all nodes. So the
+	// consumer can join their bundles into one batch. Since 0.7.0.
+	Aligned       bool `protobuf:"varint,6,opt,name=aligned,proto3" json:"aligned,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -804,6 +807,13 @@ func (x *BundleDemand) GetBatches() uint32 {
 	return 0
 }
 
+func (x *BundleDemand) GetAligned() bool {
+	if x != nil {
+		return x.Aligned
+	}
+	return false
+}
+
 // Says what a consumer wants.
 type Subscribe struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -860,11 +870,14 @@ type Subscribe struct {
 	// With `http_only`: the consumer puts `uid_tag` into the names that it sends. While one is
 	// connected that does not, the node's shards do not begin to tag. Since 0.6.0.
 	UidTags bool `protobuf:"varint,17,opt,name=uid_tags,json=uidTags,proto3" json:"uid_tags,omitempty"`
+	// With `on_demand`: the availability zone in which the consumer runs; up to 255 bytes. Nodes
+	// prefer consumers in their own zone. Since 0.7.0.
+	Zone string `protobuf:"bytes,18,opt,name=zone,proto3" json:"zone,omitempty"`
 	// With `on_demand` and a session: the id of a process that the consumer cannot reach. The node
 	// subscribes there for a moment in the consumer's name, and leases nothing. That ends the
 	// session's dead streams there, and gives back the leases that were lost on them. An unknown id
 	// is ignored. Since 0.7.0.
-	RelayTo       string `protobuf:"bytes,20,opt,name=relay_to,json=relayTo,proto3" json:"relay_to,omitempty"`
+	RelayTo       string `protobuf:"bytes,19,opt,name=relay_to,json=relayTo,proto3" json:"relay_to,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1016,6 +1029,13 @@ func (x *Subscribe) GetUidTags() bool {
 		return x.UidTags
 	}
 	return false
+}
+
+func (x *Subscribe) GetZone() string {
+	if x != nil {
+		return x.Zone
+	}
+	return ""
 }
 
 func (x *Subscribe) GetRelayTo() string {
@@ -1871,13 +1891,14 @@ const file_spillway_v1_queue_service_proto_rawDesc = "" +
 	"\x06leases\x18\x02 \x01(\x05R\x06leases\x12(\n" +
 	"\x10run_messages_max\x18\x03 \x01(\rR\x0erunMessagesMax\x121\n" +
 	"\x06bundle\x18\x04 \x01(\v2\x19.spillway.v1.BundleDemandR\x06bundle\x12\x14\n" +
-	"\x05spare\x18\x05 \x01(\rR\x05spare\"\x97\x01\n" +
+	"\x05spare\x18\x05 \x01(\rR\x05spare\"\xb1\x01\n" +
 	"\fBundleDemand\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\rR\bmessages\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\rR\x05bytes\x12\x17\n" +
 	"\await_ms\x18\x03 \x01(\rR\x06waitMs\x12\"\n" +
 	"\rone_per_queue\x18\x04 \x01(\bR\vonePerQueue\x12\x18\n" +
-	"\abatches\x18\x05 \x01(\rR\abatches\"\x84\x05\n" +
+	"\abatches\x18\x05 \x01(\rR\abatches\x12\x18\n" +
+	"\aaligned\x18\x06 \x01(\bR\aaligned\"\x98\x05\n" +
 	"\tSubscribe\x12\"\n" +
 	"\fdestinations\x18\x01 \x03(\tR\fdestinations\x12\x1a\n" +
 	"\bconsumer\x18\x02 \x01(\tR\bconsumer\x12+\n" +
@@ -1897,8 +1918,9 @@ const file_spillway_v1_queue_service_proto_rawDesc = "" +
 	"\x05hints\x18\x0e \x01(\bR\x05hints\x12\x1c\n" +
 	"\tendpoints\x18\x0f \x01(\bR\tendpoints\x12\x1a\n" +
 	"\breopened\x18\x10 \x01(\bR\breopened\x12\x19\n" +
-	"\buid_tags\x18\x11 \x01(\bR\auidTags\x12\x19\n" +
-	"\brelay_to\x18\x14 \x01(\tR\arelayTo\"F\n" +
+	"\buid_tags\x18\x11 \x01(\bR\auidTags\x12\x12\n" +
+	"\x04zone\x18\x12 \x01(\tR\x04zone\x12\x19\n" +
+	"\brelay_to\x18\x13 \x01(\tR\arelayTo\"F\n" +
 	"\tHeldLease\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\aR\x05shard\x12#\n" +
 	"\rfencing_token\x18\x02 \x01(\x06R\ffencingToken\":\n" +

@@ -333,6 +333,14 @@ def test_how_many_dispatchers_may_be_away(given: int | str, made: list[int | str
     assert [one["spec"]["maxUnavailable"] for one in objects if one["kind"] == "PodDisruptionBudget"] == made
 
 
+@pytest.mark.parametrize("label", ["topology.kubernetes.io/zone", ""])
+def test_dispatchers_know_their_zone_and_are_spread_over_zones(label: str) -> None:
+    pod = find(render({"dispatcher": {"enabled": True}, "topology": {"zoneLabel": label}}), "Deployment")["spec"]["template"]["spec"]
+    paths = [one["valueFrom"]["fieldRef"]["fieldPath"] for one in pod["containers"][0]["env"] if one["name"] == "SPILLWAY_ZONE"]
+    assert paths == ([f"metadata.labels['{label}']"] if label else [])
+    assert [one["topologyKey"] for one in pod["topologySpreadConstraints"][1:]] == ([label] if label else [])
+
+
 def test_dispatchers_get_files_and_variables() -> None:
     """Dispatchers can get further files and variables, in addition to the chart's own."""
     extra = CASES["receivers with an authority of their own"]["dispatcher"]

@@ -14,7 +14,7 @@ _PACKAGES = {
     "broker.core.shard.routed": "bodies copiers",
     "broker.runtime.base": "calls lease_buffers lease_frames rounds",
     "broker.runtime.jobs": "releasing",
-    "broker.runtime.leasing": "bundling granting on_demand pacing runs",
+    "broker.runtime.leasing": "bundling demand_stream granting on_demand pacing runs stream_order",
     "broker.runtime.peers": "copies",
     "broker.runtime.replica": "arrivals bundle chores fanning holding id_index inbox labelling leases outbox_copier settling shard "
                               "side_rows",

@@ -159,16 +159,17 @@ class Client:
                                    close_timeout=close_timeout, tracing=self._tracing, endpoints=endpoints))
 
     def on_demand(self, destinations: Sequence[str], listener: Listener, *, name: str = "", lease_seconds: float | None = None,
-                  http_only: bool = False, endpoints: bool = False, gather_seconds: float = 0.0) -> OnDemandConsumer:
+                  http_only: bool = False, endpoints: bool = False, gather_seconds: float = 0.0, zone: str = "") -> OnDemandConsumer:
         """Makes a consumer for a program that passes on messages of very many destinations. `listener` is told which of them have
         messages, and only leases come that the program asks for. `http_only` leaves out destinations without an HTTP target. While many
-        leases are held, acknowledgements and demands wait up to `gather_seconds` to travel together. The other options are those of
-        `consumer`."""
+        leases are held, acknowledgements and demands wait up to `gather_seconds` to travel together. Nodes prefer programs whose `zone` is
+        their own. The other options are those of `consumer`."""
         from spillway.client.consumer.on_demand import OnDemandConsumer
 
         router, channels = self._open()
         return self._kept(OnDemandConsumer(router, channels, destinations, listener, name=name, lease_seconds=lease_seconds,
-                                           http_only=http_only, endpoints=endpoints, tracing=self._tracing, gather_seconds=gather_seconds))
+                                           http_only=http_only, endpoints=endpoints, tracing=self._tracing, gather_seconds=gather_seconds,
+                                           zone=zone))
 
     def _open(self) -> tuple[Router, Channels]:
         if self._process not in (0, os.getpid()):

@@ -25,10 +25,11 @@ CREDIT_BYTES = 4 << 20  # of messages that a fallback consumer holds for one des
 class ClientBroker:
     """Fulfils `Broker` with a connected client."""
 
-    def __init__(self, client: Client, name: str = "") -> None:
-        """`name` is shown to people as the name of the consumer."""
+    def __init__(self, client: Client, name: str = "", zone: str = "") -> None:
+        """`name` is shown to people as the name of the consumer. Nodes prefer dispatchers whose `zone` is their own."""
         self._client = client
         self._name = name or "dispatcher"
+        self._zone = zone
         self._wanted: dict[str, asyncio.Future[Destination | None]] = {}  # by destination; what is asked for in this turn of the event loop
         self._revision_min = 0  # the highest that was asked for with these
         self._readings: set[asyncio.Task[None]] = set()
@@ -98,7 +99,7 @@ class ClientBroker:
     def lease(self, patterns: Sequence[str], listener: Listener, lease_seconds: float) -> AbstractAsyncContextManager[Leases]:
         """See Broker."""
         return self._client.on_demand(patterns, listener, name=self._name, lease_seconds=lease_seconds, http_only=True, endpoints=True,
-                                      gather_seconds=GATHER_SECONDS)
+                                      gather_seconds=GATHER_SECONDS, zone=self._zone)
 
     @asynccontextmanager
     async def consume(self, destination: str, leases: int, lease_seconds: float) -> AsyncIterator[AsyncIterator[Run]]:

@@ -10,7 +10,7 @@ _PACKAGES = {
     "client": "held_leases leases",
     "client.consumer": "consumer gathering on_demand settlements",
     "contract.mapping": "expression json_values reads",
-    "dispatcher.engine": "attempts batch batch_courier blame courier culprits destinations flow line pace slots",
+    "dispatcher.engine": "attempts batch batch_courier blame courier culprits destinations flow joining line pace slots",
     "dispatcher.http": "batch_request delivery headers mapped recent sender statuses tenant_senders tenant_target",
     "dispatcher.mapping": "body_memory mapper runner writing",
     "dispatcher.http1": "connection pool response timeouts",

@@ -47,6 +47,8 @@ def parser() -> argparse.ArgumentParser:
     out.add_argument("--destination", metavar="NAME", action="append", default=[],
                      help="serve only this destination; * is a wildcard; repeatable (default: all)")
     out.add_argument("--name", default="", help="display name of this dispatcher")
+    out.add_argument("--zone", default=os.environ.get("SPILLWAY_ZONE", ""),
+                     help="availability zone of this dispatcher; nodes prefer dispatchers in their own zone (env var: SPILLWAY_ZONE)")
     out.add_argument("--grace-seconds", metavar="SECONDS", type=float, default=GRACE_SECONDS,
                      help="on SIGTERM, how long to wait for requests in flight (default: %(default)s)")
     out.add_argument("--secrets-dir", type=Path, metavar="DIR", default=os.environ.get("SPILLWAY_SECRETS_DIR") or None,
@@ -74,7 +76,7 @@ def _aws_access(text: str) -> str:
 async def dispatch(connection: Connection, patterns: Sequence[str], name: str, grace_seconds: float,
                    status_port: int | None = None, metrics_listen: str = "", otlp_endpoint: str = "", probe_listen: str = "",
                    proxy: Proxy | None = None, secrets_dir: Path | None = None, seal_keys: Path | None = None,
-                   aws_access: str = NONE) -> None:
+                   aws_access: str = NONE, zone: str = "") -> None:
     """Dispatches until SIGTERM or SIGINT. Raises SpillwayError if the connection cannot be used, and OSError if it cannot listen on a
     port."""
     provider: TracerProvider | None = None
@@ -87,7 +89,7 @@ async def dispatch(connection: Connection, patterns: Sequence[str], name: str, g
         provider = otlp.tracer_provider(otlp_endpoint, who)
 
     async with AsyncExitStack() as stack, connect(connection, tracer_provider=provider) as client:
-        dispatcher = Dispatcher(ClientBroker(client, name), patterns, grace_seconds,
+        dispatcher = Dispatcher(ClientBroker(client, name, zone), patterns, grace_seconds,
                                 tracing=None if provider is None else tracing(provider), proxy=proxy, secrets_dir=secrets_dir,
                                 seal_keys=seal_keys, aws_access=aws_access)
         stop_on_signals(stack, dispatcher.stop)
@@ -143,7 +145,7 @@ async def _start(options: argparse.Namespace) -> None:
     try:
         await dispatch(connection, options.destination, options.name, options.grace_seconds, options.status_port, options.metrics_listen,
                        options.otlp_endpoint, options.probe_listen, options.egress_proxy, options.secrets_dir, options.seal_keys,
-                       options.aws_access)
+                       options.aws_access, options.zone)
     except SpillwayError as error:
         raise Failed(f"cannot dispatch from {', '.join(connection.address)}: {error}") from None
     except (OSError, OverflowError) as error:

@@ -5,7 +5,7 @@ The Deployment, the disruption budget and any service account of a program that 
   name     the component, which also names the objects and the container
   of       the component's values
   program  what only this program has: command, args, ports, probe (httpGet without a path) and stopSeconds,
-           and optionally tokenSecret, strategy, env, preStop, volumeMounts, volumes and annotations
+           and optionally tokenSecret, strategy, env, zoneLabel, preStop, volumeMounts, volumes and annotations
 */}}
 {{- define "spillway.deployment" -}}
 {{- $selector := include "spillway.component" (list .root .name) -}}
@@ -146,6 +146,14 @@ topologySpreadConstraints:
     labelSelector:
       matchLabels:
         {{- include "spillway.component" (list .root .name) | nindent 8 }}
+  {{- if .program.zoneLabel }}
+  - maxSkew: 1
+    topologyKey: topology.kubernetes.io/zone
+    whenUnsatisfiable: ScheduleAnyway
+    labelSelector:
+      matchLabels:
+        {{- include "spillway.component" (list .root .name) | nindent 8 }}
+  {{- end }}
 {{- with .of.nodeSelector }}
 nodeSelector:
   {{- toYaml . | nindent 2 }}
@@ -170,6 +178,12 @@ containers:
     env:
       {{- with .program.env }}
       {{- toYaml . | nindent 6 }}
+      {{- end }}
+      {{- with .program.zoneLabel }}
+      - name: SPILLWAY_ZONE
+        valueFrom:
+          fieldRef:
+            fieldPath: metadata.labels['{{ . }}']
       {{- end }}
       - name: SPILLWAY_ADDRESS
         value: {{ include "spillway.address" .root }}

@@ -50,6 +50,7 @@ volumes:
       secretName: {{ . | quote }}
       defaultMode: 0440
 {{- end }}
+zoneLabel: {{ .Values.topology.zoneLabel | toJson }}
 stopSeconds: {{ add $d.graceSeconds 15 }}
 tokenSecret: {{ include "spillway.programTokenSecret" (list . "dispatcher" $d.tokenSecret) | toJson }}
 {{- end }}

@@ -32,6 +32,7 @@ CREDIT_BYTES_MAX = 256 << 20
 TENANTS_PER_REQUEST_MAX = 1000
 ERASURES_PER_REQUEST_MAX = 1000
 DEFINITIONS_PER_REQUEST_MAX = 10_000  # destinations, and routes, that one call validates: as many routes as a cluster keeps
+JOINED_WAIT_MS_MIN = 100  # from this `batch.wait` on, a dispatcher joins the bundles of several processes into one request
 CONCURRENCY, CONCURRENCY_MAX = 16, 8192  # requests of one destination that a dispatcher makes at a time: the default, and the limit
 BATCH_MESSAGES, BATCH_MESSAGES_MAX = 100, RUN_MESSAGES_MAX  # in one HTTP request: the default, and the limit
 BATCH_BYTES, BATCH_BYTES_MAX = 500_000, 4 << 20

@@ -415,6 +415,7 @@ class BundleDemand(_message.Message):
     WAIT_MS_FIELD_NUMBER: _builtins.int
     ONE_PER_QUEUE_FIELD_NUMBER: _builtins.int
     BATCHES_FIELD_NUMBER: _builtins.int
+    ALIGNED_FIELD_NUMBER: _builtins.int
     messages: _builtins.int
     """Maximum number of messages in one batch of the consumer; 1 to 1024."""
     bytes: _builtins.int
@@ -427,6 +428,10 @@ class BundleDemand(_message.Message):
     """For how many batches a bundle may have messages; 1 to 16. Replaces `run_messages_max`, also
     that of the policy.
     """
+    aligned: _builtins.bool
+    """Ends a tenant's wait at fixed moments, `wait_ms` apart, which are the same at all nodes. So the
+    consumer can join their bundles into one batch. Since 0.7.0.
+    """
     def __init__(
         self,
         *,
@@ -435,10 +440,11 @@ class BundleDemand(_message.Message):
         wait_ms: _builtins.int = ...,
         one_per_queue: _builtins.bool = ...,
         batches: _builtins.int = ...,
+        aligned: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batches", b"batches", "bytes", b"bytes", "messages", b"messages", "one_per_queue", b"one_per_queue", "wait_ms", b"wait_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["aligned", b"aligned", "batches", b"batches", "bytes", b"bytes", "messages", b"messages", "one_per_queue", b"one_per_queue", "wait_ms", b"wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -467,6 +473,7 @@ class Subscribe(_message.Message):
     ENDPOINTS_FIELD_NUMBER: _builtins.int
     REOPENED_FIELD_NUMBER: _builtins.int
     UID_TAGS_FIELD_NUMBER: _builtins.int
+    ZONE_FIELD_NUMBER: _builtins.int
     RELAY_TO_FIELD_NUMBER: _builtins.int
     consumer: _builtins.str
     """The consumer's display name, also used by Explain; up to 255 bytes."""
@@ -509,6 +516,10 @@ class Subscribe(_message.Message):
     uid_tags: _builtins.bool
     """With `http_only`: the consumer puts `uid_tag` into the names that it sends. While one is
     connected that does not, the node's shards do not begin to tag. Since 0.6.0.
+    """
+    zone: _builtins.str
+    """With `on_demand`: the availability zone in which the consumer runs; up to 255 bytes. Nodes
+    prefer consumers in their own zone. Since 0.7.0.
     """
     relay_to: _builtins.str
     """With `on_demand` and a session: the id of a process that the consumer cannot reach. The node
@@ -572,11 +583,12 @@ class Subscribe(_message.Message):
         endpoints: _builtins.bool = ...,
         reopened: _builtins.bool = ...,
         uid_tags: _builtins.bool = ...,
+        zone: _builtins.str = ...,
         relay_to: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["credit", b"credit", "lease_duration", b"lease_duration", "release_after", b"release_after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consumer", b"consumer", "credit", b"credit", "destinations", b"destinations", "endpoints", b"endpoints", "held", b"held", "hints", b"hints", "http_only", b"http_only", "lease_duration", b"lease_duration", "local_only", b"local_only", "on_demand", b"on_demand", "relay_to", b"relay_to", "release_after", b"release_after", "reopened", b"reopened", "run_messages_max", b"run_messages_max", "session", b"session", "stream", b"stream", "streams_open", b"streams_open", "uid_tags", b"uid_tags"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consumer", b"consumer", "credit", b"credit", "destinations", b"destinations", "endpoints", b"endpoints", "held", b"held", "hints", b"hints", "http_only", b"http_only", "lease_duration", b"lease_duration", "local_only", b"local_only", "on_demand", b"on_demand", "relay_to", b"relay_to", "release_after", b"release_after", "reopened", b"reopened", "run_messages_max", b"run_messages_max", "session", b"session", "stream", b"stream", "streams_open", b"streams_open", "uid_tags", b"uid_tags", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

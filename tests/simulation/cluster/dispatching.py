@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 WINDOW = 12
 SLOTS_MAX = 10 * WINDOW  # large enough that the window limits a destination
 LIMITS = (1, 2, 8)
-BUNDLES = (None, None, BundleDemand(messages=8, bytes=1 << 16, batches=1, wait_ms=50),
+BUNDLES = (None, None, BundleDemand(messages=8, bytes=1 << 16, batches=1, wait_ms=50, aligned=True),
            BundleDemand(messages=4, bytes=1 << 16, batches=2, one_per_queue=True))
 
 

@@ -29,9 +29,9 @@ class Stream(Context):
         """See grpc.aio."""
         self.got.MergeFromString(frame)
 
-    def ask(self, name: str, leases: int, run_messages_max: int = 1, bundle: pb.BundleDemand | None = None) -> None:
+    def ask(self, name: str, leases: int, run_messages_max: int = 1, bundle: pb.BundleDemand | None = None, load_percent: int = 0) -> None:
         """Asks for leases of a destination."""
-        self._requests.put_nowait(pb.LeaseRequest(demand=pb.Demand(destinations=[
+        self._requests.put_nowait(pb.LeaseRequest(demand=pb.Demand(load_percent=load_percent, destinations=[
             pb.DestinationDemand(destination=name, leases=leases, run_messages_max=run_messages_max, bundle=bundle)])).SerializeToString())
 
     async def take(self) -> pb.LeaseResponse:

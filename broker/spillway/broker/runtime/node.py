@@ -128,7 +128,7 @@ class Node:
 
         # Leases, budgets, and what nodes tell each other of them
         self.settings = scheduler.settings = TenantCache(context, shards, scheduler, gates, members, leaders, links)
-        self.on_demand = OnDemand(scheduler, meta.get, self._demanded)
+        self.on_demand = OnDemand(scheduler, meta.get, self._demanded, self.topology, lambda: leaders.place(config.shards))
         self.granting = Granting(context, scheduler, shards, unscheduled, self.timers, gates, self.on_demand, rounds, self.releasing)
         self.network = Network(members, links, self.reroute, scheduler)
         self.backlog_sizes = BacklogSizes(shards, meta, context.searches)

@@ -109,7 +109,7 @@ class OnDemandConsumer(Consumer):
 
     def __init__(self, router: Router, channels: Channels, destinations: Sequence[str], listener: Listener, *, name: str = "",
                  lease_seconds: float | None = None, http_only: bool = False, tracing: Tracing | None = None,
-                 endpoints: bool = False, gather_seconds: float = 0.0) -> None:
+                 endpoints: bool = False, gather_seconds: float = 0.0, zone: str = "") -> None:
         check_seconds("gather_seconds", gather_seconds)
         if not 0 <= gather_seconds <= GATHER_SECONDS_MAX:
             raise InvalidArgument("gather_seconds", f"{gather_seconds}; it must be 0 to {GATHER_SECONDS_MAX}")
@@ -117,6 +117,7 @@ class OnDemandConsumer(Consumer):
         """The part of a core that the program has used lately. If it sets this, nodes spare it backlogs while quiet tenants would wait."""
         self._listener = listener
         self._http_only = http_only
+        self._zone = zone
         self._asked: defaultdict[LeaseStream, dict[str, _Asked]] = defaultdict(dict)  # by destination; not sent yet
         self._able: set[LeaseStream] = set()  # streams whose nodes can lease on demand
         self._since: dict[LeaseStream, float] = {}  # stream whose node has not said whether it can -> when it opened
@@ -174,6 +175,7 @@ class OnDemandConsumer(Consumer):
         request = super().subscription(0, 0, local_only)
         subscribe = request.subscribe
         subscribe.on_demand = True
+        subscribe.zone = self._zone
         subscribe.http_only = subscribe.uid_tags = self._http_only
         subscribe.release_after.FromMilliseconds(round(RELEASE_SECONDS * 1000))
         return request

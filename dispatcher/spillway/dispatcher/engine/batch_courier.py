@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from spillway.client.endpoints import Batch
 from spillway.client.errors import SpillwayError
-from spillway.contract.limits import BATCH_BYTES, BATCH_MESSAGES, BUNDLE_BATCHES_MAX
+from spillway.contract.limits import BATCH_BYTES, BATCH_MESSAGES, BUNDLE_BATCHES_MAX, JOINED_WAIT_MS_MIN
 from spillway.contract.trial import TEST_KEY_PREFIX
 from spillway.dispatcher.engine.batch import Batches, Item, Progress
 from spillway.dispatcher.engine.blame import KEY_SECONDS, Event
@@ -27,16 +27,21 @@ class BatchCourier:
         self._courier = courier
         self._channel = courier.channel
         self._monotonic = courier.clocks.monotonic
-        self._settings = settings
+        self.settings = settings
         self._passing = 1.0  # the part of a bundle's events that its filter lets pass, as a moving average
 
-    def demand(self) -> BundleDemand:
+    def joins(self, nodes: int) -> bool:
+        """Returns whether the bundles of so many node processes are to be joined; see `joining`."""
+        return nodes > 1 and 1000 * (self.settings.wait or 0) >= JOINED_WAIT_MS_MIN
+
+    def demand(self, nodes: int = 1) -> BundleDemand:
         """Returns what bundles to ask for: as many batches as can be sent in a slice of time, and more where events are skipped."""
-        settings = self._settings
+        settings = self.settings
         sent = max(1, int(SLICE_SECONDS / self._courier.request_seconds))
         batches = min(BUNDLE_BATCHES_MAX, round(sent / max(self._passing, 1 / BUNDLE_BATCHES_MAX)))
         return BundleDemand(messages=settings.messages_max or BATCH_MESSAGES, bytes=settings.bytes_max or BATCH_BYTES,
-                            wait_ms=round(1000 * (settings.wait or 0)), one_per_queue=self._channel.target.partial, batches=batches)
+                            wait_ms=round(1000 * (settings.wait or 0)), one_per_queue=self._channel.target.partial, batches=batches,
+                            aligned=self.joins(nodes))
 
     async def deliver(self, runs: Sequence[Run]) -> Action:
         """Sends the messages of a bundle, and settles each of its runs. If one lease is lost or the target changes, the rest is given
@@ -55,7 +60,7 @@ class BatchCourier:
         courier = self._courier
         # A mapping that fails is older than the bundle's requests. So if one of them succeeds, the failure is the event's own.
         mapped = courier.blame.next_number() if delivery.maps else 0
-        batches, search = Batches(runs, self._settings, delivery), Search()
+        batches, search = Batches(runs, self.settings, delivery), Search()
         everything = batches.progress  # also what is removed from it
         if delivery.maps and (events := sum([len(one.events) for one in everything])):
             self._passing += LATENCY_GAIN * (1 - sum([one.events.count(b"") for one in everything]) / events - self._passing)

@@ -20,7 +20,8 @@ from spillway.dispatcher.engine.attempts import AttemptLog
 from spillway.dispatcher.engine.batch_courier import BatchCourier
 from spillway.dispatcher.engine.counts import Counts, Totals, total
 from spillway.dispatcher.engine.courier import Courier, Gate
-from spillway.dispatcher.engine.line import Line
+from spillway.dispatcher.engine.joining import Joining
+from spillway.dispatcher.engine.line import Lease, Line
 from spillway.dispatcher.ports import Broker, Channel, Clocks, Run, Target, Transport
 from spillway.primitives.backoff import Backoff
 
@@ -50,7 +51,8 @@ class ActiveDestination:
         self.slots = 0  # as `Slots` was last told
         self.ahead = 0  # leases that it may have beyond its requests
         self.line = Line()  # knows the leases that have come
-        self.payload_bytes = 0  # of these
+        self.joining = Joining()  # has bundles before they come into the line
+        self.payload_bytes = 0  # of the leases in both
         self.lease_bytes = PAYLOAD_BYTES_MAX  # the most that a lease had lately; at first the worst is assumed
         self.unusable = ""  # why its target cannot be used
         self.busy_at = now  # when a lease last came, or a node first had something
@@ -67,6 +69,12 @@ class ActiveDestination:
     def may_send(self, revision: int = 0) -> bool:
         """Returns whether the target in use is fit for a lease that was granted under a revision."""
         return self.delivered and self.revision >= self.newest and self.revision >= revision
+
+    def remove_waiting(self, tenant: str | None = None) -> list[Lease]:
+        """Removes and returns the leases that have not begun: those of a tenant, or all."""
+        if tenant is None:
+            return self.line.remove_all() + self.joining.remove_all()
+        return self.line.remove_of(tenant) + self.joining.remove_of(tenant)
 
 
 class Destinations:

@@ -36,6 +36,7 @@ class Flow:
         self._monotonic = clocks.monotonic
         self._loop: asyncio.AbstractEventLoop | None = None  # asking for it costs a system call
         self._on_demand = True
+        self._nodes: set[str] = set()  # the node processes that have announced work over their present streams
 
         self._slots = Slots(slots_max)
         self._pace = Pace(slots_max)
@@ -67,12 +68,13 @@ class Flow:
         for _, courier in self.destinations.couriers():
             courier.stopping = True
         for destination in self._with_line:
-            self._give_back(destination, destination.line.remove_all())
+            self._give_back(destination, destination.remove_waiting())
 
     # Leases
 
     def ready(self, node: str, destination: str, leases: int, etag: str) -> None:
         """See Listener."""
+        self._nodes.add(node)
         self._limit(self.destinations.refresh(destination, etag, node))
         if leases:
             self._slots.ready(node, destination, leases)
@@ -85,6 +87,7 @@ class Flow:
 
     def ended(self, node: str) -> None:
         """See Listener."""
+        self._nodes.discard(node)
         self._slots.ended(node)
         self.destinations.stream_ended(node)
         self._plan_soon()
@@ -123,9 +126,9 @@ class Flow:
         destination.lease_bytes = max(lease.size, max(1, int(destination.lease_bytes * LEASE_BYTES_FADE)))
         task = None
         if node:
-            line.add(lease)
+            self._line_up(destination, courier, lease)
             self._start_waiting(destination, courier, now)
-            if line.waiting:
+            if line.waiting or destination.joining.waiting:
                 if not self._with_line:
                     asyncio.get_running_loop().call_later(LINE_SECONDS, self._look_at_lines)
                 self._with_line[destination] = None
@@ -134,6 +137,23 @@ class Flow:
             task = self._start(destination, courier, lease)
         self._limit(destination)
         return task
+
+    def _line_up(self, destination: ActiveDestination, courier: Courier, lease: Lease) -> None:
+        """Puts a lease in line, unless it is a bundle that first waits for those of other processes."""
+        batching = destination.batching
+        if batching is None or not batching.joins(len(self._nodes)):
+            destination.line.add(lease)
+            return
+
+        if destination.joining.add(lease, batching.settings, courier.target.partial, len(self._nodes)):
+            self._pace.ended(lease.generation)
+            self._free_slot(destination, lease.node)
+        self._line_up_joined(destination, lease.came_at)
+
+    def _line_up_joined(self, destination: ActiveDestination, now: float) -> None:
+        for lease in destination.joining.remove_complete():
+            lease.came_at = now  # the time that it may wait in line begins only now
+            destination.line.add(lease)
 
     def _start_waiting(self, destination: ActiveDestination, courier: Courier, now: float) -> None:
         line = destination.line
@@ -177,7 +197,7 @@ class Flow:
         if action is Action.ACK or action not in PARKING:
             line.worked_off(now - lease.began_at, now)
         else:
-            self._give_back(destination, line.remove_all() if action is Action.DOWN else line.remove_of(lease.tenant))
+            self._give_back(destination, destination.remove_waiting(None if action is Action.DOWN else lease.tenant))
         self._go_on(destination, now)
 
     def _go_on(self, destination: ActiveDestination, now: float) -> None:
@@ -191,14 +211,16 @@ class Flow:
         now = self._monotonic()
         for destination in self._with_line:
             self._give_back(destination, destination.line.remove_overdue(now))
+            destination.joining.end_waits(0.0 if self.leases is None else self.leases.lead_seconds, now)
+            self._line_up_joined(destination, now)
             self._go_on(destination, now)
-        self._with_line = {destination: None for destination in self._with_line if destination.line.waiting}
+        self._with_line = {one: None for one in self._with_line if one.line.waiting or one.joining.waiting}
         if self._with_line:
             asyncio.get_running_loop().call_later(LINE_SECONDS, self._look_at_lines)
 
     def _changed(self, destination: ActiveDestination) -> None:
         """Gives back the leases that wait, because they were granted for another version of the destination."""
-        self._give_back(destination, destination.line.remove_all())
+        self._give_back(destination, destination.remove_waiting())
         self._go_on(destination, self._monotonic())
 
     def _give_back(self, destination: ActiveDestination, leases: list[Lease]) -> None:
@@ -244,7 +266,8 @@ class Flow:
             destination = self.destinations.active[name]
             courier, batching = destination.courier, destination.batching
             assert courier is not None, "no slots are given without a target"
-            self.leases.ask(node, name, leases, courier.run_messages_max, batching.demand() if batching else None, self._slots.spare(name))
+            bundle = batching.demand(len(self._nodes)) if batching else None
+            self.leases.ask(node, name, leases, courier.run_messages_max, bundle, self._slots.spare(name))
 
         if not self._stepping and self._slots.full(slots):
             self._stepping = True
@@ -259,7 +282,11 @@ class Flow:
         slots = 0
         if destination.courier is not None and destination.may_send() and self._on_demand:
             free = room(destination.payload_bytes, PAYLOAD_BYTES_MAX - self._payload_bytes, PAYLOAD_BYTES_MAX)
-            slots = min(destination.courier.slots + destination.ahead, max(1, destination.line.leases + free // destination.lease_bytes))
+            slots, leases = destination.courier.slots + destination.ahead, destination.line.leases
+            if destination.batching is not None and destination.batching.joins(len(self._nodes)) and slots > leases:
+                # Each further request needs a slot for each of its bundles, until they are joined.
+                slots = leases + (slots - leases) * destination.joining.bundles_per_batch(len(self._nodes))
+            slots = min(slots, max(1, leases + destination.joining.waiting + free // destination.lease_bytes))
         if slots != destination.slots:
             destination.slots = slots
             self._slots.limit(destination.name, slots)

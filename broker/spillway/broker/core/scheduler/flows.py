@@ -241,6 +241,7 @@ class BundleDemand(NamedTuple):
     wait_ms: int
     one_per_queue: bool
     batches: int
+    aligned: bool = False
 
 
 class Consumer:

@@ -15,6 +15,7 @@ from spillway.broker.runtime.leasing.runs import Runs
 from spillway.broker.runtime.replica.bundle import Bundle
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.runtime.replica.shards import Shards
+from xxhash import xxh32_intdigest
 
 BUNDLE_BYTES = 2 << 20  # the most in a bundle of several batches
 WORK_MAX = 2048  # for one bundle; see Runs.work
@@ -46,7 +47,8 @@ class Bundling:
         if not full and demand.wait_ms:
             policy = pick.tenant.destination.policy
             waited = now - min([due_ms(part.queue) for part in parts])
-            left = min([demand.wait_ms - waited, *[at - now for part in parts for at in _half_lives(part, policy.ttl_ms)]])
+            wait = _aligned_wait(pick, now - waited, demand.wait_ms) if demand.aligned else demand.wait_ms
+            left = min([wait - waited, *[at - now for part in parts for at in _half_lives(part, policy.ttl_ms)]])
             if left > 0 and waited > -demand.wait_ms:  # a clock that was set back must not stop the tenant
                 until = now + min(left, LOOK_MS_MAX, max(LOOK_MS_MIN, waited))
                 self._scheduler.put_off(pick, [part.queue.key for part in parts], until)
@@ -96,6 +98,12 @@ def _messages_max(pick: Pick, demand: BundleDemand) -> int:
     tenant = pick.tenant
     borrowed = min([demand.messages, *[int(one.cluster_burst) for one in (tenant.bucket, tenant.destination.bucket) if one is not None]])
     return min(demand.messages * (1 if tenant.settings.filter else demand.batches), max(pick.messages_max, borrowed))
+
+
+def _aligned_wait(pick: Pick, due: int, wait_ms: int) -> int:
+    """Returns the time from `due` to the next moment at which all processes send the batch of a pick's tenant. Each tenant has other
+    moments, so that a receiver does not get all batches at once."""
+    return wait_ms - (due + xxh32_intdigest(pick.tenant.destination.name + pick.tenant.name)) % wait_ms
 
 
 def due_ms(queue: Queue) -> int:

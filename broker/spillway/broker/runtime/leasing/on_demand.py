@@ -1,73 +1,35 @@
 """Serves Lease streams on demand: tells them which destinations have something to lease, and takes what they ask for.
 
-When a destination has something to lease, one stream is told. It is the same one at every node, so that one dispatcher sends all of the
-destination's requests and can share its connections among them. If that one does not take everything, further streams are told, one after
-the other. Each is told a number of leases. Once it has asked for those, it is told again if there is more.
+When a destination has something to lease, the stream that `stream_order` prefers is told. If that one does not take everything, further
+streams are told, one after the other. Each is told a number of leases. Once it has asked for those, it is told again if there is more.
+Dispatchers also ask without being told, in the hope of more. So once their help is no longer needed, those demands are turned down.
 
 A demand that cannot be granted stays for a moment. So where messages come often, the next one is granted at once.
 """
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 
 from spillway.broker.core.directory import Destination
-from spillway.broker.core.scheduler import Consumer, Scheduler
+from spillway.broker.core.pairing import Place
+from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.core.scheduler.flows import BundleDemand, Subscription
 from spillway.broker.runtime.base.lease_buffers import LeaseBuffer
+from spillway.broker.runtime.base.topology import Topology
+from spillway.broker.runtime.leasing.demand_stream import DemandStream
+from spillway.broker.runtime.leasing.stream_order import StreamOrder
 from spillway.contract.limits import DEMAND_LEASES_MAX
 from spillway.v1 import queue_service_pb2 as pb
-from xxhash import xxh3_64_intdigest
 
 HELP_MS = 250  # how long work may wait for the streams that know of it before another one is told
+HELP_SWEEPS = 10  # for which further streams go on helping after that was last needed; a sweep comes about once a second
+BUSY_PERCENT = 80  # of its CPU time, above which a dispatcher keeps the help that it has
+MINOR_PART = 4  # a process does not depend on a stream if another one asks for this many times as many leases
 UNFUNDED_MAX = 8  # of a demand for a backlog that waits for admission; more would hold the slots that other nodes have prompt work for
 IDLE_MS = 200  # how long a demand may wait for something to lease
 # The same for a few leases of a dispatcher that has many more slots. An event that finds no demand takes a second commit.
 STANDING_MS, STANDING_MAX, STANDING_PART = 2000, 8, 4
-
-
-class DemandStream:
-    """Knows what one Lease stream on demand wants, and who leases for it."""
-
-    def __init__(self, sink: LeaseBuffer, session: str, wants: Callable[[Destination], bool], old_dispatcher: bool = False) -> None:
-        """
-        Args:
-            sink: where its leases go. Its consumer has the settings for them.
-            session: the consumer's, which is the same at every node.
-            wants: whether it leases from a destination.
-            old_dispatcher: it is of a dispatcher that knows no tags of uids.
-        """
-        self.sink = sink
-        self.old_dispatcher = old_dispatcher
-        self.wants = wants
-        self._session = session.encode()
-        self._consumers: dict[bytes, Consumer] = {}  # by destination
-
-    def rank(self, destination: bytes) -> int:
-        """Returns the stream's rank for a destination. The one with the highest rank is told first (highest random weight: Thaler and
-        Ravishankar, 1998)."""
-        return xxh3_64_intdigest(self._session + destination)
-
-    def consumer(self, destination: bytes) -> Consumer:
-        """Returns the consumer that leases from a destination for this stream."""
-        consumer = self._consumers.get(destination)
-        if consumer is None:
-            own = self.sink.consumer
-            consumer = self._consumers[destination] = Consumer(own.name, own.run_messages_max, own.lease_ms, own.session)
-            consumer.sink = self.sink
-        return consumer
-
-    def leases_from(self, destination: bytes) -> bool:
-        """Returns whether it has leased from a destination lately."""
-        return destination in self._consumers
-
-    def consumers(self) -> Iterable[Consumer]:
-        """Returns its consumers, one for each destination that it has leased from lately."""
-        return self._consumers.values()
-
-    def forget_idle(self) -> None:
-        """Forgets the consumers for destinations that no longer have work."""
-        self._consumers = {name: consumer for name, consumer in self._consumers.items() if consumer.subscription is not None}
 
 
 class _Told:
@@ -105,18 +67,24 @@ class _Answers:
 class OnDemand:
     """Manages all Lease streams on demand of this node."""
 
-    def __init__(self, scheduler: Scheduler, destination: Callable[[str], Destination | None], wake: Callable[[], None]) -> None:
+    def __init__(self, scheduler: Scheduler, destination: Callable[[str], Destination | None], wake: Callable[[], None],
+                 topology: Topology, find_place: Callable[[], Place]) -> None:
         """
         Args:
             scheduler: the node's.
             destination: returns a destination by its name, or None.
             wake: makes the node take a turn.
+            topology: counts the changes of leaders.
+            find_place: returns the place of this process among all that lead shards.
         """
         self._scheduler = scheduler
         self._destination = destination
         self._wake = wake
         self._streams: dict[LeaseBuffer, DemandStream] = {}
+        self._order = StreamOrder(self._streams.values, topology, find_place)
         self._told: dict[bytes, _Told] = {}
+        self._helped: dict[bytes, int] = {}  # destinations that need more than their preferred stream -> for how many more sweeps
+        self._asked_most = 0  # the highest `asked` of any stream
         self._idle: dict[Subscription, int] = {}  # those with a demand and nothing ready -> since when (ms), the longest first
         self._standing: dict[Subscription, int] = {}  # the same after IDLE_MS
         scheduler.listeners = self.listeners
@@ -126,7 +94,12 @@ class OnDemand:
         if not self._streams:
             return 0
         destination = self._destination(name.decode())
-        return 0 if destination is None else sum(stream.wants(destination) for stream in self._streams.values())
+        return 0 if destination is None else len(self._order.of(name, destination))
+
+    def depends_on(self, sink: LeaseBuffer) -> bool:
+        """Returns whether a stream takes so many of this process's leases that admission should follow its load."""
+        stream = self._streams.get(sink)
+        return stream is not None and stream.asked * MINOR_PART >= self._asked_most
 
     def has_old_dispatchers(self) -> bool:
         """Returns whether a dispatcher is connected that knows no tags of uids."""
@@ -152,6 +125,7 @@ class OnDemand:
         self._listeners_changed()
 
     def _listeners_changed(self) -> None:
+        self._order.reset()
         for destination in self._scheduler.destinations.values():
             self._scheduler.follow_listeners(destination)
         self._wake()
@@ -173,19 +147,41 @@ class OnDemand:
 
             consumer.run_messages_max = one.run_messages_max
             consumer.bundle = _bundle_demand(one.bundle) if one.HasField("bundle") else None
-            told = self._told.get(name)
-            if told is not None and stream in told.leases:
-                told.leases[stream] -= leases
-                told.unanswered = False
-                if told.leases[stream] <= 0:
-                    self._forget(name, stream)
-            destination = self._destination(one.destination)
-            allowed = destination is not None and stream.wants(destination)
-            if not allowed or not self._scheduler.ask(consumer, name, min(leases, DEMAND_LEASES_MAX - consumer.messages), one.spare):
+            was_told = self._count_off(name, stream, leases)
+            at_its_limit = not one.spare or demand.load_percent > BUSY_PERCENT
+            welcome = self._welcomes(name, stream, was_told, at_its_limit)
+            if welcome and self._scheduler.ask(consumer, name, min(leases, DEMAND_LEASES_MAX - consumer.messages), one.spare):
+                stream.asked += leases
+                self._order.count(name, leases)
+            else:
                 answers.unused(stream, name, leases)
 
+        self._asked_most = max(self._asked_most, stream.asked)
         answers.send()
         self._wake()
+
+    def _count_off(self, name: bytes, stream: DemandStream, leases: int) -> bool:
+        """Subtracts a demand from the leases that its stream was told of. Returns whether there were any."""
+        told = self._told.get(name)
+        if told is None or stream not in told.leases:
+            return False
+        told.leases[stream] -= leases
+        told.unanswered = False
+        if told.leases[stream] <= 0:
+            self._forget(name, stream)
+        return True
+
+    def _welcomes(self, name: bytes, stream: DemandStream, was_told: bool, at_its_limit: bool) -> bool:
+        """Returns whether a stream's demand is taken. Prolongs the help for a preferred stream that could not do more by itself."""
+        destination = self._destination(name.decode())
+        if destination is None or stream not in (streams := self._order.of(name, destination)):
+            return False
+        if stream is not streams[0]:
+            # Only dispatchers are turned down. Other programs may ask whenever they like.
+            return was_told or name in self._helped or destination.http is None
+        if at_its_limit and name in self._helped:
+            self._helped[name] = HELP_SWEEPS
+        return True
 
     # Turns
 
@@ -229,10 +225,11 @@ class OnDemand:
                 self._give_back(first, answers)
         if len(self._streams) > 1:
             for name, told in self._told.items():
-                if now_ms - told.since_ms >= HELP_MS and len(told.leases) < len(self._streams):
+                if now_ms - told.since_ms >= HELP_MS:
                     subscription_or_none = self._scheduler.demands.get(name)
                     if subscription_or_none is not None and subscription_or_none.heap and not subscription_or_none.round and (
                             leases := self._scheduler.grantable(subscription_or_none, now_ms)):
+                        self._helped[name] = HELP_SWEEPS
                         self._tell(name, leases, now_ms, answers)
         answers.send()
 
@@ -255,8 +252,13 @@ class OnDemand:
     def sweep(self) -> None:
         """Forgets destinations without work, and repeats what no stream has answered: clients up to 0.5 can lose count, and the
         destination would wait for ever. Call it now and then."""
+        self._order.sweep(lambda name: self._destination(name.decode()) is not None)
+        self._helped = {name: sweeps - 1 for name, sweeps in self._helped.items() if sweeps}
+        self._asked_most //= 2
         for stream in self._streams.values():
+            stream.asked //= 2
             stream.forget_idle()
+
         for name in [name for name in self._told if name not in self._scheduler.demands]:
             del self._told[name]
         answers = _Answers()
@@ -272,13 +274,13 @@ class OnDemand:
         told = self._told.get(name) or _Told()
         if destination is None:
             return
-        others = [s for s in self._streams.values() if s not in told.leases and s.wants(destination)]
-        if others:
-            stream = max(others, key=lambda one: one.rank(name))
-            told.leases[stream] = leases
-            told.since_ms = now_ms
-            self._told[name] = told
-            answers.ready(stream, destination, leases)
+        for stream in self._order.of(name, destination):
+            if stream not in told.leases:
+                told.leases[stream] = leases
+                told.since_ms = now_ms
+                self._told[name] = told
+                answers.ready(stream, destination, leases)
+                return
 
     def _give_back(self, subscription: Subscription, answers: _Answers, left: int = 0) -> None:
         (name,) = subscription.names
@@ -308,4 +310,4 @@ class OnDemand:
 
 
 def _bundle_demand(asked: pb.BundleDemand) -> BundleDemand:
-    return BundleDemand(asked.messages, asked.bytes, asked.wait_ms, asked.one_per_queue, asked.batches)
+    return BundleDemand(asked.messages, asked.bytes, asked.wait_ms, asked.one_per_queue, asked.batches, asked.aligned)

@@ -1,14 +1,16 @@
 """Finds the leader of a shard, or of the meta group, and waits for one."""
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 
+from spillway.broker.core.pairing import Place, place_of
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.cluster.raft.host import RaftHost
+from spillway.contract.processes import node_of
 from spillway.primitives.waiting import wait_until
 from spillway.system.backup import META_GROUP
 
@@ -59,6 +61,13 @@ class Leaders:
         """Returns the id of the process that leads a shard if this node is in touch with it."""
         leader = self.of(shard)
         return leader if leader == self.own or self.reachable(shard)[0] is not None else None
+
+    def place(self, shard_count: int) -> Place:
+        """Returns the place of this process among those that lead shards, which decides on its dispatcher."""
+        shards_led = Counter(filter(None, map(self.of, range(1, shard_count + 1))))
+        shards_led[self.own] = max(1, shards_led[self.own])
+        zones = {member.node_id: member.zone for member in self._meta.directory.members.values()}
+        return place_of(self.own, shards_led, {process: zones.get(node_of(process), "") for process in shards_led})
 
     def cut_off(self) -> bool:
         """Returns whether this process has replicas, and is in touch with none of their leaders."""

@@ -15,8 +15,9 @@ from spillway.broker.core.tenant_settings import LOGINS
 from spillway.broker.errors import RequestError
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.lease_buffers import LeaseBuffer, Taker, session_of
+from spillway.broker.runtime.leasing.demand_stream import DemandStream
 from spillway.broker.runtime.leasing.granting import Granting
-from spillway.broker.runtime.leasing.on_demand import DemandStream, OnDemand
+from spillway.broker.runtime.leasing.on_demand import OnDemand
 from spillway.broker.runtime.peers.lease_proxy import LeaseProxy, Network, relay
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.broker.services.auth.access import denied, restricted
@@ -47,6 +48,11 @@ from spillway.v1.queue_service_pb2 import (
 
 RUNS_PER_TURN = 256  # leased runs that are given back before others get a turn
 RELAYS_MAX = 1024  # at a time. Without its relay, a consumer's lost leases expire instead.
+# With more processes than this, the events of a request reach each process singly. A frame costs a dispatcher over half as much as a
+# delivery, so its stream pauses after a small one, and the next leases share a frame.
+SCATTERED_PROCESSES = 12
+SMALL_FRAME_BYTES = 16 << 10
+FRAME_PAUSE_SECONDS = 0.01
 _DRAINING = LeaseResponse(draining=True).SerializeToString()
 _ON_DEMAND = LeaseResponse(on_demand=True).SerializeToString()
 
@@ -116,8 +122,14 @@ class Subscriptions:
         """Asks for leases on demand. Raises RequestError."""
         subscriber.buffer.consumer.silent_until = 0
         _check_demand(demand)
-        self._context.admission.heard(min(100, demand.load_percent) / 100)
         self._on_demand.ask(subscriber.buffer, demand)
+        if self._on_demand.depends_on(subscriber.buffer):
+            self._context.admission.heard(min(100, demand.load_percent) / 100)
+
+    def pause_after(self, subscriber: Subscriber, frames: list[bytes]) -> float:
+        """Returns for how many seconds a stream collects further leases after it has sent some frames."""
+        scattered = subscriber.subscribe.on_demand and len(self._network.members.processes) > SCATTERED_PROCESSES
+        return FRAME_PAUSE_SECONDS if scattered and 0 < sum(map(len, frames)) < SMALL_FRAME_BYTES else 0.0
 
     def close(self, subscriber: Subscriber, unsent: Iterable[bytes] = ()) -> None:
         """Ends a subscription, and gives back the leases of frames that were not sent."""
@@ -168,7 +180,7 @@ class Subscriptions:
         elif subscribe.on_demand:
             buffer.push_frame(_ON_DEMAND)
             self._on_demand.add(DemandStream(buffer, subscribe.session, _wanted(patterns, subscribe.http_only, grants, admin),
-                                             old_dispatcher=subscribe.http_only and not subscribe.uid_tags))
+                                             old_dispatcher=subscribe.http_only and not subscribe.uid_tags, zone=subscribe.zone))
         else:
             self._scheduler.subscribe(consumer, patterns)
             self._credit(consumer, subscribe.credit.messages, subscribe.credit.bytes)
@@ -229,6 +241,7 @@ def _check_subscribe(subscribe: Subscribe) -> list[str]:
     for i, pattern in enumerate(patterns):
         check_name(f"subscribe.destinations[{i}]", pattern)
     check_name("subscribe.consumer", subscribe.consumer, empty=True)
+    check_name("subscribe.zone", subscribe.zone, empty=True)
     check_name("subscribe.session", subscribe.session, empty=True)
     if len(subscribe.session.encode()) > PRODUCER_ID_BYTES_MAX:
         raise RequestError("subscribe.session", f"has more than {PRODUCER_ID_BYTES_MAX} bytes")

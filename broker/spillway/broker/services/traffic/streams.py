@@ -238,6 +238,8 @@ class QueueService:
                 unsent.extend(heartbeats.complete(frames, self.subscriptions.demand_streams))
                 while unsent:
                     await context.write(unsent.popleft())
+                if pause := self.subscriptions.pause_after(subscriber, frames):
+                    await asyncio.sleep(pause)
             if reader.done():
                 reader.result()
         finally:

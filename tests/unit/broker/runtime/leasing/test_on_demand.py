@@ -8,7 +8,7 @@ import pytest
 from spillway.broker.core.directory import HttpTarget, destination
 from spillway.broker.core.policy import Limit, Policy
 from spillway.broker.runtime.leasing.granting import BACKLOG_MS
-from spillway.broker.runtime.leasing.on_demand import HELP_MS, IDLE_MS
+from spillway.broker.runtime.leasing.on_demand import HELP_MS, HELP_SWEEPS, IDLE_MS
 from spillway.v1 import queue_service_pb2 as pb
 from spillway.v1.message_pb2 import Message
 
@@ -240,6 +240,44 @@ async def test_one_stream_has_a_destination_until_others_must_help(world: World)
     pass_time(world, HELP_MS)
     assert not any([await stream.ready() for stream in streams])
     for stream in streams:
+        await stream.close()
+
+
+async def two_streams(world: World, tenants: int) -> list[Stream]:
+    """Opens two streams and stores messages. Returns first the stream that was told of them."""
+    streams = [Stream(world, f"s{i}") for i in range(2)]
+    for stream in streams:
+        await stream.take()
+    produce(world, "d", tenants=tenants)
+    return streams if await streams[0].ready() else streams[::-1]
+
+
+async def test_a_stream_whose_help_is_no_longer_needed_is_turned_down(world: World) -> None:
+    """Otherwise every dispatcher that has once helped a process would stay with it."""
+    preferred, other = await two_streams(world, tenants=1)
+    pass_time(world, HELP_MS)
+    assert await other.ready() == {"d": 1}
+    for tenant, sweeps, granted in (("a", 0, 1), ("b", HELP_SWEEPS, 1), ("c", 1, 0)):
+        world.ingest(record("d", tenant=tenant))
+        for _ in range(sweeps):
+            world.node.on_demand.sweep()
+        other.ask("d", 1)
+        got = await other.take()
+        assert (len(got.runs), len(got.unused)) == (granted, 1 - granted)
+    for stream in (preferred, other):
+        await stream.close()
+
+
+async def test_a_busy_dispatcher_slows_imports_only_where_it_takes_much(world: World, monkeypatch) -> None:
+    preferred, other = await two_streams(world, tenants=12)
+    pass_time(world, HELP_MS)
+    heard = []
+    monkeypatch.setattr(world.node.context.admission, "heard", heard.append)
+    for stream, leases, load in ((preferred, 8, 30), (other, 1, 100), (other, 3, 90)):
+        stream.ask("d", leases, load_percent=load)
+        await stream.take()
+    assert heard == [0.3, 0.9]
+    for stream in (preferred, other):
         await stream.close()
 
 

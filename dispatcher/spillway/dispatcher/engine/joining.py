@@ -1,0 +1,113 @@
+"""Joins the partly filled bundles of a tenant, so that the number of requests does not grow with the cluster. Pure; time comes in as an
+argument.
+
+A tenant's keys lie in all processes, and each process fills a bundle of its own. They all end the tenant's wait at the same moment
+(`BundleDemand.aligned`), so the first bundle only has to wait here briefly for the others.
+"""
+from __future__ import annotations
+
+from typing import Final
+
+from spillway.client.endpoints import Batch
+from spillway.contract.limits import BATCH_BYTES, BATCH_MESSAGES
+from spillway.dispatcher.engine.line import Lease
+
+PAUSE_SECONDS: Final = 0.1  # A batch leaves once no further bundle has come for this long, beyond the time that a lease takes.
+SECONDS_MAX: Final = 0.5  # It leaves at the latest after this time, or after half of the policy's `wait`.
+FILL_GAIN: Final = 0.125  # weight of a bundle in the moving average
+
+
+class _Filling:
+    """Holds the bundles that go out as one batch. They have become one lease, which has the slot of the first."""
+
+    __slots__ = ("fill", "grew_at", "lease", "nodes", "queues")
+
+    def __init__(self, lease: Lease, fill: float) -> None:
+        self.lease = lease
+        self.fill = fill  # 1 is a full batch
+        self.grew_at = lease.came_at
+        self.nodes = {lease.node}
+        self.queues = {(run.shard, run.key, run.lane) for run in lease.runs}
+
+    def takes(self, other: _Filling) -> bool:
+        """Returns whether another bundle fits. After a failover, it may have a new lease of a queue whose old lease is still here."""
+        own, new = self.lease, other.lease
+        same_settings = own.revision == new.revision and own.runs[0].endpoint == new.runs[0].endpoint
+        return same_settings and self.fill + other.fill <= 1 + 1e-9 and self.queues.isdisjoint(other.queues)
+
+    def take(self, other: _Filling) -> None:
+        """Adds another bundle."""
+        self.lease.runs = [*self.lease.runs, *other.lease.runs]
+        self.lease.size += other.lease.size
+        self.fill += other.fill
+        self.grew_at = other.grew_at
+        self.nodes |= other.nodes
+        self.queues |= other.queues
+
+
+class Joining:
+    """Works for one destination."""
+
+    def __init__(self) -> None:
+        self._filling: dict[str, _Filling] = {}  # by tenant
+        self._complete: list[Lease] = []
+        self._seconds_max = 0.0
+        self._mean_fill = 0.0
+
+    @property
+    def waiting(self) -> int:
+        """How many batches wait for further bundles."""
+        return len(self._filling)
+
+    def bundles_per_batch(self, nodes: int) -> int:
+        """Returns how many bundles of the usual size fit into a batch, if each of so many processes has one."""
+        return nodes if self._mean_fill * nodes <= 1 else max(1, int(1 / self._mean_fill))
+
+    def add(self, lease: Lease, settings: Batch, one_per_queue: bool, nodes: int) -> bool:
+        """Takes a bundle from one of so many processes. Returns whether it has become part of an earlier lease. Call `remove_complete`
+        afterwards."""
+        fill = _fill_of(lease, settings, one_per_queue)
+        self._mean_fill += FILL_GAIN * (fill - self._mean_fill)
+        self._seconds_max = min(SECONDS_MAX, (settings.wait or 0.0) / 2)
+        if fill >= 1:
+            self._complete.append(lease)
+            return False
+
+        new, known = _Filling(lease, fill), self._filling.get(lease.tenant)
+        if known is not None and known.takes(new):
+            known.take(new)
+            if len(known.nodes) >= nodes:
+                self._complete.append(self._filling.pop(lease.tenant).lease)
+            return True
+
+        if known is not None:
+            self._complete.append(known.lease)
+        self._filling[lease.tenant] = new
+        return False
+
+    def end_waits(self, lead_seconds: float, now: float) -> None:
+        """Completes the batches that have waited long enough, if a lease takes `lead_seconds` to come. Call it often."""
+        for tenant, one in list(self._filling.items()):
+            if now - one.grew_at >= PAUSE_SECONDS + lead_seconds or now - one.lease.came_at >= self._seconds_max:
+                self._complete.append(self._filling.pop(tenant).lease)
+
+    def remove_complete(self) -> list[Lease]:
+        """Removes and returns the leases that wait for no further bundle."""
+        found, self._complete = self._complete, []
+        return found
+
+    def remove_of(self, tenant: str) -> list[Lease]:
+        """Removes and returns what waits of a tenant."""
+        return [self._filling.pop(tenant).lease] if tenant in self._filling else []
+
+    def remove_all(self) -> list[Lease]:
+        """Removes and returns all that waits."""
+        found = [one.lease for one in self._filling.values()]
+        self._filling.clear()
+        return found
+
+
+def _fill_of(lease: Lease, settings: Batch, one_per_queue: bool) -> float:
+    """Returns which part of a batch a bundle takes, at most 1."""
+    messages = len(lease.runs) if one_per_queue else sum([run.count for run in lease.runs])
+    return min(1.0, max(messages / (settings.messages_max or BATCH_MESSAGES), lease.size / (settings.bytes_max or BATCH_BYTES)))

@@ -1,0 +1,47 @@
+"""Each process prefers its own dispatcher, unless a destination is better served by a single one."""
+from __future__ import annotations
+
+import pytest
+from spillway.broker.core.directory import HttpTarget, destination
+from spillway.broker.core.pairing import place_of
+from spillway.broker.core.policy import Policy
+from spillway.broker.core.scheduler import Consumer
+from spillway.broker.runtime.base.lease_buffers import LeaseBuffer
+from spillway.broker.runtime.base.topology import Topology
+from spillway.broker.runtime.leasing.demand_stream import DemandStream
+from spillway.broker.runtime.leasing.stream_order import PERIOD_SWEEPS, RARE_LEASES, StreamOrder
+from spillway.v1 import admin_service_pb2 as pb
+
+ZONES = {"n1": "a", "n2": "b", "n3": "c"}
+
+
+def preferred(leases=RARE_LEASES, sweeps=0, later=0, **http):
+    """Returns the zone of the dispatcher that each of three processes prefers after it was asked for some leases."""
+    streams = [DemandStream(LeaseBuffer(Consumer("", 0, 0, "")), f"s{zone}", lambda _: True, zone=zone) for zone in "cab"]
+    target, found = destination("d", Policy(), HttpTarget("https://tool.example/", **http)), ""
+    for process in ZONES:
+        order = StreamOrder(lambda: streams, Topology(), lambda process=process: place_of(process, dict.fromkeys(ZONES, 1), ZONES))
+        order.of(b"d", target)
+        order.count(b"d", leases)
+        for _ in range(sweeps):
+            order.sweep(lambda name: True)
+        order.of(b"d", target)
+        order.count(b"d", later)
+        found += order.of(b"d", target)[0].zone
+    return found
+
+
+@pytest.mark.parametrize("case", [
+    {"leases": 0}, {"sweeps": PERIOD_SWEEPS}, {"sweeps": 2 * PERIOD_SWEEPS, "later": RARE_LEASES},
+    {"concurrency_max": 0}, {"concurrency_max": 2, "url_per_tenant": True},
+    {"delivery": pb.HttpTarget(batch={"messages_max": 10}).SerializeToString()}])
+async def test_each_process_prefers_the_dispatcher_of_its_zone(case):
+    assert preferred(**case) == "abc"
+
+
+@pytest.mark.parametrize("case", [
+    {"leases": 1, "sweeps": PERIOD_SWEEPS}, {"sweeps": 2 * PERIOD_SWEEPS}, {"concurrency_max": 4},
+    {"delivery": pb.HttpTarget(batch={"wait": {"seconds": 1}}).SerializeToString()},
+    {"delivery": pb.HttpTarget(oauth2={"client_id": "id"}).SerializeToString()}])
+async def test_all_processes_prefer_the_same_dispatcher(case):
+    assert len(set(preferred(**case))) == 1
