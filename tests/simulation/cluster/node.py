@@ -201,6 +201,7 @@ class SimNode:
     host: RaftHost
     node: Node
     transport: SpyTransport
+    zone = ""
 
     def __init__(self, world: World, name: str) -> None:
         self.world = world
@@ -328,7 +329,7 @@ class SimNode:
         config = NodeConfig(node_id=self.node_id, cluster="sim", data_dir=f"/{self.name}", shards=options.shards,
                             replicas=options.replicas, replace_after_seconds=REPLACE_SECONDS, listen=f"{self.node_id}:1",
                             peer_listen=f"p-{self.node_id}:1", seal_public_key=options.seal_public_key, erase_within_seconds=4,
-                            events_after_seconds=options.events_after_seconds or 300,
+                            events_after_seconds=options.events_after_seconds or 300, zone=self.zone,
                             peers=[f"{n}=p-{n}:1/{n}:1" for n in world.names] if len(world.names) > 1 else [])
         self.transport = SpyTransport(world.network, self.node_id, lambda: self.host.hello(),
                                       lambda group, peer, position: self.host.export(group, peer, position), self.part)

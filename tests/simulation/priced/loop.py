@@ -24,6 +24,7 @@ class Thread:
     def __init__(self) -> None:
         self.callbacks: deque[Any] = deque()
         self.ran = self.waited = 0.0
+        self.slowness = 1.0  # how many times its price any work takes here
         self.awake = False
         self.since = 0.0  # when it got its core, or began to wait for one
 
@@ -49,10 +50,14 @@ class PricedLoop(SimLoop):
     def charge(self, work: str, count: float = 1) -> None:
         """Charges the running process."""
         if (thread := self._running) is not None:
-            seconds = self._prices[work] * count
+            seconds = self._prices[work] * count * thread.slowness
             self.ahead += seconds
             thread.ran += seconds
             self.charged[work] += seconds
+
+    def own_thread(self) -> Thread:
+        """Returns the thread of the process whose code runs."""
+        return self.threads[PROCESS.get().name]
 
     def time(self) -> float:
         """Returns the time of the running process."""

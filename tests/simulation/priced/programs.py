@@ -39,6 +39,7 @@ class Program(_Application):
     """A process whose clock is right."""
 
     MAY_RAISE = None
+    zone = ""
     world: PricedWorld
 
     def __init__(self, world: PricedWorld, name: str) -> None:
@@ -49,8 +50,8 @@ class Program(_Application):
 class Web(Program):
     """Takes requests. It is also the `Nodes` and the `Leaders` of its `Joining`."""
 
-    def __init__(self, world: PricedWorld) -> None:
-        super().__init__(world, "web")
+    def __init__(self, world: PricedWorld, name: str = "web") -> None:
+        super().__init__(world, name)
         self._nodes = {name: Node(channel.address, channel) for name, channel in self.channels.items()}
         self.node = self._nodes["n1"]
         self._parse_time = ParseTime()
@@ -88,8 +89,8 @@ class Dispatching(Program):
 
     requests_max = 1 << 16
 
-    def __init__(self, world: PricedWorld) -> None:
-        super().__init__(world, "dispatcher")
+    def __init__(self, world: PricedWorld, name: str = "dispatcher") -> None:
+        super().__init__(world, name)
         self.lag = 0.0
         self.statuses: dict[str, int] = {}  # by sender; others get 200
         self.requests: Counter[str] = Counter()  # by sender
@@ -99,9 +100,9 @@ class Dispatching(Program):
         """Delivers for ever."""
         loop = self.world.loop
         self.task(self._measure_lag())
-        clocks = Clocks(loop.time, self.world.wall, lambda: loop.threads["dispatcher"].ran)
+        clocks = Clocks(loop.time, self.world.wall, lambda: loop.threads[self.process.name].ran)
         async with self.client() as client:
-            await Dispatcher(ClientBroker(client, "dispatcher"), outside=Outside(self, clocks)).run()
+            await Dispatcher(ClientBroker(client, self.process.name, self.zone), outside=Outside(self, clocks)).run()
 
     async def _measure_lag(self) -> None:
         while True:

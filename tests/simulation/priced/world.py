@@ -77,9 +77,8 @@ class PricedWorld(World):
             return await script
 
         loop, collects = self.loop, gc.isenabled()
-        time = SimpleNamespace(time=self.wall, monotonic=loop.time, perf_counter=loop.time,
-                               thread_time=lambda: loop.threads["dispatcher"].ran)
-        busy = SimpleNamespace(seconds=lambda: loop.threads["dispatcher"].ran + loop.threads["dispatcher"].waited)
+        time = SimpleNamespace(time=self.wall, monotonic=loop.time, perf_counter=loop.time, thread_time=lambda: loop.own_thread().ran)
+        busy = SimpleNamespace(seconds=lambda: loop.own_thread().ran + loop.own_thread().waited)
         gc.collect()  # the world before this one
         gc.disable()
         with (applications.logged(self), system(self), applications.underneath(self), charging(loop),
