@@ -41,7 +41,7 @@ NEEDED = {
         "name": "DeleteDestination GetDestination GetDestinationStats",
         "source": "ColocateRoute DeleteRoute GetRoute",
         "route": "CreateRoute UpdateRoute",
-        "node_id": "DrainNode RemoveNode UndrainNode",
+        "node_id": "DemoteNode DrainNode PromoteNode RemoveNode UndrainNode",
         "destination tenants": "DeleteTenants PatchTenants UpdateTenants",
     }.items() for call in calls.split()}}
 NEEDED |= {request.name: "destination" for request in (method.input_type for method in (*SIMPLE, *METHODS.values()))

@@ -189,7 +189,10 @@ type Node struct {
 	// The machine that the node runs on. Empty: a machine of its own.
 	Host string `protobuf:"bytes,4,opt,name=host,proto3" json:"host,omitempty"`
 	// Whether the node stays in the cluster.
-	State         NodeState `protobuf:"varint,5,opt,name=state,proto3,enum=spillway.v1.NodeState" json:"state,omitempty"`
+	State NodeState `protobuf:"varint,5,opt,name=state,proto3,enum=spillway.v1.NodeState" json:"state,omitempty"`
+	// Why the node is demoted; empty if it is not. Clients should prefer other nodes, because it may
+	// be slow, or unable to reach some leaders.
+	Demoted       string `protobuf:"bytes,6,opt,name=demoted,proto3" json:"demoted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -257,6 +260,13 @@ func (x *Node) GetState() NodeState {
 		return x.State
 	}
 	return NodeState_NODE_STATE_UNSPECIFIED
+}
+
+func (x *Node) GetDemoted() string {
+	if x != nil {
+		return x.Demoted
+	}
+	return ""
 }
 
 // Describes one Raft group, which owns a slice of the queues.
@@ -574,9 +584,11 @@ type GetNodeStatusResponse struct {
 	// older version.
 	Processes []*ProcessReport `protobuf:"bytes,11,rep,name=processes,proto3" json:"processes,omitempty"`
 	// The id of the key with which it seals secrets; empty if it has none.
-	SealKeyId     string `protobuf:"bytes,12,opt,name=seal_key_id,json=sealKeyId,proto3" json:"seal_key_id,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	SealKeyId string `protobuf:"bytes,12,opt,name=seal_key_id,json=sealKeyId,proto3" json:"seal_key_id,omitempty"`
+	// Ids of the other nodes to which it has had no connection for some seconds.
+	NodesUnreachable []string `protobuf:"bytes,13,rep,name=nodes_unreachable,json=nodesUnreachable,proto3" json:"nodes_unreachable,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *GetNodeStatusResponse) Reset() {
@@ -691,6 +703,13 @@ func (x *GetNodeStatusResponse) GetSealKeyId() string {
 		return x.SealKeyId
 	}
 	return ""
+}
+
+func (x *GetNodeStatusResponse) GetNodesUnreachable() []string {
+	if x != nil {
+		return x.NodesUnreachable
+	}
+	return nil
 }
 
 // Describes one process of a node.
@@ -1690,6 +1709,172 @@ func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
 	return file_spillway_v1_cluster_service_proto_rawDescGZIP(), []int{22}
 }
 
+// Request of DemoteNode.
+type DemoteNodeRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The node's id.
+	NodeId        string `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DemoteNodeRequest) Reset() {
+	*x = DemoteNodeRequest{}
+	mi := &file_spillway_v1_cluster_service_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DemoteNodeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DemoteNodeRequest) ProtoMessage() {}
+
+func (x *DemoteNodeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_cluster_service_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DemoteNodeRequest.ProtoReflect.Descriptor instead.
+func (*DemoteNodeRequest) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_cluster_service_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *DemoteNodeRequest) GetNodeId() string {
+	if x != nil {
+		return x.NodeId
+	}
+	return ""
+}
+
+// Response of DemoteNode.
+type DemoteNodeResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DemoteNodeResponse) Reset() {
+	*x = DemoteNodeResponse{}
+	mi := &file_spillway_v1_cluster_service_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DemoteNodeResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DemoteNodeResponse) ProtoMessage() {}
+
+func (x *DemoteNodeResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_cluster_service_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DemoteNodeResponse.ProtoReflect.Descriptor instead.
+func (*DemoteNodeResponse) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_cluster_service_proto_rawDescGZIP(), []int{24}
+}
+
+// Request of PromoteNode.
+type PromoteNodeRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The node's id.
+	NodeId        string `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PromoteNodeRequest) Reset() {
+	*x = PromoteNodeRequest{}
+	mi := &file_spillway_v1_cluster_service_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PromoteNodeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PromoteNodeRequest) ProtoMessage() {}
+
+func (x *PromoteNodeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_cluster_service_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PromoteNodeRequest.ProtoReflect.Descriptor instead.
+func (*PromoteNodeRequest) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_cluster_service_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *PromoteNodeRequest) GetNodeId() string {
+	if x != nil {
+		return x.NodeId
+	}
+	return ""
+}
+
+// Response of PromoteNode.
+type PromoteNodeResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PromoteNodeResponse) Reset() {
+	*x = PromoteNodeResponse{}
+	mi := &file_spillway_v1_cluster_service_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PromoteNodeResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PromoteNodeResponse) ProtoMessage() {}
+
+func (x *PromoteNodeResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_cluster_service_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PromoteNodeResponse.ProtoReflect.Descriptor instead.
+func (*PromoteNodeResponse) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_cluster_service_proto_rawDescGZIP(), []int{26}
+}
+
 // Request of Backup.
 type BackupRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1701,7 +1886,7 @@ type BackupRequest struct {
 
 func (x *BackupRequest) Reset() {
 	*x = BackupRequest{}
-	mi := &file_spillway_v1_cluster_service_proto_msgTypes[23]
+	mi := &file_spillway_v1_cluster_service_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1713,7 +1898,7 @@ func (x *BackupRequest) String() string {
 func (*BackupRequest) ProtoMessage() {}
 
 func (x *BackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_cluster_service_proto_msgTypes[23]
+	mi := &file_spillway_v1_cluster_service_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1726,7 +1911,7 @@ func (x *BackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupRequest.ProtoReflect.Descriptor instead.
 func (*BackupRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_cluster_service_proto_rawDescGZIP(), []int{23}
+	return file_spillway_v1_cluster_service_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *BackupRequest) GetGroup() uint32 {
@@ -1752,7 +1937,7 @@ type BackupResponse struct {
 
 func (x *BackupResponse) Reset() {
 	*x = BackupResponse{}
-	mi := &file_spillway_v1_cluster_service_proto_msgTypes[24]
+	mi := &file_spillway_v1_cluster_service_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1764,7 +1949,7 @@ func (x *BackupResponse) String() string {
 func (*BackupResponse) ProtoMessage() {}
 
 func (x *BackupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_cluster_service_proto_msgTypes[24]
+	mi := &file_spillway_v1_cluster_service_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1777,7 +1962,7 @@ func (x *BackupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupResponse.ProtoReflect.Descriptor instead.
 func (*BackupResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_cluster_service_proto_rawDescGZIP(), []int{24}
+	return file_spillway_v1_cluster_service_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *BackupResponse) GetPart() isBackupResponse_Part {
@@ -1841,7 +2026,7 @@ type BackupCluster struct {
 
 func (x *BackupCluster) Reset() {
 	*x = BackupCluster{}
-	mi := &file_spillway_v1_cluster_service_proto_msgTypes[25]
+	mi := &file_spillway_v1_cluster_service_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1853,7 +2038,7 @@ func (x *BackupCluster) String() string {
 func (*BackupCluster) ProtoMessage() {}
 
 func (x *BackupCluster) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_cluster_service_proto_msgTypes[25]
+	mi := &file_spillway_v1_cluster_service_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1866,7 +2051,7 @@ func (x *BackupCluster) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupCluster.ProtoReflect.Descriptor instead.
 func (*BackupCluster) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_cluster_service_proto_rawDescGZIP(), []int{25}
+	return file_spillway_v1_cluster_service_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *BackupCluster) GetCluster() string {
@@ -1911,13 +2096,14 @@ const file_spillway_v1_cluster_service_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x05 \x01(\tR\tclusterId\x12\x1d\n" +
 	"\n" +
-	"former_ids\x18\x06 \x03(\tR\tformerIds\"\x86\x01\n" +
+	"former_ids\x18\x06 \x03(\tR\tformerIds\"\xa0\x01\n" +
 	"\x04Node\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04zone\x18\x03 \x01(\tR\x04zone\x12\x12\n" +
 	"\x04host\x18\x04 \x01(\tR\x04host\x12,\n" +
-	"\x05state\x18\x05 \x01(\x0e2\x16.spillway.v1.NodeStateR\x05state\"e\n" +
+	"\x05state\x18\x05 \x01(\x0e2\x16.spillway.v1.NodeStateR\x05state\x12\x18\n" +
+	"\ademoted\x18\x06 \x01(\tR\ademoted\"e\n" +
 	"\x05Shard\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x16\n" +
 	"\x06leader\x18\x02 \x01(\tR\x06leader\x12\x1a\n" +
@@ -1930,7 +2116,7 @@ const file_spillway_v1_cluster_service_proto_rawDesc = "" +
 	"\x15WatchTopologyResponse\x121\n" +
 	"\btopology\x18\x01 \x01(\v2\x15.spillway.v1.TopologyR\btopology\"9\n" +
 	"\x14GetNodeStatusRequest\x12!\n" +
-	"\fprocess_only\x18\x01 \x01(\bR\vprocessOnly\"\xca\x03\n" +
+	"\fprocess_only\x18\x01 \x01(\bR\vprocessOnly\"\xf7\x03\n" +
 	"\x15GetNodeStatusResponse\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\tR\aversion\x120\n" +
@@ -1947,7 +2133,8 @@ const file_spillway_v1_cluster_service_proto_rawDesc = "" +
 	" \x01(\rR\n" +
 	"streamsMax\x128\n" +
 	"\tprocesses\x18\v \x03(\v2\x1a.spillway.v1.ProcessReportR\tprocesses\x12\x1e\n" +
-	"\vseal_key_id\x18\f \x01(\tR\tsealKeyId\"\xb5\x01\n" +
+	"\vseal_key_id\x18\f \x01(\tR\tsealKeyId\x12+\n" +
+	"\x11nodes_unreachable\x18\r \x03(\tR\x10nodesUnreachable\"\xb5\x01\n" +
 	"\rProcessReport\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x1c\n" +
@@ -2019,7 +2206,13 @@ const file_spillway_v1_cluster_service_proto_rawDesc = "" +
 	"\x13UndrainNodeResponse\",\n" +
 	"\x11RemoveNodeRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\"\x14\n" +
-	"\x12RemoveNodeResponse\"%\n" +
+	"\x12RemoveNodeResponse\",\n" +
+	"\x11DemoteNodeRequest\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\tR\x06nodeId\"\x14\n" +
+	"\x12DemoteNodeResponse\"-\n" +
+	"\x12PromoteNodeRequest\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\tR\x06nodeId\"\x15\n" +
+	"\x13PromoteNodeResponse\"%\n" +
 	"\rBackupRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\rR\x05group\"h\n" +
 	"\x0eBackupResponse\x126\n" +
@@ -2036,7 +2229,7 @@ const file_spillway_v1_cluster_service_proto_rawDesc = "" +
 	"\x16NODE_STATE_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11NODE_STATE_ACTIVE\x10\x01\x12\x17\n" +
 	"\x13NODE_STATE_DRAINING\x10\x02\x12\x17\n" +
-	"\x13NODE_STATE_REMOVING\x10\x032\xa7\x05\n" +
+	"\x13NODE_STATE_REMOVING\x10\x032\xc8\x06\n" +
 	"\x0eClusterService\x12P\n" +
 	"\vGetTopology\x12\x1f.spillway.v1.GetTopologyRequest\x1a .spillway.v1.GetTopologyResponse\x12X\n" +
 	"\rWatchTopology\x12!.spillway.v1.WatchTopologyRequest\x1a\".spillway.v1.WatchTopologyResponse0\x01\x12V\n" +
@@ -2045,7 +2238,10 @@ const file_spillway_v1_cluster_service_proto_rawDesc = "" +
 	"\tDrainNode\x12\x1d.spillway.v1.DrainNodeRequest\x1a\x1e.spillway.v1.DrainNodeResponse\x12P\n" +
 	"\vUndrainNode\x12\x1f.spillway.v1.UndrainNodeRequest\x1a .spillway.v1.UndrainNodeResponse\x12M\n" +
 	"\n" +
-	"RemoveNode\x12\x1e.spillway.v1.RemoveNodeRequest\x1a\x1f.spillway.v1.RemoveNodeResponse\x12C\n" +
+	"RemoveNode\x12\x1e.spillway.v1.RemoveNodeRequest\x1a\x1f.spillway.v1.RemoveNodeResponse\x12M\n" +
+	"\n" +
+	"DemoteNode\x12\x1e.spillway.v1.DemoteNodeRequest\x1a\x1f.spillway.v1.DemoteNodeResponse\x12P\n" +
+	"\vPromoteNode\x12\x1f.spillway.v1.PromoteNodeRequest\x1a .spillway.v1.PromoteNodeResponse\x12C\n" +
 	"\x06Backup\x12\x1a.spillway.v1.BackupRequest\x1a\x1b.spillway.v1.BackupResponse0\x01B\x18Z\x16spillway/v1;spillwayv1b\x06proto3"
 
 var (
@@ -2061,7 +2257,7 @@ func file_spillway_v1_cluster_service_proto_rawDescGZIP() []byte {
 }
 
 var file_spillway_v1_cluster_service_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_spillway_v1_cluster_service_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
+var file_spillway_v1_cluster_service_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
 var file_spillway_v1_cluster_service_proto_goTypes = []any{
 	(NodeState)(0),                   // 0: spillway.v1.NodeState
 	(*Topology)(nil),                 // 1: spillway.v1.Topology
@@ -2087,9 +2283,13 @@ var file_spillway_v1_cluster_service_proto_goTypes = []any{
 	(*UndrainNodeResponse)(nil),      // 21: spillway.v1.UndrainNodeResponse
 	(*RemoveNodeRequest)(nil),        // 22: spillway.v1.RemoveNodeRequest
 	(*RemoveNodeResponse)(nil),       // 23: spillway.v1.RemoveNodeResponse
-	(*BackupRequest)(nil),            // 24: spillway.v1.BackupRequest
-	(*BackupResponse)(nil),           // 25: spillway.v1.BackupResponse
-	(*BackupCluster)(nil),            // 26: spillway.v1.BackupCluster
+	(*DemoteNodeRequest)(nil),        // 24: spillway.v1.DemoteNodeRequest
+	(*DemoteNodeResponse)(nil),       // 25: spillway.v1.DemoteNodeResponse
+	(*PromoteNodeRequest)(nil),       // 26: spillway.v1.PromoteNodeRequest
+	(*PromoteNodeResponse)(nil),      // 27: spillway.v1.PromoteNodeResponse
+	(*BackupRequest)(nil),            // 28: spillway.v1.BackupRequest
+	(*BackupResponse)(nil),           // 29: spillway.v1.BackupResponse
+	(*BackupCluster)(nil),            // 30: spillway.v1.BackupCluster
 }
 var file_spillway_v1_cluster_service_proto_depIdxs = []int32{
 	2,  // 0: spillway.v1.Topology.nodes:type_name -> spillway.v1.Node
@@ -2105,7 +2305,7 @@ var file_spillway_v1_cluster_service_proto_depIdxs = []int32{
 	2,  // 10: spillway.v1.NodeReport.node:type_name -> spillway.v1.Node
 	10, // 11: spillway.v1.NodeReport.processes:type_name -> spillway.v1.ProcessReport
 	16, // 12: spillway.v1.GroupReport.replicas:type_name -> spillway.v1.ReplicaReport
-	26, // 13: spillway.v1.BackupResponse.cluster:type_name -> spillway.v1.BackupCluster
+	30, // 13: spillway.v1.BackupResponse.cluster:type_name -> spillway.v1.BackupCluster
 	4,  // 14: spillway.v1.ClusterService.GetTopology:input_type -> spillway.v1.GetTopologyRequest
 	6,  // 15: spillway.v1.ClusterService.WatchTopology:input_type -> spillway.v1.WatchTopologyRequest
 	8,  // 16: spillway.v1.ClusterService.GetNodeStatus:input_type -> spillway.v1.GetNodeStatusRequest
@@ -2113,17 +2313,21 @@ var file_spillway_v1_cluster_service_proto_depIdxs = []int32{
 	18, // 18: spillway.v1.ClusterService.DrainNode:input_type -> spillway.v1.DrainNodeRequest
 	20, // 19: spillway.v1.ClusterService.UndrainNode:input_type -> spillway.v1.UndrainNodeRequest
 	22, // 20: spillway.v1.ClusterService.RemoveNode:input_type -> spillway.v1.RemoveNodeRequest
-	24, // 21: spillway.v1.ClusterService.Backup:input_type -> spillway.v1.BackupRequest
-	5,  // 22: spillway.v1.ClusterService.GetTopology:output_type -> spillway.v1.GetTopologyResponse
-	7,  // 23: spillway.v1.ClusterService.WatchTopology:output_type -> spillway.v1.WatchTopologyResponse
-	9,  // 24: spillway.v1.ClusterService.GetNodeStatus:output_type -> spillway.v1.GetNodeStatusResponse
-	13, // 25: spillway.v1.ClusterService.GetClusterStatus:output_type -> spillway.v1.GetClusterStatusResponse
-	19, // 26: spillway.v1.ClusterService.DrainNode:output_type -> spillway.v1.DrainNodeResponse
-	21, // 27: spillway.v1.ClusterService.UndrainNode:output_type -> spillway.v1.UndrainNodeResponse
-	23, // 28: spillway.v1.ClusterService.RemoveNode:output_type -> spillway.v1.RemoveNodeResponse
-	25, // 29: spillway.v1.ClusterService.Backup:output_type -> spillway.v1.BackupResponse
-	22, // [22:30] is the sub-list for method output_type
-	14, // [14:22] is the sub-list for method input_type
+	24, // 21: spillway.v1.ClusterService.DemoteNode:input_type -> spillway.v1.DemoteNodeRequest
+	26, // 22: spillway.v1.ClusterService.PromoteNode:input_type -> spillway.v1.PromoteNodeRequest
+	28, // 23: spillway.v1.ClusterService.Backup:input_type -> spillway.v1.BackupRequest
+	5,  // 24: spillway.v1.ClusterService.GetTopology:output_type -> spillway.v1.GetTopologyResponse
+	7,  // 25: spillway.v1.ClusterService.WatchTopology:output_type -> spillway.v1.WatchTopologyResponse
+	9,  // 26: spillway.v1.ClusterService.GetNodeStatus:output_type -> spillway.v1.GetNodeStatusResponse
+	13, // 27: spillway.v1.ClusterService.GetClusterStatus:output_type -> spillway.v1.GetClusterStatusResponse
+	19, // 28: spillway.v1.ClusterService.DrainNode:output_type -> spillway.v1.DrainNodeResponse
+	21, // 29: spillway.v1.ClusterService.UndrainNode:output_type -> spillway.v1.UndrainNodeResponse
+	23, // 30: spillway.v1.ClusterService.RemoveNode:output_type -> spillway.v1.RemoveNodeResponse
+	25, // 31: spillway.v1.ClusterService.DemoteNode:output_type -> spillway.v1.DemoteNodeResponse
+	27, // 32: spillway.v1.ClusterService.PromoteNode:output_type -> spillway.v1.PromoteNodeResponse
+	29, // 33: spillway.v1.ClusterService.Backup:output_type -> spillway.v1.BackupResponse
+	24, // [24:34] is the sub-list for method output_type
+	14, // [14:24] is the sub-list for method input_type
 	14, // [14:14] is the sub-list for extension type_name
 	14, // [14:14] is the sub-list for extension extendee
 	0,  // [0:14] is the sub-list for field type_name
@@ -2134,7 +2338,7 @@ func file_spillway_v1_cluster_service_proto_init() {
 	if File_spillway_v1_cluster_service_proto != nil {
 		return
 	}
-	file_spillway_v1_cluster_service_proto_msgTypes[24].OneofWrappers = []any{
+	file_spillway_v1_cluster_service_proto_msgTypes[28].OneofWrappers = []any{
 		(*BackupResponse_Cluster)(nil),
 		(*BackupResponse_Chunk)(nil),
 	}
@@ -2144,7 +2348,7 @@ func file_spillway_v1_cluster_service_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_spillway_v1_cluster_service_proto_rawDesc), len(file_spillway_v1_cluster_service_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   26,
+			NumMessages:   30,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

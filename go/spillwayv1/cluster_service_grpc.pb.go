@@ -26,6 +26,8 @@ const (
 	ClusterService_DrainNode_FullMethodName        = "/spillway.v1.ClusterService/DrainNode"
 	ClusterService_UndrainNode_FullMethodName      = "/spillway.v1.ClusterService/UndrainNode"
 	ClusterService_RemoveNode_FullMethodName       = "/spillway.v1.ClusterService/RemoveNode"
+	ClusterService_DemoteNode_FullMethodName       = "/spillway.v1.ClusterService/DemoteNode"
+	ClusterService_PromoteNode_FullMethodName      = "/spillway.v1.ClusterService/PromoteNode"
 	ClusterService_Backup_FullMethodName           = "/spillway.v1.ClusterService/Backup"
 )
 
@@ -56,6 +58,14 @@ type ClusterServiceClient interface {
 	// Drains a node, then removes it from the cluster. Stop it after that; its data directory cannot
 	// be used again. Also for a node that has failed permanently.
 	RemoveNode(ctx context.Context, in *RemoveNodeRequest, opts ...grpc.CallOption) (*RemoveNodeResponse, error)
+	// Makes a node hand over its leaderships and fail its readiness check, until PromoteNode. It keeps
+	// its replicas and its votes, and leads only where no other node can. Returns when this is
+	// decided. NOT_FOUND for an unknown node. INVALID_ARGUMENT unless a majority of the nodes, and a
+	// replica of each shard, are left running and not demoted.
+	DemoteNode(ctx context.Context, in *DemoteNodeRequest, opts ...grpc.CallOption) (*DemoteNodeResponse, error)
+	// Lets a demoted node lead again. If the cluster had demoted it, it does not do so again for ten
+	// minutes. NOT_FOUND for an unknown node.
+	PromoteNode(ctx context.Context, in *PromoteNodeRequest, opts ...grpc.CallOption) (*PromoteNodeResponse, error)
 	// Sends the state of one group as of one moment. That moment is after everything that was
 	// acknowledged before the call, and later changes do not show. A whole backup has all groups; see
 	// docs/operate/backup.md. UNAVAILABLE if the stream breaks or the group has no leader: begin that group
@@ -150,6 +160,26 @@ func (c *clusterServiceClient) RemoveNode(ctx context.Context, in *RemoveNodeReq
 	return out, nil
 }
 
+func (c *clusterServiceClient) DemoteNode(ctx context.Context, in *DemoteNodeRequest, opts ...grpc.CallOption) (*DemoteNodeResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DemoteNodeResponse)
+	err := c.cc.Invoke(ctx, ClusterService_DemoteNode_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *clusterServiceClient) PromoteNode(ctx context.Context, in *PromoteNodeRequest, opts ...grpc.CallOption) (*PromoteNodeResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PromoteNodeResponse)
+	err := c.cc.Invoke(ctx, ClusterService_PromoteNode_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *clusterServiceClient) Backup(ctx context.Context, in *BackupRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BackupResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	stream, err := c.cc.NewStream(ctx, &ClusterService_ServiceDesc.Streams[1], ClusterService_Backup_FullMethodName, cOpts...)
@@ -196,6 +226,14 @@ type ClusterServiceServer interface {
 	// Drains a node, then removes it from the cluster. Stop it after that; its data directory cannot
 	// be used again. Also for a node that has failed permanently.
 	RemoveNode(context.Context, *RemoveNodeRequest) (*RemoveNodeResponse, error)
+	// Makes a node hand over its leaderships and fail its readiness check, until PromoteNode. It keeps
+	// its replicas and its votes, and leads only where no other node can. Returns when this is
+	// decided. NOT_FOUND for an unknown node. INVALID_ARGUMENT unless a majority of the nodes, and a
+	// replica of each shard, are left running and not demoted.
+	DemoteNode(context.Context, *DemoteNodeRequest) (*DemoteNodeResponse, error)
+	// Lets a demoted node lead again. If the cluster had demoted it, it does not do so again for ten
+	// minutes. NOT_FOUND for an unknown node.
+	PromoteNode(context.Context, *PromoteNodeRequest) (*PromoteNodeResponse, error)
 	// Sends the state of one group as of one moment. That moment is after everything that was
 	// acknowledged before the call, and later changes do not show. A whole backup has all groups; see
 	// docs/operate/backup.md. UNAVAILABLE if the stream breaks or the group has no leader: begin that group
@@ -231,6 +269,12 @@ func (UnimplementedClusterServiceServer) UndrainNode(context.Context, *UndrainNo
 }
 func (UnimplementedClusterServiceServer) RemoveNode(context.Context, *RemoveNodeRequest) (*RemoveNodeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RemoveNode not implemented")
+}
+func (UnimplementedClusterServiceServer) DemoteNode(context.Context, *DemoteNodeRequest) (*DemoteNodeResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DemoteNode not implemented")
+}
+func (UnimplementedClusterServiceServer) PromoteNode(context.Context, *PromoteNodeRequest) (*PromoteNodeResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method PromoteNode not implemented")
 }
 func (UnimplementedClusterServiceServer) Backup(*BackupRequest, grpc.ServerStreamingServer[BackupResponse]) error {
 	return status.Error(codes.Unimplemented, "method Backup not implemented")
@@ -375,6 +419,42 @@ func _ClusterService_RemoveNode_Handler(srv interface{}, ctx context.Context, de
 	return interceptor(ctx, in, info, handler)
 }
 
+func _ClusterService_DemoteNode_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DemoteNodeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServiceServer).DemoteNode(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: ClusterService_DemoteNode_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServiceServer).DemoteNode(ctx, req.(*DemoteNodeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _ClusterService_PromoteNode_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PromoteNodeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServiceServer).PromoteNode(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: ClusterService_PromoteNode_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServiceServer).PromoteNode(ctx, req.(*PromoteNodeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _ClusterService_Backup_Handler(srv interface{}, stream grpc.ServerStream) error {
 	m := new(BackupRequest)
 	if err := stream.RecvMsg(m); err != nil {
@@ -416,6 +496,14 @@ var ClusterService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RemoveNode",
 			Handler:    _ClusterService_RemoveNode_Handler,
+		},
+		{
+			MethodName: "DemoteNode",
+			Handler:    _ClusterService_DemoteNode_Handler,
+		},
+		{
+			MethodName: "PromoteNode",
+			Handler:    _ClusterService_PromoteNode_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

@@ -13,6 +13,8 @@ tests:
         values: '0x120'
       - series: 'spillway_raft_peers_connected{job="spillway",instance="a"}'
         values: '2x120'
+      - series: 'spillway_node_demoted{job="spillway",instance="a"}'
+        values: '0x120'
       - series: 'spillway_cluster_members{job="spillway",instance="a"}'
         values: '3x120'
       - series: 'spillway_raft_leader_changes_total{job="spillway",instance="a"}'
@@ -156,6 +158,8 @@ tests:
       - series: 'spillway_raft_leaderless_groups{job="spillway",instance="a"}'
         values: '3x120'
       - series: 'spillway_raft_peers_connected{job="spillway",instance="a"}'
+        values: '1x120'
+      - series: 'spillway_node_demoted{job="spillway",instance="a"}'
         values: '1x120'
       - series: 'spillway_cluster_members{job="spillway",instance="a"}'
         values: '3x120'
@@ -330,6 +334,8 @@ tests:
           - labels: '{alertname="SpillwayNoConsumers"}'
             value: 1
           - labels: '{alertname="SpillwayNoIngest"}'
+            value: 1
+          - labels: '{alertname="SpillwayNodeDemoted"}'
             value: 1
           - labels: '{alertname="SpillwayNodeDown"}'
             value: 1

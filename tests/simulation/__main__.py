@@ -19,6 +19,7 @@ from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 
 from tests.simulation.archive.world import has_archive
+from tests.simulation.cluster.gray import has_gray_failure
 from tests.simulation.cluster.lease_limits import has_lease_limits
 from tests.simulation.cluster.notices import has_notices
 from tests.simulation.dispatcher.world import DispatcherWorld, has_dispatcher, is_paired, world_of
@@ -26,7 +27,8 @@ from tests.simulation.dispatcher.world import DispatcherWorld, has_dispatcher, i
 PIECE = 10  # seeds that a process takes at a time
 FIRST_MAX = 1_000_000_000  # so two runs hardly ever share a seed
 REPLAY = "python -m tests.simulation --seed {}"
-ONLY = {"dispatcher": has_dispatcher, "paired": is_paired, "notices": has_notices, "archive": has_archive, "limits": has_lease_limits}
+ONLY = {"dispatcher": has_dispatcher, "paired": is_paired, "notices": has_notices, "archive": has_archive, "limits": has_lease_limits,
+        "gray": has_gray_failure}
 
 
 def commit() -> str:

@@ -358,6 +358,17 @@ def test_the_keyboard_is_enough(page, server):
     expect(page.locator("h1")).to_have_text("Sign in")
 
 
+def test_a_machine_is_demoted_and_promoted(page, server):
+    page.visit("cluster")
+    row = page.get_by_role("row").filter(has_text=server.nodes.nodes["n3"].address)
+    change(page, "Demote", "that n3 leads", "moving", row)
+    expect(row).to_contain_text("demoted")
+    shows(page, "n3 is demoted")
+    change(page, "Promote", "an operator", "moving back", row)
+    shows(page, "The cluster is healthy")
+    block_until(lambda: is_settled(server))
+
+
 def test_the_cluster_shows_what_moves_and_which_machine_is_away(page, server):
     """With one of its two replicas away, a shard cannot finish its move, so that stays visible."""
     node = server.nodes.nodes["n3"]

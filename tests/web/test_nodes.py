@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import grpc
 import pytest
-from grpc_health.v1.health_pb2 import HealthCheckResponse
+from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from spillway.client.net.connection import Channels
 from spillway.v1.message_pb2 import ERROR_CODE_UNAVAILABLE
 from spillway.v1.simple_service_pb2 import SendRequest, SendResponse
@@ -17,6 +17,7 @@ from spillway.web.api.leaders import Leaders
 from spillway.web.errors import Refusal
 from spillway.web.guards.tokens import Tokens
 
+from tests.waiting import until
 from tests.web.server import SECONDS_MAX
 
 REQUEST = SendRequest(records=[{"destination": "d", "message": {"payload": bytes(1000)}}])
@@ -39,7 +40,8 @@ class Node(grpc.GenericRpcHandler):
             if fault == "hangs" or (fault == "slow" and not probe):
                 await self.mended.wait()
             if probe:
-                return HealthCheckResponse(status="SERVING").SerializeToString()
+                unready = fault == "is demoted" and HealthCheckRequest.FromString(request).service == "readiness"
+                return HealthCheckResponse(status="NOT_SERVING" if unready else "SERVING").SerializeToString()
             if fault == "fails calls":
                 await context.abort(grpc.StatusCode.UNAVAILABLE, "no leader")
             return SendResponse(receipts=[{}], errors=[{"code": ERROR_CODE_UNAVAILABLE}] * (fault == "fails records")).SerializeToString()
@@ -87,6 +89,23 @@ async def test_a_node_that_answers_but_reaches_no_leader_is_left(hurried, fault)
         calls = coalescing.Joining(made, Leaders(made, Tokens(made)))
         while isinstance(result := (await asyncio.gather(calls.send(REQUEST, ""), return_exceptions=True))[0], Refusal) or result.errors:
             await asyncio.sleep(0.02)
+
+
+async def test_a_demoted_node_is_left(hurried):
+    async with two_nodes("is demoted") as (made, _):
+        await made.call("Any/Call", b"", "")
+        first = made.node
+        await until(lambda: made.node.address != first.address)
+
+
+async def test_a_demoted_node_at_the_only_address_gets_a_new_connection_and_stays_in_use(hurried, monkeypatch):
+    monkeypatch.setattr(nodes, "RECONNECT_SECONDS_MIN", 0.2)
+    async with two_nodes("is demoted") as (made, _):
+        del made._addresses[1:]
+        await made.call("Any/Call", b"", "")
+        first = made.node
+        await until(lambda: made.node.channel is not first.channel)
+        assert await made.call("Any/Call", b"", "")
 
 
 async def test_the_calls_of_callers_that_hung_up_take_bounded_memory(monkeypatch):

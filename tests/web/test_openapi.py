@@ -27,6 +27,7 @@ CHOICES = {
     "ListDeliveriesRequest": [{"tenant": "t"}, {"message_id": "evt"}]}
 # Complete requests that this cluster still refuses.
 IMPOSSIBLE = {"RedriveDeadLetters": "no such dead letter", "DrainNode": "is the last one", "RemoveNode": "is the last one",
+              "DemoteNode": "no majority",
               **dict.fromkeys(("BeginLogin", "FinishLogin"), "has no http.oauth2.authorization_url")}
 # A schema has one list for all its places, and the call Settle needs handles.
 LENIENT = {("settle-and-receive", "settle", 0, "handles")}

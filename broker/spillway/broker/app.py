@@ -20,7 +20,7 @@ from spillway.broker.history_file import HistoryFile
 from spillway.broker.metrics.collect import Collector
 from spillway.broker.metrics.exporters import Telemetry
 from spillway.broker.ports import check_free
-from spillway.broker.probes import unready_of
+from spillway.broker.probes import BEAT_SECONDS, READINESS, unready_of
 from spillway.broker.runtime.node import Node
 from spillway.broker.security import clients_tls, peers_tls, protection
 from spillway.broker.services.auth.access import Authenticate, Authorize, Sessions
@@ -209,7 +209,19 @@ class App:
         meta, own = self.host.groups.get(META_GROUP), self.config.node_id
         member = not self.process.first or (meta is not None and own in meta.configuration)
         return unready_of(serves=self._serves, stopping=self.node.shards.stopping, member=member, recovering=self.host.recovering,
-                          led=self.led and not self.node.freshness.doubt.why)
+                          led=self.led and not self.node.freshness.doubt.why, demoted=self.node.demotions.fails_readiness())
+
+    async def _publish_readiness(self) -> None:
+        """Tells clients on their own port whether to prefer another node. The check without a name keeps passing, because a client
+        that knows only this node must go on using it."""
+        statuses = health_pb2.HealthCheckResponse
+        told = None
+        while True:
+            status = statuses.NOT_SERVING if self.unready() or self.node.demotions.own is not None else statuses.SERVING
+            if status != told:
+                told = status
+                await self.health.set(READINESS, status)
+            await self.node.context.idle_timer.pause(BEAT_SECONDS)
 
     def turned(self) -> float | None:
         """See probes.Subject."""
@@ -315,6 +327,7 @@ class App:
         self._running = asyncio.get_running_loop().create_task(self.host.run())
         self.node.start()
         self.events.start()
+        self._watching.append(self.node.context.start(self._publish_readiness()))
         if self.telemetry is not None:
             self.telemetry.start()
 

@@ -42,6 +42,8 @@ class NodeConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     host: Annotated[str, "this node's machine; set it if one machine runs several nodes, so that they count as one host"] = ""
     replace_after_seconds: Annotated[int, "after a node has been down this long, its replicas move to other nodes, if there are "
                                           "enough"] = 300
+    auto_demote: Annotated[bool, "take the leaderships from a node that is much slower than the others, or cannot reach one of them; set "
+                                 "it alike on all nodes"] = True
     shards: Annotated[int, "Raft groups that share the queues, 1 to 1024; fixed when the cluster is created; if unset, a node adopts its "
                            "cluster's count, or creates a cluster with the default per process"] = 16
     replicas: Annotated[int, "replicas of each shard, at most the number of nodes; fixed when the cluster is created"] = 3

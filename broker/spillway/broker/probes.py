@@ -7,7 +7,7 @@ what the loop reports twice a second (`Probes.beat`). The names:
     startup    SERVING once the stores are open and read and the first turn was made, or while the node waits to be let into its
                cluster. Never depends on other nodes.
     readiness  SERVING while the node is a member of the meta group, has recovered what it lost, is in touch with the meta group's
-               leader or leads it, serves clients, and is not stopping.
+               leader or leads it, serves clients, and is neither demoted nor stopping.
     liveness   NOT_SERVING only if the loop, or the turns of the Raft host, have made no progress for STUCK_SECONDS; until the node
                has started it is always SERVING. Never depends on quorum, other nodes, destinations or queues.
 
@@ -184,7 +184,7 @@ class ProbeServer:
         self._threads.shutdown()
 
 
-def unready_of(*, serves: bool, stopping: bool, member: bool, recovering: bool, led: bool) -> str:
+def unready_of(*, serves: bool, stopping: bool, member: bool, recovering: bool, led: bool, demoted: bool = False) -> str:
     """Returns why a node cannot serve clients now, in words; "" if it can."""
     if stopping:
         return "it is stopping"
@@ -196,8 +196,9 @@ def unready_of(*, serves: bool, stopping: bool, member: bool, recovering: bool, 
         return "it has not caught up yet, as it is new or lost its data"
     if not led:
         return "it has no contact with the meta group's leader"
+    if demoted:
+        return "it is demoted; `spillway cluster status` says why"
     return ""
-
 
 
 @contextmanager

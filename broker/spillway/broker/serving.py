@@ -143,7 +143,7 @@ def cluster_service(node: Node, peer: bool = False) -> ClusterService:
     """Returns ClusterService."""
     view = View(node.members, node.topology, node.placement, node.leaders, node.status)
     return ClusterService(MetaLeader(node.meta, node.leaders, node.links, peer), view, node.placement, node.joining, node.levels,
-                          node.status, node.leaders, node.links, node.backups)
+                          node.status, node.leaders, node.links, node.backups, node.demotions)
 
 
 def settings_service(node: Node) -> SettingsService:

@@ -942,6 +942,7 @@ class NodeReport:
     streams_max: int = 0  # how many it accepts; 0 if it did not respond
     processes: tuple[ProcessReport, ...] = ()  # none if it did not respond, or is of a version before 0.4.0
     seal_key_id: str = ""  # of the key with which it seals secrets; "" if it has none, or did not respond
+    demoted: str = ""  # why it should lead no shard; "" if it may
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,6 +26,9 @@ class Clock(Protocol):
     def busy(self) -> float:
         """Returns for how many seconds the event loop has run, or waited for a core."""
 
+    def cpu(self) -> float:
+        """Returns the seconds of CPU time that all threads of the process have used."""
+
 
 class SystemClock:
     """Reads the machine's clock and smooths its jumps.
@@ -59,6 +62,10 @@ class SystemClock:
     def busy(self) -> float:
         """See Clock."""
         return self._busy.seconds()
+
+    def cpu(self) -> float:
+        """See Clock."""
+        return time.process_time()
 
 
 def _since_boot() -> int:

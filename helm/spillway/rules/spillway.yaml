@@ -48,6 +48,16 @@ groups:
           summary: '{{ $labels.instance }} is connected to only {{ $value }} other nodes'
           description: 'Other nodes are down, or the network between the nodes is broken.'
           runbook_url: docs/operate/runbook.md#node-down
+      - alert: SpillwayNodeDemoted
+        expr: >-
+          max by (namespace, job, instance) (spillway_node_demoted) > 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }} is demoted, and has given up its leaderships'
+          description: 'It is slow or cannot reach another node, or an operator demoted it. `spillway cluster status` says which.'
+          runbook_url: docs/operate/runbook.md#node-demoted
       - alert: SpillwayProcessDown
         expr: >-
           spillway_processes - on (namespace, job, instance) count by (namespace, job, instance) (spillway_streams_limit) > 0

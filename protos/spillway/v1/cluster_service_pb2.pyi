@@ -118,6 +118,7 @@ class Node(_message.Message):
     ZONE_FIELD_NUMBER: _builtins.int
     HOST_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
+    DEMOTED_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The node's id, unique in the cluster."""
     address: _builtins.str
@@ -128,6 +129,10 @@ class Node(_message.Message):
     """The machine that the node runs on. Empty: a machine of its own."""
     state: Global___NodeState.ValueType
     """Whether the node stays in the cluster."""
+    demoted: _builtins.str
+    """Why the node is demoted; empty if it is not. Clients should prefer other nodes, because it may
+    be slow, or unable to reach some leaders.
+    """
     def __init__(
         self,
         *,
@@ -136,10 +141,11 @@ class Node(_message.Message):
         zone: _builtins.str = ...,
         host: _builtins.str = ...,
         state: Global___NodeState.ValueType = ...,
+        demoted: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "host", b"host", "id", b"id", "state", b"state", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "demoted", b"demoted", "host", b"host", "id", b"id", "state", b"state", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -305,6 +311,7 @@ class GetNodeStatusResponse(_message.Message):
     STREAMS_MAX_FIELD_NUMBER: _builtins.int
     PROCESSES_FIELD_NUMBER: _builtins.int
     SEAL_KEY_ID_FIELD_NUMBER: _builtins.int
+    NODES_UNREACHABLE_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     """The node's id."""
     version: _builtins.str
@@ -339,6 +346,10 @@ class GetNodeStatusResponse(_message.Message):
         older version.
         """
 
+    @_builtins.property
+    def nodes_unreachable(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Ids of the other nodes to which it has had no connection for some seconds."""
+
     def __init__(
         self,
         *,
@@ -354,10 +365,11 @@ class GetNodeStatusResponse(_message.Message):
         streams_max: _builtins.int = ...,
         processes: _abc.Iterable[Global___ProcessReport] | None = ...,
         seal_key_id: _builtins.str = ...,
+        nodes_unreachable: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_free_bytes", b"disk_free_bytes", "disk_free_bytes_min", b"disk_free_bytes_min", "feature_level", b"feature_level", "feature_max", b"feature_max", "feature_min", b"feature_min", "groups", b"groups", "node", b"node", "processes", b"processes", "seal_key_id", b"seal_key_id", "streams", b"streams", "streams_max", b"streams_max", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_free_bytes", b"disk_free_bytes", "disk_free_bytes_min", b"disk_free_bytes_min", "feature_level", b"feature_level", "feature_max", b"feature_max", "feature_min", b"feature_min", "groups", b"groups", "node", b"node", "nodes_unreachable", b"nodes_unreachable", "processes", b"processes", "seal_key_id", b"seal_key_id", "streams", b"streams", "streams_max", b"streams_max", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -848,6 +860,84 @@ class RemoveNodeResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RemoveNodeResponse: _TypeAlias = RemoveNodeResponse  # noqa: Y015
+
+@_typing.final
+class DemoteNodeRequest(_message.Message):
+    """Request of DemoteNode."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    """The node's id."""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DemoteNodeRequest: _TypeAlias = DemoteNodeRequest  # noqa: Y015
+
+@_typing.final
+class DemoteNodeResponse(_message.Message):
+    """Response of DemoteNode."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DemoteNodeResponse: _TypeAlias = DemoteNodeResponse  # noqa: Y015
+
+@_typing.final
+class PromoteNodeRequest(_message.Message):
+    """Request of PromoteNode."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    """The node's id."""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PromoteNodeRequest: _TypeAlias = PromoteNodeRequest  # noqa: Y015
+
+@_typing.final
+class PromoteNodeResponse(_message.Message):
+    """Response of PromoteNode."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PromoteNodeResponse: _TypeAlias = PromoteNodeResponse  # noqa: Y015
 
 @_typing.final
 class BackupRequest(_message.Message):

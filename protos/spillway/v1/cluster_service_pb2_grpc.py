@@ -71,6 +71,16 @@ class ClusterServiceStub:
                 request_serializer=spillway_dot_v1_dot_cluster__service__pb2.RemoveNodeRequest.SerializeToString,
                 response_deserializer=spillway_dot_v1_dot_cluster__service__pb2.RemoveNodeResponse.FromString,
                 _registered_method=True)
+        self.DemoteNode = channel.unary_unary(
+                '/spillway.v1.ClusterService/DemoteNode',
+                request_serializer=spillway_dot_v1_dot_cluster__service__pb2.DemoteNodeRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_cluster__service__pb2.DemoteNodeResponse.FromString,
+                _registered_method=True)
+        self.PromoteNode = channel.unary_unary(
+                '/spillway.v1.ClusterService/PromoteNode',
+                request_serializer=spillway_dot_v1_dot_cluster__service__pb2.PromoteNodeRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_cluster__service__pb2.PromoteNodeResponse.FromString,
+                _registered_method=True)
         self.Backup = channel.unary_stream(
                 '/spillway.v1.ClusterService/Backup',
                 request_serializer=spillway_dot_v1_dot_cluster__service__pb2.BackupRequest.SerializeToString,
@@ -138,6 +148,24 @@ class ClusterServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def DemoteNode(self, request, context):
+        """Makes a node hand over its leaderships and fail its readiness check, until PromoteNode. It keeps
+        its replicas and its votes, and leads only where no other node can. Returns when this is
+        decided. NOT_FOUND for an unknown node. INVALID_ARGUMENT unless a majority of the nodes, and a
+        replica of each shard, are left running and not demoted.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PromoteNode(self, request, context):
+        """Lets a demoted node lead again. If the cluster had demoted it, it does not do so again for ten
+        minutes. NOT_FOUND for an unknown node.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Backup(self, request, context):
         """Sends the state of one group as of one moment. That moment is after everything that was
         acknowledged before the call, and later changes do not show. A whole backup has all groups; see
@@ -185,6 +213,16 @@ def add_ClusterServiceServicer_to_server(servicer, server):
                     servicer.RemoveNode,
                     request_deserializer=spillway_dot_v1_dot_cluster__service__pb2.RemoveNodeRequest.FromString,
                     response_serializer=spillway_dot_v1_dot_cluster__service__pb2.RemoveNodeResponse.SerializeToString,
+            ),
+            'DemoteNode': grpc.unary_unary_rpc_method_handler(
+                    servicer.DemoteNode,
+                    request_deserializer=spillway_dot_v1_dot_cluster__service__pb2.DemoteNodeRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_cluster__service__pb2.DemoteNodeResponse.SerializeToString,
+            ),
+            'PromoteNode': grpc.unary_unary_rpc_method_handler(
+                    servicer.PromoteNode,
+                    request_deserializer=spillway_dot_v1_dot_cluster__service__pb2.PromoteNodeRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_cluster__service__pb2.PromoteNodeResponse.SerializeToString,
             ),
             'Backup': grpc.unary_stream_rpc_method_handler(
                     servicer.Backup,
@@ -383,6 +421,60 @@ class ClusterService:
             '/spillway.v1.ClusterService/RemoveNode',
             spillway_dot_v1_dot_cluster__service__pb2.RemoveNodeRequest.SerializeToString,
             spillway_dot_v1_dot_cluster__service__pb2.RemoveNodeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DemoteNode(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.ClusterService/DemoteNode',
+            spillway_dot_v1_dot_cluster__service__pb2.DemoteNodeRequest.SerializeToString,
+            spillway_dot_v1_dot_cluster__service__pb2.DemoteNodeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PromoteNode(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.ClusterService/PromoteNode',
+            spillway_dot_v1_dot_cluster__service__pb2.PromoteNodeRequest.SerializeToString,
+            spillway_dot_v1_dot_cluster__service__pb2.PromoteNodeResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -59,6 +59,16 @@ class ClusterServiceStub:
     """Drains a node, then removes it from the cluster. Stop it after that; its data directory cannot
     be used again. Also for a node that has failed permanently.
     """
+    DemoteNode: _grpc.UnaryUnaryMultiCallable[_cluster_service_pb2.DemoteNodeRequest, _cluster_service_pb2.DemoteNodeResponse]
+    """Makes a node hand over its leaderships and fail its readiness check, until PromoteNode. It keeps
+    its replicas and its votes, and leads only where no other node can. Returns when this is
+    decided. NOT_FOUND for an unknown node. INVALID_ARGUMENT unless a majority of the nodes, and a
+    replica of each shard, are left running and not demoted.
+    """
+    PromoteNode: _grpc.UnaryUnaryMultiCallable[_cluster_service_pb2.PromoteNodeRequest, _cluster_service_pb2.PromoteNodeResponse]
+    """Lets a demoted node lead again. If the cluster had demoted it, it does not do so again for ten
+    minutes. NOT_FOUND for an unknown node.
+    """
     Backup: _grpc.UnaryStreamMultiCallable[_cluster_service_pb2.BackupRequest, _cluster_service_pb2.BackupResponse]
     """Sends the state of one group as of one moment. That moment is after everything that was
     acknowledged before the call, and later changes do not show. A whole backup has all groups; see
@@ -96,6 +106,16 @@ class ClusterServiceAsyncStub(ClusterServiceStub):
     RemoveNode: _aio.UnaryUnaryMultiCallable[_cluster_service_pb2.RemoveNodeRequest, _cluster_service_pb2.RemoveNodeResponse]  # type: ignore[assignment]
     """Drains a node, then removes it from the cluster. Stop it after that; its data directory cannot
     be used again. Also for a node that has failed permanently.
+    """
+    DemoteNode: _aio.UnaryUnaryMultiCallable[_cluster_service_pb2.DemoteNodeRequest, _cluster_service_pb2.DemoteNodeResponse]  # type: ignore[assignment]
+    """Makes a node hand over its leaderships and fail its readiness check, until PromoteNode. It keeps
+    its replicas and its votes, and leads only where no other node can. Returns when this is
+    decided. NOT_FOUND for an unknown node. INVALID_ARGUMENT unless a majority of the nodes, and a
+    replica of each shard, are left running and not demoted.
+    """
+    PromoteNode: _aio.UnaryUnaryMultiCallable[_cluster_service_pb2.PromoteNodeRequest, _cluster_service_pb2.PromoteNodeResponse]  # type: ignore[assignment]
+    """Lets a demoted node lead again. If the cluster had demoted it, it does not do so again for ten
+    minutes. NOT_FOUND for an unknown node.
     """
     Backup: _aio.UnaryStreamMultiCallable[_cluster_service_pb2.BackupRequest, _cluster_service_pb2.BackupResponse]  # type: ignore[assignment]
     """Sends the state of one group as of one moment. That moment is after everything that was
@@ -173,6 +193,28 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_cluster_service_pb2.RemoveNodeResponse, _abc.Awaitable[_cluster_service_pb2.RemoveNodeResponse]]:
         """Drains a node, then removes it from the cluster. Stop it after that; its data directory cannot
         be used again. Also for a node that has failed permanently.
+        """
+
+    @_abc_1.abstractmethod
+    def DemoteNode(
+        self,
+        request: _cluster_service_pb2.DemoteNodeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cluster_service_pb2.DemoteNodeResponse, _abc.Awaitable[_cluster_service_pb2.DemoteNodeResponse]]:
+        """Makes a node hand over its leaderships and fail its readiness check, until PromoteNode. It keeps
+        its replicas and its votes, and leads only where no other node can. Returns when this is
+        decided. NOT_FOUND for an unknown node. INVALID_ARGUMENT unless a majority of the nodes, and a
+        replica of each shard, are left running and not demoted.
+        """
+
+    @_abc_1.abstractmethod
+    def PromoteNode(
+        self,
+        request: _cluster_service_pb2.PromoteNodeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cluster_service_pb2.PromoteNodeResponse, _abc.Awaitable[_cluster_service_pb2.PromoteNodeResponse]]:
+        """Lets a demoted node lead again. If the cluster had demoted it, it does not do so again for ten
+        minutes. NOT_FOUND for an unknown node.
         """
 
     @_abc_1.abstractmethod

@@ -283,7 +283,7 @@ FOR_LINKS = {  # decide for a new call after you have read what it answers
         RotateSigningSecret SearchMessages SendTestEvent SummarizeDeadLetters
         DeadLetterStuckQueues ListEventNames ListSettingWarnings BeginLogin FinishLogin""",
     False: """Ack Backup ColocateRoute
-        CreateDestination CreatePortalLink CreateRoute CreateToken DeleteDestination DeleteRoute
+        CreateDestination CreatePortalLink CreateRoute CreateToken DeleteDestination DeleteRoute DemoteNode PromoteNode
         DeleteTenants DrainNode Erase FindMessage GetClusterStatus GetDestination GetDestinationStats GetErasures GetNodeStatus GetRoute
         GetTopology Lease LiftSuppressions ListDestinationStats ListErasures ListGates ListTenants ListTokens ParkDelivery PauseDelivery
         Produce PurgeDeadLetters PurgeMessages Receive RecordAttempts RemoveNode ResumeDelivery RevokeToken Send Settle SettleAndReceive

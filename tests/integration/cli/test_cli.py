@@ -19,6 +19,7 @@ from spillway.client import Client, sync
 
 from demo.ports import free_ports
 from tests.golden import golden
+from tests.integration.broker.test_probes import check as health_of
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.terminal import Terminal
 from tests.waiting import block_until
@@ -524,6 +525,32 @@ def test_exit_codes_are_as_the_page_says(run: Run, node: str, tmp_path: Path) ->
 
 
 # Nodes that go
+
+
+def test_a_node_is_demoted_and_promoted(run: Run, tmp_path: Path) -> None:
+    """It leads nothing, is named by `check`, and is not ready. After a restart it is ready, so that a rolling update goes on."""
+    processes, (probes,) = ClusterProcesses(tmp_path, 3, ["--shards", "3"]), free_ports(1)
+    node, at = processes.nodes["n2"], ("-a", processes.nodes["n1"].address)
+    node.argv += ["--probe-listen", f"127.0.0.1:{probes}"]
+    port = int(node.address.rpartition(":")[2])
+
+    def leads() -> int:
+        return next(one["leads"] for one in json.loads(run("cluster", "status", *at, "-o", "json")[1])["nodes"] if one["id"] == "n2")
+    try:
+        processes.start()
+        block_until(lambda: leads() and health_of(probes, "readiness") == "SERVING")
+        assert done(run("cluster", "demote", "n2", *at, "-o", "json")) == {"node": "n2", "demoted": True}
+        block_until(lambda: not leads() and health_of(probes, "readiness") == health_of(port, "readiness") == "NOT_SERVING")
+        assert health_of(port, "") == "SERVING" and "n2 is demoted" in run("check", *at)[1]
+        assert "no majority" in run("cluster", "demote", "n3", *at)[2]
+
+        node.kill()
+        node.start()
+        block_until(lambda: (health_of(probes, "readiness"), health_of(port, "readiness")) == ("SERVING", "NOT_SERVING"))
+        assert run("cluster", "promote", "n2", *at)[0] == 0
+        block_until(lambda: leads() and health_of(port, "readiness") == "SERVING")
+    finally:
+        processes.end()
 
 
 def test_nodes_are_drained_taken_back_and_removed(run: Run, tmp_path: Path) -> None:

@@ -95,6 +95,8 @@ class World:
         if "kafka:9092" in line:
             with mock_kafka() as kafka:
                 return self.type(line.replace("kafka:9092", kafka.brokers))
+        if "cluster demote" in line:  # with one replica of each shard, only a node without any can be demoted
+            self.type(line.replace("demote", "drain"))
         if "token revoke" in line:  # replaces the id in the help by one that exists in this cluster
             line = re.sub(r"\b[0-9a-f]{12}\b", self.token_id(), line)
         ports = free_ports(2)

@@ -162,6 +162,10 @@ class SimClock:
         spells, since = divmod(world.loop.now, 4.0)
         return 3 * spells + min(since, 3.0) if world.options.busy else 0.0
 
+    def cpu(self) -> float:
+        """See Clock."""
+        return self.busy()
+
 
 class SpyTransport(MemoryTransport):
     """Shows every frame that leaves to the checkers, and runs handlers as code of their process."""
@@ -216,6 +220,7 @@ class SimNode:
         self._times_hung = 0
         self.skew_ms = 0
         self.io_factor = 1.0
+        self.extra_io_seconds = 0.0
         self.free_bytes = FREE_BYTES
         self.stores = 0
         self.disks = 1
@@ -301,7 +306,7 @@ class SimNode:
         """Does nothing, as the node's loop wakes by itself."""
 
     def _io_seconds(self) -> float:
-        return self.rnd.choice((0.0002, 0.0005, 0.002)) * self.io_factor
+        return self.rnd.choice((0.0002, 0.0005, 0.002)) * self.io_factor + self.extra_io_seconds
 
     async def _main(self) -> None:
         world = self.world

@@ -33,6 +33,7 @@ from tests.simulation.archive.world import ArchiveWorld, has_archive
 from tests.simulation.cluster.applications import ConsumingApplication, OperatingApplication, _Application, _Errors
 from tests.simulation.cluster.clients import Drainer, Source
 from tests.simulation.cluster.erasures import Eraser
+from tests.simulation.cluster.gray import GrayWorld, has_gray_failure
 from tests.simulation.cluster.lease_limits import LimitsWorld, has_lease_limits
 from tests.simulation.cluster.node import START_MS
 from tests.simulation.cluster.notices import NoticeWorld, has_notices
@@ -76,6 +77,8 @@ def world_of(seed: int, show: Callable[[str], None] | None = None, nodes: int = 
         return LoginWorld(seed, show=show, nodes=nodes)
     if has_lease_limits(seed) and not nodes:
         return LimitsWorld(seed, show=show)
+    if has_gray_failure(seed) and not nodes:
+        return GrayWorld(seed, show=show)
     if has_archive(seed) and not nodes:
         return ArchiveWorld(seed, show=show)
     return (DispatcherWorld if has_dispatcher(seed) else NoticeWorld if has_notices(seed) and not nodes else World)(

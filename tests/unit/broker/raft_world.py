@@ -85,6 +85,10 @@ class Cluster:
         """See Clock."""
         return int(self.now * 1000)
 
+    def cpu(self) -> float:
+        """See Clock."""
+        return 0.0
+
     def busy(self) -> float:
         """See Clock."""
         return 0.0

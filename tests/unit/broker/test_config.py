@@ -21,7 +21,7 @@ OTHER = {
     "shards": "4", "replicas": "5", "auto_create": "false", "payload_bytes_max": "1000", "ingress_bytes_max": "1048576",
     "disk_free_bytes_min": "0", "destination_disk_percent": "50",
     "streams_max": "1", "log_level": "debug", "join": "a:1,b:2", "advertise": "a:1/b:2", "zone": "z",
-    "host": "h", "replace_after_seconds": "1", "erase_within_seconds": "60",
+    "host": "h", "auto_demote": "false", "replace_after_seconds": "1", "erase_within_seconds": "60",
     "aws_principal": "arn:aws:iam::111122223333:role/spillway",
     "seal_public_key": "sealpk_a147dacc_LtGEqe3ES5PKdyuoFPReoX8QPfwCgOBnsS0CqtA_6yE",
     "events_after_seconds": "1", "snapshot_bytes_per_second": "1048576",
@@ -32,7 +32,7 @@ OTHER = {
     "metrics_listen": "127.0.0.1:9464", "metrics_auth": "tokens",
     "otlp_endpoint": "http://127.0.0.1:4318", "trace_sample_ratio": "0.5", "log_format": "json",
     "probe_listen": "127.0.0.1:7999", "processes": "2", "admission": "false"}
-LISTS, SWITCHES = ("peers", "join"), ("auto_create", "allow_insecure", "admission")
+LISTS, SWITCHES = ("peers", "join"), ("auto_create", "auto_demote", "allow_insecure", "admission")
 TEXTS = [name for name, value in msgspec.to_builtins(NodeConfig()).items() if isinstance(value, str)]
 VALUES = {name: text if name in TEXTS else text.split(",") if name in LISTS else text == "true" if name in SWITCHES
           else float(text) if "." in text else int(text)

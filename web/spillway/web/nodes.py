@@ -1,4 +1,4 @@
-"""Makes calls at one node that answers, and moves on to another when it stops, hangs or reaches no leader."""
+"""Makes calls at one node that answers, and moves on to another when it stops, hangs, is demoted or reaches no leader."""
 from __future__ import annotations
 
 import asyncio
@@ -12,6 +12,7 @@ from typing import Any
 import grpc
 from spillway.client.net.connection import Channels
 from spillway.contract.limits import FRAME_BYTES_MAX
+from spillway.primitives.backoff import Backoff
 from spillway.primitives.cancelling import raise_own_cancellation
 from spillway.web.errors import Refusal, of_call, unanswered
 
@@ -22,9 +23,12 @@ PATIENCE_SECONDS = 5.0  # for which a request waits while no node answers
 PROBE_SECONDS = 2.0  # between probes of the node in use, and for its answer
 SILENT_SECONDS = 3.0  # for which a node that was left may be silent; then its calls fail, well before webhook senders give up
 AGAIN_SECONDS = 0.1
+RECONNECT_SECONDS_MIN, RECONNECT_SECONDS_MAX = 3.0, 300.0  # between new connections to the only address, while its node is not ready
+ALTERNATIVES_MAX = 8  # nodes that are probed while the one in use is not ready
 _HEALTH = "/grpc.health.v1.Health/Check"
 _TOPOLOGY = "/spillway.v1.ClusterService/GetTopology"  # takes any token, so it shows whether a node asks for one
-_SERVING = b"\x08\x01"
+_SERVING, _NOT_SERVING = b"\x08\x01", b"\x08\x02"
+_READINESS = b"\x0a\x09readiness"  # a HealthCheckRequest with this name, which older nodes do not know
 
 
 class Node:
@@ -87,6 +91,8 @@ class Nodes:
         self._needs_tokens = needs_tokens
         self.node = Node("", None)  # the one that was chosen last
         self._found = asyncio.Event()
+        self._reconnects = Backoff(RECONNECT_SECONDS_MIN, RECONNECT_SECONDS_MAX)
+        self._reconnect_at = 0.0
         self._trouble = self._no_answer = f"no node responds at {', '.join(addresses)}"
 
     @property
@@ -123,7 +129,26 @@ class Nodes:
                 return False
             if not await self._serves(node.channel):
                 return False
+            if await self._should_leave(node):
+                break
         return True
+
+    async def _should_leave(self, node: Node) -> bool:
+        """Returns whether a node is not ready, for example because it is demoted, and another one may be."""
+        now = asyncio.get_running_loop().time()
+        if await _probe(node.channel, _HEALTH, PROBE_SECONDS, _READINESS) != _NOT_SERVING:
+            self._reconnects.reset()
+            self._reconnect_at = now + RECONNECT_SECONDS_MIN  # an election makes a node unready for less than that
+            return False
+
+        others = [address for address in self._addresses if address != node.address][:ALTERNATIVES_MAX]
+        if not others and now >= self._reconnect_at:
+            # The only address may be that of a load balancer, which takes a new connection to a node that is ready.
+            self._reconnect_at = now + self._reconnects.next()
+            self._channels.replace(node.address, "control")
+            return True
+        probes = (_probe(self._channels.get(address, "control"), _HEALTH, PROBE_SECONDS, _READINESS) for address in others)
+        return _SERVING in await asyncio.gather(*probes)
 
     async def _serves(self, channel: Any) -> bool:
         return await _probe(channel, _HEALTH, PROBE_SECONDS) == _SERVING
@@ -173,10 +198,10 @@ class Nodes:
                 yield response
 
 
-async def _probe(channel: Any, method: str, seconds: float) -> bytes | grpc.StatusCode:
-    """Returns the response to an empty request, or the code of its error."""
+async def _probe(channel: Any, method: str, seconds: float, request: bytes = b"") -> bytes | grpc.StatusCode:
+    """Returns the response to a request without a token, or the code of its error."""
     try:
-        return bytes(await channel.unary_unary(method)(b"", timeout=seconds))
+        return bytes(await channel.unary_unary(method)(request, timeout=seconds))
     except grpc.aio.AioRpcError as error:
         return error.code()
     finally:

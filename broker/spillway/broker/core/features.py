@@ -36,7 +36,7 @@ LEVELS = {
                       "deliveries"),
     7: Level("0.7.0", "counts of dropped events by reason; filters of tenants for later events only; patterns among chosen events; "
                       "limits on leases and probes that hold for any number of processes; "
-                      "consent categories of tenants; records and counts that follow a corrected clock"),
+                      "consent categories of tenants; records and counts that follow a corrected clock; demoted nodes"),
 }
 LEVEL_MIN, LEVEL_MAX = 1, 7  # at which this version can work
 # The level from which on something may be written:
@@ -82,6 +82,7 @@ PATTERNS = 7  # among the names of events in stored filters
 TENANT_CONSENT = 7  # `consent_categories` in rows of tenant settings of version 3, and their trait
 LATER_EVENTS = 7  # rows of tenant settings of version 3, with earlier filters
 PERMITS = 7  # Borrow and WakeBorrower, and the rank of probers in reports
+DEMOTIONS = 7  # the meta group's command 20, and its rows
 SEARCHES = 5  # older leaders do not know SearchMessages
 
 

@@ -284,6 +284,7 @@ class Collector:
         tell(r.RAFT_CHANGES, meters.leader_changes)
         tell(r.RAFT_PEERS, len(host.connected))
         tell(r.MEMBERS, len(self._members))
+        tell(r.DEMOTED, int(self._context.config.node_id in self._meta.directory.demoted))
         tell(r.COMMIT, meters.commits)
         tell(r.FSYNC, host.store.syncs)
         tell(r.SNAPSHOT_SENT, host.snapshot_bytes_sent)

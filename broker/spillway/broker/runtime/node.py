@@ -44,9 +44,11 @@ from spillway.broker.runtime.limits.permit_borrower import PermitBorrower
 from spillway.broker.runtime.limits.permit_lender import PermitLender
 from spillway.broker.runtime.limits.report_tree import ReportTree
 from spillway.broker.runtime.membership.balance import Balance
+from spillway.broker.runtime.membership.demotions import Demotions
 from spillway.broker.runtime.membership.feature_levels import Levels
 from spillway.broker.runtime.membership.freshness import Freshness
 from spillway.broker.runtime.membership.joining import Joining
+from spillway.broker.runtime.membership.peer_health import PeerWatch
 from spillway.broker.runtime.membership.placement import Placement
 from spillway.broker.runtime.membership.presence import Presence
 from spillway.broker.runtime.membership.siblings import Siblings
@@ -143,9 +145,11 @@ class Node:
         self.mapping_checks = MappingChecks(admission)
 
         # The cluster
-        self.status = NodeStatus(config, own_levels, meta, host, self.disk, self.load, links, members)
+        watch = PeerWatch(clock, meta, host, members, links)
+        self.status = NodeStatus(config, own_levels, meta, host, self.disk, self.load, links, members, watch.unreachable)
         self.freshness = Freshness(context, host, members, shards, self.levels)
-        self.siblings = Siblings(config.shards, meta, host, members, leaders, links, self.topology, self.disk_share, self.freshness)
+        self.demotions = Demotions(context, meta, host, watch)
+        self.siblings = Siblings(config.shards, meta, host, members, leaders, links, self.topology, self.disk_share, self.freshness, watch)
         presence = Presence(config.node_id, host, config.replace_after_seconds)
         self.placement = Placement(context, founded, meta, host, members, presence, shards, self.status,
                                    lambda shard, founders: self.add_replica(shard, founders))
@@ -227,7 +231,7 @@ class Node:
         for one in (self.upkeep.tick(), self.upkeep.run(), self.backlog_sizes.watch_ages(self.context.idle_timer), self.reports.run(),
                     self.balance.run(), self.settings.run(), self.freshness.run(), self.erasures.run(),
                     self.lender.run(), self.borrower.run(),
-                    self.scrubber.run(), self.history_upkeep.run(), self.id_indexes.run(), self.mover.run()):
+                    self.scrubber.run(), self.history_upkeep.run(), self.id_indexes.run(), self.mover.run(), self.demotions.run()):
             self._tasks.append(self.context.start(one))
 
     async def stop(self) -> None:

@@ -99,6 +99,7 @@ RAFT_LEADERLESS = _gauge("spillway_raft_leaderless_groups", "{group}", "Shards w
 RAFT_CHANGES = _counter("spillway_raft_leader_changes_total", "{change}", "Leader changes seen, in all groups.")
 RAFT_PEERS = _gauge("spillway_raft_peers_connected", "{node}", "Other nodes connected.")
 MEMBERS = _gauge("spillway_cluster_members", "{node}", "Nodes in the cluster.")
+DEMOTED = _gauge("spillway_node_demoted", "{node}", "1 while this node is demoted, because it is sick or by an operator.")
 COMMIT = _microseconds("spillway_commit_seconds", "Latency from proposing an entry to applying it.")
 FSYNC = _microseconds("spillway_fsync_seconds", "Latency of the log's fsync.")
 SNAPSHOT_SENT = _counter("spillway_snapshot_sent_bytes_total", "By", "Snapshot bytes sent.")
@@ -136,7 +137,7 @@ SPANS = _counter("spillway_spans_total", "{span}", "Spans: made, dropped (rate l
 PROCESSES = _gauge("spillway_processes", "{process}", "Broker processes that the node should run.")
 ALL += process.ALL
 
-OF_NODE = frozenset((RAFT_LEADERLESS, RAFT_PEERS, MEMBERS, FEATURE_LEVEL, INFO, DISK_FREE, DISK_FULL, CERTIFICATE_END, PROCESSES))
+OF_NODE = frozenset((RAFT_LEADERLESS, RAFT_PEERS, MEMBERS, DEMOTED, FEATURE_LEVEL, INFO, DISK_FREE, DISK_FULL, CERTIFICATE_END, PROCESSES))
 """What a node of several processes reports once. All other metrics then get the label `process`."""
 
 OF_DESTINATIONS = (*[metric for metric in ALL if "destination" in metric.labels], OUTBOX, FOLDED)

@@ -1,4 +1,4 @@
-"""Shows the cluster, and takes nodes out of it: cluster status, drain, stoppable, undrain, remove.
+"""Shows the cluster, and takes nodes out of it: cluster status, drain, stoppable, undrain, demote, promote, remove.
 
 Nodes join by themselves: `spillway serve --join`.
 """
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from spillway.client import Client
 
 app = typer.Typer(name="cluster", no_args_is_help=True, help=(
-    "Shows the cluster, and drains or removes nodes. A node joins by `spillway serve --join HOST:PORT`."))
+    "Shows the cluster, and drains, demotes or removes nodes. A node joins by `spillway serve --join HOST:PORT`."))
 NodeId = Annotated[str, typer.Argument(help="The node's id.", metavar="NODE")]
 Wait = Annotated[float, typer.Option("--wait", parser=seconds, metavar="DURATION", help=(
     "Wait at most this long; 0 returns at once."))]
@@ -63,6 +63,22 @@ async def undrain(node: NodeId, output: Format = Output.TABLE, connection: Conne
     async with connect(connection) as client:
         await client.cluster.undrain(node)
     print_done(f"node {node} gets replicas again", output, node=node, state="active")
+
+
+@command(app, "demote", examples=("spillway cluster demote n2",))
+async def demote(node: NodeId, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+    """Moves all leaderships of a node to other nodes. It keeps its replicas, and fails its readiness check until `promote`."""
+    async with connect(connection) as client:
+        await client.cluster.demote(node)
+    print_done(f"node {node} is demoted, and hands over its leaderships", output, node=node, demoted=True)
+
+
+@command(app, "promote", examples=("spillway cluster promote n2",))
+async def promote(node: NodeId, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+    """Lets a demoted node lead again. If the cluster had found it sick, it is not demoted again for ten minutes."""
+    async with connect(connection) as client:
+        await client.cluster.promote(node)
+    print_done(f"node {node} may lead again", output, node=node, demoted=False)
 
 
 @command(app, "remove", examples=("spillway cluster remove n2 --yes",))

@@ -105,8 +105,8 @@ def _tables(found: ClusterStatus) -> list[tuple[tuple[str, ...], list[tuple[str,
 def _nodes(found: ClusterStatus) -> tuple[tuple[str, ...], list[tuple[str, ...]]]:
     """Returns the head and rows of the table of nodes."""
     return ("node", "state", "address", "zone", "host", "version", "replicas", "leads", "disk free", "streams"), [
-        (n.id, n.state.name.lower() if n.reachable else f"{n.state.name.lower()}, silent", n.address, n.zone, n.host, n.version,
-         str(n.replicas), str(n.leads), size(n.disk_free_bytes) if n.streams_max else "",
+        (n.id, n.state.name.lower() + (", demoted" if n.demoted else "") + ("" if n.reachable else ", silent"), n.address, n.zone, n.host,
+         n.version, str(n.replicas), str(n.leads), size(n.disk_free_bytes) if n.streams_max else "",
          f"{n.streams} of {n.streams_max}" if n.streams_max else "") for n in found.nodes]
 
 

@@ -52,6 +52,15 @@ class Cluster(Calls):
         """Drains a node as `drain` does, then removes it from the cluster. Works for a dead node, too. Cannot be undone."""
         await self._call_about(NodeNotFound, pb.RemoveNodeRequest(node_id=node_id), timeout)
 
+    async def demote(self, node_id: str, *, timeout: float = TIMEOUT_SECONDS) -> None:
+        """Moves every leadership of a node to others until `promote`; its replicas stay. Returns when that is decided.
+        Raises NodeNotFound, and InvalidArgument if too few nodes would be left to lead."""
+        await self._call_about(NodeNotFound, pb.DemoteNodeRequest(node_id=node_id), timeout)
+
+    async def promote(self, node_id: str, *, timeout: float = TIMEOUT_SECONDS) -> None:
+        """Lets a node lead again, whether `demote` or the cluster itself has demoted it. Raises NodeNotFound."""
+        await self._call_about(NodeNotFound, pb.PromoteNodeRequest(node_id=node_id), timeout)
+
     async def back_up(self, directory: str | Path, *, on_progress: Callable[[BackupProgress], None] = lambda progress: None) -> Manifest:
         """Writes a backup into a new or empty directory while the cluster keeps serving. It has everything that was acknowledged before
         the call. If a group's leader goes away, that group is begun again, up to BACKUP_ATTEMPTS times in all.
@@ -92,5 +101,5 @@ def thin_without(found: ClusterStatus, node_id: str) -> tuple[int, ...]:
 def status_from_pb(response: pb.GetClusterStatusResponse) -> ClusterStatus:
     """Returns the status as the client's own values."""
     nodes = tuple(from_pb(NodeReport, one, id=one.node.id, address=one.node.address, zone=one.node.zone, host=one.node.host,
-                          state=member(NodeState, one.node.state)) for one in response.nodes)
+                          state=member(NodeState, one.node.state), demoted=one.node.demoted) for one in response.nodes)
     return from_pb(ClusterStatus, response, nodes=nodes, feature_level=response.feature_level or 1)

@@ -42,6 +42,7 @@ class Topology:
     terms: tuple[int, ...] = ()
     replicas: tuple[tuple[str, ...], ...] = ()
     cluster_id: str = ""  # its identity, as several clusters may have the same name; "": not known
+    demoted: frozenset[str] = frozenset()  # addresses of nodes that may be slow, or unable to reach some leaders
 
     def leader_of(self, shard: int) -> str | None:
         """Returns the address of the node that leads a shard, or None if it is not known."""
@@ -94,7 +95,8 @@ def merged(old: Topology, heard: pb.Topology) -> Topology:
                 leaders[i], terms[i] = old.leaders[i], term
             elif term == terms[i] and not leaders[i]:
                 leaders[i] = old.leaders[i]  # the node has not heard from the shard's leader yet
-    return Topology(heard.cluster, count, nodes, tuple(leaders), tuple(terms), tuple(replicas), heard.cluster_id or old.cluster_id)
+    demoted = frozenset(node.address for node in heard.nodes if node.demoted)
+    return Topology(heard.cluster, count, nodes, tuple(leaders), tuple(terms), tuple(replicas), heard.cluster_id or old.cluster_id, demoted)
 
 
 class TopologyWatch:
@@ -148,8 +150,12 @@ class TopologyWatch:
 
     @property
     def addresses(self) -> list[str]:
-        """Every address that may answer: the nodes, then the seeds."""
-        return list(dict.fromkeys((*self.current.nodes.values(), *self._seeds)))
+        """Every address that may answer: the nodes, then the seeds. Demoted nodes are left out while another node is up."""
+        nodes, demoted = self.current.nodes.values(), self.current.demoted
+        known = list(dict.fromkeys((*nodes, *self._seeds)))
+        if demoted and any(address not in demoted and self._health.is_up(address) for address in nodes):
+            return [address for address in known if address not in demoted]
+        return known
 
     def suspect(self, address: str, *, alive: bool = False) -> None:
         """Asks other nodes who leads now, because something at `address` failed. If that is the watched node, then also watches
@@ -208,6 +214,10 @@ class TopologyWatch:
                         backoff.reset()
                         warned = False
                         self.reason, self._refused = "", None
+                        if address in self.current.demoted and address not in self.addresses:
+                            call.cancel()
+                            reason = "it is demoted"
+                            break
             except TimeoutError:
                 call.cancel()
                 reason = "it has not sent the topology"

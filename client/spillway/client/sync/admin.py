@@ -533,6 +533,15 @@ class Cluster:
         """Drains a node as `drain` does, then removes it from the cluster. Works for a dead node, too. Cannot be undone."""
         self._loop.run(self._cluster.remove(node_id, timeout=timeout))
 
+    def demote(self, node_id: str, *, timeout: float = TIMEOUT_SECONDS) -> None:
+        """Moves every leadership of a node to others until `promote`; its replicas stay. Returns when that is decided. Raises NodeNotFound,
+        and InvalidArgument if too few nodes would be left to lead."""
+        self._loop.run(self._cluster.demote(node_id, timeout=timeout))
+
+    def promote(self, node_id: str, *, timeout: float = TIMEOUT_SECONDS) -> None:
+        """Lets a node lead again, whether `demote` or the cluster itself has demoted it. Raises NodeNotFound."""
+        self._loop.run(self._cluster.promote(node_id, timeout=timeout))
+
     def back_up(self, directory: str | Path, *, on_progress: Callable[[BackupProgress], None] = lambda progress: None) -> Manifest:
         """Writes a backup into a new or empty directory while the cluster keeps serving. It has everything that was acknowledged before the
         call. If a group's leader goes away, that group is begun again, up to BACKUP_ATTEMPTS times in all. `directory` may be a URL as a

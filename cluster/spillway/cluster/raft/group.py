@@ -625,12 +625,12 @@ class RaftGroup:
 
     # Transfer
 
-    def transfer(self, to: str | None = None, leaving: Container[str] = ()) -> bool:
+    def transfer(self, to: str | None = None, leaving: Container[str] = (), seconds: float = TRANSFER_SECONDS) -> bool:
         """Hands the leadership to a follower, or to the one with the longest log that is not `leaving`. Returns False if no follower has
         nearly everything, or a transfer is under way already.
 
         The successor is asked to campaign once everything that was proposed is applied here, so every client has its answer (R15, hand over
-        before stopping). Proposals pause until the successor leads, for at most TRANSFER_SECONDS."""
+        before stopping). Proposals pause until the successor leads, for at most `seconds`."""
         if self._transfer is not None or not self.serving:
             return False
         if to is None:
@@ -644,7 +644,7 @@ class RaftGroup:
             return False  # everybody would have to wait for it
 
         self.rouse()
-        self._transfer = (to, source.now + TRANSFER_SECONDS)
+        self._transfer = (to, source.now + seconds)
         self._transfer_sent = NEVER
         self._pursue_transfer()
         return True

@@ -34,17 +34,18 @@ from spillway.cluster.raft import wire
 from spillway.cluster.raft.claims import Claims
 from spillway.cluster.raft.configuration import Change, Configuration
 from spillway.cluster.raft.formation import Hello, Standing, decide
-from spillway.cluster.raft.group import RaftGroup, adopt_snapshot, check_fit
+from spillway.cluster.raft.group import TRANSFER_SECONDS, RaftGroup, adopt_snapshot, check_fit
 from spillway.cluster.raft.guard import Message
 from spillway.cluster.raft.journal import FORMAT, JournalStore
 from spillway.cluster.raft.outgoing import Outgoing, Sent
 from spillway.cluster.raft.progress import Limits
 from spillway.cluster.raft.pulse import BUSY_SECONDS, FAR_SECONDS_MAX, Pulse
 from spillway.cluster.raft.seam import Timing, drive
+from spillway.cluster.raft.timings import Timings
 from spillway.cluster.snapshots import Position, moment_of
 from spillway.cluster.transport.base import Handlers, PeerHello, PeerTransport, process_in
 from spillway.contract.processes import ONLY, Process, node_of, process_id
-from spillway.peer.v1.raft_pb2 import RaftFrame
+from spillway.peer.v1.raft_pb2 import PeerHealth, RaftFrame
 from spillway.primitives.cancelling import cancel_all
 from spillway.primitives.waiting import wait_until
 
@@ -155,6 +156,15 @@ class RaftHost:
         """Is called in a turn, after a connection has begun or ended."""
         self.ticked: Callable[[], None] = lambda: None
         """Is called after each regular tick of `run`."""
+        self.health_for: Callable[[str], PeerHealth | None] = lambda peer: None
+        """Returns what to piggyback on the pulse that is leaving for a peer."""
+        self.health_heard: Callable[[str, PeerHealth], None] = lambda peer, health: None
+        """Is called with what a peer has piggybacked, as soon as it arrives."""
+        self.pulsed_at: dict[str, float] = {}
+        """When the last pulse of each connected peer arrived, by the clock."""
+        self.demoted: Set[str] = frozenset()
+        """Nodes that are chosen as successors only if no other one can be."""
+        self.timings = Timings()
         self.processes: dict[str, int] = {}
         """How many processes other nodes have, as they said last."""
         self.features = (0, 0)
@@ -366,14 +376,34 @@ class RaftHost:
             self.transfer(number)
         return bool(led)
 
-    def transfer(self, group: int, to: str | None = None) -> bool:
-        """Hands the leadership of a group to a follower. Proposals pause meanwhile. Returns False if that is not possible now."""
+    def transfer(self, group: int, to: str | None = None, seconds: float = TRANSFER_SECONDS) -> bool:
+        """Hands the leadership of a group to a follower. Proposals pause meanwhile, for at most `seconds`. Returns False if that is not
+        possible now."""
         drive(self.clock.monotonic(), self.chance)
         replica = self.groups.get(group)
-        done = replica is not None and replica.transfer(to, self._connected - self._present)
+        leaving = self._connected - self._present
+        done = replica is not None and (replica.transfer(to, leaving | self.demoted, seconds) or replica.transfer(to, leaving, seconds))
         if done:
             self.wake(group)
         return done
+
+    def keep_pulsing(self, peer: str, at_once: bool = False) -> None:
+        """Sends a peer a pulse every second for a while, even if no group talks to it."""
+        now = self.clock.monotonic()
+        self._pulse.used(peer, now)
+        if at_once:
+            self._pulse.hurry(peer, now)
+        if self.idle and self._pulse.next_at <= now:
+            self._enqueue("", 0, lambda: None)
+
+    def exercise(self, keep_ticking: bool) -> None:
+        """Gets `timings` a sample of a sync even without load, and with `keep_ticking` also samples of ticks."""
+        def work() -> None:
+            if not self.timings.syncs:
+                self.store.touch()
+            if keep_ticking:
+                self.busy_at = self._last_turn
+        self._enqueue("", 0, work)
 
     @property
     def recovering(self) -> bool:
@@ -422,7 +452,13 @@ class RaftHost:
 
     def _on_frame(self, peer: str, epoch: int, data: bytes) -> int | None:
         """See Handlers.frame. Raises WireInvalid before anything of the frame is delivered."""
-        if self._epochs.get(peer) != epoch or data == self._last_pulses.get(peer):  # a pulse without news needs no turn
+        if self._epochs.get(peer) != epoch:
+            return None
+        if data.startswith(wire.HEALTH_TAG):
+            health, data = wire.split_health(data)
+            self.health_heard(peer, health)
+        if data == self._last_pulses.get(peer):  # a pulse without news needs no turn
+            self.pulsed_at[peer] = self.clock.monotonic()
             return None
 
         received = wire.decode_frame(data)
@@ -430,12 +466,14 @@ class RaftHost:
         if not received.complete:
             return None
         self._last_pulses[peer] = data
+        self.pulsed_at[peer] = self.clock.monotonic()
         return min(received.pause_seconds, FAR_SECONDS_MAX)
 
     def _on_disconnected(self, peer: str, epoch: int) -> None:
         if self._epochs.get(peer) == epoch:
             del self._epochs[peer]
             self._leaving.discard(peer)
+            self.pulsed_at.pop(peer, None)
             self._count_nodes()
             process = process_in(self._hellos[peer])
             self._enqueue("", 0, lambda: self._disconnect(peer, process))
@@ -571,6 +609,7 @@ class RaftHost:
         if now - self._last_turn > STALL_SECONDS and not self.idle:
             for group in groups.values():
                 group.stalled(now - self._last_turn)
+        was_ticking = self._last_turn - self.busy_at <= IDLE_SECONDS
         self._last_turn = now
 
         waiting, epochs = self._input, self._epochs
@@ -581,6 +620,8 @@ class RaftHost:
 
         dirty, self._woken = self._woken, {}
         if now - self._last_tick >= TICK_SECONDS:
+            if was_ticking:
+                self.timings.tick_lags.append(now - self._last_tick - TICK_SECONDS)
             self._last_tick = now
             keep = self.limits.keep // max(1, len(groups))
             sweeps = now - self._swept_at >= SWEEP_SECONDS
@@ -643,13 +684,19 @@ class RaftHost:
 
         for peer, pause in self._pulses:
             if peer in self._epochs:
-                frame = self._claims_frame + RaftFrame(pause_seconds=pause if pause > BUSY_SECONDS else 0).SerializeToString()
-                self.transport.send(peer, self._epochs[peer], frame)
-                self.pulses_sent.add(len(frame))
+                self._send_pulse(peer, pause)
         self._pulses.clear()
 
         self._out.release(self.transport, self._epochs)
         self.turned = self._last_turn
+
+    def _send_pulse(self, peer: str, pause: int) -> None:
+        health = RaftFrame(health=self.health_for(peer)).SerializeToString()
+        began = self.clock.monotonic()
+        frame = health + self._claims_frame + RaftFrame(pause_seconds=pause if pause > BUSY_SECONDS else 0).SerializeToString()
+        self.transport.send(peer, self._epochs[peer], frame)
+        self.timings.pulses.append(self.clock.monotonic() - began)
+        self.pulses_sent.add(len(frame))
 
     def turn(self, now: float) -> None:
         """Runs all three phases."""
@@ -816,9 +863,13 @@ class RaftHost:
                 took = now() - begun
                 if size > INLINE_SYNC_BYTES:
                     await loop.run_in_executor(None, self.sync)
+                    self.timings.syncs.append(now() - begun - took)
                 elif size:
                     await _let_streams_run(took)  # so answers need not wait for this sync, and followers sync meanwhile
+                    syncing = now()
                     self.sync()
+                    self.timings.syncs.append(now() - syncing)
+                self.timings.bytes_written += size
                 self.finish()
                 if begun >= ticks_at:
                     self.ticked()

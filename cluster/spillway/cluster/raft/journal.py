@@ -142,6 +142,10 @@ class JournalStore:
         self._batch.delete_range(begin, end)
         self.batch_bytes += ENTRY_OVERHEAD_BYTES
 
+    def touch(self) -> None:
+        """Gives the turn something to write and sync, without changing any row."""
+        self.delete(NODE_KEY + b"-unused")
+
     def write(self) -> int:
         """Hands the turn's batch to the disk, without a sync. Returns its size in bytes, 0 if it was empty. Raises StorageFailed."""
         size = self.batch_bytes

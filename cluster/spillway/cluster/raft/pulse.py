@@ -48,6 +48,11 @@ class Pulse:
             if known.pause > BUSY_SECONDS:
                 known.due = self.next_at = now
 
+    def hurry(self, peer: str, now: float) -> None:
+        """Makes a peer's next pulse due at once."""
+        if peer in self._peers:
+            self._peers[peer].due = self.next_at = now
+
     def take(self, now: float, near: Container[str], news: bool) -> list[tuple[str, int]]:
         """Returns the peers that get a pulse now, each with the longest pause until its next one. With `news`, returns all."""
         far = max(NEAR_SECONDS, min(FAR_SECONDS_MAX, len(self._peers)))

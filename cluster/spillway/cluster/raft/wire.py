@@ -15,7 +15,7 @@ from spillway.cluster.machine import ENTRY_BYTES_MAX
 from spillway.cluster.raft.configuration import decode_configuration
 from spillway.cluster.raft.guard import LogEntry, Message
 from spillway.cluster.raft.seam import CONFIGURATION
-from spillway.peer.v1.raft_pb2 import RaftFrame, RaftGroupMessage
+from spillway.peer.v1.raft_pb2 import PeerHealth, RaftFrame, RaftGroupMessage
 from spillway.primitives.varint import varint
 
 FRAME_BYTES_SOFT_MAX = 4 << 20  # a turn with more for one peer sends several frames
@@ -24,6 +24,7 @@ NUMBER_MAX = 1 << 62  # highest index or term: protobuf and the journal can stil
 ENTRY_TYPES = (0, 1, 2)
 _CONFIGURATION_TYPE = CONFIGURATION[0]
 INCARNATION_LENGTH_MAX = 64
+HEALTH_TAG = b"\x32"  # the first byte of a frame that begins with `health = 6`
 
 
 def frame_parts(group: int, term: int, m: Message) -> list[bytes]:
@@ -93,14 +94,26 @@ class Frame(NamedTuple):
     pause_seconds: int = 0  # with `complete`: how much longer than usual the peer may be silent
 
 
-def decode_frame(data: bytes) -> Frame:
-    """Decodes a frame. Raises WireInvalid; deliver nothing of the frame then."""
+def _parsed(data: bytes) -> RaftFrame:
     if len(data) > FRAME_BYTES_MAX:
         raise WireInvalid(f"a frame has {len(data)} bytes; at most {FRAME_BYTES_MAX} are allowed")
     try:
-        frame = RaftFrame.FromString(data)
+        return RaftFrame.FromString(data)
     except DecodeError:
         raise WireInvalid(f"a frame of {len(data)} bytes does not parse") from None
+
+
+def split_health(data: bytes) -> tuple[PeerHealth, bytes]:
+    """Returns the `health` of a pulse, and the rest of it, which seldom changes. Raises WireInvalid."""
+    frame, health = _parsed(data), PeerHealth()
+    health.CopyFrom(frame.health)
+    frame.ClearField("health")
+    return health, frame.SerializeToString()
+
+
+def decode_frame(data: bytes) -> Frame:
+    """Decodes a frame. Raises WireInvalid; deliver nothing of the frame then."""
+    frame = _parsed(data)
     messages = [(m.group, decode(m)) for m in frame.messages]
     claims = [(c.group, _number(c.term, "claim.term")) for c in frame.claims]
     return Frame(messages, claims, frame.claims_complete, frame.leaving, frame.pause_seconds)

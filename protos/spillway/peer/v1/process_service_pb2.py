@@ -22,9 +22,10 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
+from spillway.peer.v1 import raft_pb2 as spillway_dot_peer_dot_v1_dot_raft__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n&spillway/peer/v1/process_service.proto\x12\x10spillway.peer.v1\"\xa4\x01\n\rFollowRequest\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0f\n\x07process\x18\x02 \x01(\r\x12\x15\n\rapplied_index\x18\x03 \x01(\x04\x12.\n\x07leaders\x18\x04 \x03(\x0b\x32\x1d.spillway.peer.v1.GroupLeader\x12&\n\x05sizes\x18\x05 \x01(\x0b\x32\x17.spillway.peer.v1.Sizes\"\x9e\x02\n\x0e\x46ollowResponse\x12,\n\x04rows\x18\x01 \x03(\x0b\x32\x1e.spillway.peer.v1.DirectoryRow\x12\x12\n\nrows_index\x18\x02 \x01(\x04\x12,\n\x07\x65ntries\x18\x03 \x03(\x0b\x32\x1b.spillway.peer.v1.MetaEntry\x12*\n\x05nodes\x18\x04 \x03(\x0b\x32\x1b.spillway.peer.v1.KnownNode\x12.\n\x07leaders\x18\x05 \x03(\x0b\x32\x1d.spillway.peer.v1.GroupLeader\x12&\n\x05sizes\x18\x06 \x01(\x0b\x32\x17.spillway.peer.v1.Sizes\x12\x10\n\x03led\x18\x07 \x01(\x08H\x00\x88\x01\x01\x42\x06\n\x04_led\";\n\x0bGroupLeader\x12\r\n\x05group\x18\x01 \x01(\r\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x0c\n\x04term\x18\x03 \x01(\x04\"h\n\x05Sizes\x12\x31\n\x05\x62ytes\x18\x01 \x03(\x0b\x32\".spillway.peer.v1.Sizes.BytesEntry\x1a,\n\nBytesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"*\n\x0c\x44irectoryRow\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x02 \x01(\x0c\"+\n\tMetaEntry\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0f\n\x07\x63ommand\x18\x02 \x01(\x0c\"]\n\tKnownNode\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x14\n\x0cpeer_address\x18\x02 \x01(\t\x12\x16\n\x0e\x63lient_address\x18\x03 \x01(\t\x12\x11\n\tprocesses\x18\x04 \x01(\r\"&\n\rScrapeRequest\x12\x15\n\rauthorization\x18\x01 \x01(\t\"\x80\x01\n\x0eScrapeResponse\x12>\n\x07samples\x18\x01 \x03(\x0b\x32-.spillway.peer.v1.ScrapeResponse.SamplesEntry\x1a.\n\x0cSamplesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x10\n\x0eMeasureRequest\"\x93\x01\n\x0fMeasureResponse\x12\x0f\n\x07started\x18\x01 \x01(\x01\x12?\n\x07samples\x18\x02 \x03(\x0b\x32..spillway.peer.v1.MeasureResponse.SamplesEntry\x1a.\n\x0cSamplesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\x32\xfe\x01\n\x0eProcessService\x12O\n\x06\x46ollow\x12\x1f.spillway.peer.v1.FollowRequest\x1a .spillway.peer.v1.FollowResponse(\x01\x30\x01\x12K\n\x06Scrape\x12\x1f.spillway.peer.v1.ScrapeRequest\x1a .spillway.peer.v1.ScrapeResponse\x12N\n\x07Measure\x12 .spillway.peer.v1.MeasureRequest\x1a!.spillway.peer.v1.MeasureResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n&spillway/peer/v1/process_service.proto\x12\x10spillway.peer.v1\x1a\x1bspillway/peer/v1/raft.proto\"\xd2\x01\n\rFollowRequest\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0f\n\x07process\x18\x02 \x01(\r\x12\x15\n\rapplied_index\x18\x03 \x01(\x04\x12.\n\x07leaders\x18\x04 \x03(\x0b\x32\x1d.spillway.peer.v1.GroupLeader\x12&\n\x05sizes\x18\x05 \x01(\x0b\x32\x17.spillway.peer.v1.Sizes\x12,\n\x06health\x18\x06 \x01(\x0b\x32\x1c.spillway.peer.v1.PeerHealth\"\x9e\x02\n\x0e\x46ollowResponse\x12,\n\x04rows\x18\x01 \x03(\x0b\x32\x1e.spillway.peer.v1.DirectoryRow\x12\x12\n\nrows_index\x18\x02 \x01(\x04\x12,\n\x07\x65ntries\x18\x03 \x03(\x0b\x32\x1b.spillway.peer.v1.MetaEntry\x12*\n\x05nodes\x18\x04 \x03(\x0b\x32\x1b.spillway.peer.v1.KnownNode\x12.\n\x07leaders\x18\x05 \x03(\x0b\x32\x1d.spillway.peer.v1.GroupLeader\x12&\n\x05sizes\x18\x06 \x01(\x0b\x32\x17.spillway.peer.v1.Sizes\x12\x10\n\x03led\x18\x07 \x01(\x08H\x00\x88\x01\x01\x42\x06\n\x04_led\";\n\x0bGroupLeader\x12\r\n\x05group\x18\x01 \x01(\r\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x0c\n\x04term\x18\x03 \x01(\x04\"h\n\x05Sizes\x12\x31\n\x05\x62ytes\x18\x01 \x03(\x0b\x32\".spillway.peer.v1.Sizes.BytesEntry\x1a,\n\nBytesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"*\n\x0c\x44irectoryRow\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x02 \x01(\x0c\"+\n\tMetaEntry\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0f\n\x07\x63ommand\x18\x02 \x01(\x0c\"]\n\tKnownNode\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x14\n\x0cpeer_address\x18\x02 \x01(\t\x12\x16\n\x0e\x63lient_address\x18\x03 \x01(\t\x12\x11\n\tprocesses\x18\x04 \x01(\r\"&\n\rScrapeRequest\x12\x15\n\rauthorization\x18\x01 \x01(\t\"\x80\x01\n\x0eScrapeResponse\x12>\n\x07samples\x18\x01 \x03(\x0b\x32-.spillway.peer.v1.ScrapeResponse.SamplesEntry\x1a.\n\x0cSamplesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x10\n\x0eMeasureRequest\"\x93\x01\n\x0fMeasureResponse\x12\x0f\n\x07started\x18\x01 \x01(\x01\x12?\n\x07samples\x18\x02 \x03(\x0b\x32..spillway.peer.v1.MeasureResponse.SamplesEntry\x1a.\n\x0cSamplesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\x32\xfe\x01\n\x0eProcessService\x12O\n\x06\x46ollow\x12\x1f.spillway.peer.v1.FollowRequest\x1a .spillway.peer.v1.FollowResponse(\x01\x30\x01\x12K\n\x06Scrape\x12\x1f.spillway.peer.v1.ScrapeRequest\x1a .spillway.peer.v1.ScrapeResponse\x12N\n\x07Measure\x12 .spillway.peer.v1.MeasureRequest\x1a!.spillway.peer.v1.MeasureResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,34 +38,34 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SCRAPERESPONSE_SAMPLESENTRY']._serialized_options = b'8\001'
   _globals['_MEASURERESPONSE_SAMPLESENTRY']._loaded_options = None
   _globals['_MEASURERESPONSE_SAMPLESENTRY']._serialized_options = b'8\001'
-  _globals['_FOLLOWREQUEST']._serialized_start=61
-  _globals['_FOLLOWREQUEST']._serialized_end=225
-  _globals['_FOLLOWRESPONSE']._serialized_start=228
-  _globals['_FOLLOWRESPONSE']._serialized_end=514
-  _globals['_GROUPLEADER']._serialized_start=516
-  _globals['_GROUPLEADER']._serialized_end=575
-  _globals['_SIZES']._serialized_start=577
-  _globals['_SIZES']._serialized_end=681
-  _globals['_SIZES_BYTESENTRY']._serialized_start=637
-  _globals['_SIZES_BYTESENTRY']._serialized_end=681
-  _globals['_DIRECTORYROW']._serialized_start=683
-  _globals['_DIRECTORYROW']._serialized_end=725
-  _globals['_METAENTRY']._serialized_start=727
-  _globals['_METAENTRY']._serialized_end=770
-  _globals['_KNOWNNODE']._serialized_start=772
-  _globals['_KNOWNNODE']._serialized_end=865
-  _globals['_SCRAPEREQUEST']._serialized_start=867
-  _globals['_SCRAPEREQUEST']._serialized_end=905
-  _globals['_SCRAPERESPONSE']._serialized_start=908
-  _globals['_SCRAPERESPONSE']._serialized_end=1036
-  _globals['_SCRAPERESPONSE_SAMPLESENTRY']._serialized_start=990
-  _globals['_SCRAPERESPONSE_SAMPLESENTRY']._serialized_end=1036
-  _globals['_MEASUREREQUEST']._serialized_start=1038
-  _globals['_MEASUREREQUEST']._serialized_end=1054
-  _globals['_MEASURERESPONSE']._serialized_start=1057
-  _globals['_MEASURERESPONSE']._serialized_end=1204
-  _globals['_MEASURERESPONSE_SAMPLESENTRY']._serialized_start=1158
-  _globals['_MEASURERESPONSE_SAMPLESENTRY']._serialized_end=1204
-  _globals['_PROCESSSERVICE']._serialized_start=1207
-  _globals['_PROCESSSERVICE']._serialized_end=1461
+  _globals['_FOLLOWREQUEST']._serialized_start=90
+  _globals['_FOLLOWREQUEST']._serialized_end=300
+  _globals['_FOLLOWRESPONSE']._serialized_start=303
+  _globals['_FOLLOWRESPONSE']._serialized_end=589
+  _globals['_GROUPLEADER']._serialized_start=591
+  _globals['_GROUPLEADER']._serialized_end=650
+  _globals['_SIZES']._serialized_start=652
+  _globals['_SIZES']._serialized_end=756
+  _globals['_SIZES_BYTESENTRY']._serialized_start=712
+  _globals['_SIZES_BYTESENTRY']._serialized_end=756
+  _globals['_DIRECTORYROW']._serialized_start=758
+  _globals['_DIRECTORYROW']._serialized_end=800
+  _globals['_METAENTRY']._serialized_start=802
+  _globals['_METAENTRY']._serialized_end=845
+  _globals['_KNOWNNODE']._serialized_start=847
+  _globals['_KNOWNNODE']._serialized_end=940
+  _globals['_SCRAPEREQUEST']._serialized_start=942
+  _globals['_SCRAPEREQUEST']._serialized_end=980
+  _globals['_SCRAPERESPONSE']._serialized_start=983
+  _globals['_SCRAPERESPONSE']._serialized_end=1111
+  _globals['_SCRAPERESPONSE_SAMPLESENTRY']._serialized_start=1065
+  _globals['_SCRAPERESPONSE_SAMPLESENTRY']._serialized_end=1111
+  _globals['_MEASUREREQUEST']._serialized_start=1113
+  _globals['_MEASUREREQUEST']._serialized_end=1129
+  _globals['_MEASURERESPONSE']._serialized_start=1132
+  _globals['_MEASURERESPONSE']._serialized_end=1279
+  _globals['_MEASURERESPONSE_SAMPLESENTRY']._serialized_start=1233
+  _globals['_MEASURERESPONSE_SAMPLESENTRY']._serialized_end=1279
+  _globals['_PROCESSSERVICE']._serialized_start=1282
+  _globals['_PROCESSSERVICE']._serialized_end=1536
 # @@protoc_insertion_point(module_scope)

@@ -7,6 +7,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from spillway.peer.v1 import raft_pb2 as _raft_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -29,6 +30,7 @@ class FollowRequest(_message.Message):
     APPLIED_INDEX_FIELD_NUMBER: _builtins.int
     LEADERS_FIELD_NUMBER: _builtins.int
     SIZES_FIELD_NUMBER: _builtins.int
+    HEALTH_FIELD_NUMBER: _builtins.int
     incarnation: _builtins.str
     """Identifies the node's stores. Any other than the own is refused."""
     process: _builtins.int
@@ -43,6 +45,10 @@ class FollowRequest(_message.Message):
     def sizes(self) -> Global___Sizes:
         """Its largest destinations."""
 
+    @_builtins.property
+    def health(self) -> _raft_pb2.PeerHealth:
+        """If set, its `complaints` are all that the process has about its peers now."""
+
     def __init__(
         self,
         *,
@@ -51,10 +57,11 @@ class FollowRequest(_message.Message):
         applied_index: _builtins.int = ...,
         leaders: _abc.Iterable[Global___GroupLeader] | None = ...,
         sizes: Global___Sizes | None = ...,
+        health: _raft_pb2.PeerHealth | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["sizes", b"sizes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["health", b"health", "sizes", b"sizes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "incarnation", b"incarnation", "leaders", b"leaders", "process", b"process", "sizes", b"sizes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "health", b"health", "incarnation", b"incarnation", "leaders", b"leaders", "process", b"process", "sizes", b"sizes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bspillway/peer/v1/raft.proto\x12\x10spillway.peer.v1\"\xb5\x01\n\tRaftFrame\x12\x34\n\x08messages\x18\x01 \x03(\x0b\x32\".spillway.peer.v1.RaftGroupMessage\x12\x31\n\x06\x63laims\x18\x02 \x03(\x0b\x32!.spillway.peer.v1.RaftLeaderClaim\x12\x17\n\x0f\x63laims_complete\x18\x03 \x01(\x08\x12\x0f\n\x07leaving\x18\x04 \x01(\x08\x12\x15\n\rpause_seconds\x18\x05 \x01(\r\".\n\x0fRaftLeaderClaim\x12\r\n\x05group\x18\x01 \x01(\r\x12\x0c\n\x04term\x18\x02 \x01(\x04\"\xbf\x05\n\x10RaftGroupMessage\x12\r\n\x05group\x18\x01 \x01(\r\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12.\n\x06\x61ppend\x18\x03 \x01(\x0b\x32\x1c.spillway.peer.v1.RaftAppendH\x00\x12;\n\rappend_answer\x18\x04 \x01(\x0b\x32\".spillway.peer.v1.RaftAppendAnswerH\x00\x12\x39\n\x0cvote_request\x18\x05 \x01(\x0b\x32!.spillway.peer.v1.RaftVoteRequestH\x00\x12\x37\n\x0bvote_answer\x18\x06 \x01(\x0b\x32 .spillway.peer.v1.RaftVoteAnswerH\x00\x12<\n\x0fprevote_request\x18\x07 \x01(\x0b\x32!.spillway.peer.v1.RaftVoteRequestH\x00\x12=\n\x0eprevote_answer\x18\x08 \x01(\x0b\x32#.spillway.peer.v1.RaftPrevoteAnswerH\x00\x12\x37\n\x0btimeout_now\x18\t \x01(\x0b\x32 .spillway.peer.v1.RaftTimeoutNowH\x00\x12=\n\x0esnapshot_offer\x18\n \x01(\x0b\x32#.spillway.peer.v1.RaftSnapshotOfferH\x00\x12\x41\n\x10recovery_request\x18\x0b \x01(\x0b\x32%.spillway.peer.v1.RaftRecoveryRequestH\x00\x12?\n\x0frecovery_answer\x18\x0c \x01(\x0b\x32$.spillway.peer.v1.RaftRecoveryAnswerH\x00\x12,\n\x05sleep\x18\r \x01(\x0b\x32\x1b.spillway.peer.v1.RaftSleepH\x00\x42\x06\n\x04\x62ody\"\x86\x01\n\nRaftAppend\x12\r\n\x05round\x18\x01 \x01(\x04\x12\x14\n\x0c\x63ommit_index\x18\x02 \x01(\x04\x12\x12\n\nprev_index\x18\x03 \x01(\x04\x12\x11\n\tprev_term\x18\x04 \x01(\x04\x12,\n\x07\x65ntries\x18\x05 \x03(\x0b\x32\x1b.spillway.peer.v1.RaftEntry\"*\n\tRaftEntry\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\x0f\n\x07\x63ommand\x18\x02 \x01(\x0c\"i\n\x10RaftAppendAnswer\x12\r\n\x05round\x18\x01 \x01(\x04\x12\x12\n\nnext_index\x18\x02 \x01(\x04\x12\r\n\x05reset\x18\x03 \x01(\x08\x12\x0f\n\x07success\x18\x04 \x01(\x08\x12\x12\n\nrecovering\x18\x05 \x01(\x08\"b\n\x0fRaftVoteRequest\x12\x16\n\x0e\x63\x61ndidate_term\x18\x01 \x01(\x04\x12\x12\n\nlast_index\x18\x02 \x01(\x04\x12\x11\n\tlast_term\x18\x03 \x01(\x04\x12\x10\n\x08transfer\x18\x04 \x01(\x08\"(\n\x0eRaftVoteAnswer\x12\x16\n\x0e\x63\x61ndidate_term\x18\x01 \x01(\x04\"<\n\x11RaftPrevoteAnswer\x12\x16\n\x0e\x63\x61ndidate_term\x18\x01 \x01(\x04\x12\x0f\n\x07granted\x18\x02 \x01(\x08\"\x10\n\x0eRaftTimeoutNow\"\x0b\n\tRaftSleep\"7\n\x11RaftSnapshotOffer\x12\r\n\x05round\x18\x01 \x01(\x04\x12\x13\n\x0b\x66irst_index\x18\x02 \x01(\x04\"*\n\x13RaftRecoveryRequest\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\"@\n\x12RaftRecoveryAnswer\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x15\n\rbarrier_index\x18\x02 \x01(\x04\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bspillway/peer/v1/raft.proto\x12\x10spillway.peer.v1\"\xe3\x01\n\tRaftFrame\x12\x34\n\x08messages\x18\x01 \x03(\x0b\x32\".spillway.peer.v1.RaftGroupMessage\x12\x31\n\x06\x63laims\x18\x02 \x03(\x0b\x32!.spillway.peer.v1.RaftLeaderClaim\x12\x17\n\x0f\x63laims_complete\x18\x03 \x01(\x08\x12\x0f\n\x07leaving\x18\x04 \x01(\x08\x12\x15\n\rpause_seconds\x18\x05 \x01(\r\x12,\n\x06health\x18\x06 \x01(\x0b\x32\x1c.spillway.peer.v1.PeerHealth\"\x8e\x01\n\nPeerHealth\x12\x0f\n\x07sent_at\x18\x01 \x01(\x01\x12\x0c\n\x04\x65\x63ho\x18\x02 \x01(\x01\x12,\n\x06vitals\x18\x03 \x01(\x0b\x32\x1c.spillway.peer.v1.PeerVitals\x12\x33\n\ncomplaints\x18\x04 \x03(\x0b\x32\x1f.spillway.peer.v1.PeerComplaint\"\x9d\x01\n\nPeerVitals\x12\x14\n\x0csync_seconds\x18\x01 \x01(\x02\x12\x13\n\x0blag_seconds\x18\x02 \x01(\x02\x12\x13\n\x0bjob_seconds\x18\x03 \x01(\x02\x12\r\n\x05\x63ores\x18\x04 \x01(\x02\x12\x11\n\tbusy_part\x18\x05 \x01(\x02\x12\x18\n\x10\x62ytes_per_second\x18\x06 \x01(\x02\x12\x13\n\x0b\x63\x61tching_up\x18\x07 \x01(\x08\"f\n\rPeerComplaint\x12\x10\n\x08observer\x18\x01 \x01(\t\x12\x0c\n\x04peer\x18\x02 \x01(\t\x12\r\n\x05\x63\x61use\x18\x03 \x01(\r\x12\x0f\n\x07seconds\x18\x04 \x01(\x02\x12\x15\n\rusual_seconds\x18\x05 \x01(\x02\".\n\x0fRaftLeaderClaim\x12\r\n\x05group\x18\x01 \x01(\r\x12\x0c\n\x04term\x18\x02 \x01(\x04\"\xbf\x05\n\x10RaftGroupMessage\x12\r\n\x05group\x18\x01 \x01(\r\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12.\n\x06\x61ppend\x18\x03 \x01(\x0b\x32\x1c.spillway.peer.v1.RaftAppendH\x00\x12;\n\rappend_answer\x18\x04 \x01(\x0b\x32\".spillway.peer.v1.RaftAppendAnswerH\x00\x12\x39\n\x0cvote_request\x18\x05 \x01(\x0b\x32!.spillway.peer.v1.RaftVoteRequestH\x00\x12\x37\n\x0bvote_answer\x18\x06 \x01(\x0b\x32 .spillway.peer.v1.RaftVoteAnswerH\x00\x12<\n\x0fprevote_request\x18\x07 \x01(\x0b\x32!.spillway.peer.v1.RaftVoteRequestH\x00\x12=\n\x0eprevote_answer\x18\x08 \x01(\x0b\x32#.spillway.peer.v1.RaftPrevoteAnswerH\x00\x12\x37\n\x0btimeout_now\x18\t \x01(\x0b\x32 .spillway.peer.v1.RaftTimeoutNowH\x00\x12=\n\x0esnapshot_offer\x18\n \x01(\x0b\x32#.spillway.peer.v1.RaftSnapshotOfferH\x00\x12\x41\n\x10recovery_request\x18\x0b \x01(\x0b\x32%.spillway.peer.v1.RaftRecoveryRequestH\x00\x12?\n\x0frecovery_answer\x18\x0c \x01(\x0b\x32$.spillway.peer.v1.RaftRecoveryAnswerH\x00\x12,\n\x05sleep\x18\r \x01(\x0b\x32\x1b.spillway.peer.v1.RaftSleepH\x00\x42\x06\n\x04\x62ody\"\x86\x01\n\nRaftAppend\x12\r\n\x05round\x18\x01 \x01(\x04\x12\x14\n\x0c\x63ommit_index\x18\x02 \x01(\x04\x12\x12\n\nprev_index\x18\x03 \x01(\x04\x12\x11\n\tprev_term\x18\x04 \x01(\x04\x12,\n\x07\x65ntries\x18\x05 \x03(\x0b\x32\x1b.spillway.peer.v1.RaftEntry\"*\n\tRaftEntry\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\x0f\n\x07\x63ommand\x18\x02 \x01(\x0c\"i\n\x10RaftAppendAnswer\x12\r\n\x05round\x18\x01 \x01(\x04\x12\x12\n\nnext_index\x18\x02 \x01(\x04\x12\r\n\x05reset\x18\x03 \x01(\x08\x12\x0f\n\x07success\x18\x04 \x01(\x08\x12\x12\n\nrecovering\x18\x05 \x01(\x08\"b\n\x0fRaftVoteRequest\x12\x16\n\x0e\x63\x61ndidate_term\x18\x01 \x01(\x04\x12\x12\n\nlast_index\x18\x02 \x01(\x04\x12\x11\n\tlast_term\x18\x03 \x01(\x04\x12\x10\n\x08transfer\x18\x04 \x01(\x08\"(\n\x0eRaftVoteAnswer\x12\x16\n\x0e\x63\x61ndidate_term\x18\x01 \x01(\x04\"<\n\x11RaftPrevoteAnswer\x12\x16\n\x0e\x63\x61ndidate_term\x18\x01 \x01(\x04\x12\x0f\n\x07granted\x18\x02 \x01(\x08\"\x10\n\x0eRaftTimeoutNow\"\x0b\n\tRaftSleep\"7\n\x11RaftSnapshotOffer\x12\r\n\x05round\x18\x01 \x01(\x04\x12\x13\n\x0b\x66irst_index\x18\x02 \x01(\x04\"*\n\x13RaftRecoveryRequest\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\"@\n\x12RaftRecoveryAnswer\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x15\n\rbarrier_index\x18\x02 \x01(\x04\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,31 +32,37 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'spillway.peer.v1.raft_pb2',
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_RAFTFRAME']._serialized_start=50
-  _globals['_RAFTFRAME']._serialized_end=231
-  _globals['_RAFTLEADERCLAIM']._serialized_start=233
-  _globals['_RAFTLEADERCLAIM']._serialized_end=279
-  _globals['_RAFTGROUPMESSAGE']._serialized_start=282
-  _globals['_RAFTGROUPMESSAGE']._serialized_end=985
-  _globals['_RAFTAPPEND']._serialized_start=988
-  _globals['_RAFTAPPEND']._serialized_end=1122
-  _globals['_RAFTENTRY']._serialized_start=1124
-  _globals['_RAFTENTRY']._serialized_end=1166
-  _globals['_RAFTAPPENDANSWER']._serialized_start=1168
-  _globals['_RAFTAPPENDANSWER']._serialized_end=1273
-  _globals['_RAFTVOTEREQUEST']._serialized_start=1275
-  _globals['_RAFTVOTEREQUEST']._serialized_end=1373
-  _globals['_RAFTVOTEANSWER']._serialized_start=1375
-  _globals['_RAFTVOTEANSWER']._serialized_end=1415
-  _globals['_RAFTPREVOTEANSWER']._serialized_start=1417
-  _globals['_RAFTPREVOTEANSWER']._serialized_end=1477
-  _globals['_RAFTTIMEOUTNOW']._serialized_start=1479
-  _globals['_RAFTTIMEOUTNOW']._serialized_end=1495
-  _globals['_RAFTSLEEP']._serialized_start=1497
-  _globals['_RAFTSLEEP']._serialized_end=1508
-  _globals['_RAFTSNAPSHOTOFFER']._serialized_start=1510
-  _globals['_RAFTSNAPSHOTOFFER']._serialized_end=1565
-  _globals['_RAFTRECOVERYREQUEST']._serialized_start=1567
-  _globals['_RAFTRECOVERYREQUEST']._serialized_end=1609
-  _globals['_RAFTRECOVERYANSWER']._serialized_start=1611
-  _globals['_RAFTRECOVERYANSWER']._serialized_end=1675
+  _globals['_RAFTFRAME']._serialized_end=277
+  _globals['_PEERHEALTH']._serialized_start=280
+  _globals['_PEERHEALTH']._serialized_end=422
+  _globals['_PEERVITALS']._serialized_start=425
+  _globals['_PEERVITALS']._serialized_end=582
+  _globals['_PEERCOMPLAINT']._serialized_start=584
+  _globals['_PEERCOMPLAINT']._serialized_end=686
+  _globals['_RAFTLEADERCLAIM']._serialized_start=688
+  _globals['_RAFTLEADERCLAIM']._serialized_end=734
+  _globals['_RAFTGROUPMESSAGE']._serialized_start=737
+  _globals['_RAFTGROUPMESSAGE']._serialized_end=1440
+  _globals['_RAFTAPPEND']._serialized_start=1443
+  _globals['_RAFTAPPEND']._serialized_end=1577
+  _globals['_RAFTENTRY']._serialized_start=1579
+  _globals['_RAFTENTRY']._serialized_end=1621
+  _globals['_RAFTAPPENDANSWER']._serialized_start=1623
+  _globals['_RAFTAPPENDANSWER']._serialized_end=1728
+  _globals['_RAFTVOTEREQUEST']._serialized_start=1730
+  _globals['_RAFTVOTEREQUEST']._serialized_end=1828
+  _globals['_RAFTVOTEANSWER']._serialized_start=1830
+  _globals['_RAFTVOTEANSWER']._serialized_end=1870
+  _globals['_RAFTPREVOTEANSWER']._serialized_start=1872
+  _globals['_RAFTPREVOTEANSWER']._serialized_end=1932
+  _globals['_RAFTTIMEOUTNOW']._serialized_start=1934
+  _globals['_RAFTTIMEOUTNOW']._serialized_end=1950
+  _globals['_RAFTSLEEP']._serialized_start=1952
+  _globals['_RAFTSLEEP']._serialized_end=1963
+  _globals['_RAFTSNAPSHOTOFFER']._serialized_start=1965
+  _globals['_RAFTSNAPSHOTOFFER']._serialized_end=2020
+  _globals['_RAFTRECOVERYREQUEST']._serialized_start=2022
+  _globals['_RAFTRECOVERYREQUEST']._serialized_end=2064
+  _globals['_RAFTRECOVERYANSWER']._serialized_start=2066
+  _globals['_RAFTRECOVERYANSWER']._serialized_end=2130
 # @@protoc_insertion_point(module_scope)

@@ -32,6 +32,7 @@ class RaftFrame(_message.Message):
     CLAIMS_COMPLETE_FIELD_NUMBER: _builtins.int
     LEAVING_FIELD_NUMBER: _builtins.int
     PAUSE_SECONDS_FIELD_NUMBER: _builtins.int
+    HEALTH_FIELD_NUMBER: _builtins.int
     claims_complete: _builtins.bool
     """`claims` replaces all earlier claims of the sender, and `leaving` its earlier value."""
     leaving: _builtins.bool
@@ -48,6 +49,12 @@ class RaftFrame(_message.Message):
     def claims(self) -> _containers.RepeatedCompositeFieldContainer[Global___RaftLeaderClaim]:
         """Groups that the sender leads."""
 
+    @_builtins.property
+    def health(self) -> Global___PeerHealth:
+        """With `claims_complete`: how the sender and its peers fare. It counts only as the frame's first
+        field, so that a receiver finds it without parsing other frames.
+        """
+
     def __init__(
         self,
         *,
@@ -56,14 +63,139 @@ class RaftFrame(_message.Message):
         claims_complete: _builtins.bool = ...,
         leaving: _builtins.bool = ...,
         pause_seconds: _builtins.int = ...,
+        health: Global___PeerHealth | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["health", b"health"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claims", b"claims", "claims_complete", b"claims_complete", "leaving", b"leaving", "messages", b"messages", "pause_seconds", b"pause_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claims", b"claims", "claims_complete", b"claims_complete", "health", b"health", "leaving", b"leaving", "messages", b"messages", "pause_seconds", b"pause_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RaftFrame: _TypeAlias = RaftFrame  # noqa: Y015
+
+@_typing.final
+class PeerHealth(_message.Message):
+    """Lets processes notice that one of them is much slower than the others, or cannot be reached."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SENT_AT_FIELD_NUMBER: _builtins.int
+    ECHO_FIELD_NUMBER: _builtins.int
+    VITALS_FIELD_NUMBER: _builtins.int
+    COMPLAINTS_FIELD_NUMBER: _builtins.int
+    sent_at: _builtins.float
+    """Seconds by the sender's monotonic clock."""
+    echo: _builtins.float
+    """The receiver's last `sent_at`, plus the time since that arrived. What the receiver's clock is
+    ahead of this is the round trip. 0 if none has arrived lately.
+    """
+    @_builtins.property
+    def vitals(self) -> Global___PeerVitals:
+        """Not set while the sender is idle."""
+
+    @_builtins.property
+    def complaints(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerComplaint]:
+        """To the meta group's leader: all present complaints of the sender's node."""
+
+    def __init__(
+        self,
+        *,
+        sent_at: _builtins.float = ...,
+        echo: _builtins.float = ...,
+        vitals: Global___PeerVitals | None = ...,
+        complaints: _abc.Iterable[Global___PeerComplaint] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["vitals", b"vitals"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["complaints", b"complaints", "echo", b"echo", "sent_at", b"sent_at", "vitals", b"vitals"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PeerHealth: _TypeAlias = PeerHealth  # noqa: Y015
+
+@_typing.final
+class PeerVitals(_message.Message):
+    """Says how a process has fared in about the last second. A time of 0 was not measured."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SYNC_SECONDS_FIELD_NUMBER: _builtins.int
+    LAG_SECONDS_FIELD_NUMBER: _builtins.int
+    JOB_SECONDS_FIELD_NUMBER: _builtins.int
+    CORES_FIELD_NUMBER: _builtins.int
+    BUSY_PART_FIELD_NUMBER: _builtins.int
+    BYTES_PER_SECOND_FIELD_NUMBER: _builtins.int
+    CATCHING_UP_FIELD_NUMBER: _builtins.int
+    sync_seconds: _builtins.float
+    """The median sync of its log."""
+    lag_seconds: _builtins.float
+    """How late its ticks were on average."""
+    job_seconds: _builtins.float
+    """Its best time for encoding and queueing a pulse, which tells the speed of its CPU."""
+    cores: _builtins.float
+    """CPU time used per second."""
+    busy_part: _builtins.float
+    """The part of the time in which its event loop ran, or waited for a core."""
+    bytes_per_second: _builtins.float
+    """Bytes written to its log per second."""
+    catching_up: _builtins.bool
+    """It is new or was away, and has not caught up yet."""
+    def __init__(
+        self,
+        *,
+        sync_seconds: _builtins.float = ...,
+        lag_seconds: _builtins.float = ...,
+        job_seconds: _builtins.float = ...,
+        cores: _builtins.float = ...,
+        busy_part: _builtins.float = ...,
+        bytes_per_second: _builtins.float = ...,
+        catching_up: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["busy_part", b"busy_part", "bytes_per_second", b"bytes_per_second", "catching_up", b"catching_up", "cores", b"cores", "job_seconds", b"job_seconds", "lag_seconds", b"lag_seconds", "sync_seconds", b"sync_seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PeerVitals: _TypeAlias = PeerVitals  # noqa: Y015
+
+@_typing.final
+class PeerComplaint(_message.Message):
+    """Says what one process finds wrong with another."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OBSERVER_FIELD_NUMBER: _builtins.int
+    PEER_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    SECONDS_FIELD_NUMBER: _builtins.int
+    USUAL_SECONDS_FIELD_NUMBER: _builtins.int
+    observer: _builtins.str
+    """Id of the process that complains."""
+    peer: _builtins.str
+    """Id of the process that it complains about."""
+    cause: _builtins.int
+    """The cause, numbered as in a stored demotion. A complaint with an unknown one is ignored."""
+    seconds: _builtins.float
+    """How long the slow operation takes there."""
+    usual_seconds: _builtins.float
+    """How long it takes in other processes."""
+    def __init__(
+        self,
+        *,
+        observer: _builtins.str = ...,
+        peer: _builtins.str = ...,
+        cause: _builtins.int = ...,
+        seconds: _builtins.float = ...,
+        usual_seconds: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "observer", b"observer", "peer", b"peer", "seconds", b"seconds", "usual_seconds", b"usual_seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PeerComplaint: _TypeAlias = PeerComplaint  # noqa: Y015
 
 @_typing.final
 class RaftLeaderClaim(_message.Message):

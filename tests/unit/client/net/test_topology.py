@@ -32,6 +32,16 @@ def test_a_later_term_wins() -> None:
     assert after.leader_of(1) == "a:1" and after.leader_of(9) is None and after.leads("c") == {2}
 
 
+async def test_a_demoted_node_is_asked_only_if_it_leads_or_no_other_is_up() -> None:
+    said, health = heard(("a", 1), ("", 1), nodes="ab"), Health(lambda: 0.0)
+    said.nodes[0].demoted = "slow"
+    router = topology.Router(topology.TopologyWatch(["a:1"], None, health), health)
+    router.watch.current = merged(Topology(), said)
+    assert (router.any_node(), router.route(1), router.route(2)) == (["b:1"], "a:1", "b:1")
+    health.failed("b:1")
+    assert router.route(2) == "a:1"
+
+
 def test_no_leader_is_news_only_in_a_later_term() -> None:
     """A follower that has not heard from the leader yet does not replace it. A new term does."""
     known = merged(Topology(), heard(("a", 3)))

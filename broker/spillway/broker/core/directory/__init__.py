@@ -22,6 +22,7 @@ from spillway.broker.core.directory.commands import (
     ExpireLinks,
     Move,
     PlaceShards,
+    PutDemotion,
     PutDestination,
     PutLink,
     PutMember,
@@ -37,6 +38,7 @@ from spillway.broker.core.directory.records import (
     GONE,
     STAYS,
     Colocated,
+    Demotion,
     Destination,
     Hold,
     Home,
@@ -54,8 +56,8 @@ from spillway.broker.core.directory.records import (
 __all__ = [
     "CYCLE", "DESTINATIONS_MAX", "DRAINS", "ETAG", "EXISTS", "FULL", "GONE", "HOLDS_MAX", "MISSING", "NODES_MAX", "OK",
     "ROUTES_MAX", "STAYS", "TAKEN", "UNKNOWN_TARGET",
-    "Change", "Colocated", "Command", "Destination", "Directory", "DropDestination", "DropMember", "DropRoute", "DropToken",
+    "Change", "Colocated", "Command", "Demotion", "Destination", "Directory", "DropDestination", "DropMember", "DropRoute", "DropToken",
     "ExpireLinks", "Hold", "Home", "HttpTarget", "Identity", "Level", "Member", "Move", "PlaceShards",
-    "PutDestination", "PutLink", "PutMember", "PutRoute", "PutToken", "Raise", "Route", "SetHold", "Target",
+    "PutDemotion", "PutDestination", "PutLink", "PutMember", "PutRoute", "PutToken", "Raise", "Route", "SetHold", "Target",
     "destination", "encode_command", "is_restored", "succeeds",
 ]

@@ -11,6 +11,7 @@ from spillway.broker.core.access import ADMIN, Link, Token, TokenV2
 from spillway.broker.core.bounds import Count, Name, Time, check_subject
 from spillway.broker.core.directory.records import (
     Colocated,
+    Demotion,
     Destination,
     DestinationV1,
     DestinationV2,
@@ -171,9 +172,15 @@ class Move(Proposed, tag=19):
     moved: tuple[Colocated, ...]
 
 
+class PutDemotion(Proposed, tag=20):
+    """Demotes a node, or lets it lead again."""
+
+    demotion: Demotion
+
+
 Command = (PutV1 | PutV2 | PutDestination | DropDestination | PutRouteV1 | PutRoute | DropRoute | SetHold | PutMember | DropMember
-           | PlaceShards | Raise | PutToken | PutTokenV2 | DropToken | PutLink | ExpireLinks | Move)
-_KINDS = range(1, 20)  # that are read
+           | PlaceShards | Raise | PutToken | PutTokenV2 | DropToken | PutLink | ExpireLinks | Move | PutDemotion)
+_KINDS = range(1, 21)  # that are read
 
 
 class Change(msgspec.Struct):

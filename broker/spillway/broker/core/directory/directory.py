@@ -25,6 +25,7 @@ from spillway.broker.core.directory.commands import (
     ExpireLinks,
     Move,
     PlaceShards,
+    PutDemotion,
     PutDestination,
     PutLink,
     PutMember,
@@ -36,7 +37,9 @@ from spillway.broker.core.directory.commands import (
 )
 from spillway.broker.core.directory.links import Links
 from spillway.broker.core.directory.records import (
+    Cause,
     Colocated,
+    Demotion,
     Destination,
     Hold,
     Home,
@@ -91,7 +94,7 @@ class Directory:
         self.routes_revision = 0
         """The same for routes."""
         self.nodes_revision = 0
-        """The same for members and homes."""
+        """The same for members, demotions and homes."""
         self.colocation = Colocation()
         self._clear()
 
@@ -102,6 +105,9 @@ class Directory:
         self.colocation.clear()
         self.holds: dict[bytes, Hold] = {}
         self.members: dict[str, Member] = {}
+        self.demotions: dict[str, Demotion] = {}
+        self.demoted: dict[str, Demotion] = {}
+        """The demotions that have not ended."""
         self.homes: dict[int, Home] = {}
         self.level = LEVEL_MIN
         self.identity: Identity | None = None
@@ -188,6 +194,10 @@ class Directory:
                 self.holds[record.subject] = record
             case Member():
                 self.members[record.node_id] = record
+            case Demotion():
+                self.demotions[record.node_id] = self.demoted[record.node_id] = record
+                if record.cause is Cause.NONE:
+                    del self.demoted[record.node_id]
             case Home():
                 self.homes[record.shard] = record
             case Token():
@@ -236,6 +246,8 @@ class Directory:
                 self._put_member(command, index, change, rows)
             case DropMember():
                 self._drop_member(command, change, rows)
+            case PutDemotion():
+                self._put_demotion(command.demotion, change, rows)
             case PlaceShards():
                 self._place_shards(command, index, change, rows)
             case Raise():
@@ -456,6 +468,16 @@ class Directory:
         del self.members[c.node_id]
         self.nodes_revision += 1
         rows.delete(old)
+        if (demotion := self.demotions.pop(c.node_id, None)) is not None:
+            self.demoted.pop(c.node_id, None)
+            rows.delete(demotion)
+
+    def _put_demotion(self, demotion: Demotion, change: Change, rows: _Rows) -> None:
+        if demotion.node_id not in self.members:
+            change.outcome = MISSING
+            return
+        self.nodes_revision += 1
+        change.record = self._put(demotion, rows)
 
     def _place_shards(self, c: PlaceShards, index: int, change: Change, rows: _Rows) -> None:
         if c.first and self.members:

@@ -6,6 +6,7 @@ level of its own (`core.features`).
 from __future__ import annotations
 
 from collections.abc import Callable
+from enum import IntEnum
 
 import msgspec
 from spillway.broker.core.access import Link, Token, TokenV2
@@ -202,6 +203,34 @@ class Member(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
     feature_max: Count = 0
 
 
+class Cause(IntEnum):
+    """Why a node is demoted. The numbers are stored, and sent between nodes."""
+
+    NONE = 0
+    OPERATOR = 1
+    DISK = 2
+    STALLS = 3
+    CPU = 4
+    NETWORK = 5
+    UNREACHABLE = 6
+
+
+class Demotion(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag=1):
+    """Says that a node should lead no group. When that ends, the record stays with the cause NONE, so that a relapse is recognized."""
+
+    node_id: Name
+    cause: Cause
+    why: str  # for operators
+    changed_ms: Time
+    strikes: Count = 0  # automatic demotions in a row
+    spared_until_ms: Time = 0  # it is not demoted automatically before this time
+
+    @property
+    def automatic(self) -> bool:
+        """Whether the cluster has demoted the node, and will promote it once it is well."""
+        return self.cause not in (Cause.NONE, Cause.OPERATOR)
+
+
 class Home(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag=1):
     """Where a shard belongs. Its group moves there, one change at a time."""
 
@@ -230,13 +259,14 @@ class Identity(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fiel
         return self.former[-1] if self.former else self.cluster_id
 
 
-Record = Destination | Route | Hold | Member | Home | Level | Identity | Token | Link | Colocated | Moving
+Record = Destination | Route | Hold | Member | Home | Level | Identity | Token | Link | Colocated | Moving | Demotion
 
 # Rows
 
 _KIND = b"\x01"  # begins the keys of all rows but destinations'. Their key is their name, which has no control characters
 _ROUTE, _HOLD, _MEMBER, _HOME, _TOKEN = b"\x01r", b"\x01h", b"\x01n", b"\x01s", b"\x01t"
 _LEVEL, _IDENTITY, _LINK, _COLOCATED, _MOVING = b"\x01l", b"\x01i", b"\x01k", b"\x01c", b"\x01m"
+_DEMOTION = b"\x01d"
 _DESTINATION_NEWEST, _ROUTE_NEWEST, _TOKEN_NEWEST = 3, 2, 2  # the newest shapes that are read
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -246,7 +276,8 @@ _DECODERS: dict[bytes, Callable[[bytes], Record | RouteV1]] = {
     _MEMBER: msgspec.msgpack.Decoder(Member).decode, _HOME: msgspec.msgpack.Decoder(Home).decode,
     _TOKEN: msgspec.msgpack.Decoder(Token | TokenV2).decode, _LEVEL: msgspec.msgpack.Decoder(Level).decode,
     _IDENTITY: msgspec.msgpack.Decoder(Identity).decode, _LINK: msgspec.msgpack.Decoder(Link).decode,
-    _COLOCATED: msgspec.msgpack.Decoder(Colocated).decode, _MOVING: msgspec.msgpack.Decoder(Moving).decode}
+    _COLOCATED: msgspec.msgpack.Decoder(Colocated).decode, _MOVING: msgspec.msgpack.Decoder(Moving).decode,
+    _DEMOTION: msgspec.msgpack.Decoder(Demotion).decode}
 
 
 def key_of(record: Record) -> bytes:
@@ -260,6 +291,8 @@ def key_of(record: Record) -> bytes:
             return _HOLD + record.subject
         case Member():
             return _MEMBER + record.node_id.encode()
+        case Demotion():
+            return _DEMOTION + record.node_id.encode()
         case Home():
             return _HOME + record.shard.to_bytes(4, "big")
         case Token():
@@ -306,7 +339,7 @@ def _newer(key: bytes, value: bytes) -> str:
 
 def is_restored(key: bytes) -> bool:
     """Returns whether a restore keeps a row. The new cluster has other nodes, and cannot know which links were revoked since."""
-    return not key.startswith((_MEMBER, _HOME, _LINK))
+    return not key.startswith((_MEMBER, _DEMOTION, _HOME, _LINK))
 
 
 def succeeds(old: Identity, cluster_id: str) -> tuple[bytes, bytes]:

@@ -190,6 +190,12 @@ class MetaRuntime:
         if change.outcome == d.TAKEN:
             raise RequestError("node_id", f"{change.why} belongs on node {node_id!r}; drain it first")
 
+    async def put_demotion(self, demotion: d.Demotion) -> None:
+        """Demotes a node, or lets it lead again. Raises NotFound, Unavailable."""
+        self.require(features.DEMOTIONS)
+        change = await self._change(lambda number: d.PutDemotion(self.node_id, number, demotion))
+        _check(change.outcome, f"node {demotion.node_id!r}", "node_id", "node_id", 0)
+
     async def settle(self, homes: Mapping[int, Sequence[str]], first: Sequence[Member] = (), cluster_id: str = "") -> bool:
         """Stores where shards belong. Returns False if that is refused, as the nodes are known already or one of `homes` is on no node of
         the cluster. Raises Unavailable.

@@ -105,7 +105,10 @@ class Placement:
             if step is None:
                 continue
             if isinstance(step, HandOver):
-                if hand_overs and any(host.transfer(number, to) for to in step.to):
+                # A demoted node takes over only from a leader that has to leave the group.
+                healthy = [to for to in step.to if to not in self._meta.directory.demoted]
+                successors = healthy if healthy or own in nodes else step.to
+                if hand_overs and any(host.transfer(number, to) for to in successors):
                     hand_overs -= 1
                     self._handed_at = now
                 continue

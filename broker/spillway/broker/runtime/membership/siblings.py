@@ -19,11 +19,12 @@ from spillway.broker.runtime.base.meta_group import DIRECTORY_ROWS, MetaRuntime
 from spillway.broker.runtime.base.topology import Topology
 from spillway.broker.runtime.limits.disk_share import DiskShare
 from spillway.broker.runtime.membership.freshness import Freshness
+from spillway.broker.runtime.membership.peer_health import PeerWatch, encoded
 from spillway.broker.runtime.peers.leaders import Leaders, Seen
 from spillway.broker.runtime.peers.links import Links
 from spillway.broker.runtime.peers.members import Members
 from spillway.cluster.raft.host import RaftHost
-from spillway.contract.processes import Process
+from spillway.contract.processes import Process, process_id
 from spillway.peer.v1 import process_service_pb2 as pb
 from spillway.primitives.cancelling import raise_own_cancellation
 
@@ -87,7 +88,7 @@ class Siblings:
     """Serves the streams in the first process, and follows in any other."""
 
     def __init__(self, shards: int, meta: MetaRuntime, host: RaftHost, members: Members, leaders: Leaders, links: Links,
-                 topology: Topology, disk_share: DiskShare, freshness: Freshness) -> None:
+                 topology: Topology, disk_share: DiskShare, freshness: Freshness, watch: PeerWatch) -> None:
         self._meta = meta
         self._host = host
         self._members = members
@@ -96,6 +97,8 @@ class Siblings:
         self._topology = topology
         self._disk_share = disk_share
         self._freshness = freshness
+        self._watch = watch
+        self._complaints_due = False
         self._process = members.process
         self._groups = [group for group in range(shards + 1) if self._process.first or self._process.has(group)]
 
@@ -107,6 +110,7 @@ class Siblings:
 
         topology.on_change = disk_share.on_change = self._stir
         meta.applied = self._applied
+        watch.on_report = self._complain
         if self._process.first:
             freshness.on_look = self._beat
 
@@ -198,6 +202,8 @@ class Siblings:
         async for request in requests:
             if request.leaders:
                 self._learn(request.leaders)
+            if request.HasField("health"):
+                self._watch.told(process_id(self._members.own.node_id, number), request.health.complaints)
             if request.HasField("sizes"):
                 self._sizes[number] = _sizes_in(request.sizes)
                 self._disk_share.elsewhere = self._sizes_without(0)
@@ -211,6 +217,10 @@ class Siblings:
         return total
 
     # Any other process
+
+    def _complain(self) -> None:
+        self._complaints_due = True
+        self._stir()
 
     async def follow(self) -> None:
         """Follows the first process until cancelled."""
@@ -231,6 +241,10 @@ class Siblings:
             message = pb.FollowRequest()
             if self._host.turned is not None:  # until then, what other nodes claim is the better guess
                 stream.add_news(message, self._known_leaders(), self._disk_share.largest)
+            if self._complaints_due:
+                self._complaints_due = False
+                message.health.SetInParent()
+                message.health.complaints.extend(encoded(self._watch.own))
             return message
 
         call: Any = self._links.to(self._members.own.node_id).process.Follow()

@@ -93,6 +93,10 @@ class OrderedStream:
         if self._watch is None:
             self._watch = loop.call_later(WATCH_SECONDS, self._look)
 
+    def silence(self) -> float:
+        """Returns for how many seconds no response has come although a request waits."""
+        return self._in_flight.silence(asyncio.get_running_loop().time()) if self._in_flight else 0.0
+
     def _look(self) -> None:
         """Gives up a call that will not be answered."""
         loop = asyncio.get_running_loop()
@@ -307,6 +311,11 @@ class Links:
         with this one. While they are down, another may still lead one of the `shards`."""
         leaders = {self.leader_of(shard) for shard in range(1, shards + 1)}
         return [name for name in self._members.processes if name != self._members.process_id and (name in leaders or self.in_touch(name))]
+
+    def stalled(self, seconds: float) -> list[str]:
+        """Returns the processes that have left forwarded requests without any response for this long."""
+        return [name for name, link in self._links.items()
+                if max(link.produce.silence(), link.copies.silence(), link.ack.silence()) > seconds]
 
     def _follow_members(self) -> None:
         """Closes links to nodes that left the cluster or changed address; what waits there is passed on or fails."""

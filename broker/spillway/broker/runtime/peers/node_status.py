@@ -4,6 +4,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+from collections.abc import Callable
 from typing import NamedTuple
 
 import grpc
@@ -36,6 +37,7 @@ class NodeStatus(NamedTuple):
     load: Load
     links: Links
     members: Members
+    unreachable: Callable[[], list[str]] = list
 
     def own(self) -> GetNodeStatusResponse:
         """Returns what this process says of itself in ClusterService.GetNodeStatus."""
@@ -44,6 +46,7 @@ class NodeStatus(NamedTuple):
                                     feature_level=self.meta.directory.level, disk_free_bytes=disk.free_bytes,
                                     disk_free_bytes_min=config.disk_free_bytes_min, streams=self.load.streams,
                                     streams_max=config.streams_max, seal_key_id=key_id_of(config.seal_public_key))
+        out.nodes_unreachable.extend(self.unreachable())
         for group, s in sorted(self.host.status().items()):
             out.groups.add(group=group, role=s.role.value, leader=s.leader or "", term=s.term, commit_index=s.commit_index,
                            applied_index=s.applied_index, durable_index=s.durable_index,

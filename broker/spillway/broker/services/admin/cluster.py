@@ -1,4 +1,4 @@
-"""Serves ClusterService: tells who leads what and how the nodes are doing, drains and removes nodes, and reads backups."""
+"""Serves ClusterService: tells who leads what and how the nodes are doing, drains, demotes and removes nodes, and reads backups."""
 from __future__ import annotations
 
 import asyncio
@@ -6,9 +6,11 @@ from collections.abc import AsyncIterator
 from typing import Any, TypeVar
 
 from spillway.broker.core import directory as d
+from spillway.broker.core import features
 from spillway.broker.errors import RequestError, Unavailable
 from spillway.broker.runtime.base.topology import Topology
 from spillway.broker.runtime.jobs.backup import Backups
+from spillway.broker.runtime.membership.demotions import Demotions
 from spillway.broker.runtime.membership.feature_levels import Levels
 from spillway.broker.runtime.membership.joining import Joining
 from spillway.broker.runtime.membership.placement import Placement
@@ -25,7 +27,8 @@ from spillway.v1 import cluster_service_pb2 as pb
 from spillway.v1 import cluster_service_pb2_grpc
 
 WATCH_PERIOD_SECONDS = 0.05  # changes within this time are sent together
-Answer = TypeVar("Answer", pb.DrainNodeResponse, pb.UndrainNodeResponse, pb.RemoveNodeResponse)
+Answer = TypeVar("Answer", pb.DrainNodeResponse, pb.UndrainNodeResponse, pb.RemoveNodeResponse, pb.DemoteNodeResponse,
+                 pb.PromoteNodeResponse)
 _STATES = {d.STAYS: pb.NODE_STATE_ACTIVE, d.DRAINS: pb.NODE_STATE_DRAINING, d.GONE: pb.NODE_STATE_REMOVING}
 
 
@@ -43,12 +46,13 @@ class View:
 
     def nodes(self) -> list[pb.Node]:
         """Returns the nodes of the cluster."""
-        known = self._meta.directory.members
+        known, demoted = self._meta.directory.members, self._meta.directory.demoted
         out = []
         for member in self._members.values():
             said = known.get(member.node_id)
             out.append(pb.Node(id=member.node_id, address=member.client_address, zone=said.zone if said else "",
-                               host=said.host if said else "", state=_STATES[said.leaving if said else d.STAYS]))
+                               host=said.host if said else "", state=_STATES[said.leaving if said else d.STAYS],
+                               demoted=demoted[member.node_id].why if member.node_id in demoted else ""))
         return out
 
     def topology(self) -> pb.Topology:
@@ -70,7 +74,7 @@ class View:
         nodes = {node.id: node for node in self.nodes()}
         for name, process in members.processes.items():
             node = nodes[process.node_id]
-            out.nodes.add(id=name, address=process.client_address, zone=node.zone, host=node.host, state=node.state)
+            out.nodes.add(id=name, address=process.client_address, zone=node.zone, host=node.host, state=node.state, demoted=node.demoted)
         for shard, replicas in sorted(self._placement.homes().items()):
             out.shards.add(shard=shard, leader=self._leaders.of(shard) or "", term=self._leaders.seen(shard)[1],
                            replicas=[members.process_of(node_id, shard) for node_id in replicas])
@@ -81,7 +85,7 @@ class ClusterService(cluster_service_pb2_grpc.ClusterServiceServicer):
     """Handles the calls. One instance serves clients. Another one serves other nodes and passes nothing on."""
 
     def __init__(self, leader: MetaLeader, view: View, placement: Placement, joining: Joining, levels: Levels, status: NodeStatus,
-                 leaders: Leaders, links: Links, backups: Backups) -> None:
+                 leaders: Leaders, links: Links, backups: Backups, demotions: Demotions) -> None:
         self._leader = leader
         self._view = view
         self._placement = placement
@@ -91,7 +95,8 @@ class ClusterService(cluster_service_pb2_grpc.ClusterServiceServicer):
         self._leaders = leaders
         self._links = links
         self._backups = backups
-        guard(self, "DrainNode", "UndrainNode", "RemoveNode", "Backup")
+        self._demotions = demotions
+        guard(self, "DrainNode", "UndrainNode", "RemoveNode", "DemoteNode", "PromoteNode", "Backup")
 
     async def GetTopology(self, request: pb.GetTopologyRequest, context: Any) -> pb.GetTopologyResponse:
         """See cluster_service.proto."""
@@ -139,6 +144,22 @@ class ClusterService(cluster_service_pb2_grpc.ClusterServiceServicer):
         self._levels.require_members()
         if await self._leader.elsewhere(request, type(response), service="cluster") is None:
             await self._joining.leave(request.node_id, leaving)
+            self._leader.made(context)
+        return response
+
+    async def DemoteNode(self, request: pb.DemoteNodeRequest, context: Any) -> pb.DemoteNodeResponse:
+        """See cluster_service.proto."""
+        return await self._set_demoted(request, pb.DemoteNodeResponse(), True, context)
+
+    async def PromoteNode(self, request: pb.PromoteNodeRequest, context: Any) -> pb.PromoteNodeResponse:
+        """See cluster_service.proto."""
+        return await self._set_demoted(request, pb.PromoteNodeResponse(), False, context)
+
+    async def _set_demoted(self, request: Any, response: Answer, demoted: bool, context: Any) -> Answer:
+        check_name("node_id", request.node_id)
+        self._levels.require(features.DEMOTIONS, "nodes can be demoted")
+        if await self._leader.elsewhere(request, type(response), service="cluster") is None:
+            await self._demotions.order(request.node_id, demoted)
             self._leader.made(context)
         return response
 

@@ -94,6 +94,8 @@ _SERVICES = {
         "DrainNode": EVERYTHING,
         "UndrainNode": EVERYTHING,
         "RemoveNode": EVERYTHING,
+        "DemoteNode": EVERYTHING,
+        "PromoteNode": EVERYTHING,
         "Backup": EVERYTHING,
     },
     "Admin": {

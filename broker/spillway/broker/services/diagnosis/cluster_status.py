@@ -36,6 +36,7 @@ def cluster_status(cluster: str, nodes: Sequence[pb.Node], homes: Mapping[int, S
                       leads=leads[node.id])
     out.problems.extend(resource_problems(answers))
     _problems(out)
+    _path_problems(out, answers)
     return out
 
 
@@ -95,6 +96,10 @@ def _problems(out: pb.GetClusterStatusResponse) -> None:
         if not n.reachable:
             say(f"node {n.node.id} does not answer", "start it again; if it is gone for good: " + (
                 f"spillway cluster remove {arguments(n.node.id)}" if out.feature_level >= features.MEMBERS else "use an empty data_dir"))
+        if n.node.demoted:
+            say(f"node {n.node.id} is demoted: {n.node.demoted}",
+                "a sick node leads again by itself once it is repaired; to end a demotion now, or one by an operator: "
+                f"spillway cluster promote {arguments(n.node.id)}")
         for process in n.processes:
             if not process.reachable:
                 say(f"process {process.id} does not answer", f"its node starts it again; if this lasts, look at the log of {n.node.id}")
@@ -111,6 +116,16 @@ def _problems(out: pb.GetClusterStatusResponse) -> None:
     stay = [n for n in out.nodes if n.node.state == pb.NODE_STATE_ACTIVE]
     if len(stay) == 2:
         say("there are two nodes: if one fails, everything stops", "add a third node")
+
+
+def _path_problems(out: pb.GetClusterStatusResponse, answers: Mapping[str, pb.GetNodeStatusResponse]) -> None:
+    """Reports running nodes that have no connection to each other. Each pair is named once."""
+    for node_id, answer in sorted(answers.items()):
+        others = sorted(other for other in answer.nodes_unreachable
+                        if other > node_id and other in answers and node_id in answers[other].nodes_unreachable)
+        if others:
+            out.problems.add(what=f"node {node_id} has no connection to {', '.join(others)}",
+                             remedy="check the routes and firewalls between their peer ports, in both directions")
 
 
 def _group_problems(out: pb.GetClusterStatusResponse, reachable: set[str], say: Callable[[str, str], None]) -> None:

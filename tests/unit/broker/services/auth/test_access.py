@@ -22,7 +22,7 @@ SERVICES = [module.DESCRIPTOR.services_by_name[name] for module, name in (
     (admin, "AdminService"), (cluster, "ClusterService"), (queue, "QueueService"), (simple, "SimpleService"))]
 METHODS = {f"/{service.full_name}/{method.name}": method for service in SERVICES for method in service.methods}
 EVERYTHING = {"/spillway.v1.AdminService/" + name for name in ("CreateToken", "ListTokens", "RevokeToken")} | {
-    "/spillway.v1.ClusterService/" + name for name in ("DrainNode", "UndrainNode", "RemoveNode", "Backup")}
+    "/spillway.v1.ClusterService/" + name for name in ("DrainNode", "UndrainNode", "RemoveNode", "DemoteNode", "PromoteNode", "Backup")}
 
 
 def who(*scopes: Scope) -> Principal:

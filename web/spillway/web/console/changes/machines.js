@@ -18,3 +18,17 @@ export const undrain = ({ node }) => ({
   says: () => `${node.id} gets its share of the replicas again. Deliveries continue.`,
   did: () => "The replicas are moving back.",
 });
+
+export const demote = ({ node, leads }) => ({
+  label: "Demote", allowed: true, method: "DemoteNode", request: () => ({ node_id: node.id }),
+  command: () => command("cluster demote", [node.id]),
+  says: () => `Other machines take over the ${plural(leads, "shard")} that ${node.id} leads, until you promote it. It keeps its replicas.`,
+  did: () => "The leaderships are moving.",
+});
+
+export const promote = ({ node }) => ({
+  label: "Promote", allowed: true, method: "PromoteNode", request: () => ({ node_id: node.id }),
+  command: () => command("cluster promote", [node.id]),
+  says: () => `${node.id} leads its share of the shards again. It was demoted because ${node.demoted}.`,
+  did: () => "The leaderships are moving back.",
+});

@@ -1,6 +1,6 @@
 // Shows the machines of the cluster, its shards, and which of them move.
 import { useCall } from "../api.js";
-import { drain, undrain } from "../changes/machines.js";
+import { demote, drain, promote, undrain } from "../changes/machines.js";
 import { changeButton } from "../changes/dialog.js";
 import { Heading, Section, badge, loaded, table } from "../parts.js";
 import { html } from "../ui.js";
@@ -11,12 +11,17 @@ const without = (some, others) => some.filter((one) => !others.includes(one)).jo
 function machines(nodes, groups, access) {
   const active = (one) => one.node.state === "NODE_STATE_ACTIVE";
   const up = (show) => (one) => (one.reachable ? show(one) : "–");
-  const action = (one) =>
+  const draining = (one) =>
     active(one) ? changeButton(drain(one, nodes.filter(active).length - 1, groups.at(-1).wanted.length))
     : one.node.state === "NODE_STATE_DRAINING" && changeButton(undrain(one));
+  const action = (one) => html`${draining(one)} ${nodes.length > 2 && changeButton((one.node.demoted ? promote : demote)(one))}`;
+  const state = (one) =>
+    !one.reachable ? badge("bad", "no response")
+    : active(one) && one.node.demoted ? badge("warn", "demoted")
+    : badge(active(one) ? "good" : "warn", lastWord(one.node.state));
   return table(nodes, (one) => one.node.id, "", {
     Machine: (one) => html`<strong>${one.node.id}</strong>`,
-    State: (one) => (one.reachable ? badge(active(one) ? "good" : "warn", lastWord(one.node.state)) : badge("bad", "no response")),
+    State: state,
     Address: ({ node }) => node.address + (node.zone && ` (${node.zone})`),
     Version: (one) => one.version,
     "Processes#": up(({ processes }) => `${processes.filter((one) => one.reachable).length} of ${processes.length}`),

@@ -1,0 +1,118 @@
+"""Demotes sick nodes, and makes a demoted node hand its leaderships over.
+
+A demotion is a record of the meta group. So one leader decides for the whole cluster, and the decision outlasts restarts. It is only a
+preference: a demoted node still votes and campaigns, and leads for as long as no other node can.
+"""
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+
+from spillway.broker.core import features
+from spillway.broker.core.directory.records import Demotion
+from spillway.broker.core.sickness.verdicts import Judge, by_operator, refusal
+from spillway.broker.errors import NotFound, RequestError, Unavailable
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.base.meta_group import MetaRuntime
+from spillway.broker.runtime.membership.peer_health import PeerWatch
+from spillway.cluster.raft.host import RaftHost
+
+log = logging.getLogger(__name__)
+
+LOOK_SECONDS = 0.5
+REPLICAS_MIN = 3  # with fewer, every commit waits for the sick node, whoever leads
+TRANSFER_SECONDS = 3.0  # a sick leader needs longer than usual to finish its entries and hand over
+RESTART_MS = 15 * 60_000  # see `fails_readiness`
+
+
+class Demotions:
+    """Works for one process, and on the meta group's leader also for the cluster."""
+
+    def __init__(self, context: Context, meta: MetaRuntime, host: RaftHost, watch: PeerWatch) -> None:
+        self._context = context
+        self._meta = meta
+        self._host = host
+        self._watch = watch
+        self._judge: Judge | None = None
+        self._changing = asyncio.Lock()  # each change is judged by the result of the one before
+        self._started_ms = context.now_ms()
+
+    @property
+    def own(self) -> Demotion | None:
+        """This node's demotion, if it is demoted."""
+        return self._meta.directory.demoted.get(self._host.node_id)
+
+    def fails_readiness(self) -> bool:
+        """Returns whether a demotion makes this node unready. For a while after a restart, one from before does not: Kubernetes would
+        halt a rolling update at this pod."""
+        own = self.own
+        return own is not None and (own.changed_ms >= self._started_ms or self._context.now_ms() - self._started_ms >= RESTART_MS)
+
+    async def run(self) -> None:
+        """Looks again and again."""
+        context, meta = self._context, self._meta
+        while True:
+            await context.idle_timer.pause(LOOK_SECONDS)
+            if not meta.feature(features.DEMOTIONS):
+                continue
+            self._host.demoted = set(meta.directory.demoted)
+            if len(meta.directory.members) >= REPLICAS_MIN:
+                self._watch.look(context.clock.monotonic())
+            if not meta.leading:
+                self._judge = None
+            elif not self._changing.locked():
+                await self._decide()
+            if self.own is not None:
+                self._hand_over()
+
+    def _hand_over(self) -> None:
+        """Spreads this process's leaderships evenly over the healthy followers."""
+        host = self._host
+        given: Counter[str] = Counter()
+        for number in [number for number, group in host.groups.items() if group.serving]:
+            able = [node_id for node_id in host.voters_of(number) if node_id in host.present and node_id not in host.demoted]
+            for node_id in sorted(able, key=given.__getitem__):
+                if host.transfer(number, node_id, TRANSFER_SECONDS):
+                    given[node_id] += 1
+                    break
+
+    # The meta group's leader
+
+    def _up(self) -> set[str]:
+        return {self._host.node_id, *self._host.present}
+
+    async def _decide(self) -> None:
+        context = self._context
+        self._judge = self._judge or Judge(self._meta.directory)
+        automatic = context.config.auto_demote and context.config.replicas >= REPLICAS_MIN
+        async with self._changing:
+            change = self._judge.next_change(self._watch.complaints() if automatic else [], self._up(), context.clock.monotonic(),
+                                             context.now_ms())
+            if change is not None:
+                try:
+                    await self._store(change)
+                except (Unavailable, NotFound) as error:
+                    log.debug("cannot demote or promote node %s: %s", change.node_id, error)
+
+    async def order(self, node_id: str, demote: bool) -> None:
+        """Demotes or promotes a node for an operator. Raises NotFound, RequestError or Unavailable."""
+        directory = self._meta.directory
+        async with self._changing:
+            await self._meta.barrier()  # a change that timed out may still be under way
+            if not directory.members:
+                raise Unavailable("the cluster is still forming; try again")
+            if node_id not in directory.members:
+                raise NotFound("node_id", f"there is no node {node_id!r}; there are {', '.join(sorted(directory.members))}")
+            known = directory.demoted.get(node_id)
+            if demote and known is None and (why := refusal(node_id, directory, self._up())):
+                raise RequestError("node_id", f"node {node_id!r} cannot be demoted: {why}; first start, promote or add another node")
+            if demote or known is not None:
+                await self._store(by_operator(node_id, demote, known, self._context.now_ms()))
+
+    async def _store(self, change: Demotion) -> None:
+        await self._meta.put_demotion(change)
+        if change.why:
+            log.warning("node %s is demoted: %s", change.node_id, change.why)
+        else:
+            log.info("node %s may lead again", change.node_id)

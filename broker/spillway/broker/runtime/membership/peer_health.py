@@ -1,0 +1,202 @@
+"""Watches the peers of this process for gray failures, and brings its complaints to the meta group's leader.
+
+Everything is piggybacked on Raft's pulses, so a healthy cluster sends no further frame. A pulse has the sender's vitals, and timestamps
+from which the receiver gets the round trip, as in NTP. A process passes its complaints to its node's first process (see `siblings`), whose
+pulses take them to the leader.
+"""
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+
+from spillway.broker.core.directory.records import Cause
+from spillway.broker.core.sickness.symptoms import Record, Symptom, Vitals, symptom_of
+from spillway.broker.core.sickness.verdicts import MUTUAL_SECONDS, Complaint
+from spillway.broker.runtime.base.meta_group import MetaRuntime
+from spillway.broker.runtime.membership.vitals import VitalsMeter
+from spillway.broker.runtime.peers.links import Links
+from spillway.broker.runtime.peers.members import Members
+from spillway.cluster.clock import Clock
+from spillway.cluster.raft.host import RaftHost
+from spillway.cluster.raft.pulse import LATELY_SECONDS, NEAR_SECONDS
+from spillway.contract.processes import node_of, process_id
+from spillway.peer.v1.raft_pb2 import PeerComplaint, PeerHealth, PeerVitals
+from spillway.system.backup import META_GROUP
+
+FRESH_SECONDS = NEAR_SECONDS + 2.0  # for which a peer's vitals count
+SAMPLE_SECONDS = 0.5  # between two samples of a peer, at least: changes of leader cause bursts of pulses
+ROUND_TRIPS = 3  # of which the shortest counts: a slow link delays every pulse, and a busy machine only some
+REPORT_SECONDS = 2.5  # for which the complaints of another process count; it repeats them every second
+STALLED_SECONDS, SILENT_SECONDS = 1.0, 2.0  # see `_find_silent`
+MEETING_SECONDS = 30.0  # for a first connection, which may wait for DNS or for the peer's start
+_SYMPTOMS = frozenset(Cause) - {Cause.NONE, Cause.OPERATOR}
+
+
+@dataclass(slots=True)
+class _Peer:
+    vitals: Vitals = field(default_factory=Vitals)
+    record: Record = field(default_factory=Record)
+    round_trips: deque[float] = field(default_factory=lambda: deque(maxlen=ROUND_TRIPS))
+    sent_at: float = 0.0  # of its last pulse, by its own clock
+    heard_at: float = 0.0
+    sampled_at: float = 0.0
+
+
+class PeerWatch:
+    """Works for one process."""
+
+    def __init__(self, clock: Clock, meta: MetaRuntime, host: RaftHost, members: Members, links: Links) -> None:
+        self._now = clock.monotonic
+        self._directory = meta.directory
+        self._host = host
+        self._members = members
+        self._links = links
+        self._meter = VitalsMeter(clock, host)
+        self._measuring = False
+        self._peers: dict[str, _Peer] = {}
+        self._partners: tuple[object, list[str]] = (None, [])  # with the processes that they were chosen from
+        self._missing: dict[str, float] = {}  # partner without a connection -> from when on that is worth a complaint
+        self._stalled: dict[str, float] = {}  # partner -> since when a pulse of it is expected
+        self._reports: dict[str, tuple[float, list[Complaint]]] = {}  # by sender, with the time of arrival
+        self._reported: set[tuple[str, str]] = set()  # (observer, peer) of the complaints that were last passed on
+        self._leader: str | None = None
+
+        self.own: list[Complaint] = []
+        """The complaints of this process."""
+        self.on_report: Callable[[], None] = lambda: None
+        """Called when the node's first process should get `own`."""
+        host.health_for, host.health_heard = self._health_for, self._heard
+
+    def complaints(self) -> list[Complaint]:
+        """Returns all complaints that have reached this process. On the meta group's leader, those are the whole cluster's."""
+        return [*self.own, *(one for _, some in self._reports.values() for one in some)]
+
+    def unreachable(self) -> list[str]:
+        """Returns the nodes to which this process has had no connection for longer than it takes to make one."""
+        lasting = {node_of(name) for name, since in self._missing.items() if self._now() - since >= MUTUAL_SECONDS}
+        return sorted(lasting.difference(self._host.connected))
+
+    def look(self, now: float) -> None:
+        """Measures this process, and updates and reports its complaints. Call it about twice a second."""
+        on_trial = [one.node_id for one in self._directory.demoted.values() if one.automatic]
+        self._measuring = bool(on_trial) or now - self._host.busy_at < LATELY_SECONDS
+        if self._measuring:
+            self._meter.measure(now)
+        if on_trial:  # in an idle cluster, nothing else would show whether a node has recovered
+            self._host.exercise(keep_ticking=self._members.own.node_id in on_trial)
+            self._pulse_around(set(on_trial))
+
+        self._peers = {name: peer for name, peer in self._peers.items() if now - peer.heard_at < FRESH_SECONDS}
+        self._reports = {name: report for name, report in self._reports.items() if now - report[0] < REPORT_SECONDS}
+        symptoms = {name: peer.record.complaint for name, peer in self._peers.items() if peer.record.complaint is not None}
+        symptoms.update(dict.fromkeys(self._find_missing(now) + self._find_silent(now), Symptom(Cause.UNREACHABLE)))
+        self.own = [Complaint(self._members.process_id, name, symptom) for name, symptom in symptoms.items()]
+        self._report()
+        if delayed := {node_of(name) for name, peer in self._peers.items() if peer.vitals.delayed}:
+            self._pulse_around(delayed)
+
+    def _pulse_around(self, suspects: set[str]) -> None:
+        """Pulses every second to the voters of the groups that a suspect votes in. Followers seldom hear from each other otherwise, and
+        would have nobody to compare their leader with."""
+        for number, group in self._host.groups.items():
+            if group.membership.voting and not suspects.isdisjoint(group.configuration.voters):
+                for node_id in group.configuration.voters:
+                    self._host.keep_pulsing(self._members.process_of(node_id, number))
+
+    def _partners_in(self, node_id: str) -> list[str]:
+        """Returns the processes of a node with which this one has a Raft connection."""
+        members = self._members
+        if node_id == members.own.node_id:
+            return []
+        return [process_id(node_id, number) for number in members.process.partners(members.counts.get(node_id, 1))]
+
+    def _find_missing(self, now: float) -> list[str]:
+        """Returns the partners without a connection."""
+        source, known = self._partners
+        if source is not self._members.processes:
+            self._partners = self._members.processes, [name for node_id in self._members for name in self._partners_in(node_id)]
+            self._missing.update(dict.fromkeys(set(self._partners[1]).difference(known), now + MEETING_SECONDS))
+
+        missing = {name: self._missing.get(name, now) for name in self._partners[1] if self._host.hello_of(name) is None}
+        if self._missing.keys() - missing.keys():
+            self._meter.rejoined(now)
+        self._missing = missing
+        return [name for name, since in missing.items() if now >= since]
+
+    def _find_silent(self, now: float) -> list[str]:
+        """Returns the partners whose node leaves forwarded requests unanswered, and that send no pulse either.
+
+        Nodes without a common shard pulse so rarely that their connection outlives a cut by up to a minute. So a process whose requests
+        stall pulses every second. If two do so and neither hears the other, the path is dead, and not merely a shard slow."""
+        for stalled in self._links.stalled(STALLED_SECONDS):
+            for name in self._partners_in(node_of(stalled)):
+                self._stalled.setdefault(name, now)
+        for name in self._stalled:
+            self._host.keep_pulsing(name)
+        self._stalled = {name: since for name, since in self._stalled.items()
+                         if self._host.hello_of(name) is not None and self._host.pulsed_at.get(name, 0.0) < since}
+        return [name for name, since in self._stalled.items() if now - since >= SILENT_SECONDS]
+
+    def _of_this_node(self) -> list[Complaint]:
+        return [one for one in self.complaints() if node_of(one.observer) == self._members.own.node_id]
+
+    def _report(self) -> None:
+        pairs = {(one.observer, one.peer) for one in self._of_this_node()}
+        changed, self._reported = pairs != self._reported, pairs
+        self._leader = None
+        if not pairs and not changed:
+            return
+        if not self._members.process.first:
+            self.on_report()
+        elif (leader := self._host.leader_of(META_GROUP)[0]) is not None:
+            self._leader = leader
+            self._host.keep_pulsing(leader, at_once=changed)
+
+    def told(self, sender: str, complaints: Iterable[PeerComplaint]) -> None:
+        """Replaces the complaints of another process. It may only speak for its own node."""
+        self._reports[sender] = self._now(), [
+            Complaint(one.observer, one.peer, Symptom(Cause(one.cause), one.seconds, one.usual_seconds))
+            for one in complaints if node_of(one.observer) == node_of(sender) and one.cause in _SYMPTOMS]
+
+    def _health_for(self, name: str) -> PeerHealth | None:
+        """See RaftHost.health_for."""
+        if not self._measuring and name != self._leader:
+            return None
+        now = self._now()
+        health = PeerHealth(sent_at=now, complaints=encoded(self._of_this_node()) if name == self._leader else None)
+        if (peer := self._peers.get(name)) is not None:
+            health.echo = peer.sent_at + now - peer.heard_at
+        if self._measuring:
+            own = self._meter.latest
+            health.vitals.CopyFrom(PeerVitals(
+                sync_seconds=own.sync_seconds, lag_seconds=own.lag_seconds, job_seconds=own.job_seconds, cores=own.cores,
+                busy_part=own.busy_part, bytes_per_second=own.bytes_per_second, catching_up=own.catching_up))
+        return health
+
+    def _heard(self, name: str, health: PeerHealth) -> None:
+        """See RaftHost.health_heard."""
+        if health.complaints or name in self._reports:
+            self.told(name, health.complaints)
+        if not self._measuring or not health.HasField("vitals"):
+            return
+
+        now, said = self._now(), health.vitals
+        peer = self._peers[name] = self._peers.get(name) or _Peer()
+        peer.sent_at, peer.heard_at = health.sent_at, now
+        if health.echo:
+            peer.round_trips.append(max(0.0, now - health.echo))
+        peer.vitals = Vitals(said.sync_seconds, said.lag_seconds, said.job_seconds, said.cores, said.busy_part, said.bytes_per_second,
+                             said.catching_up, round_trip_seconds=min(peer.round_trips, default=0.0))
+        if now - peer.sampled_at >= SAMPLE_SECONDS:
+            peer.sampled_at = now
+            node_id, demoted = node_of(name), self._directory.demoted
+            third = (one.vitals for other, one in self._peers.items() if node_of(other) != node_id)
+            cause = demoted[node_id].cause if node_id in demoted and demoted[node_id].automatic else Cause.NONE
+            peer.record.add(symptom_of(peer.vitals, self._meter.latest, third, cause), demoted=cause is not Cause.NONE)
+
+
+def encoded(complaints: Iterable[Complaint]) -> list[PeerComplaint]:
+    """Returns complaints as they are sent."""
+    return [PeerComplaint(observer=observer, peer=peer, cause=symptom.cause, seconds=symptom.seconds, usual_seconds=symptom.usual_seconds)
+            for observer, peer, symptom in complaints]

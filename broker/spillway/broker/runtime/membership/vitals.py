@@ -1,0 +1,60 @@
+"""Measures how this process fares: its disk, its event loop and its load."""
+from __future__ import annotations
+
+from statistics import fmean, median_low
+
+from spillway.broker.core.sickness.symptoms import Vitals
+from spillway.cluster.clock import Clock
+from spillway.cluster.raft.host import RaftHost
+from spillway.cluster.raft.membership import CAUGHT_UP_ENTRIES
+
+WINDOW_SECONDS = 0.9  # a little less than between two pulses, so that each has new figures
+SYNC_KEPT_SECONDS = 5.0  # bridges the pauses of a light load, and is too short for one slow sync to cause a complaint
+REJOINED_SECONDS = 3.0  # within which a process that has connected learns how far it is behind
+
+
+class VitalsMeter:
+    """Turns the host's timings into `latest`."""
+
+    def __init__(self, clock: Clock, host: RaftHost) -> None:
+        self._clock = clock
+        self._host = host
+        self.latest = Vitals()
+        self._measured_at = self._synced_at = self._rejoined_at = clock.monotonic()
+        self._cpu = self._busy = 0.0
+
+    def rejoined(self, now: float) -> None:
+        """Notes that a peer has connected, from which this process may have to catch up."""
+        self._rejoined_at = now
+
+    def measure(self, now: float) -> None:
+        """Replaces `latest`, if enough time has passed."""
+        seconds = now - self._measured_at
+        if seconds < WINDOW_SECONDS:
+            return
+
+        timings, cpu, busy = self._host.timings, self._clock.cpu(), self._clock.busy()
+        sync = self.latest.sync_seconds if now - self._synced_at < SYNC_KEPT_SECONDS else 0.0
+        if timings.syncs:
+            sync, self._synced_at = median_low(timings.syncs), now
+        self.latest = Vitals(
+            sync_seconds=sync, lag_seconds=fmean(timings.tick_lags or [0.0]), job_seconds=min(timings.pulses, default=0.0),
+            cores=(cpu - self._cpu) / seconds, busy_part=(busy - self._busy) / seconds, bytes_per_second=timings.bytes_written / seconds,
+            catching_up=self._catching_up(now))
+
+        self._measured_at, self._cpu, self._busy = now, cpu, busy
+        timings.syncs.clear()
+        timings.tick_lags.clear()
+        timings.bytes_written = 0
+
+    def _catching_up(self, now: float) -> bool:
+        """A process that falls behind while it is connected is not catching up: it is too slow."""
+        groups = self._host.groups.values()
+        if any(group.installing or group.recovery is not None for group in groups):
+            self._rejoined_at = now
+            return True
+        if now - self._rejoined_at < REJOINED_SECONDS and any(
+                group.membership.leader_commit - group.engine.applied > CAUGHT_UP_ENTRIES for group in groups):
+            self._rejoined_at = now
+            return True
+        return False

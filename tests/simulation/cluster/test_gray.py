@@ -1,0 +1,29 @@
+"""Tests demotions in simulated clusters, and that the checkers of `gray` notice a broken rule."""
+from __future__ import annotations
+
+import pytest
+from spillway.broker.core.sickness import symptoms
+
+from tests.simulation.cluster.gray import UNNOTICED_CUT, GrayWorld, Plot
+from tests.simulation.cluster.violation import Violation
+
+
+@pytest.mark.parametrize("plot", [
+    Plot("slow disk", hits_meta_leader=True, another_dies=True), Plot("slow link", processes=2), Plot("little CPU"), Plot("one-way cut"),
+    Plot(UNNOTICED_CUT)], ids=lambda plot: plot.fault)
+def test_a_sick_node_gives_up_its_leaderships_until_it_is_well(plot: Plot) -> None:
+    assert GrayWorld(1, plot).run()["demotions"] == 1
+
+
+def test_a_node_that_works_hard_is_spared(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without that rule, the same run demotes it, and the checker notices."""
+    assert not GrayWorld(1, Plot("hard work")).run()["demotions"]
+    monkeypatch.setattr(symptoms, "_works_hard", lambda peer, others: False)
+    with pytest.raises(Violation, match="may be demoted"):
+        GrayWorld(1, Plot("hard work")).run()
+
+
+def test_latency_that_does_not_recover_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(GrayWorld, "_has_given_up", lambda world, node_id: True)
+    with pytest.raises(Violation, match="requests take"):
+        GrayWorld(1, Plot("slow link")).run()
