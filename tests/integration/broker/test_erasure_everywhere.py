@@ -55,7 +55,7 @@ STAYING = {"COUNTS", "DROP_COUNTS", "FINISHED", "MARK", "MARKED", "LAPSES"}
 NAMELESS = {"BODY_USERS", "SHARING", "PLACED", "UID_TAG", "PRODUCER", "STATS", "CLOCK", "ACCOUNTS", "ACCOUNT", "ACCOUNT_TOTAL",
             "ACCOUNT_IDS", "ACCOUNTS_SINCE", "DEDUP", "DEDUP_DUE", "COPIER", "SETTINGS_REVISION", "KEPT_SPAN", "KEPT_SHARES", "FORGOTTEN",
             "ERASED_INDEX", "meta_KIND", "meta_ROUTE", "meta_MEMBER", "meta_HOME", "meta_TOKEN", "meta_LEVEL", "meta_IDENTITY",
-            "meta_COLOCATED", "meta_MOVING", "LOG_IDS", "ENTRY_VERSION"}
+            "meta_COLOCATED", "meta_MOVING", "meta_DEMOTION", "LOG_IDS", "ENTRY_VERSION"}
 # What has names, but is not certain to be there at the time of the backup.
 ELSEWHERE = {"PENDING": "lasts only as long as the erasure", "KEPT_ORDER": "is written below feature level 5, and has no key",
              "SKIPS": "test_accounts.py erases it", "HEALTH": "test_tenant_watch.py erases it",

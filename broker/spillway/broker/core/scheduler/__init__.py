@@ -2,7 +2,7 @@
 
 `scheduler` picks, and says in its docstring what is guaranteed. `index` has what waits, `flows` what is known of each flow, `demands` what
 is asked for on demand, and `limits` how much may be out. `limit_parts` divides rates between processes, and `permit_pool` and
-`permit_claims` keep `leases_max` among them. Others use the names below.
+`permit_claims` keep `leases_max` among them. `pairing` says which dispatcher a process prefers. Others use the names below.
 """
 from __future__ import annotations
 

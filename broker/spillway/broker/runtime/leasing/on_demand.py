@@ -12,9 +12,9 @@ from collections import defaultdict
 from collections.abc import Callable
 
 from spillway.broker.core.directory import Destination
-from spillway.broker.core.pairing import Place
 from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.core.scheduler.flows import BundleDemand, Subscription
+from spillway.broker.core.scheduler.pairing import Place
 from spillway.broker.runtime.base.lease_buffers import LeaseBuffer
 from spillway.broker.runtime.base.topology import Topology
 from spillway.broker.runtime.leasing.demand_stream import DemandStream

@@ -1,7 +1,7 @@
 """Decides in which order a process offers a destination's work to the streams on demand.
 
-Usually each process prefers its own dispatcher; see `core.pairing`. For some destinations it is better that all processes prefer the
-same one: see `_needs_one_dispatcher`. That also holds for those that are rarely used, as each further dispatcher would open its own
+Usually each process prefers its own dispatcher; see `core.scheduler.pairing`. For some destinations it is better that all processes prefer
+the same one: see `_needs_one_dispatcher`. That also holds for those that are rarely used, as each further dispatcher would open its own
 connections, and see too few responses to tell an outage from a bad event.
 """
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from spillway.broker.core.directory import Destination
-from spillway.broker.core.pairing import Place, dispatchers_for
+from spillway.broker.core.scheduler.pairing import Place, dispatchers_for
 from spillway.broker.runtime.base.topology import Topology
 from spillway.broker.runtime.leasing.demand_stream import DemandStream
 from spillway.contract.limits import CONCURRENCY, JOINED_WAIT_MS_MIN

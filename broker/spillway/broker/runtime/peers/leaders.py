@@ -4,7 +4,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable
 
-from spillway.broker.core.pairing import Place, place_of
+from spillway.broker.core.scheduler.pairing import Place, place_of
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.peers.members import Members

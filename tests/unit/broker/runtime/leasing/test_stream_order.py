@@ -3,9 +3,9 @@ from __future__ import annotations
 
 import pytest
 from spillway.broker.core.directory import HttpTarget, destination
-from spillway.broker.core.pairing import place_of
 from spillway.broker.core.policy import Policy
 from spillway.broker.core.scheduler import Consumer
+from spillway.broker.core.scheduler.pairing import place_of
 from spillway.broker.runtime.base.lease_buffers import LeaseBuffer
 from spillway.broker.runtime.base.topology import Topology
 from spillway.broker.runtime.leasing.demand_stream import DemandStream

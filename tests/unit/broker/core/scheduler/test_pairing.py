@@ -4,7 +4,7 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
-from spillway.broker.core.pairing import ZONE_LOAD_MAX, dispatchers_for, place_of
+from spillway.broker.core.scheduler.pairing import ZONE_LOAD_MAX, dispatchers_for, place_of
 
 POSITIONS = [(step + 0.5) / 50 for step in range(50)]
 
