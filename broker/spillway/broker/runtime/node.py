@@ -121,7 +121,7 @@ class Node:
                                    lambda: meta.feature(features.PARCELS), tls)
         self.reroute = Reroute(context, shards, leaders, links, members)
         unscheduled: list[ShardRuntime] = []
-        self.rounds = rounds = Rounds(clock, admission)
+        self.rounds = rounds = Rounds(clock, admission, lambda: len(members.processes))
         self.releasing = Releasing(context, shards, scheduler)
         self._shared = Surroundings(context, scheduler, self.timers, shards.deliveries, shards.history, gates, self.checkpoints,
                                     self.topology, self.reroute, rounds, self.releasing, meta.ttl_destinations,

@@ -4,10 +4,14 @@ That work comes in small pieces for all shards, and an entry costs as much as te
 with a rest between them. The rest grows while the process is busy, and shrinks while it has time to spare. So light load never waits, and
 callers that wait for each answer are not slowed down to idleness.
 
+A process of a large cluster keeps more time spare. Its shards have their replicas and their senders in many different processes, so small
+rounds share no frames, and a longer rest saves more.
+
 Time for other work, such as a flood to a plain destination, does not count as busy. `admission` says how long a rest may be.
 """
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from spillway.broker.core.admission.controller import REST_LONG, STEP_SECONDS
@@ -20,6 +24,8 @@ ROUND_OPERATIONS: Final = 1024  # a larger round would save next to nothing
 BUSY_PART: Final = 0.65  # of the time, in which the process runs or waits for a core; the rest grows above it
 SPARE_PART: Final = 0.5  # it shrinks below this
 ELASTIC_TIMES: Final = 2.5  # for which that time counts if elastic work is alone, as nobody waits for a round then
+SMALL_CLUSTER_PROCESSES: Final = 16  # above this, that time counts for more, in proportion to the cluster's processes
+LARGE_CLUSTER_TIMES: Final = 1.2  # at most; more would save further CPU time, and add latency
 GROWTH: Final = 2.0
 SHRINKING: Final = 0.8
 OTHER_WEIGHT: Final = 0.125  # what another message or lease costs, in operations
@@ -30,7 +36,7 @@ FULL_RATE = 1500.0  # operations a second that are worth the longest rest
 class Rounds:
     """Works for all shards of a process."""
 
-    def __init__(self, clock: Clock, admission: Admission) -> None:
+    def __init__(self, clock: Clock, admission: Admission, cluster_processes: Callable[[], int]) -> None:
         self.rest = 0.0
         """Seconds between rounds."""
         self.resting = False
@@ -41,6 +47,7 @@ class Rounds:
         """Copies and leases on demand of this step."""
         self.riders = Riders()
         self._admission = admission
+        self._cluster_processes = cluster_processes
         self._stepped_at = clock.monotonic()
         self._rate = 0.0
 
@@ -53,6 +60,8 @@ class Rounds:
         part, operations = self._admission.busy, self.operations
         if self._admission.elastic_alone:
             part *= ELASTIC_TIMES
+        else:
+            part *= min(LARGE_CLUSTER_TIMES, max(1.0, self._cluster_processes() / SMALL_CLUSTER_PROCESSES))
         if self.others:
             part *= operations / (operations + OTHER_WEIGHT * self.others)
         self._stepped_at, self.operations, self.others = now, 0, 0

@@ -15,10 +15,10 @@ MANY = 2000  # operations a second
 class Process:
     """A Clock with Rounds."""
 
-    def __init__(self):
+    def __init__(self, cluster_processes=3):
         self.now = self.worked = 0.0
         self.admission = Admission(self)
-        self.rounds = Rounds(self, self.admission)
+        self.rounds = Rounds(self, self.admission, lambda: cluster_processes)
 
     def monotonic(self):
         return self.now
@@ -39,6 +39,11 @@ class Process:
 
 def test_a_process_with_time_to_spare_never_rests():
     assert Process().run(10, 0.45, MANY) == 0
+
+
+@pytest.mark.parametrize(("processes", "busy", "rests"), [(16, 0.6, False), (64, 0.6, True), (1000, 0.45, False)])
+def test_rounds_begin_sooner_in_a_large_cluster_but_not_under_light_load(processes, busy, rests):
+    assert (Process(processes).run(10, busy, MANY) > 0) == rests
 
 
 def test_the_rest_grows_under_load_and_ends_with_it():
