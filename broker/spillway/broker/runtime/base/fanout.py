@@ -6,6 +6,7 @@ Filters run on the node's only thread, and a request has up to 4096 messages for
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from itertools import islice
 from math import ceil
 from typing import NamedTuple
 
@@ -109,6 +110,10 @@ class Fanout:
     def is_constant(self, subscriptions: Subscriptions) -> bool:
         """Returns whether all messages of a tenant go to the same targets."""
         return not self._filters and not any(one.filter for some in subscriptions.values() for one in some)
+
+    def possible_subscriptions(self, source: str, most: int) -> list[Subscription]:
+        """Returns subscriptions to the first targets that a route offers."""
+        return [Subscription(name) for name in islice(self._offered[source], most)]
 
     def likely_copies(self, tenant: str, subscriptions: Subscriptions) -> int:
         """Returns how many copies a message of a tenant will probably make."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from collections import Counter
-from itertools import accumulate
+from itertools import accumulate, count
 
 from spillway.broker.core.access import Grants
 from spillway.broker.core.admission import prices
@@ -20,6 +20,10 @@ from spillway.v1.message_pb2 import ERROR_CODE_RESOURCE_EXHAUSTED, ItemError
 
 # A call must begin and end within these times after its arrival. Both lie below the usual timeout of senders, which is 10 s.
 BEGIN_SECONDS, END_SECONDS = 6.0, 9.0
+# Tenants that came together would be refused together and retry together, and every such wave would keep the process from its quiet
+# tenants. So each account gets somewhat more or less time to begin. That jitter grows with every other account that waits.
+JITTER_SECONDS_EACH, JITTER_SECONDS_MAX = 0.25, 2.0
+GOLDEN_RATIO = 1.618034  # the fractions of its multiples are spread evenly, however many are taken
 # A request that would not end in time is refused whole, unless it has waited less than this. Then it is too large for any call, and gets
 # in only because each repetition stores some more.
 FRESH_SECONDS = 1.0
@@ -33,7 +37,8 @@ TOO_FAST = "the tenant sends faster than its share of this node allows; this rec
 class _Waiting:
     """The calls of one account that have records waiting."""
 
-    def __init__(self) -> None:
+    def __init__(self, begin_seconds: float) -> None:
+        self.begin_seconds = begin_seconds  # the same for all its calls, so that they run out of time in their order
         self.calls = 0
         self.size = 0  # of them all, in bytes
         self.first = asyncio.Lock()  # is held by the oldest call until its last slice has entered; the others get it in order
@@ -109,6 +114,7 @@ class PacedSending:
         self._waiting: dict[bytes, _Waiting] = {}  # by account
         self._waiting_bytes = 0
         self._entering: Counter[bytes] = Counter()  # by account: the calls that have not entered whole
+        self._jitter_steps = count()
         admission.in_turn = self._entering
 
     async def send(self, sent: Sent, grants: Grants | None, elastic: list[Part], costs: list[float]) -> tuple[bytes, list[ItemError]]:
@@ -124,7 +130,7 @@ class PacedSending:
         return self._sending.response(outcome)
 
     async def _in_turn(self, sent: Sent, grants: Grants | None, part: Part, costs: list[float], outcome: Outcome, size: int) -> None:
-        waiting = self._waiting.get(part.account) or _Waiting()
+        waiting = self._waiting.get(part.account) or _Waiting(self._next_begin_seconds())
         own = waiting.size + size
         if own > ACCOUNT_BYTES_MAX or (own > SMALL_BYTES and self._waiting_bytes + size > BYTES_MAX):
             self._refuse(part.positions, outcome)
@@ -148,9 +154,10 @@ class PacedSending:
         """Stores the records of a plan until the time is up. Returns how many it got through."""
         admission, loop = self._admission, asyncio.get_running_loop()
         came, costs, place = loop.time(), plan.costs, _Place(part.account, waiting, self._entering)
+        begin_by = came + waiting.begin_seconds
         start, repeated = 0, 1
         try:
-            async with asyncio.timeout_at(came + BEGIN_SECONDS):
+            async with asyncio.timeout_at(begin_by):
                 await place.wait()
             last_entered = loop.time()
             while start < len(costs) and (waited := loop.time() - came) <= END_SECONDS:
@@ -159,7 +166,7 @@ class PacedSending:
                         waited + waiting.seconds_for(sum(costs[start:plan.request_end(start)])) > END_SECONDS):
                     break
 
-                async with asyncio.timeout_at(came + (END_SECONDS if start else BEGIN_SECONDS)):
+                async with asyncio.timeout_at(came + END_SECONDS if start else begin_by):
                     entered = await admission.enter(part.account, sum(costs[start:end]), sum(costs[start:]), part.weight, start > 0)
                 end = min(end, plan.slice_end(start, admission.slice * repeated))  # slices are smaller once a quiet tenant has come
                 admission.shrink(entered, sum(costs[start:end]))
@@ -187,6 +194,10 @@ class PacedSending:
         finally:
             place.give_up()
         return start
+
+    def _next_begin_seconds(self) -> float:
+        fraction = next(self._jitter_steps) * GOLDEN_RATIO % 1
+        return BEGIN_SECONDS + min(JITTER_SECONDS_MAX, JITTER_SECONDS_EACH * len(self._waiting)) * (2 * fraction - 1)
 
     def _refuse(self, positions: list[int], outcome: Outcome) -> None:
         self._admission.refused += 1

@@ -8,6 +8,7 @@ from typing import Final
 from spillway.broker.core.access import PRODUCE, Grants
 from spillway.broker.core.admission import accounts, prices
 from spillway.broker.core.policy import tenant_policy
+from spillway.broker.core.tenant_settings import Subscription
 from spillway.broker.runtime.base.admission import BURSTS, IMPORTS, JOB_WEIGHT
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.fanout import Fanout, Subscriptions
@@ -19,7 +20,10 @@ from spillway.peer.v1.queue_view_pb2 import ProduceRecordView
 from spillway.v1.queue_service_pb2 import LANE_BULK
 
 SAMPLE: Final = 16  # records that stand for a plain request
-READ_SECONDS: Final = 0.25  # for subscriptions; records without them are refused later, and cause nothing
+READ_SECONDS: Final = 0.25  # for subscriptions
+# Subscriptions that come later may still be in time for the records, so we assume this many. A few events then stay prompt, and a burst
+# waits for its turn.
+ASSUMED_SUBSCRIPTIONS: Final = 16
 REFUSED: Final = b"\0refused"  # the account of records that the caller may not send, or it could use up another tenant's allowance
 
 
@@ -117,8 +121,11 @@ class Bill:
         return fanout.likely_copies(tenant, self._subscriptions(fanout, subjects))
 
     def _subscriptions(self, fanout: Fanout, subjects: list[bytes]) -> Subscriptions:
-        return {source: settings.subscriptions for source, subject in zip(fanout.subscribed_sources, subjects, strict=False)
-                if self._reading is not None and (settings := self._reading.settings(subject)) is not None}
+        found: dict[str, Sequence[Subscription]] = {}
+        for source, subject in zip(fanout.subscribed_sources, subjects, strict=False):
+            settings = None if self._reading is None else self._reading.settings(subject)
+            found[source] = fanout.possible_subscriptions(source, ASSUMED_SUBSCRIPTIONS) if settings is None else settings.subscriptions
+        return found
 
 
 def charge_plain(records: Plain, size: int, context: Context, rules: Rules) -> Part | None:

@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import pairwise
 from math import ceil
 
 import pytest
@@ -9,8 +10,9 @@ from spillway.broker.core.access import PRODUCE, Grants, Scope
 from spillway.broker.core.admission import accounts, controller, prices
 from spillway.broker.runtime.base.admission import BACKLOGS, STUCK_SECONDS
 from spillway.broker.runtime.leasing.granting import BACKLOG_MS
+from spillway.broker.runtime.peers.tenant_cache import TenantCache
 from spillway.broker.services.rpc.principal import Principal, enter
-from spillway.broker.services.traffic import paced_send
+from spillway.broker.services.traffic import paced_send, pricing
 from spillway.broker.services.traffic.produce import call_of
 from spillway.broker.services.traffic.send import Sending, Sent
 from spillway.broker.serving import simple_service
@@ -131,6 +133,27 @@ async def test_under_overload_the_first_calls_are_stored_whole_and_the_others_no
     counts = [len(stored(one)) for one in await time.finish(asyncio.gather(*calls), 9.9)]
     assert set(counts) == {0, size} and counts == sorted(counts, reverse=True)
     assert sum(counts) >= paced_send.BEGIN_SECONDS * RATE
+
+
+async def test_tenants_that_came_together_are_not_refused_together(admission, send, time):
+    admission.controller.rate = PRICE / 100
+    calls, refused = [send(records(SLICE, f"t{i}", lane=LANE_BULK)) for i in range(80)], [0]
+    for _ in range(18):
+        await time.run(0.5)
+        refused.append(admission.refused)
+    assert all(call.done() for call in calls) and refused[-1] >= 75
+    assert max(after - before for before, after in pairwise(refused)) <= 16
+
+
+@pytest.mark.parametrize(("count", "prompt"), [(1, True), (SLICE // 2, False)])
+async def test_a_burst_is_not_prompt_because_its_subscriptions_came_late(hub, admission, send, time, monkeypatch, count, prompt):  # noqa: F811
+    await subscribe(hub, {"a": {}, "b": {}, "c": {}})
+    with monkeypatch.context() as late:
+        late.setattr(TenantCache, "row", lambda *_: None)
+        call = send(records(count, destination="s"))
+        await time.run(1.5 * pricing.READ_SECONDS)
+    assert (admission.prompt > 0) == prompt
+    call.cancel()
 
 
 async def test_a_tenants_calls_are_stored_in_the_order_of_their_arrival(send, time):
