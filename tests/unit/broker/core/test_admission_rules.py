@@ -176,6 +176,22 @@ def test_late_commits_lower_the_rate_of_an_idle_loop_and_a_slow_disk_does_not(qu
     assert steering.rate < before / 2 if falls else steering.rate > 2 * before
 
 
+@pytest.mark.parametrize("wave", [False, True])
+def test_the_rate_recovers_soon_from_a_stall_only_if_a_wave_of_calls_has_caused_it(wave):
+    shares = Accounts()
+    shares.take(b"quiet", 0.0, 0.0)
+    steering = Controller(shares)
+    steering.committed(0.001)
+    if wave:
+        steering.note_wave()
+    steering.committed(0.3)
+    steering.step(0.4, 1.0, 0.0, 0.0, 0.0)
+    assert steering.rate == RATE_MIN
+    for _ in range(20):
+        steering.step(0.1, 0.2, 0.0, 0.0, 0.1 * steering.rate)
+    assert steering.rate > 3 * RATE_START if wave else steering.rate < RATE_START
+
+
 def test_the_allowance_can_fall_when_most_tenants_are_heavy():
     accounts = Accounts()
     for i in range(20):

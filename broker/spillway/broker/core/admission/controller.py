@@ -37,6 +37,7 @@ LATE_SECONDS, LATE_TIMES = 0.05, 3  # a commit is late if it takes that much lon
 QUICKEST_DRIFT: Final = 1.001  # at each step, so that a slower disk is learned in minutes
 WARY_SECONDS = 3.0  # after a late commit, the rate rises slowly
 DRAIN_SECONDS = 1.0  # after the first quiet tenant, late commits come from what entered before, and say nothing of the rate
+WAVE_SECONDS = 1.0  # for which a wave of large calls shows in the load
 REST_SHORT, REST_LONG = 0.05, 0.12  # between rounds
 REST_BESIDE = 0.03  # unless most work is prompt. Quiet tenants must not wait for what makes elastic work cheaper
 REST_ALONE = 0.08  # without quiet tenants. Slices wait for rounds, so longer ones would shrink the window until cores stand idle
@@ -56,7 +57,7 @@ class Controller:
         self._tight = False
         self._peak = 0.0  # of the loads, lately
         self._quickest, self._slowest = inf, 0.0  # of commits: lately, and in this step
-        self._wary = self._draining = 0.0  # seconds that are left
+        self._wary = self._draining = self._wave = 0.0  # seconds that are left
 
     @property
     def slice(self) -> float:
@@ -75,6 +76,11 @@ class Controller:
         if seconds > self._slowest:
             self._slowest = seconds
 
+    def note_wave(self) -> None:
+        """Notes that a wave of calls is being parsed or refused. Its load lowers the rate like any other. But the rate has not caused
+        it, so neither its late commits nor its peak keep the rate from rising again."""
+        self._wave = WAVE_SECONDS
+
     def stored(self, seconds: float) -> None:
         """Notes how long a slice was in the window."""
         if not self._accounts.quiet:
@@ -88,7 +94,8 @@ class Controller:
         self.prompt += gain * (prompt / seconds - self.prompt)
         self.elastic += gain * (elastic / seconds - self.elastic)
         self._draining -= seconds
-        late = self._draining <= 0 and self._slowest > LATE_SECONDS + LATE_TIMES * self._quickest
+        self._wave -= seconds
+        late = self._draining <= 0 and self._wave <= 0 and self._slowest > LATE_SECONDS + LATE_TIMES * self._quickest
         self._quickest, self._slowest = self._quickest * QUICKEST_DRIFT, 0.0
         self._wary = WARY_SECONDS if late else self._wary - seconds
         self._tight = bool(shares.quiet) and max(load, self.load) > TIGHT
@@ -99,7 +106,7 @@ class Controller:
 
         self._alone = SLICE_MAX
         floor, worst = max(RATE_MIN, FLOOR_PART * self.prompt), max(self.load, dispatcher_load)
-        self._peak = max(worst, self._peak - PEAK_FALL * seconds)
+        self._peak = max(worst if self._wave <= 0 else dispatcher_load, self._peak - PEAK_FALL * seconds)
         mostly_prompt = self.prompt > 2 * self.elastic
         if worst > HIGH:
             self.rate = (0.7 if worst > FULL else 0.85) * min(self.rate, self.elastic)
@@ -114,7 +121,7 @@ class Controller:
         if worst < LOW:
             shares.allowance += accounts.ALLOWANCE_MIN * seconds if self.rest_max <= REST_SHORT else 0.0
             room = min(1.0, (HIGH - max(worst, load)) / NEAR) if load < HIGH else 0.0
-            self.rate += 0.02 * self.rate if self._wary > 0 else max(RATE_STEP * room, RISE * (LOW - self._peak) * self.rate)
+            self.rate += 0.02 * self.rate if self._wary > 0 else max(RATE_STEP * room, RISE * (LOW - max(worst, self._peak)) * self.rate)
         if late:
             self.rate *= 0.7
         self.rate = max(floor, min(self.rate, 2 * self.elastic + RATE_START))

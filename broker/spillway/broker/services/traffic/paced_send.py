@@ -14,6 +14,7 @@ from itertools import accumulate, count
 from spillway.broker.core.access import Grants
 from spillway.broker.core.admission import prices
 from spillway.broker.runtime.base.admission import STUCK_SECONDS, Admission
+from spillway.broker.services.rpc.large_calls import LargeCalls
 from spillway.broker.services.traffic.pricing import Part, slice_end
 from spillway.broker.services.traffic.send import Outcome, Sending, Sent
 from spillway.v1.message_pb2 import ERROR_CODE_RESOURCE_EXHAUSTED, ItemError
@@ -111,11 +112,17 @@ class PacedSending:
     def __init__(self, sending: Sending, admission: Admission) -> None:
         self._sending = sending
         self._admission = admission
+        self._large_calls = LargeCalls(admission.controller.note_wave)
         self._waiting: dict[bytes, _Waiting] = {}  # by account
         self._waiting_bytes = 0
         self._entering: Counter[bytes] = Counter()  # by account: the calls that have not entered whole
         self._jitter_steps = count()
         admission.in_turn = self._entering
+
+    async def give_way(self, sent: Sent) -> None:
+        """Returns when the caller may go through all records of a call. One that joins the requests of many tenants never waits."""
+        if not sent.prompt_only:
+            await self._large_calls.turn(sent.views[0].tenant, len(sent.views), sent.size)
 
     async def send(self, sent: Sent, grants: Grants | None, elastic: list[Part], costs: list[float]) -> tuple[bytes, list[ItemError]]:
         """Is like `Sending.send`. `costs` has the price of each record."""
@@ -142,6 +149,7 @@ class PacedSending:
         try:
             plan = _Plan(part.positions, costs, outcome.shards, list(sent.request_sizes))
             if left := plan.positions[await self._in_slices(sent, grants, part, plan, outcome, waiting):]:
+                await self._large_calls.turn(sent.views[left[0]].tenant, len(left), size)
                 self._refuse(left, outcome)
         finally:
             self._waiting_bytes -= size

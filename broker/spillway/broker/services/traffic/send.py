@@ -25,6 +25,7 @@ from spillway.v1.simple_service_pb2 import Receipt, SendRequest, SendResponse
 
 ROUNDS_MAX = 8
 FIRST_STREAM = 1 << 48  # each call takes turns with the Produce streams as one more, above their numbers
+_NOT_STORED = SendResponse(receipts=[Receipt()]).SerializeToString()
 
 
 class Sent(NamedTuple):
@@ -121,7 +122,9 @@ class Sending:
         heads = self._heads
         receipts = [heads[shard] + sequence.to_bytes(8, "little") for shard, sequence in zip(shards, sequences, strict=True)]
         for i in range(len(shards)) if duplicates or min(sequences) <= REPETITION else ():
-            if (sequence := sequences[i]) <= REPETITION or i in duplicates:
+            if not (sequence := sequences[i]) and i not in duplicates:
+                receipts[i] = _NOT_STORED
+            elif sequence <= REPETITION or i in duplicates:
                 receipt = Receipt(shard=sequence and shards[i], sequence=0 if sequence == REPETITION else sequence,
                                   duplicate=i in duplicates)
                 receipts[i] = SendResponse(receipts=[receipt]).SerializeToString()

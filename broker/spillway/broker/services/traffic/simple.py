@@ -74,6 +74,7 @@ class SimpleService:
         check_some("records", len(records := request.records), limits.RECORDS_PER_REQUEST_MAX)
         if request.request_sizes and (len(request.request_sizes) > len(records) or sum(request.request_sizes) != len(records)):
             raise RequestError("request_sizes", f"must add up to the number of records, {len(records)}; or leave it out")
+        await self._sending.give_way(request)
         bill = self._bill(request.views, grants := restricted(PRODUCE))
         if not bill.ready:
             await bill.read()

@@ -135,6 +135,17 @@ async def test_under_overload_the_first_calls_are_stored_whole_and_the_others_no
     assert sum(counts) >= paced_send.BEGIN_SECONDS * RATE
 
 
+async def test_a_quiet_call_is_priced_before_most_of_a_wave_and_the_waves_tenant_keeps_its_order(admission, send, time, monkeypatch):
+    priced, is_prompt = [], admission.is_prompt
+    monkeypatch.setattr(admission, "is_prompt", lambda tenant, price: priced.append((tenant, price)) or is_prompt(tenant, price))
+    calls = [*(send(records(1000)) for _ in range(10)), send(records(1)), send(records(1, "quiet"))]
+    await time.run(1, lambda: len(priced) == len(calls))
+    assert [tenant for tenant, _ in priced].index(b"quiet") <= 2
+    assert [price > SLICE * PRICE for tenant, price in priced if tenant == b"t"] == [True] * 10 + [False]
+    for call in calls:
+        call.cancel()
+
+
 async def test_tenants_that_came_together_are_not_refused_together(admission, send, time):
     admission.controller.rate = PRICE / 100
     calls, refused = [send(records(SLICE, f"t{i}", lane=LANE_BULK)) for i in range(80)], [0]
