@@ -16,7 +16,7 @@ COMPILED := $(addprefix tests/,torture/test_torture.py delivery $(patsubst %,int
   web/test_segment.py tidy/test_tidy.py) $(COMPUTED)
 LATER := $(if $(ONCE),$(COMPUTED:%=--compiled-later=%))
 
-.PHONY: release test-release rename help archive chdb kube tofu test-go go-code run native wheel demo test test-all test-native test-newest lock sim sim-priced sim-scale sim-raft torture delivery kafka fuzz lint released protos client-code cli-page settings-page policies screenshots bench plots clean venv dev
+.PHONY: release test-release rename help archive chdb kube tofu test-go go-code run native wheel demo test test-all test-native test-newest lock sim sim-priced sim-scale sizes sim-raft torture delivery kafka fuzz lint released protos client-code cli-page settings-page policies screenshots bench plots clean venv dev
 
 help:  ## list these commands
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 15
@@ -78,6 +78,9 @@ sim-priced: dev  ## simulate quiet customers beside troublemakers, with prices f
 
 sim-scale: dev  ## simulate a large cluster with prices for work, and print JSON (ARGS="--processes 64 --destinations 100", "--help")
 	@$(PY) -m tests.simulation.scale $(ARGS)
+
+sizes: dev native  ## simulate for half an hour, and write the table of docs/operate/sizing.md
+	@$(PY) -m tests.simulation.scale.sizes
 
 sim-raft: dev  ## simulate Raft alone under faults with 300 seeds (ARGS="--seeds 2000 --first 0" or "--seed 7")
 	@$(PY) -m tests.simulation.raft --seeds 300 --first 10000 $(ARGS)

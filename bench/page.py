@@ -90,11 +90,6 @@ def _features(results: Results) -> str:
         f"{max(memory['first_rss_full'], memory['second_rss_full']) // 10**6} MB."))
 
 
-def _sizes(results: Results) -> str:
-    return _table(("copies/s", "cores for nodes", "dispatchers", "web"),
-                  [[number(rate), *(number(cores(results, program, rate)) for program in PROGRAMS)] for rate in (10_000, 100_000)])
-
-
 def _latency(results: Results) -> str:
     def cell(found: Results) -> str:
         return "overloaded" if (found["kept"] or 1) < KEPT_MIN else f"{number(found['p50_ms'])} ({number(found['p99_ms'])})"
@@ -159,7 +154,7 @@ def _headlines(results: Results) -> str:
 
 
 PARTS: dict[str, Callable[[Results], str]] = {
-    "machine": _machine, "costs": _costs, "features": _features, "sizes": _sizes, "latency": _latency, "neighbours": _neighbours,
+    "machine": _machine, "costs": _costs, "features": _features, "latency": _latency, "neighbours": _neighbours,
     "failover": _failover, "peers": _peers, "headlines": _headlines}
 
 

@@ -96,7 +96,7 @@ def test_zones_and_ports(objects: list[Object]) -> None:
 
 
 def test_two_zones_carry_the_load_that_the_page_names(objects: list[Object]) -> None:
-    """The example has the cores that the formula of performance.md gives for the measured CPU times."""
+    """The example has the cores that the formula of sizing.md gives for the measured CPU times."""
     text, results = (ROOT / "docs/operate/aws.md").read_text(), json.loads((ROOT / "docs/plots/results.json").read_text())
     rows = re.findall(r"^\| (\w+) \| (\d+) \|", text, re.MULTILINE)
     copies_per_second = int(re.search(r"carries ([\d,]+) copies a second", text)[1].replace(",", ""))

@@ -1,8 +1,11 @@
 """Runs the simulation of large clusters at a small size."""
 from __future__ import annotations
 
+import json
+
 import pytest
 
+from tests.simulation.scale import sizes
 from tests.simulation.scale.measuring import measure
 from tests.simulation.scale.setting import Setting
 
@@ -18,6 +21,14 @@ def test_a_tenant_gets_one_batch_for_each_wait_from_all_processes():
     found = measure(Setting(processes=6, shards=12, rate=20, tenants=1, destinations=1, batch_wait=0.5, concurrency=2, lead_in=1))
     assert found["arrivals"]["part"] == 1
     assert found["copies_per_request"] == pytest.approx(6 * 20 * 0.5, rel=0.15)
+
+
+def test_the_sizing_page_shows_the_committed_results_and_no_cluster_that_fell_behind():
+    runs, text = json.loads(sizes.RESULTS.read_text()), sizes.PAGE.read_text()
+    assert len(runs) == len(sizes.RUNS) and sizes.page(text, runs) == text
+    runs[0]["arrivals"]["part"] = 0.87
+    with pytest.raises(ValueError, match="87"):
+        sizes.page(text, runs)
 
 
 @pytest.mark.parametrize("wrong", [{"processes": 0}, {"nodes": 5}, {"destinations": 301}, {"rate": float("nan")}, {"sick": "flu"}])
