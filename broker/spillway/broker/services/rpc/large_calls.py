@@ -12,12 +12,12 @@ from collections.abc import Callable
 SMALL_RECORDS = 128  # a call of this size takes about a millisecond
 STEP_RECORDS = 512  # are handled before the loop gets to run
 PASSES = 8  # of the event loop between two steps, which is enough for a turn of the shards
-WAVE_RECORDS = 2048  # of one tenant that wait here; so many delay commits, although the loop runs in between
+WAVE_RECORDS = 2048  # if one tenant has this many waiting here, commits will be late although the loop runs in between
 WAITING_BYTES_MAX = 64 << 20  # further calls go on at once, to where their memory is bounded
 
 
 class LargeCalls:
-    """Works for all Send calls of a process."""
+    """Queues the large Send calls of one process, and calls `on_wave` while one tenant has many of them."""
 
     def __init__(self, on_wave: Callable[[], None]) -> None:
         self._on_wave = on_wave
