@@ -27,3 +27,7 @@ def test_latency_that_does_not_recover_is_seen(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(GrayWorld, "_has_given_up", lambda world, node_id: True)
     with pytest.raises(Violation, match="requests take"):
         GrayWorld(1, Plot("slow link")).run()
+
+
+def test_a_process_that_seldom_hears_from_a_cured_node_does_not_keep_it_demoted():
+    assert GrayWorld(826601838).run()["demotions"] == 1

@@ -90,6 +90,11 @@ class PeerWatch:
         self._peers = {name: peer for name, peer in self._peers.items() if now - peer.heard_at < FRESH_SECONDS}
         self._reports = {name: report for name, report in self._reports.items() if now - report[0] < REPORT_SECONDS}
         symptoms = {name: peer.record.complaint for name, peer in self._peers.items() if peer.record.complaint is not None}
+        if on_trial:
+            # A process that shares no group with a demoted node seldom hears from it, so its complaint would long outlast the cure. The
+            # others see the same vitals every second. Only the path to that node is something that they cannot judge.
+            distant = set(on_trial).difference(*(group.configuration.voters for group in self._host.groups.values()))
+            symptoms = {name: one for name, one in symptoms.items() if node_of(name) not in distant or one.cause is Cause.NETWORK}
         symptoms.update(dict.fromkeys(self._find_missing(now) + self._find_silent(now), Symptom(Cause.UNREACHABLE)))
         self.own = [Complaint(self._members.process_id, name, symptom) for name, symptom in symptoms.items()]
         self._report()
