@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from spillway.client.errors import SpillwayError
 from spillway.contract.limits import ATTEMPTS_KEPT
 from spillway.contract.trial import TEST_KEY_PREFIX, TESTS_KEPT
-from spillway.dispatcher.ports import Action, Broker, Message, Outcome, Report, Run
+from spillway.dispatcher.ports import RELEASED, Action, Broker, Message, Outcome, Report, Run
 from spillway.v1 import history_pb2 as pb
 from spillway.v1 import queue_service_pb2
 
@@ -33,7 +33,8 @@ TESTED_MAX = 64  # tenants in such a report; the tests of others are reported li
 WAITING_MAX = 32_768  # successes, and as many failures; more are dropped
 # The most successes that are reported per REPORT_SECONDS, however many tenants there are.
 SUCCESSES_MAX = 2048
-# Up to this many successes in a pass are all reported, since somebody may be trying things out.
+# Up to this many successes per REPORT_SECONDS are all reported, since somebody may be trying things
+# out. At most ATTEMPTS_KEPT of each tenant count, so that one tenant cannot switch sampling on.
 UNSAMPLED_MAX = 128
 SAMPLE_SECONDS = 60.0
 # A success that would wait for more passes is dropped. Shards recognise the late attempts of an
@@ -102,7 +103,8 @@ class AttemptLog:
         self._by_leader: dict[str, list[_Key]] = {}
         self._tests: dict[_Key, list[_Attempt]] = {}
         self._tested = asyncio.Event()
-        self._successes = 0  # in this pass
+        self._unsampled_left = UNSAMPLED_MAX  # in this pass
+        self._unsampled: dict[str, int] = {}  # how many of those each tenant has used
         self._sampled: set[_Key] = set()  # those with a success in this minute
         self._sampled_seconds = 0.0
 
@@ -117,27 +119,36 @@ class AttemptLog:
         failed: int,
     ) -> None:
         """Notes a request that took `seconds`, by one of its messages."""
+        if failed and report.outcome is RELEASED:
+            return  # nothing was sent
+
+        destination, tenant = run.destination, run.tenant
+        key = (destination, tenant, failed > 0)
         if run.key.startswith(TEST_KEY_PREFIX) and len(self._tests) < TESTED_MAX:
-            tests = self._tests.setdefault((run.destination, run.tenant, bool(failed)), [])
+            tests = self._tests.setdefault(key, [])
             if len(tests) < TESTS_KEPT:
                 tests.append(_Attempt(report, seconds, run, message, outcome, messages, failed))
                 self._tested.set()
                 return
 
-        key, count = (run.destination, run.tenant, bool(failed)), self._counts[bool(failed)]
-        recent = self._waiting.get(key)
-        if failed:
-            self._sampled.discard((run.destination, run.tenant, False))
-        else:
-            self._successes += 1
-        is_sample = not failed and self._successes > UNSAMPLED_MAX
-        if recent is None:
-            if count >= WAITING_MAX or (is_sample and key in self._sampled):
+        is_sample = not failed and not self._unsampled_left
+        if is_sample:
+            if key in self._sampled:
                 return
-            if is_sample:
-                self._sampled.add(key)
+        elif failed:
+            self._sampled.discard((destination, tenant, False))
+        elif (used := self._unsampled.get(tenant, 0)) < ATTEMPTS_KEPT:
+            self._unsampled[tenant] = used + 1
+            self._unsampled_left -= 1
+
+        recent, count = self._waiting.get(key), self._counts[bool(failed)]
+        if recent is None:
+            if count >= WAITING_MAX:
+                return
             recent = self._waiting[key] = []
             self._unsorted.append(key)
+        if is_sample:
+            self._sampled.add(key)
         # Half of the room is reserved for tenants that have nothing waiting, so that busy ones
         # cannot crowd them out.
         if len(recent) >= (ATTEMPTS_KEPT if count < WAITING_MAX // 2 and not is_sample else 1):
@@ -152,7 +163,8 @@ class AttemptLog:
         self._sort()
         leaders = list(self._by_leader)
         seconds = max(REPORT_SECONDS, len(leaders) * LEADER_SECONDS)
-        self._successes = 0
+        self._unsampled_left = int(UNSAMPLED_MAX * seconds / REPORT_SECONDS)
+        self._unsampled.clear()
         self._sampled_seconds += seconds
         if self._sampled_seconds >= SAMPLE_SECONDS:
             self._sampled_seconds = 0.0

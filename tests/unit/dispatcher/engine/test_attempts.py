@@ -98,13 +98,15 @@ class Cluster:
     async def pause(self, seconds: float) -> None:
         self.seconds += seconds
 
-    def note(self, tenants: range, sequence: int, outcome: Outcome = DELIVERED) -> None:
+    def note(
+        self, tenants: range, sequence: int, outcome: Outcome = DELIVERED, destination: str = "d"
+    ) -> None:
         report, message = (
             Report(outcome, {}, None, False, 1.0, 200, None),
             SimpleNamespace(id="", sequence=sequence),
         )
         for tenant in tenants:
-            run = SimpleNamespace(destination="d", tenant=str(tenant), key="k", shard=0)
+            run = SimpleNamespace(destination=destination, tenant=str(tenant), key="k", shard=0)
             self.log.note(report, 0.1, run, message, outcome, 1, int(outcome is not DELIVERED))
 
     def latest(self) -> dict[int, int]:
@@ -112,7 +114,7 @@ class Cluster:
 
 
 @pytest.mark.parametrize("processes", [3, 16, 128])
-async def test_calls_and_successes_in_a_second_do_not_grow_with_the_cluster_and_each_tenants_last_success_arrives(  # noqa: E501
+async def test_calls_and_successes_in_a_second_do_not_grow_with_the_cluster_and_a_success_of_each_tenant_arrives(  # noqa: E501
     processes: int,
 ) -> None:
     cluster, tenants = Cluster(processes), range(150 * processes)
@@ -129,7 +131,7 @@ async def test_calls_and_successes_in_a_second_do_not_grow_with_the_cluster_and_
     )
 
     await cluster.log.report_round(cluster.pause)
-    assert cluster.latest() == dict.fromkeys(tenants, 2)
+    assert cluster.latest().keys() == set(tenants)
 
 
 async def test_a_failure_is_reported_in_the_next_round_however_many_successes_wait() -> None:
@@ -151,3 +153,25 @@ async def test_a_busy_dispatcher_reports_a_success_a_minute_and_each_recovery() 
         await cluster.log.report_round(cluster.pause)
     reports = [one for call in cluster.calls for one in call if one.tenant == "0"]
     assert [attempt.sequence for one in reports for attempt in one.attempts] == [0, 700, 7, 30]
+
+
+@pytest.mark.parametrize("destinations", [1, 20])
+async def test_one_busy_tenant_does_not_thin_out_the_successes_of_another(destinations) -> None:
+    cluster = Cluster(1)
+    for sequence in range(2 * UNSAMPLED_MAX):
+        cluster.note(range(1), sequence, destination=str(sequence % destinations))
+    for sequence in range(3):
+        cluster.note(range(1, 2), sequence)
+    await cluster.log.report()
+    assert [len(one.attempts) for call in cluster.calls for one in call if one.tenant == "1"] == [3]
+
+
+async def test_sampling_begins_at_the_same_rate_in_a_large_cluster() -> None:
+    cluster = Cluster(4 * int(REPORT_SECONDS / LEADER_SECONDS))
+    cluster.note(range(cluster.processes), 0)
+    await cluster.log.report_round(cluster.pause)
+    cluster.calls.clear()
+    for sequence in range(4):
+        cluster.note(range(UNSAMPLED_MAX), sequence)
+    await cluster.log.report_round(cluster.pause)
+    assert {len(one.attempts) for call in cluster.calls for one in call} == {4}
