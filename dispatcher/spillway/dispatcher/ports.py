@@ -360,7 +360,8 @@ def delivered(status: int) -> Outcome:
 class Report(NamedTuple):
     """Tells what came of one request."""
 
-    outcome: Outcome  # of all its messages but those in `refused`
+    # Of all its messages but those in `refused`. It is RELEASED if the request was withdrawn.
+    outcome: Outcome
     # By position: what failed although `outcome` is ACK, or else is to blame that none was stored.
     refused: Mapping[int, Outcome]
     # How much it looks like an overloaded receiver, from 0 to 1; None for a success.
@@ -372,6 +373,7 @@ class Report(NamedTuple):
     code: int  # names the response for people, and decides nothing; 0: there was none
     # Returns what the receiver said with a success; few of these texts are ever needed.
     said: Callable[[], str] | None
+    waited: float = 0.0  # seconds until the request was allowed a connection
 
 
 class Encoded(Protocol):

@@ -84,7 +84,7 @@ class Sent:
     def __init__(self, report: Report, seconds: float, request: Request | None) -> None:
         self.report = report
         self.seconds = seconds
-        self.request = request  # None if the target has changed meanwhile
+        self.request = request  # None if the target has changed meanwhile, or nothing was sent
 
     @property
     def follows_failures(self) -> bool:
@@ -380,14 +380,24 @@ class Courier:
         round_ = None if auto is None else auto.began(max(self.in_flight, self.slots_taken), begin)
         try:
             report = await sending
+        except asyncio.CancelledError:
+            self.latency.add(int((self._monotonic() - begin) * 1000))
+            raise
         finally:
             blame.end(request)
             self.in_flight -= 1
             self._probes -= probe
             seconds = self._monotonic() - begin
-            self.latency.add(int(seconds * 1000))
             self.request_seconds += LATENCY_GAIN * (seconds - self.request_seconds)
 
+        if report.outcome is RELEASED:
+            if auto is not None:
+                auto.withdrawn(round_)
+            return Sent(report, 0.0, None)
+
+        # A wait for a connection occupies a slot, but says nothing about the receiver's speed.
+        duration = max(0.0, seconds - report.waited)
+        self.latency.add(int(duration * 1000))
         if auto is not None:
             strain = report.pressure
             if strain and begin - request.account.taken_at > WELL_SECONDS:
@@ -399,7 +409,7 @@ class Courier:
         # destination.
         if report.tenants_fault:
             request.own = True
-        return Sent(report, seconds, request if channel is self.channel else None)
+        return Sent(report, duration, request if channel is self.channel else None)
 
     def taken(self, sent: Sent, events: Iterable[Event]) -> None:
         """Notes that the receiver took events."""
@@ -411,7 +421,7 @@ class Courier:
     def judge(self, sent: Sent, guess: Outcome, event: Event | None) -> Outcome:
         """Returns what to do after a failure; see Blame.judge."""
         if sent.request is None:
-            return RELEASED  # the new target may take the message
+            return RELEASED  # the failure says nothing about the present target
         outcome = self.blame.judge(sent.request, guess, event, self._monotonic())
         self._learn(sent.request.account.name, outcome)
         return outcome

@@ -102,6 +102,7 @@ class Connector:
             with suppress(OSError):
                 addresses = await self._resolve(connection.origin, deadline)
                 same = _hosts(addresses) == connection.addresses
+                connection.resolved_at = connection.taken_at
         finally:
             if not same:
                 connection.close()

@@ -359,13 +359,14 @@ def _report(
             now,
             status,
             None,
+            result.waited,
         )
     said = (
         partial(_said, result.excerpt, result.body[:HELD_BYTES], sent[:HELD_BYTES])
         if result.body and not result.detail
         else None
     )
-    return Report(outcome, _NONE_REFUSED, None, False, now, status, said)
+    return Report(outcome, _NONE_REFUSED, None, False, now, status, said, result.waited)
 
 
 def _said(excerpt: Callable[[bytes], str], body: bytes, payload: bytes) -> str:

@@ -30,6 +30,8 @@ class Failure(Enum):
     LOGIN = "cannot log in"  # no token, or a secret that is missing or unusable; nothing was sent
     # By our own rules; the receiver that redirects has not taken the message.
     REDIRECT = "redirect not followed"
+    # While it waited for a connection, the receiver asked for a pause or the target was changed.
+    WITHDRAWN = "not sent"
 
 
 class Result(NamedTuple):
@@ -50,3 +52,4 @@ class Result(NamedTuple):
     # If the request had an access token: tells its login what the response meant. Returns the
     # outcome, with what the login adds.
     judged: Callable[[Outcome], Outcome] | None = None
+    waited: float = 0.0  # seconds until the request was allowed a connection

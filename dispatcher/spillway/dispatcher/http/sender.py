@@ -59,6 +59,7 @@ _GZIP_THREAD = DaemonThreads(1, "gzip")  # one, so that compression never takes 
 _GZIP_TURNS: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()  # by destination
 _FOLLOWED = frozenset((307, 308))  # redirects that keep method and body
 _REQUEST_TIMEOUT = 408
+_TOO_MANY_REQUESTS = 429
 # Headers that other origins do not get.
 _CREDENTIALS = frozenset(("authorization", "cookie", "x-amz-security-token"))
 _FOR_ANYBODY = frozenset(("content-type", "user-agent"))  # headers of targets that are no secret
@@ -185,6 +186,7 @@ class Sender:
         )
         # At a shared URL, a slow start would make one tenant wait for another's burst.
         self._starts_slowly = target.own_url and self.endpoint.origin.secure
+        self._pauses = 0  # responses that asked for a pause; counted only with slow start
         # With a URL per tenant, the broker applies `concurrency_max` to each tenant.
         self._pool = Pool(CONCURRENCY_MAX if http.url_per_tenant else target.concurrency_max)
         self.idle_pool = self._pool
@@ -223,6 +225,9 @@ class Sender:
         Neither a slow name server nor other destinations use the timeout up, nor this process if it
         is too busy to look.
 
+        A request that waits during a slow start is withdrawn if the receiver asks for a pause
+        meanwhile, or the sender is closed.
+
         Args:
             payload: the body.
             headers: those of the message or batch; the target's headers and signatures are added.
@@ -233,8 +238,13 @@ class Sender:
             await self._share.paid()
         if self._starts_slowly:
             connections.start_slowly(pool, len(self.idle_pool.idle.get(self.endpoint.origin, ())))
+        waited = 0.0
         if not connections.enter_at_once(pool):
-            await connections.enter(pool)
+            pauses = self._pauses
+            waited = await connections.enter(pool)
+            if self._starts_slowly and (self._pauses != pauses or self.idle_pool.closed):
+                connections.leave(pool)
+                return Result(0, failure=Failure.WITHDRAWN)
         try:
             # Signed before compression: receivers' frameworks decompress first, and Standard
             # Webhooks libraries verify text.
@@ -254,10 +264,14 @@ class Sender:
             ):
                 lines = self._request_signer.signed(method, endpoint, lines, payload, self._wall())
             if self._redirects_max:
-                return await self._post_and_follow(
+                result = await self._post_and_follow(
                     method, endpoint, payload, lines, deadline, line is not None
                 )
-            return await self._post_once(method, endpoint, payload, lines, deadline)
+            else:
+                result = await self._post_once(method, endpoint, payload, lines, deadline)
+            if self._starts_slowly and _asks_for_pause(result):
+                self._pauses += 1
+            return result._replace(waited=waited) if waited else result
         finally:
             connections.leave(pool)
 
@@ -493,6 +507,11 @@ async def _gzipped(payload: bytes, destination: str) -> bytes:
         return compress()
     async with _GZIP_TURNS.setdefault(destination, asyncio.Semaphore(GZIP_QUEUED_MAX)):
         return await asyncio.get_running_loop().run_in_executor(_GZIP_THREAD, compress)
+
+
+def _asks_for_pause(result: Result) -> bool:
+    status = result.status
+    return status == _TOO_MANY_REQUESTS or (status >= 300 and "Retry-After" in result.headers)
 
 
 def _value(line: str) -> str:

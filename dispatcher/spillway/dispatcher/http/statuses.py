@@ -38,7 +38,7 @@ from spillway.contract.reasons import of_status
 from spillway.dispatcher.http.excerpt import without_echo
 from spillway.dispatcher.http.result import Failure, Result
 from spillway.dispatcher.http.retry_after import rate_limit_reset, retry_after
-from spillway.dispatcher.ports import Action, Outcome, delivered
+from spillway.dispatcher.ports import RELEASED, Action, Outcome, delivered
 
 # How much of a response's body a reason quotes: enough for an error's name, and short enough for a
 # log line.
@@ -106,11 +106,14 @@ def decide(
             refusal says so.
         payload: the request's body. The reason repeats nothing of it.
     """
-    status, headers, failure, detail, text = result[:5]
+    status = result.status
     if 200 <= status <= 299:
         return delivered(status)
 
+    headers, failure, detail, text = result.headers, result.failure, result.detail, result.text
     if not status:
+        if failure is Failure.WITHDRAWN:
+            return RELEASED
         assert failure is not None, "a result has a status or a failure"
         action = (
             Action.RETRY if failure is Failure.TIMEOUT or failure is Failure.BROKEN else Action.DOWN

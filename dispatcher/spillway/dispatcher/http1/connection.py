@@ -92,6 +92,7 @@ class Connection(asyncio.BufferedProtocol):
         "origin",
         "resolved_at",
         "share",
+        "taken_at",
         "usable_until",
     )
 
@@ -120,6 +121,7 @@ class Connection(asyncio.BufferedProtocol):
         self.addresses: frozenset[str] = frozenset()
         self.resolved_at = made_at
         self.idle_since = 0.0
+        self.taken_at = made_at  # when it was last taken out of its pool
         # While it is idle, by the clock of `Connections`; 0: it was never used.
         self.usable_until = 0.0
         self.error: Exception | None = None  # why it was lost, if there was an error

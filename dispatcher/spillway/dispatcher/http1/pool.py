@@ -139,12 +139,13 @@ class Connections:
         self._busy += 1
         return True
 
-    async def enter(self, pool: Pool) -> None:
-        """Waits until one more request of this pool may be under way. Call `leave` when it is
-        done."""
+    async def enter(self, pool: Pool) -> float:
+        """Waits until one more request of this pool may be under way, and returns how many seconds
+        that took. Call `leave` when the request is done."""
         if self.enter_at_once(pool):
-            return
+            return 0.0
 
+        began = self._clock()
         admitted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         pool.waiting[admitted] = None
         self._line_up(pool)
@@ -159,6 +160,7 @@ class Connections:
                 if not pool.waiting:
                     self._step_out(pool)
             raise
+        return self._clock() - began
 
     def leave(self, pool: Pool) -> None:
         """Notes that a request is done, and admits the next one."""
@@ -204,19 +206,16 @@ class Connections:
             del self._idle[connection]
             if not idle:
                 del pool.idle[origin]
-            if connection.usable and self._clock() < connection.usable_until:
+            now = connection.taken_at = self._clock()
+            if connection.usable and now < connection.usable_until:
                 return connection
             connection.close()
         return None
 
     def needs_look_up(self, connection: Connection) -> bool:
-        """Returns True about once a minute: the connection may then be used only if its host still
-        has the same addresses."""
-        now = self._clock()
-        if now < connection.resolved_at + AGE_SECONDS_MAX:
-            return False
-        connection.resolved_at = now
-        return True
+        """Returns whether a connection from `take` may be used only after a check that its host
+        still has the same addresses."""
+        return connection.taken_at >= connection.resolved_at + AGE_SECONDS_MAX
 
     def resumption(self, pool: Pool, context: ssl.SSLContext) -> Resumption:
         """Returns what holds the TLS session of a pool's own server."""

@@ -7,6 +7,9 @@ from collections.abc import Callable
 
 # A resumed handshake shows no certificate, so this bounds how long an expired one goes unnoticed.
 SESSION_SECONDS_MAX = 600.0
+# A session holds the server's certificate and ticket, whose sizes the server chooses. A usual
+# handshake brings 3 to 8 KiB.
+HANDSHAKE_BYTES_MAX = 16 << 10
 
 
 class Resumption:
@@ -24,10 +27,11 @@ class Resumption:
         """Returns the session to offer in the next handshake, if there is one."""
         return self._session if self._clock() < self._until else None
 
-    def keep(self, connection: ssl.SSLObject) -> None:
-        """Takes the session of a full handshake, once the time of the earlier one is over."""
+    def keep(self, connection: ssl.SSLObject, handshake_bytes: int) -> None:
+        """Takes the session of a full handshake, once the time of the earlier one is over.
+        Python does not tell a session's size, so the bytes received for it stand in for that."""
         now = self._clock()
-        if now >= self._until:
+        if now >= self._until and handshake_bytes <= HANDSHAKE_BYTES_MAX:
             session = self._session = connection.session
             lifetime = 0 if session is None else session.ticket_lifetime_hint
             self._until = now + min(lifetime or SESSION_SECONDS_MAX, SESSION_SECONDS_MAX)

@@ -17,6 +17,7 @@ class Tls:
     """Is the client's side of one TLS session."""
 
     __slots__ = (
+        "_handshake_bytes",
         "_incoming",
         "_outgoing",
         "_resumption",
@@ -35,6 +36,7 @@ class Tls:
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._session = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
         self._resumption = resumption
+        self._handshake_bytes = 0  # received, including tickets
         self.offered = None if resumption is None else resumption.session()
         self.ready = False  # whether the handshake is done
         self.ended = False  # by the receiver, or by an error
@@ -44,6 +46,7 @@ class Tls:
     def shake(self, data: bytes) -> None:
         """Takes a part of the handshake, which the first call begins without data. Send `replies()`
         afterwards. Only this method may be called in another thread."""
+        self._handshake_bytes += len(data)
         self._incoming.write(data)
         try:
             if not data and self.offered is not None:
@@ -70,13 +73,14 @@ class Tls:
             self.ended, self.error = True, error.with_traceback(None)
         # In TLS 1.3, the ticket for a session is the first thing that follows the handshake.
         if self._resumption is not None and data:
+            self._handshake_bytes += len(data) - sum(map(len, content))
             self._note_session(self._resumption)
         return b"".join(content)
 
     def _note_session(self, resumption: Resumption) -> None:
         self._resumption = None
         if self.offered is None:
-            resumption.keep(self._session)
+            resumption.keep(self._session, self._handshake_bytes)
         elif not self._session.session_reused:
             resumption.refused()
 

@@ -182,3 +182,30 @@ async def test_handshakes_go_on_while_the_event_loop_is_busy():
     await asyncio.sleep(0)
     assert all(steps_done.acquire(timeout=60) for _ in range(20))
     await running
+
+
+async def test_a_large_session_is_not_kept():
+    resumed = []
+
+    async def answer(connection, request, writer):
+        resumed.append(writer.get_extra_info("ssl_object").session_reused)
+        writer.write(CLOSING)
+
+    large = AUTHORITY.issue_cert("hooks.test", *(f"{n:060}.test" for n in range(300)))
+    async with https(answer) as scene:
+        large.configure_cert(scene.context)
+        await scene.post()
+        await scene.post()
+    assert resumed == [False, False]
+
+
+async def test_a_connection_needs_a_look_up_until_it_has_had_one():
+    async with https() as scene:
+        connections, sender = scene.connections, scene.sender
+        await scene.post()
+        scene.now += pool.AGE_SECONDS_MAX
+        connection = connections.take(sender.idle_pool, sender.endpoint.origin)
+        connections.keep(sender.idle_pool, connection, None)
+        assert connections.needs_look_up(connection) and connections.needs_look_up(connection)
+        await scene.post()
+        assert not connections.needs_look_up(connection)
