@@ -89,6 +89,7 @@ class LeasedRun(Lease):
         "_consumer",
         "_destination",
         "_key",
+        "_last_sequence",
         "_later",
         "_messages",
         "_pb",
@@ -106,6 +107,7 @@ class LeasedRun(Lease):
         self._pb = run
         # Once they were read, which makes a new text each time.
         self._destination = self._tenant = self._key = ""
+        self._last_sequence = 0  # of its last message, once `message_at` has read it
         self._messages: Sequence[LeasedMessage] | None = None
         # Position -> settlement that waits for those before it.
         self._later: dict[int, Settlement] | None = None
@@ -195,11 +197,12 @@ class LeasedRun(Lease):
 
     def message_at(self, position: int) -> LeasedMessage:
         """Returns one message without making all. For the dispatcher."""
-        return (
-            LeasedMessage(self, position, self._pb.messages[position])
-            if self._messages is None
-            else self._messages[position]
-        )
+        if self._messages is not None:
+            return self._messages[position]
+        message = LeasedMessage(self, position, self._pb.messages[position])
+        if position == self.count - 1:
+            self._last_sequence = message.sequence
+        return message
 
     @property
     def payloads(self) -> list[bytes]:
@@ -250,7 +253,7 @@ class LeasedRun(Lease):
         _check(None, reason, status)
         if upto is None:
             position = self.count - 1
-            sequence = self._pb.messages[position].sequence
+            sequence = self._last_sequence or self._pb.messages[position].sequence
         elif isinstance(upto, LeasedMessage):
             position, sequence = upto.position, upto.sequence
         else:
@@ -520,6 +523,8 @@ class LeasedMessage:
     def headers(self) -> dict[str, str]:
         """The headers, exactly as the producer sent them."""
         headers = self._message().headers
+        if not headers:
+            return {}
         return {name: headers[name] for name in headers}  # dict() takes twice as long
 
     @property

@@ -344,6 +344,8 @@ class Outcome:
     status: int = field(default=0, compare=False)
 
 
+# For the path of every request: in Python 3.11, looking up a member of an Enum is slow.
+ACK = Action.ACK
 # They close the gate of the tenant or the destination.
 PARKING = (Action.THROTTLED, Action.PARK, Action.DOWN)
 DELIVERED = Outcome(Action.ACK)

@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator
+from typing import Final
 
 from spillway.client.errors import SpillwayError
 from spillway.contract.limits import ATTEMPTS_KEPT
@@ -30,7 +31,7 @@ REPORT_SECONDS = 2.0
 LEADER_SECONDS = 0.125  # between the reports to two leaders
 TESTS_PAUSE_SECONDS = 0.2  # between reports of test events, which somebody waits for
 TESTED_MAX = 64  # tenants in such a report; the tests of others are reported like any attempt
-WAITING_MAX = 32_768  # successes, and as many failures; more are dropped
+WAITING_MAX: Final = 32_768  # successes, and as many failures; more are dropped
 # The most successes that are reported per REPORT_SECONDS, however many tenants there are.
 SUCCESSES_MAX = 2048
 # Up to this many successes per REPORT_SECONDS are all reported, since somebody may be trying things

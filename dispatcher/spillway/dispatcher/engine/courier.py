@@ -22,7 +22,7 @@ import asyncio
 from collections.abc import Awaitable, Iterable, Sequence
 from dataclasses import replace
 from enum import Enum
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from spillway.client.errors import SpillwayError
 from spillway.contract.limits import CONCURRENCY, CONCURRENCY_MAX
@@ -30,6 +30,7 @@ from spillway.dispatcher.engine.attempts import AttemptLog
 from spillway.dispatcher.engine.blame import Blame, Event, Request
 from spillway.dispatcher.engine.counts import Counts
 from spillway.dispatcher.ports import (
+    ACK,
     DELIVERED,
     RELEASED,
     Action,
@@ -51,15 +52,15 @@ from spillway.system.telemetry.metrics import Histogram
 if TYPE_CHECKING:
     from spillway.client.spans import Tracing
 
-RUN_MESSAGES_MAX = 16  # short runs, so that a failure gives little back
-SKIPPED_MAX = 240  # further messages in a run, where many are skipped
+RUN_MESSAGES_MAX: Final = 16  # short runs, so that a failure gives little back
+SKIPPED_MAX: Final = 240  # further messages in a run, where many are skipped
 SKIPPED_IN_A_TURN = 8  # then other tasks get the event loop
 SLICE_SECONDS = 0.05  # far below what a person notices, far above what a lease costs
 LEASE_SECONDS = 30.0
 # A lease must outlast a request's timeout by this much, because clocks differ and the settlement
 # needs time to arrive.
-LEASE_MARGIN_SECONDS = 5.0
-LATENCY_GAIN = 0.2  # weight of a new observation in the moving average
+LEASE_MARGIN_SECONDS: Final = 5.0
+LATENCY_GAIN: Final = 0.2  # weight of a new observation in the moving average
 TENANTS_REMEMBERED_MAX = 1024  # throttled tenants
 # The reason of each skip. Customers read it, so it quotes no data and no expression.
 FILTERED = "the mapping's filter leaves it out"
@@ -134,6 +135,7 @@ class Courier:
         self._throttled: BoundedMap[str, float | None] = BoundedMap(TENANTS_REMEMBERED_MAX)
         self.blame = Blame()
         self._auto = _auto_for(self.target)
+        self._slots_max = _slots_max(self.target)
         self._overdue = 0  # requests that probably hang, as of the last `look`
 
     def __repr__(self) -> str:
@@ -153,7 +155,7 @@ class Courier:
         limits each tenant."""
         if self._auto is not None:
             return self._auto.allowed(self._overdue)
-        return CONCURRENCY_MAX if self.target.per_tenant else self.target.concurrency_max
+        return self._slots_max
 
     @property
     def run_messages_max(self) -> int:
@@ -182,6 +184,7 @@ class Courier:
         self._throttled.clear()
         self.blame = Blame()
         self._auto = _auto_for(self.target)
+        self._slots_max = _slots_max(self.target)
         self._parked = False
         self._skipped = 0.0
 
@@ -210,6 +213,7 @@ class Courier:
             return Action.PARK
         channel = self.channel
         delivery = channel.delivery(run)
+        maps = delivery.maps
         try:
             gap = run.gap
             begin = self._monotonic()
@@ -221,7 +225,7 @@ class Courier:
 
                 message = run.message_at(position)
                 if (
-                    delivery.maps
+                    maps
                     and (unsent := await self._prepare(channel, delivery, run, message)) is not None
                 ):
                     if unsent.action is not Action.SKIP:
@@ -243,7 +247,7 @@ class Courier:
                     outcome = RELEASED
                     break
                 outcome = await self._send(delivery, run, message, gap)
-                if outcome.action is not Action.ACK:
+                if outcome.action is not ACK:
                     break
                 # A settlement carries one status for the delivery log, so each change is
                 # remembered.
@@ -253,19 +257,19 @@ class Courier:
                 gap = None
                 done += 1
 
-            if delivery.maps:
+            if maps:
                 self._skipped += LATENCY_GAIN * (len(skipped) - self._skipped)
         except SpillwayError:
             outcome = RELEASED  # the lease could not be extended; without one, nothing is sent
         except BaseException as error:
-            if delivery.maps:
+            if maps:
                 delivery.release()
             if isinstance(error, asyncio.CancelledError):
                 # Nobody knows whether the receiver has the message, so it comes again.
                 self.settle(run, done, RELEASED, skipped, status, earlier)
             raise
 
-        if delivery.maps:
+        if maps:
             delivery.release()
         self.settle(run, done, outcome, skipped, status, earlier)
         return outcome.action
@@ -340,7 +344,7 @@ class Courier:
             )
             report = sent.report
             outcome = report.outcome
-            if outcome.action is Action.ACK:
+            if outcome.action is ACK:
                 self.taken(
                     sent,
                     (Event(run.key, run.shard, message.sequence),) if sent.follows_failures else (),
@@ -357,7 +361,7 @@ class Courier:
                 message,
                 outcome,
                 1,
-                int(outcome.action is not Action.ACK),
+                int(outcome.action is not ACK),
             )
             return outcome
         finally:
@@ -433,7 +437,7 @@ class Courier:
             self._throttled.put(
                 tenant, None if outcome.delay is None else self._monotonic() + outcome.delay
             )
-        elif outcome.action is Action.ACK and tenant in self._throttled:
+        elif outcome.action is ACK and tenant in self._throttled:
             del self._throttled[tenant]
 
     def count(self, outcome: Outcome, code: int, messages: int = 1) -> None:
@@ -441,12 +445,11 @@ class Courier:
         counts, action = self.counts, outcome.action
         if code:
             self.last_code = code
-        if action is Action.RELEASE:
-            return
-
-        if action is Action.ACK:
+        if action is ACK:
             counts.delivered += messages
             self.failures_in_a_row = 0
+            return
+        if action is Action.RELEASE:
             return
 
         self.failures_in_a_row += 1
@@ -484,9 +487,10 @@ class Courier:
             self.counts.skipped += len(skipped)
             _settle_stretches(run, set(skipped), [*earlier, (done, status)])
         elif done:
-            run.ack(
-                None if action is Action.ACK else run.message_at(done - 1).sequence, status=status
-            )
+            run.ack(None if action is ACK else run.message_at(done - 1).sequence, status=status)
+        if action is ACK:
+            return
+
         if action is Action.RETRY:
             run.retry(outcome.delay, outcome.reason, status=outcome.status)
         elif action is Action.THROTTLED or action is Action.PARK:
@@ -512,6 +516,10 @@ def _settle_stretches(run: Run, skipped: set[int], statuses: list[tuple[int, int
                 else:
                     run.ack(run.message_at(position).sequence, status=status)
         begin = end
+
+
+def _slots_max(target: Target) -> int:
+    return CONCURRENCY_MAX if target.per_tenant else target.concurrency_max
 
 
 def _auto_for(target: Target) -> Concurrency | None:

@@ -6,7 +6,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from spillway.dispatcher.engine.courier import Courier
 from spillway.dispatcher.engine.destinations import ActiveDestination, Destinations
@@ -15,6 +15,7 @@ from spillway.dispatcher.engine.pace import STEP_SECONDS, Pace
 from spillway.dispatcher.engine.slots import Slots
 from spillway.dispatcher.engine.turns import Turns
 from spillway.dispatcher.ports import (
+    ACK,
     PARKING,
     RELEASED,
     Action,
@@ -33,10 +34,10 @@ log = logging.getLogger("spillway.dispatcher")
 
 # The memory for all leased messages. Destinations share it by the same rule as slots, but each can
 # always have one lease.
-PAYLOAD_BYTES_MAX = 128 << 20
+PAYLOAD_BYTES_MAX: Final = 128 << 20
 # The expected size of a lease shrinks by this factor with each one, so that a single large lease
 # does not limit its destination for ever.
-LEASE_BYTES_FADE = 0.95
+LEASE_BYTES_FADE: Final = 0.95
 LINE_SECONDS = 0.05  # how often leases that wait are checked
 
 
@@ -255,7 +256,7 @@ class Flow:
         self.destinations.unreported.add(destination)
         line.end(lease)
         self._end(destination, lease)
-        if action is Action.ACK or action not in PARKING:
+        if action is ACK or action not in PARKING:
             line.worked_off(now - lease.began_at, now)
         else:
             self._give_back(

@@ -21,12 +21,12 @@ from __future__ import annotations
 
 from collections import defaultdict
 from heapq import heapify, heappop, heappush
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from spillway.contract.limits import DEMAND_LEASES_MAX
 from spillway.primitives.fair_share import room
 
-OUTDATED_MAX = 1024  # outdated places in the queue before it is tidied up
+OUTDATED_MAX: Final = 1024  # outdated places in the queue before it is tidied up
 
 
 class Demand(NamedTuple):

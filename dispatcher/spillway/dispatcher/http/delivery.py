@@ -33,6 +33,7 @@ from spillway.dispatcher.http.tenant_senders import Shared, TenantSender, Tenant
 from spillway.dispatcher.http1.url import parse
 from spillway.dispatcher.mapping.parts import Mapped
 from spillway.dispatcher.ports import (
+    ACK,
     RELEASED,
     Action,
     Gap,
@@ -144,7 +145,9 @@ class HttpDelivery:
         content_type, mapped = channel.target.http.content_type, self._mapped
         if mapping is not None and mapped.body is not None:
             content_type = content_type or mapping.steps.content_type
-        headers = request_headers(self._run_headers, self._run.shard, message, gap, content_type)
+        headers = request_headers(
+            self._run_headers, self._run.shard, message, gap, content_type, body
+        )
         if sender.steering:
             headers = without_steering(headers, sender.steering, content_type)
         if mapping is not None:
@@ -286,7 +289,7 @@ class HttpBatchDelivery:
         )
         refusals: dict[int, Refusal] = {}
         refused: dict[int, Outcome] = {}
-        stored = rest_is_stored or outcome.action is Action.ACK
+        stored = rest_is_stored or outcome.action is ACK
         if stored or (result.status >= 400 and self._settings.failed):
             try:
                 with result.metered(MESSAGE_SECONDS * len(items)):
@@ -295,9 +298,7 @@ class HttpBatchDelivery:
                     )
                     refused = self._refused(refusals, result, items, now)
             except Unreadable as error:
-                outcome = (
-                    not_understood(error, result, sent) if outcome.action is Action.ACK else outcome
-                )
+                outcome = not_understood(error, result, sent) if outcome.action is ACK else outcome
         if not stored:  # `mapping.outcome` has judged the response, and not its status
             refused = {
                 at: refusal if refusals[at].status else replace(refusal, action=outcome.action)
@@ -331,7 +332,7 @@ class HttpBatchDelivery:
             at: outcome_of(refusal, result, frame + items[at][0].events[items[at][1]], now, rules)
             for at, refusal in refusals.items()
         }
-        return {at: outcome for at, outcome in outcomes.items() if outcome.action is not Action.ACK}
+        return {at: outcome for at, outcome in outcomes.items() if outcome.action is not ACK}
 
 
 def _names(items: Sequence[Item]) -> list[set[str]]:
@@ -346,7 +347,7 @@ def _report(
 ) -> Report:
     """Returns what came of a request. What is shown of the response repeats nothing of `sent`."""
     status = result.status
-    if outcome.action is not Action.ACK:
+    if outcome.action is not ACK:
         # Missing credentials do not show that the receiver is down, so the first guess is to park
         # only the tenant.
         if outcome.action is Action.DOWN and lacks_login(result):
@@ -393,7 +394,7 @@ def _end_span(channel: HttpChannel, span: Span, result: Result, outcome: Outcome
     assert channel.tracing is not None
     if result.status:
         span.set_attribute(STATUS, result.status)
-    if outcome.action is not Action.ACK:
+    if outcome.action is not ACK:
         channel.tracing.failed(
             span,
             None,

@@ -11,6 +11,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from functools import lru_cache
+from typing import Final
 from urllib.parse import quote
 
 import msgspec
@@ -23,10 +24,10 @@ from spillway.dispatcher.ports import Gap, Message, Run
 JSON, TEXT, BYTES = "application/json", "text/plain; charset=utf-8", "application/octet-stream"
 PREFIX = "spillway-"
 # A header of messages, which the broker adds to copies; so a producer can set it, too.
-REPLAY = "spillway-replay"
+REPLAY: Final = "spillway-replay"
 # The broker adds this header to dead letters that it puts back into their queues.
 REDRIVEN = "spillway-redriven"
-NAME_CHARACTERS_MAX = 256
+NAME_CHARACTERS_MAX: Final = 256
 NAMES_KNOWN_MAX = 1024
 
 # Hop-by-hop headers (RFC 9110 7.6.1, RFC 2616 13.5.1), and those that frame or route the request.
@@ -54,7 +55,7 @@ _BOM = b"\xef\xbb\xbf"
 _OPENS = re.compile(rb"[ \t\r\n]*[{[]")  # of JSON: an object or an array
 _NOT_IN_TEXT = bytes({*range(0x20), 0x7F} - {*b"\t\n\v\f\r\x1b"})
 # Makes no objects, so it costs a tenth of json.loads.
-_check_json = msgspec.json.Decoder(msgspec.Raw).decode
+_check_json: Final = msgspec.json.Decoder(msgspec.Raw).decode
 # Printable ASCII without the space, which is lost at the ends of headers, and the percent sign,
 # which begins an escape.
 _PRINTABLE = "!\"#$&'()*+,-./:;<=>?@[\\]^_`{|}~"
@@ -85,6 +86,7 @@ def request_headers(
     message: Message,
     gap: Gap | None = None,
     content_type: str = "",
+    payload: bytes = b"",
 ) -> dict[str, str]:
     """Returns all headers of the request for one message, in ASCII.
 
@@ -95,6 +97,7 @@ def request_headers(
         gap: the messages missing right before it: the run's gap for the first message, None for the
             others.
         content_type: for messages that do not name theirs; if it is empty, the payload decides.
+        payload: the message's, if the caller has read it already. Each read makes a copy.
     """
     own, message_id, sequence = message.headers, message.id, message.sequence
     headers = message_headers(own)
@@ -103,7 +106,7 @@ def request_headers(
     if TEST_HEADER in own:
         headers["Spillway-Test"] = "true"
     if "Content-Type" not in headers:
-        headers["Content-Type"] = content_type or type_of(message.payload)
+        headers["Content-Type"] = content_type or type_of(payload or message.payload)
     headers.update(shared)
     headers["Spillway-Message-Id"] = (
         encode(message_id) if message_id else uid(shard, sequence, message.uid_tag)
@@ -181,11 +184,14 @@ def type_of(payload: bytes) -> str:
     A lone number or word is text, although it may be JSON, too. Otherwise the type of short texts
     would change with what they say.
     """
+    text = payload
     try:
         if not payload.isascii():
             payload.decode()
-        if _OPENS.match(payload, len(_BOM) if payload.startswith(_BOM) else 0):
-            _check_json(payload.removeprefix(_BOM))
+            text = payload.removeprefix(_BOM)
+        # Most payloads begin with a brace, which spares them the regular expression.
+        if (text and text[0] == ord("{")) or _OPENS.match(text):
+            _check_json(text)
             return JSON
     except UnicodeDecodeError:
         return BYTES

@@ -58,8 +58,8 @@ GZIP_QUEUED_MAX = 2  # larger bodies that one destination may have queued for th
 _GZIP_THREAD = DaemonThreads(1, "gzip")  # one, so that compression never takes more than a core
 _GZIP_TURNS: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()  # by destination
 _FOLLOWED = frozenset((307, 308))  # redirects that keep method and body
-_REQUEST_TIMEOUT = 408
-_TOO_MANY_REQUESTS = 429
+_REQUEST_TIMEOUT: Final = 408
+_TOO_MANY_REQUESTS: Final = 429
 # Headers that other origins do not get.
 _CREDENTIALS = frozenset(("authorization", "cookie", "x-amz-security-token"))
 _FOR_ANYBODY = frozenset(("content-type", "user-agent"))  # headers of targets that are no secret
@@ -457,7 +457,7 @@ class Sender:
     def _result(self, response: Response, lines: Lines, body: bytes, complete: bool) -> Result:
         status, headers = response.status, Headers(response.head)
         if not body:
-            return Result(status, headers, complete=complete)
+            return Result(status, headers) if complete else Result(status, headers, complete=False)
         text = ""
         if not 200 <= status <= 299:
             with self._share.metered(OWN_SECONDS):

@@ -8,7 +8,7 @@ import ssl
 from collections.abc import Callable
 from enum import Enum
 from functools import partial
-from typing import cast
+from typing import Final, cast
 
 from spillway.dispatcher.http1.handshakes import RunStep
 from spillway.dispatcher.http1.read_shares import OWN_SECONDS, READ_BYTES, Share
@@ -18,11 +18,11 @@ from spillway.dispatcher.http1.tls import Tls
 from spillway.dispatcher.http1.url import Origin
 
 # Up to this size, copying a payload behind its headers costs less than a second write.
-JOINED_BYTES_MAX = 64 << 10
-TOGETHER_MAX = 32  # requests; with more, the receiver would wait while they are made
-USUAL_BYTES_MAX = 1024  # a first read up to this size is not worth measuring
+JOINED_BYTES_MAX: Final = 64 << 10
+TOGETHER_MAX: Final = 32  # requests; with more, the receiver would wait while they are made
+USUAL_BYTES_MAX: Final = 1024  # a first read up to this size is not worth measuring
 # The time that the event loop and the system take for a read, beside what is measured.
-READ_SECONDS = 0.00002
+READ_SECONDS: Final = 0.00002
 # This much CPU time of a TLS handshake is not charged. A usual one takes 3 ms, and 10 ms with
 # P-384.
 HANDSHAKE_SECONDS = 0.03

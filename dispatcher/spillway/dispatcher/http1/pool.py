@@ -24,6 +24,7 @@ import ssl
 import time
 from collections import OrderedDict
 from collections.abc import Callable
+from typing import Final
 
 from spillway.dispatcher.http1.connection import Connection, Outbox
 from spillway.dispatcher.http1.handshakes import Handshakes
@@ -39,7 +40,8 @@ from spillway.system.open_files import allow_most_files
 
 CONNECTIONS_MAX = 16_384  # even if more files are allowed: with TLS each may take 50 KiB
 FILES_RESERVED = 512  # for brokers, look-ups, logs, and sockets that are being closed
-IDLE_SECONDS = 4.0  # if the receiver names no time: below the 5 s of Node, Apache and uvicorn
+# If the receiver names no time: below the 5 s of Node, Apache and uvicorn.
+IDLE_SECONDS: Final = 4.0
 # Even if the receiver names a longer time: many balancers and firewalls forget a connection after
 # 60 s.
 IDLE_SECONDS_MAX = 50.0
@@ -47,10 +49,11 @@ IDLE_SECONDS_MAX = 50.0
 # next request has to get there in time.
 IDLE_PART = 0.8
 # Even if busy, to follow the DNS name; spread, so that not all end at once.
-AGE_SECONDS_MIN, AGE_SECONDS_MAX = 45, 60
+AGE_SECONDS_MIN: Final = 45
+AGE_SECONDS_MAX: Final = 60
 # The limits of a long-lived connection. It follows the DNS name by looking it up again instead.
-LONG_IDLE_SECONDS = 230.0  # Azure's load balancers forget a connection after four minutes
-LONG_AGE_SECONDS = 600.0
+LONG_IDLE_SECONDS: Final = 230.0  # Azure's load balancers forget a connection after four minutes
+LONG_AGE_SECONDS: Final = 600.0
 # For all but an origin's most recent connection, so that a burst does not hold memory for minutes.
 SPARE_IDLE_SECONDS = 30.0
 SWEEP_SECONDS = 1.0

@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping
 from functools import lru_cache
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 HEAD_BYTES_MAX = 256 << 10  # of status line and headers; what comes after is not read
 # As it comes over the connection; to read a longer one costs more than a new connection.
@@ -27,7 +27,7 @@ LISTED_MAX = 16  # headers that say where the body ends, and values in each
 KNOWN_MAX, KNOWN_BYTES_MAX = 256, 1024  # how many heads are remembered, and how long they may be
 
 _STATUS = re.compile(rb"\s*HTTP/(\d(?:\.\d)?) +([1-9]\d\d)(?=[ \r\n])")
-_HEAD_END = re.compile(rb"\n\r?\n")
+_HEAD_END: Final = re.compile(rb"\n\r?\n")
 _LENGTH_FIELD, _CODING_FIELD = b"\ncontent-length:", b"\ntransfer-encoding:"
 _CONTENT_CODING_FIELD = b"\ncontent-encoding:"
 _FOLD = re.compile(rb"\r?\n[ \t]+")  # a header goes on in the next line (RFC 9112, 5.2)
@@ -45,7 +45,7 @@ _COMPRESSIONS = {
 _LENGTH = re.compile(rb"[0-9]{1,15}")
 _CHUNK_SIZE = re.compile(rb"([0-9A-Fa-f]{1,15})[ \t]*(?:;.*)?", re.DOTALL)
 _WITHOUT_BODY = frozenset((204, 304))
-_SWITCHING = 101
+_SWITCHING: Final = 101
 
 
 class Headers(Mapping[str, str]):
@@ -307,7 +307,7 @@ def _framing(fields: bytes) -> tuple[int | None, bool, tuple[str, ...]]:
 
 
 # Because a receiver responds to all requests of a second with the same head.
-_known_head = lru_cache(KNOWN_MAX)(_read_head)
+_known_head: Final = lru_cache(KNOWN_MAX)(_read_head)
 
 
 def _field(fields: bytes, name: bytes) -> bytes | None:

@@ -16,9 +16,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from math import ceil
 from types import TracebackType
-from typing import Protocol
+from typing import Final, Protocol
 
-TICK_SECONDS = 0.05
+TICK_SECONDS: Final = 0.05
 STALL_SECONDS = 0.5  # without a tick: the process was stopped or blocked
 STALLS_APART_SECONDS = 10.0  # a stall that follows another sooner counts in full
 LAG_GAIN = 0.2  # weight of a tick in `lag`
