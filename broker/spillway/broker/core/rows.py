@@ -162,7 +162,7 @@ _AFTER_NUMBERS: Final = b"\1"
 _SEQUENCE = struct.Struct(">Q")
 # A message's row begins with one of three headers. Version 1 has the version, `enqueue_ms` and
 # `deliver_ms`. The body follows.
-_MESSAGE = struct.Struct("<BQQ")
+_MESSAGE: Final = struct.Struct("<BQQ")
 _MESSAGE_VERSION: Final = 1
 # Version 2 adds `expire_ms`.
 _MESSAGE_2 = struct.Struct("<BQQQ")
@@ -174,7 +174,7 @@ _SETTINGS_VERSION: Final = 3
 # level 4. Version 2 (level 5) adds the fields from `etag` on, and version 3 (level 7) those from
 # `consent_categories` on.
 _SETTINGS_FIELDS: Final = ((1, 8), (2, 13))
-_DEDUP_VALUE = struct.Struct(">QQ")
+_DEDUP_VALUE: Final = struct.Struct(">QQ")
 _MINUTE = struct.Struct(">I")
 _pack_sequence: Final = _SEQUENCE.pack
 _pack_message: Final = _MESSAGE.pack

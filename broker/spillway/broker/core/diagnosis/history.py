@@ -37,9 +37,9 @@ EVERYTHING: Final = DestinationName(Subject(b""))  # stands for the sum of all d
 
 # These limits bound the memory of the history. In one step, a table counts this many subjects.
 CELLS_MAX = 65_536
-CELL_BYTES = 200  # the size of a cell, with its name and its entry in a dictionary
+CELL_BYTES: Final = 200  # the size of a cell, with its name and its entry in a dictionary
 BYTES_MAX = 32 << 20  # for all cells and rows together
-DESTINATIONS_BYTES_MAX = 5 << 20  # for the rows of destinations; tenants get what is left
+DESTINATIONS_BYTES_MAX: Final = 5 << 20  # for the rows of destinations; tenants get what is left
 TENANTS_BYTES_MIN = 2 << 20
 
 

@@ -8,11 +8,13 @@ in memory only.
 
 from __future__ import annotations
 
+from typing import Final
+
 from spillway.broker.core.queue_names import Subject
 
 # A delivery is remembered for one to two generations. That must be longer than the pause between
 # two checks for incidents, or a check would miss it.
-GENERATION_MS = 20_000
+GENERATION_MS: Final = 20_000
 # Bounds a generation to about 10 MB. Further tenants are not counted.
 TENANTS_MAX = 65_536
 

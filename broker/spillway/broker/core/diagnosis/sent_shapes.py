@@ -28,6 +28,8 @@ WINDOW_MS, WINDOW_SAMPLES = 600_000, 32
 # All tenants together get this many in a second, because a sample takes as long as storing an
 # event.
 SECOND_SAMPLES = 500
+# Only this many of them are for names that were sampled before, which seldom show anything new.
+SECOND_REPEATS = WINDOW_SAMPLES
 KEPT_MS = 7 * 86_400_000  # older samples are ignored
 
 
@@ -61,15 +63,13 @@ class SentShapes:
 
     def wants(self, tenant: str, new_name: bool, now_ms: int) -> bool:
         """Returns whether an event should be given to `add`."""
-        if self._taken >= SECOND_SAMPLES and self._second == now_ms // 1000:
+        taken = self._taken if self._second == now_ms // 1000 else 0
+        if taken >= SECOND_SAMPLES:
             return False
         samples = self._tenants.get(tenant)
-        return (
-            new_name
-            or samples is None
-            or samples.taken < WINDOW_SAMPLES
-            or samples.window != now_ms // WINDOW_MS
-        )
+        if new_name or samples is None or samples.window != now_ms // WINDOW_MS:
+            return True
+        return taken < SECOND_REPEATS and samples.taken < WINDOW_SAMPLES
 
     def add(self, tenant: str, source: str, name: str, message: Content, now_ms: int) -> None:
         """Notes an event with this name."""

@@ -17,6 +17,8 @@ this process.
 
 from __future__ import annotations
 
+from typing import Final
+
 from spillway.broker.core.gates import HALF_OPEN, PASSABLE
 from spillway.broker.core.queue_names import (
     DestinationName,
@@ -27,7 +29,7 @@ from spillway.contract.limits import DEMAND_LEASES_MAX
 
 # A run ends at this size, so that it does not take a dispatcher's slot for long. Its first message
 # may be larger.
-LEASE_BYTES = 64 << 10
+LEASE_BYTES: Final = 64 << 10
 
 
 class Demands(FlowIndex):

@@ -69,7 +69,7 @@ FAILURE: Final = 4
 # are enough.
 FAILING: Final = 4 * FAILURE
 # The first guess of how long a lease lasts. A flow pays the difference when the lease ends.
-DURATION_MS_START = 1.0
+DURATION_MS_START: Final = 1.0
 # Stands for "no limit" on the messages of a pick.
 MESSAGES_MAX: Final = 1 << 30
 # Begins each name in the key of an internal group, whose consumer is the node itself. No client's
@@ -77,13 +77,13 @@ MESSAGES_MAX: Final = 1 << 30
 INTERNAL_PATTERN_PREFIX: Final = "\0"
 # A shorter usual duration counts as this one, so that slightly slow leases beside very quick ones
 # do not count as hanging.
-USUAL_MS_MIN = 200.0
+USUAL_MS_MIN: Final = 200.0
 # 1/8 of the credit is for probes of destinations that were down, even if nothing else is free.
-PROBES_PART = 8
+PROBES_PART: Final = 8
 # The credit in use is averaged over USE_MS, and its peak fades with a half-life of USE_FADE_MS.
 # That much credit is withheld from flows whose leases hang.
 USE_MS: Final = 1000
-USE_FADE_MS = 7000
+USE_FADE_MS: Final = 7000
 
 
 class TenantFractions(NamedTuple):
@@ -436,8 +436,8 @@ class Destination:
         )
 
 
-_ORDINARY = TenantPolicy()
-_NEVER = Adaptive(disabled=True)
+_ORDINARY: Final = TenantPolicy()
+_NEVER: Final = Adaptive(disabled=True)
 
 
 def _bucket(old: RateLimit | None, limit: Limit, fraction: float, now_ms: int) -> RateLimit | None:

@@ -21,6 +21,7 @@ from collections import Counter
 from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass
 from heapq import heapify, heappop, heappush
+from typing import Final
 
 from spillway.broker.core.admission.lease_funds import LeaseFunds
 from spillway.broker.core.gates import CLOSED, FOR_EVER, HALF_OPEN, OPEN, PASSABLE, PROBING
@@ -55,21 +56,21 @@ from spillway.broker.core.tenant_settings import NO_SETTINGS
 _PLAIN = Policy()
 # The fractions of a destination's limits, and of its tenants', in a process that shares them with
 # no other.
-_UNDIVIDED = 1.0, WHOLE
+_UNDIVIDED: Final = 1.0, WHOLE
 # A tenant keeps its own part of its limit for this long after its last lease, so that a short gap
 # in its traffic does not reset it to an equal part.
-OWN_PART_MS = 5_000
+OWN_PART_MS: Final = 5_000
 # Funds can come without waking the scheduler, so what waits for them is polled this often.
-FUNDS_POLL_MS = 50
+FUNDS_POLL_MS: Final = 50
 # A tenant that has had no lease for this long has no backlog, so its requests for permits are
 # urgent: the lender serves them before others.
-QUIET_MS = 2_000
+QUIET_MS: Final = 2_000
 # For this long, a success shows that the adaptive limit does not apply to all tenants.
-HEALTHY_MS = 2_000
+HEALTHY_MS: Final = 2_000
 # An empty flow is remembered for this long after its last lease has ended; `sweep` says why.
 LINGER_MS = 60_000
 # At most this many flows of a destination or group linger. Among more, some always have work.
-LINGERING_MAX = 32
+LINGERING_MAX: Final = 32
 
 
 @dataclass(frozen=True, slots=True)

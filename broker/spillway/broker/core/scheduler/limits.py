@@ -8,6 +8,7 @@ limits are for the whole cluster, so each process enforces only its part. All of
 from __future__ import annotations
 
 import math
+from typing import Final
 
 from spillway.broker.core.policy import Adaptive, Limit
 from spillway.primitives.token_bucket import TokenBucket
@@ -16,23 +17,23 @@ from spillway.primitives.token_bucket import TokenBucket
 # messages alone rarely make so many. Up to WELL_FRACTION it is well. Between the two the limit
 # stays as it is, or it would swing around what the destination can take.
 FAILED_FRACTION = 0.25
-WELL_FRACTION = 0.1
+WELL_FRACTION: Final = 0.1
 # At least this many deliveries are judged together, so that single failures change nothing.
-WINDOW_MIN = 20
+WINDOW_MIN: Final = 20
 # This many are enough if the limit is reached and none fails. At a limit of 2, a whole window would
 # take ten round trips.
-CLEAN_WINDOW_MIN = 5
+CLEAN_WINDOW_MIN: Final = 5
 # The factor by which the limit shrinks, as in CUBIC (RFC 9438). On average, that stays nearer to
 # what the destination can take than halving does.
-DECREASE = 0.7
+DECREASE: Final = 0.7
 # A limit that is this many times what is in use restrains nothing, and is dropped.
-UNBINDING = 4.0
-FORGET_MS = 60_000  # a destination's limit is forgotten after this time without deliveries
+UNBINDING: Final = 4.0
+FORGET_MS: Final = 60_000  # a destination's limit is forgotten after this time without deliveries
 # While other processes wait for a permit, a process may use it for this long, which is called its
 # turn here. Handing it over takes about a tenth of that.
 TURN_MS = 100
 # Keeps a rounding error from turning a whole token into 0.999.
-_EPSILON = 1e-9
+_EPSILON: Final = 1e-9
 
 
 class RateLimit(TokenBucket):

@@ -114,29 +114,29 @@ VOTE_MS: Final = 1000
 USUAL_UP = 1.01
 USUAL_DOWN = 1.3
 # The measured use of credit fades, but never to 0. Below this, nothing is kept free for it.
-USE_MIN = 0.01
+USE_MIN: Final = 0.01
 # A flow whose leases hang is checked again after this long, as nothing signals that the others have
 # stopped needing the credit.
-NAP_MS = 100
+NAP_MS: Final = 100
 # A failing tenant stays under the adaptive limit for at least this long, so that a lucky success
 # does not free it.
-FAILING_MS = 10_000
+FAILING_MS: Final = 10_000
 # A tenant that waits for the adaptive limit is checked again after this long, if no lease ends.
-CROWDED_MS = 1000
+CROWDED_MS: Final = 1000
 # One probe in this many is the queue that has waited longest, or it would starve at a receiver
 # whose rate limit lets only probes pass.
-OLDEST_EVERY = 3
+OLDEST_EVERY: Final = 3
 # The most that automatic concurrency gives a tenant in each process, so that a few endpoints which
 # begin to hang cannot take a whole dispatcher.
-TENANT_CONCURRENCY_MAX = 512
+TENANT_CONCURRENCY_MAX: Final = 512
 # Bounds the memory for the queues whose leases one consumer has let expire.
-EXPIRED_MAX = 4096
+EXPIRED_MAX: Final = 4096
 # Others are preferred to a consumer for this long after it let a lease expire. If it is suspended,
 # keepalive has ended its stream by then.
-SILENT_MS = 45_000
+SILENT_MS: Final = 45_000
 # How much a failed lease counts as a sign of overload. The scheduler does not know why it failed,
 # so it counts only in part.
-PRESSURE = 1 / 3
+PRESSURE: Final = 1 / 3
 
 
 class Scheduler(Demands):

@@ -10,6 +10,8 @@ A batch here is a record batch: one `Enqueue` of the entry.
 
 from __future__ import annotations
 
+from typing import Final
+
 from spillway.broker.core import drops
 from spillway.broker.core.bounds import check_queue, check_subject, check_time
 from spillway.broker.core.entry import VERSION_OF_DROPS, CopyPlan, Enqueue, Option, label_of_record
@@ -43,7 +45,7 @@ from spillway.broker.core.shard.routed.copy_writer import (
 )
 from spillway.broker.core.shard.usage import Usage
 
-_NO_OPTION = Option(0, 0, b"", 0)
+_NO_OPTION: Final = Option(0, 0, b"", 0)
 
 
 class RecordWriter:

@@ -10,6 +10,7 @@ from bisect import bisect_left
 from collections.abc import Collection, Iterator
 from heapq import merge
 from itertools import islice
+from typing import Final
 
 from spillway.broker.core.queue_names import (
     DestinationName,
@@ -23,11 +24,11 @@ from spillway.broker.core.shard.stored_part import Removal
 from spillway.broker.core.view import Checkpoint, View
 
 # About how much memory a change takes beside its key and value.
-CHANGE_BYTES = 100
+CHANGE_BYTES: Final = 100
 # Charged for a dropped prefix, as every read is compared with it until the next checkpoint.
-DROP_BYTES = 16 << 10
+DROP_BYTES: Final = 16 << 10
 # The value of a row that consists only of its key. An empty value would delete it.
-PRESENT = b"\1"
+PRESENT: Final = b"\1"
 
 
 class Overlay:

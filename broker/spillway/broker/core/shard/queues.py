@@ -12,6 +12,7 @@ produced and acknowledged between two checkpoints costs the store nothing.
 
 from __future__ import annotations
 
+from typing import Final
 from zlib import crc32
 
 from spillway.broker.core import drops, erasure, rows
@@ -39,26 +40,26 @@ from spillway.broker.core.view import Checkpoint, View, checksum
 
 CACHE_BYTES_MAX = 1 << 20  # message bytes that stay in memory across a checkpoint
 # About how much memory a queue takes without its messages.
-QUEUE_BYTES = 512
+QUEUE_BYTES: Final = 512
 # A leased queue stays in memory across a checkpoint. The messages behind its lease do so only
 # within these two limits, or one long queue could fill the memory.
-SURPLUS_BYTES_MAX = 64 << 10
-SURPLUS_MESSAGES_MAX = 64
+SURPLUS_BYTES_MAX: Final = 64 << 10
+SURPLUS_MESSAGES_MAX: Final = 64
 # A seek costs more than further rows, so it loads at least this many messages.
-LOADED_MIN = 16
+LOADED_MIN: Final = 16
 # A purge deletes up to this many rows one by one, as each deleted range slows down later reads.
 SHORT = 16
 # The purges of one entry read at most this much, so that it is applied quickly. Replicas must
 # remove the same messages, so neither this nor QUEUE_BYTES may change.
-REMOVED_BYTES_MAX = 1 << 20
+REMOVED_BYTES_MAX: Final = 1 << 20
 # A queue that is purged in part is not leased for this long, so that the next purge gets the rest.
-PURGING_MS = 30_000
+PURGING_MS: Final = 30_000
 # Bounds the cache of names that have no row.
-ABSENT_MAX = 2048
+ABSENT_MAX: Final = 2048
 # With fewer queues in memory, it is cheap to rebuild their dictionary at each checkpoint.
-REBUILT_QUEUES_MAX = 1024
+REBUILT_QUEUES_MAX: Final = 1024
 # The value of `Queue.persisted` while every message has a row. The next append lowers it.
-ALL_PERSISTED = (1 << 64) - 1
+ALL_PERSISTED: Final = (1 << 64) - 1
 
 
 class Queues:

@@ -10,6 +10,8 @@ are in memory. After a crash, applying the log again restores those changes.
 
 from __future__ import annotations
 
+from typing import Final
+
 from spillway.broker.core import drops, rows
 from spillway.broker.core.bounds import check_subject
 from spillway.broker.core.diagnosis.last_failures import Failures
@@ -66,14 +68,14 @@ from spillway.broker.core.uid_tags import UidTags
 from spillway.broker.core.view import Checkpoint, View, checksum
 
 # Sequence = (log index + Shard.ahead) << 20 | position: an entry holds fewer than 2^20 messages.
-SEQUENCE_SHIFT = 20
+SEQUENCE_SHIFT: Final = 20
 # The records of the delivery log have to be written anyway, but an early checkpoint also writes
 # messages that would soon be gone. So their bytes are divided by this, and not added to the others.
-LOG_BYTES_DIVISOR = 2
+LOG_BYTES_DIVISOR: Final = 2
 # Until the next checkpoint, a scan has to step over the rows of emptied queues and removed dead
 # letters, and to sort the new dead letters. So these cause a checkpoint, too: this many of them
 # weigh as much as one changed queue.
-STALE_ROWS_DIVISOR = 4
+STALE_ROWS_DIVISOR: Final = 4
 
 StoredBytes = tuple[int, int, int]
 """Bytes of (the bodies in a backlog, their keys and rows, dead letters). Unpack it by name."""

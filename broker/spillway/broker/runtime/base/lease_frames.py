@@ -31,9 +31,9 @@ from spillway.primitives.varint import varint
 _RUN = struct.Struct("<BIBQBQBI")
 # LeasedMessage: sequence = 1 fixed64, attempt = 2 fixed32, enqueue_unix_ms = 3 fixed64, tag of
 # message = 4
-_MESSAGE = struct.Struct("<BQBIBQB")
+_MESSAGE: Final = struct.Struct("<BQBIBQB")
 # LeasedRun: destination_revision = 13 fixed64
-_REVISION = struct.Struct("<BQ")
+_REVISION: Final = struct.Struct("<BQ")
 _pack_run: Final = _RUN.pack
 _pack_revision: Final = _REVISION.pack
 _pack_message: Final = _MESSAGE.pack

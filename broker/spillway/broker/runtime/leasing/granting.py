@@ -9,6 +9,7 @@ dispatchers waits for some of the turns, the rounds (`base.rounds`).
 from __future__ import annotations
 
 import asyncio
+from typing import Final
 
 from spillway.broker.core.policy import Policy
 from spillway.broker.core.queue_names import DestinationName, QueueName, Subject
@@ -31,18 +32,18 @@ from spillway.broker.runtime.replica.shards import Shards
 from spillway.contract.limits import FRAME_BYTES_SOFT_MAX
 
 # This limit keeps a turn to a few milliseconds.
-PICKS_PER_TURN_MAX = 512
+PICKS_PER_TURN_MAX: Final = 512
 # One consumer group gets this many picks before the next, so that it cannot use up the turn.
-PICKS_IN_A_ROW = 16
+PICKS_IN_A_ROW: Final = 16
 # A new leader may find millions of queues. It schedules this many in each turn.
-INHERITED_PER_TURN = 2048
+INHERITED_PER_TURN: Final = 2048
 # With more destinations and operator stops than this, `follow_meta` rests between its passes.
-FOLLOW_MAX = 2000
+FOLLOW_MAX: Final = 2000
 BACKLOG_MS = 1000  # a message that has been due for so long is part of a backlog
 # Very many timers may be due at one moment, such as midnight. Those above this limit fire in later
 # ticks.
-TIMERS_PER_TICK_MAX = 2048
-NO_STREAM = 1 << 64  # higher than the number of any stream
+TIMERS_PER_TICK_MAX: Final = 2048
+NO_STREAM: Final = 1 << 64  # higher than the number of any stream
 
 
 class Granter:

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable
+from typing import Final
 
 from spillway.broker.core.directory import Destination
 from spillway.broker.core.queue_names import DestinationName, encode_destination
@@ -32,24 +33,24 @@ from spillway.contract.limits import DEMAND_LEASES_MAX
 from spillway.v1 import queue_service_pb2 as pb
 
 # Work waits this long for the streams that know of it, before a further one is notified.
-HELP_MS = 250
+HELP_MS: Final = 250
 # Further streams may help for this many sweeps after that was last needed. A sweep comes about once
 # a second.
-HELP_SWEEPS = 10
+HELP_SWEEPS: Final = 10
 # A dispatcher that uses more than this part of its CPU time keeps the help that it has.
-BUSY_PERCENT = 80
+BUSY_PERCENT: Final = 80
 # A process does not depend on a stream if another one asks for this many times as many leases.
-MINOR_PART = 4
+MINOR_PART: Final = 4
 # A larger demand is returned if its backlog waits for admission. It would occupy slots that other
 # nodes have high-priority work for.
-UNFUNDED_MAX = 8
-IDLE_MS = 200  # how long a demand may wait for something to lease
+UNFUNDED_MAX: Final = 8
+IDLE_MS: Final = 200  # how long a demand may wait for something to lease
 # A message that finds no demand is not leased by the entry that stores it, and needs a second one.
 # So a small demand stays for this longer time: at most STANDING_MAX leases, and 1/STANDING_PART of
 # the spare slots.
-STANDING_MS = 2000
+STANDING_MS: Final = 2000
 STANDING_MAX = 8
-STANDING_PART = 4
+STANDING_PART: Final = 4
 
 
 class _Announcement:

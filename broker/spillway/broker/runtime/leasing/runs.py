@@ -6,6 +6,8 @@ unwanted by their tenant's filter. `granting`, `bundling` and `drop_filtered` fi
 
 from __future__ import annotations
 
+from typing import Final
+
 from spillway.broker.core.entry import DEAD, FILTER_FAILED, FILTERED, NOT_CHOSEN, HeadAction
 from spillway.broker.core.message import count_before
 from spillway.broker.core.policy import Policy
@@ -23,11 +25,11 @@ from spillway.v1.message_pb2 import Message
 
 # One pick filters out at most this many messages, so that a long unwanted backlog cannot prolong a
 # turn.
-UNWANTED_MAX = 64
+UNWANTED_MAX: Final = 64
 # Running filters for this long counts as much work as one pick.
-PICK_MICROSECONDS = 40
+PICK_MICROSECONDS: Final = 40
 # Searching this many bytes of payload for the event name counts as one pick, too.
-PICK_NAME_BYTES = 16 << 10
+PICK_NAME_BYTES: Final = 16 << 10
 
 RunSize = tuple[int, int]
 """The number of messages in a run, and their bytes. It is a plain tuple, because each lease makes

@@ -25,7 +25,7 @@ from spillway.broker.runtime.replica.process_parts import ProcessParts
 from spillway.broker.runtime.replica.settlements import PendingSettlements
 
 # The share of grants in one entry. The shares of all sources add up to Raft's limit for an entry.
-GRANTS_BYTES_MAX = 224 << 10
+GRANTS_BYTES_MAX: Final = 224 << 10
 # Upper bound of an encoded grant, without its queue's name.
 GRANT_BYTES: Final = 128
 

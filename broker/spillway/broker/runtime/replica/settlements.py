@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
+from typing import Final
 
 from msgspec.structs import replace
 from spillway.broker.core import entry as e
@@ -24,8 +25,6 @@ from spillway.broker.core.queue import Queue
 from spillway.broker.core.queue_names import (
     DestinationName,
     destination_of,
-    tenant_of,
-    without_endpoint,
 )
 from spillway.broker.core.scheduler import Pick
 from spillway.broker.core.shard import Effects, SettleStatus, Shard
@@ -53,11 +52,11 @@ from spillway.v1.queue_service_pb2 import (
 
 # The share of settlements in one entry, with their reasons and labels. The labels of the longest
 # run must fit.
-PER_ENTRY_BYTES = 256 << 10
+PER_ENTRY_BYTES: Final = 256 << 10
 # What an encoded settlement counts for, without its reason.
-SETTLE_BYTES = 64
+SETTLE_BYTES: Final = 64
 # What each settled message adds for its label, if its destination keeps a delivery log.
-LABEL_BYTES = 192
+LABEL_BYTES: Final = 192
 # The position in a settlement whose lease is not known here. It is greater than any real one.
 BEYOND = 1 << 20
 
@@ -256,9 +255,7 @@ class PendingSettlements(EntrySource):
             # the scheduler because of this one.
             pick.failed = False
             if pick.group.on_demand:
-                self._slow_receivers.delivered(
-                    without_endpoint(tenant_of(queue.key)), self._state.now_ms - pick.since_ms
-                )
+                self._slow_receivers.delivered(pick.tenant.name, self._state.now_ms - pick.since_ms)
             if not pick.tenant.settings.has_url:
                 # This shows that the destination's own URL works. `jobs.tenant_watch` needs that to
                 # distinguish one failing tenant from an outage, and disables no tenant of this URL

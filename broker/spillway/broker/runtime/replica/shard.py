@@ -83,13 +83,16 @@ class Replica:
         else:
             self.state.apply(index, decode_entry(command))
 
-        unsaved_bytes_max = UNSAVED_BYTES_MAX * (LARGE_ENTRY_FACTOR if self._has_large_entry else 1)
-        if (
-            self.state.unsaved_bytes > unsaved_bytes_max
-            or self.log_bytes > LOG_BYTES_MAX
-            or self.state.unsaved > UNSAVED_QUEUES_MAX
-        ):
+        if self._exceeds_limits(1):
             self._process.checkpoints.add(self)
+
+    def _exceeds_limits(self, times: int) -> bool:
+        unsaved_bytes_max = UNSAVED_BYTES_MAX * (LARGE_ENTRY_FACTOR if self._has_large_entry else 1)
+        return (
+            self.state.unsaved_bytes > times * unsaved_bytes_max
+            or self.log_bytes > times * LOG_BYTES_MAX
+            or self.state.unsaved > times * UNSAVED_QUEUES_MAX
+        )
 
     def _counted_effects(self) -> Effects:
         """Returns effects that also count an entry in the history of the last day.

@@ -39,21 +39,21 @@ from spillway.v1.queue_service_pb2 import (
 
 # A process that forwards settlements puts the client's permissions first, as a peer.v1.AckScope,
 # because only the shard's leader knows the destination of a lease. This is that field's tag.
-SCOPED = b"\x7a"
+SCOPED: Final = b"\x7a"
 # Most requests only acknowledge. Then all settlements have the same layout on the wire, and can be
 # unpacked as a table of shard, fencing token and sequence, without a protobuf object for each.
 # A row has 27 bytes: the tag 0a and the length, then each field behind its tag. 0d is the shard, 11
 # the fencing token, 19 the sequence, and 20 the outcome, where 1 is ACK.
-_ONLY_ACKS = re.compile(rb"(?:\x0a\x19\x0d.{4}\x11.{8}\x19.{8}\x20\x01)+", re.DOTALL)
-_ACK = struct.Struct("<xxxIxQxQxx")
+_ONLY_ACKS: Final = re.compile(rb"(?:\x0a\x19\x0d.{4}\x11.{8}\x19.{8}\x20\x01)+", re.DOTALL)
+_ACK: Final = struct.Struct("<xxxIxQxQxx")
 # Acknowledgements of HTTP deliveries also have the receiver's HTTP status, behind the tag 3d. The
 # pattern allows only 0 to 2 in its second byte. So it takes only statuses below 768, which need no
 # check against STATUS_MAX (999).
-_ONLY_DELIVERED = re.compile(
+_ONLY_DELIVERED: Final = re.compile(
     rb"(?:\x0a\x1e\x0d.{4}\x11.{8}\x19.{8}\x20\x01\x3d.[\x00-\x02]\0\0)+", re.DOTALL
 )
 _DELIVERED = struct.Struct("<xxxIxQxQ7x")
-_STATUS = struct.Struct("<28xI")
+_STATUS: Final = struct.Struct("<28xI")
 
 
 # Stands for a settlement that names no delay. A delay of 0 is a valid request.

@@ -30,12 +30,12 @@ from spillway.v1.queue_service_pb2 import LeaseResponse
 
 # What a message may have besides its payload: id and headers with their framing. Messages are
 # stored as they came, so unknown fields could otherwise get round the limit on payloads.
-MESSAGE_EXTRA_BYTES_MAX = 4 * HEADERS_BYTES_MAX
+MESSAGE_EXTRA_BYTES_MAX: Final = 4 * HEADERS_BYTES_MAX
 # Protobuf parsers give up at 100 levels of nesting, and each level takes two bytes. So a message
 # with no more than this besides its payload needs no check of its depth.
-SHALLOW_BYTES = 180
+SHALLOW_BYTES: Final = 180
 # Shards remember a dedup id by a hash of this size.
-DIGEST_BYTES = 16
+DIGEST_BYTES: Final = 16
 # Stands between the queue's name and the dedup id in what is hashed. Digests are stored, so it
 # never changes.
 _DIGEST_SEPARATOR: Final = b"\0"
