@@ -521,6 +521,7 @@ class GroupRows:
         """Index of the last durable commit."""
         self.prefix = _PREFIX.pack(b"R", group_id, self.generation)
         self._configuration: bytes | None = None  # is stored with the next commit
+        self._next_batch = WriteBatch(raw_mode=True)
 
     @property
     def configuration(self) -> tuple[int, bytes] | None:
@@ -645,6 +646,17 @@ class GroupRows:
                 found.append(prefix)
         return found
 
+    def stage(self, puts: list[tuple[bytes, bytes]], deletes: list[bytes]) -> None:
+        """Adds deletions and then rows to the batch of the next commit, whose own changes follow
+        them. Until then they are neither visible nor stored."""
+        put, delete = self._next_batch.put, self._next_batch.delete
+        prefix = self.prefix
+        # RocksDB finds the place of a key much faster right after its neighbour.
+        for key in sorted(deletes):
+            delete(prefix + key)
+        for key, value in sorted(puts, key=itemgetter(0)):
+            put(prefix + key, value)
+
     def commit(
         self,
         index: int,
@@ -659,21 +671,17 @@ class GroupRows:
         assert index >= self.applied_index, (
             f"group {self._group_id}: applied index {self.applied_index} back to {index}"
         )
-        batch = WriteBatch(raw_mode=True)
-        put, delete = batch.put, batch.delete
+        batch = self._next_batch
         prefix = self.prefix
         for start, end in delete_ranges:
             if start < end:  # otherwise RocksDB would fail, and every later write with it
                 batch.delete_range(prefix + start, prefix + end)
-        # RocksDB finds the place of a key much faster right after its neighbour.
-        for key in sorted(deletes):
-            delete(prefix + key)
-        for key, value in sorted(puts, key=itemgetter(0)):
-            put(prefix + key, value)
+        self.stage(puts, deletes)
         if self._configuration is not None:
-            put(prefix + CONFIGURATION_KEY, self._configuration)
-        put(self._meta_key, _META.pack(FORMAT, self.generation, index, term))
+            batch.put(prefix + CONFIGURATION_KEY, self._configuration)
+        batch.put(self._meta_key, _META.pack(FORMAT, self.generation, index, term))
 
+        self._next_batch = WriteBatch(raw_mode=True)
         self._store.write(batch)
         self._configuration = None
         self.applied_index, self.applied_term = index, term
@@ -687,6 +695,7 @@ class GroupRows:
         self._store.write(batch)
 
         self._configuration = None
+        self._next_batch = WriteBatch(raw_mode=True)
         self.generation = generation
         self.prefix = _PREFIX.pack(b"R", self._group_id, generation)
         self.applied_index, self.applied_term = index, term

@@ -725,4 +725,8 @@ def underneath(world: World) -> Iterator[None]:
         stack.enter_context(patch.object(queues_module, "CACHE_BYTES_MAX", options.cache_bytes))
         stack.enter_context(patch.object(shard_module, "UNSAVED_BYTES_MAX", options.unsaved_bytes))
         stack.enter_context(patch.object(shard_module, "LOG_BYTES_MAX", options.unsaved_bytes * 2))
+        if options.unsaved_bytes < 10_000:  # so that small checkpoints have steps, too
+            stack.enter_context(patch.multiple(shard_module, STEP_ROWS=2, OVERDUE_TIMES=8))
+        if not options.checkpoint_seconds:
+            stack.enter_context(patch.object(upkeep, "SKIPS_MAX", 0))
         yield

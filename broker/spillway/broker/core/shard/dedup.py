@@ -17,7 +17,7 @@ from spillway.broker.core.view import Checkpoint, View, checksum
 
 # A checkpoint deletes at most this many expired ids, which bounds its time, and two more for each
 # new one, so that deleting keeps up with any rate.
-FORGOTTEN_MAX = 4096
+FORGOTTEN_MAX = 512
 
 
 class DedupIds:
@@ -66,13 +66,12 @@ class DedupIds:
         store differs between replicas. That does not matter, as they count only until their
         time."""
         now = checkpoint.now_ms
-        for key, _ in self._view.scan(
-            rows.DEDUP_DUE, rows.dedup_due(now), FORGOTTEN_MAX + 2 * len(self._new)
-        ):
-            checkpoint.deletes.append(key)
-            # The digest follows the row's letter and four bytes of the minute.
-            row = rows.DEDUP + key[5:]
-            value = self._view.get(row)
+        limit = FORGOTTEN_MAX + 2 * len(self._new)
+        due = [key for key, _ in self._view.scan(rows.DEDUP_DUE, rows.dedup_due(now), limit)]
+        checkpoint.deletes += due
+        # The digest follows the row's letter and four bytes of the minute.
+        id_rows = [rows.DEDUP + key[5:] for key in due]
+        for row, value in zip(id_rows, self._view.get_many(id_rows), strict=True):
             if value is not None:
                 _, until = rows.decode_dedup(value)
                 if until <= now:  # else the id was used again since

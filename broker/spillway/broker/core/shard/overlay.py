@@ -41,6 +41,8 @@ class Overlay:
         # The keys that `_changes` had at the last call of `unsaved_between`.
         self._sorted: list[bytes] = []
         self._dropped: tuple[bytes, ...] = ()  # prefixes whose rows in the store do not count
+        # Once `stage` has begun, the changes that it has not handed out. The next one is last.
+        self._unstaged: dict[bytes, bytes] | None = None
         self.unsaved_bytes = 0
 
     def get(self, key: bytes) -> bytes:
@@ -65,6 +67,8 @@ class Overlay:
     def put(self, key: bytes, value: bytes) -> None:
         """Writes a row. An empty value deletes it."""
         self._changes[key] = value
+        if self._unstaged is not None:
+            self._unstaged[key] = value
         # The replica makes a checkpoint when this grows large, which is what frees the memory.
         self.unsaved_bytes += CHANGE_BYTES + len(key) + len(value)
 
@@ -72,6 +76,9 @@ class Overlay:
         """Deletes all rows with a prefix, without reading them."""
         for key in [key for key in self._changes if key.startswith(prefix)]:
             del self._changes[key]
+            # The row may be staged, and no range is deleted unless the store has rows in it.
+            if self._unstaged is not None:
+                self._unstaged[key] = b""
         # `unsaved_between` would otherwise look up the deleted keys, and searches of the delivery
         # log would raise KeyError.
         self._sorted = []
@@ -136,17 +143,37 @@ class Overlay:
             yield destination
             start = kind + end_of(destination)
 
+    def stage(self, step: Checkpoint, row_count: int) -> bool:
+        """Hands out some changes ahead of `save`; see `Shard.prepare_checkpoint`. They stay in
+        memory for readers."""
+        unstaged = self._unstaged
+        # Ranges are deleted after the staged rows are put, and would take newer rows with them.
+        if self._dropped or len(self._changes if unstaged is None else unstaged) < row_count:
+            return False
+        if unstaged is None:
+            # The store writes sorted rows much faster. Sorting them is a step of its own.
+            changes = self._changes
+            self._unstaged = {key: changes[key] for key in sorted(changes, reverse=True)}
+        else:
+            _add_changes(step, [unstaged.popitem() for _ in range(row_count)])
+        return True
+
     def save(self, checkpoint: Checkpoint) -> None:
-        """Adds the rows that changed."""
+        """Adds the rows that changed, apart from those that are staged."""
         checkpoint.ranges += [(prefix, prefix_end(prefix)) for prefix in self._dropped]
-        for key, value in self._changes.items():
-            if value:
-                checkpoint.puts.append((key, value))
-            else:
-                checkpoint.deletes.append(key)
+        changes = self._changes if self._unstaged is None else self._unstaged
+        _add_changes(checkpoint, list(changes.items()))
         # This forgets the saved changes. They would otherwise be written again by every checkpoint,
         # and keep the next one due.
         self.load(self._view)
+
+
+def _add_changes(checkpoint: Checkpoint, changes: list[tuple[bytes, bytes]]) -> None:
+    for key, value in changes:
+        if value:
+            checkpoint.puts.append((key, value))
+        else:
+            checkpoint.deletes.append(key)
 
 
 class SharedOverlay(Overlay):

@@ -469,6 +469,16 @@ class Shard:
                 total += part.unsaved_bytes
         return max(total, self.log.unsaved_bytes // LOG_BYTES_DIVISOR)
 
+    def prepare_checkpoint(self, step: Checkpoint, row_count: int) -> bool:
+        """Does the next checkpoint's work for about this many rows. Returns False instead if little
+        is left that can be done ahead. Entries may be applied between the steps.
+
+        The checkpoint omits what is added to `step`. The caller must commit all steps in order and
+        then the checkpoint, in one atomic write. Queues are never prepared, because most of them
+        are gone a moment later.
+        """
+        return self.log.stage(step, row_count) or self._overlay.stage(step, row_count)
+
     def checkpoint(self) -> Checkpoint:
         """Returns the rows to commit with the applied index. They are taken as committed when this
         returns: the caller commits them before the next `apply` or read, or stops the process."""

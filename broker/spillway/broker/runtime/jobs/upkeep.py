@@ -42,6 +42,8 @@ CHECKPOINT_SECONDS = 5.0  # a shard with unsaved changes is saved about this oft
 # `replica.shard`. Most of its present messages will be delivered by then, and need never be
 # written.
 BUSY_BYTES = 48 << 10
+# For the same reason, a shard that is delivering messages skips up to this many timed checkpoints.
+SKIPS_MAX = 5
 # The checkpoints within this time share one sync.
 SYNC_SECONDS = 1.0
 # How often leaders sample their counters for delivery rates. `leader.RATE_SAMPLES` relies on it.
@@ -92,6 +94,7 @@ class Upkeep:
         self._listed_at = -1.0
         # The `log_bytes` of each shard at the last `_save_all`.
         self._log_bytes: dict[int, int] = {}
+        self._skips: dict[int, int] = {}  # timed checkpoints that each shard has skipped in a row
         self._overdue: deque[Leader] = deque()  # shards that may have expired leases
         self._sync_due = asyncio.Event()
         self._trimmed = context.clock.monotonic()
@@ -125,9 +128,9 @@ class Upkeep:
                 # turn of the Raft host. Without traffic, there might be none.
                 self._shards.take_turn()
             if self._checkpoints and not self._checkpoints.rest:
-                # Shards with much unsaved state wait in `replica.checkpoints`. They are saved one
-                # at a time, with a rest in between for other work.
-                self._checkpoints.save_next()
+                # Shards with much unsaved state wait in `replica.checkpoints`. They are saved in
+                # steps, with a rest in between for other work.
+                self._checkpoints.step()
                 if self._store.needs_sync:
                     # The store's write buffer is nearly full. Unless `run` syncs it in a thread
                     # now, a later checkpoint blocks the event loop for that sync.
@@ -262,15 +265,23 @@ class Upkeep:
         for shard in list(self._shards.values()):
             grown = shard.log_bytes - self._log_bytes.get(shard.number, 0)
             self._log_bytes[shard.number] = shard.log_bytes
+            skips = self._skips.pop(shard.number, 0)
             # The replica may have left this node while the loop slept.
             if (
-                shard.needs_checkpoint()
-                and shard.number in self._shards
-                and abs(grown) < BUSY_BYTES
+                not shard.needs_checkpoint()
+                or shard.number not in self._shards
+                or abs(grown) >= BUSY_BYTES
             ):
-                self._log_bytes[shard.number] = 0
+                continue
+            if grown and shard.state.leases and skips < SKIPS_MAX:
+                self._skips[shard.number] = skips + 1
+                continue
+            self._log_bytes[shard.number] = 0
+            if shard.prepare_checkpoint():
+                self._checkpoints.add(shard)
+            else:
                 self._checkpoints.save(shard)
-                await asyncio.sleep(self._checkpoints.rest)
+            await asyncio.sleep(self._checkpoints.rest)
 
     async def _sample_all(self) -> None:
         now = self._context.now_ms()

@@ -5,8 +5,8 @@ would delay quiet tenants. But only a checkpoint frees a shard's memory, so it c
 admission like other background work. Instead there is a rest after each, and its time is charged to
 admission.
 
-A replica adds itself here when it has much to save. `jobs.upkeep` saves at most one listed shard in
-each tick of its timer, and sleeps between ticks. Every few seconds it also saves the shards with
+A replica adds itself here when it has much to save. `jobs.upkeep` takes one step of one checkpoint
+in each tick of its timer, and sleeps between ticks. Every few seconds it also saves the shards with
 little traffic, listed or not. So it is the busy shards that depend on this list.
 """
 
@@ -34,6 +34,9 @@ class SavableShard(Protocol):
 
     def needs_checkpoint(self) -> bool:
         """Returns whether something was applied since the last checkpoint."""
+
+    def prepare_checkpoint(self) -> bool:
+        """Does one short step of the next checkpoint. Returns False if no such step is left."""
 
     def checkpoint(self) -> None:
         """Saves everything that was applied."""
@@ -69,17 +72,20 @@ class Checkpoints:
 
     def save(self, shard: SavableShard) -> None:
         """Saves a shard now, if it has changed."""
-        # Without this, the shard would stay first in the list, and `save_next` would never reach
+        # Without this, the shard would stay first in the list, and `step` would never reach
         # the others.
         self.forget(shard)
         if shard.needs_checkpoint():
             began = self._context.clock.monotonic()
             shard.checkpoint()
-            now = self._context.clock.monotonic()
-            # While there are quiet tenants, admission deducts this time from what best-effort work
-            # may use.
-            self._context.admission.spent(now - began)
-            self._rested_at = now + min(REST_SECONDS_MAX, REST_TIMES * (now - began))
+            self._worked_since(began)
+
+    def _worked_since(self, began: float) -> None:
+        now = self._context.clock.monotonic()
+        # While there are quiet tenants, admission deducts this time from what best-effort work may
+        # use.
+        self._context.admission.spent(now - began)
+        self._rested_at = now + min(REST_SECONDS_MAX, REST_TIMES * (now - began))
 
     async def save_all(self, shards: Callable[[], Iterable[SavableShard]]) -> None:
         """Saves every shard, with pauses in between. `shards` is asked again after each pause, as a
@@ -89,9 +95,14 @@ class Checkpoints:
                 self.save(shard)
                 await asyncio.sleep(self.rest)
 
-    def save_next(self) -> None:
-        """Saves the shard that has waited longest."""
-        self.save(next(iter(self._due)))
+    def step(self) -> None:
+        """Takes the next step in saving the shard that has waited longest."""
+        shard = next(iter(self._due))
+        began = self._context.clock.monotonic()
+        if shard.prepare_checkpoint():
+            self._worked_since(began)
+        else:
+            self.save(shard)
 
     def forget(self, shard: SavableShard) -> None:
         """Drops a shard from the list."""

@@ -10,6 +10,7 @@ from typing import Final
 
 from spillway.broker.core.entry import decode_entry
 from spillway.broker.core.shard import Effects, Shard
+from spillway.broker.core.view import Checkpoint
 from spillway.broker.runtime.replica.leader import Leader
 from spillway.broker.runtime.replica.maintenance import ExpiryScan
 from spillway.broker.runtime.replica.process_parts import ProcessParts
@@ -18,7 +19,7 @@ from spillway.cluster.machine import Role
 from spillway.cluster.state_store import GroupRows
 
 # A checkpoint is due above any of these three limits. The first two bound the memory of a shard,
-# and keep one checkpoint to a few milliseconds. The third bounds the log that a restart replays.
+# and the time of one checkpoint. The third bounds the log that a restart replays.
 UNSAVED_BYTES_MAX = 512 << 10
 UNSAVED_QUEUES_MAX = 1024
 LOG_BYTES_MAX = 3 << 20
@@ -28,6 +29,11 @@ LOG_BYTES_MAX = 3 << 20
 # never fill, that limit is multiplied by this factor.
 LARGE_ENTRY_BYTES: Final = 768 << 10
 LARGE_ENTRY_FACTOR: Final = 5
+
+# A checkpoint is prepared in steps of this many rows, each of which takes a few milliseconds.
+STEP_ROWS = 512
+# At this multiple of a limit, the steps have not kept up, and the rest is done at once.
+OVERDUE_TIMES = 2
 
 
 class Replica:
@@ -50,6 +56,7 @@ class Replica:
 
         self._process = process
         self._has_large_entry = False
+        self._staged = Checkpoint()  # the rows that the next checkpoint has got ahead
         self._last_led_term = 0
         self._expiry_scan = ExpiryScan()
 
@@ -158,6 +165,7 @@ class Replica:
         """Loads the state again, because a snapshot from the leader has replaced its rows."""
         self._resign()
         self.state.reload()
+        self._staged = Checkpoint()
         self.applied = self.rows.applied_index
         self.applied_term = self.rows.applied_term
         # The snapshot may have erasures that this replica never applied. This makes
@@ -174,6 +182,18 @@ class Replica:
         """Returns whether an entry was applied since the last checkpoint."""
         return self.applied > self.rows.applied_index
 
+    def prepare_checkpoint(self) -> bool:
+        """Does one step of the next checkpoint's work, without changing the store. Returns False
+        instead if it is time for `checkpoint`."""
+        if self._exceeds_limits(OVERDUE_TIMES):
+            return False
+        step = Checkpoint()
+        if not self.state.prepare_checkpoint(step, STEP_ROWS):
+            return False
+        self.rows.stage(step.puts, step.deletes)
+        self._staged.puts += step.puts
+        return True
+
     def checkpoint(self) -> None:
         """Writes all changes to the state store. They are durable after the store's next sync.
 
@@ -182,7 +202,9 @@ class Replica:
         checkpoint = self.state.checkpoint()
         # Without this, a search by message id would skip the rows that are written now.
         if self.leader is not None:
+            self.leader.ids.note(self._staged)
             self.leader.ids.note(checkpoint)
+        self._staged = Checkpoint()
         try:
             self.rows.commit(
                 self.applied,

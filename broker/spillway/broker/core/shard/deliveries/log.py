@@ -182,13 +182,23 @@ class DeliveryLog:
     def rows(self) -> Overlay:
         """All records so far. Reading this turns the noted ones into rows."""
         if self._noted:
-            for key, value in self._take_noted():
-                self._rows.put(key, value)
+            self._write_noted(len(self._noted))
         return self._rows
+
+    def _write_noted(self, count: int) -> None:
+        for key, value in self._take_noted(count):
+            self._rows.put(key, value)
+
+    def stage(self, step: Checkpoint, row_count: int) -> bool:
+        """Does a part of `save` ahead; see `Shard.prepare_checkpoint`."""
+        if len(self._noted) < row_count:
+            return self._rows.stage(step, row_count)
+        self._write_noted(row_count)
+        return True
 
     def save(self, checkpoint: Checkpoint) -> None:
         """Adds the rows that changed."""
-        noted = self._take_noted()
+        noted = self._take_noted(len(self._noted))
         self._rows.save(checkpoint)
         checkpoint.puts += noted
 
@@ -209,10 +219,10 @@ class DeliveryLog:
                 if self.remove(key):
                     removal.counts[erasure.ATTEMPTS] += 1
 
-    def _take_noted(self) -> list[tuple[bytes, bytes]]:
-        """Puts the noted records into the index, and returns their rows."""
-        noted = self._noted
-        self._noted = []
+    def _take_noted(self, count: int) -> list[tuple[bytes, bytes]]:
+        """Puts the oldest noted records into the index, and returns their rows."""
+        noted = self._noted[:count]
+        del self._noted[:count]
         new_rows = []
         failures: set[bytes] = set()
         latest_ms = self._latest_ms
