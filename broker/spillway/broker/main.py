@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import logging
 import sys
 import tempfile
@@ -21,6 +20,7 @@ from spillway.broker.library_logs import ask_for_reasons, is_worth_logging, sort
 from spillway.broker.native import LIBRARY
 from spillway.broker.restore import check, restore_into
 from spillway.broker.runtime.base.allocator import reuse_large_blocks
+from spillway.broker.runtime.base.garbage import tune_collector
 from spillway.cluster.errors import ClusterError
 from spillway.contract.text import arguments
 from spillway.system.backup import BackupInvalid, read_manifest
@@ -133,18 +133,13 @@ def _run(config: NodeConfig, shards_named: bool, companions: Companions | None =
         log.warning("the audit log is off; set audit_log_level to info to record who changes what")
     logging.getLogger("grpc._cython.cygrpc").addFilter(is_worth_logging)
     log.info("this node runs %s", LIBRARY.state)
-    # Reference counts free what requests leave behind, and a full collection over millions of queue
-    # objects would stall the loop. So full collections are rare, and never visit what is alive at
-    # start (`freeze`). But streams that end in an error leave cycles, also in grpcio: the middle
-    # generation is collected before there are many, which takes a few milliseconds.
-    gc.set_threshold(20_000, 10, 1000)
     # The ports derive their limits on connections from the limit of open files, so it is raised
     # before they are made.
     allow_files()
     # Otherwise malloc takes fresh pages for each copy of a large message, which costs more than the
     # copying.
     reuse_large_blocks()
-    gc.freeze()
+    tune_collector()
     if (processes := processes_of(config)) > 1:
         return lifecycle.run_supervised(config, shards_named, processes, begin, companions)
     begin(None)
