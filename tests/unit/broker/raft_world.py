@@ -73,7 +73,7 @@ class Replica(World):
         """Does what the node's loops do: a checkpoint if one is due, and a sync from time to
         time."""
         if self.node.checkpoints:
-            self.node.checkpoints.save_next()
+            self.node.checkpoints.step()
         if syncs:
             self.store.sync_now()
 
