@@ -18,7 +18,7 @@ from bench.harness.counters import Counters
 from bench.harness.nodes import Nodes
 from testkit.ports import free_ports
 
-SECONDS_MAX = 1_800.0
+SECONDS_MAX = 7_200.0  # ten million copies take about an hour
 
 
 class Running:

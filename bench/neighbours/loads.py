@@ -1,11 +1,10 @@
-"""Runs the loads of the workloads latency, floors, path and backlog, each on one cluster."""
+"""Runs the loads of the workloads latency, floors, path and cost, each on one cluster."""
 
 from __future__ import annotations
 
 import asyncio
 import random
 import time
-from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -14,7 +13,6 @@ from bench.harness.stats import summary
 from bench.harness.usage import tree_bytes
 from bench.neighbours.calls import Calls
 from bench.neighbours.roles import LEAD_IN_SECONDS, LIGHT_RATE, measure
-from bench.neighbours.rule import judged
 from bench.neighbours.scene import SET_UP_SECONDS_MAX, Scene, open_scene
 from bench.neighbours.troubles import Flood
 from bench.roles.plain_job import AFTER_SECONDS, SENDERS, TOOLS, USERS, Job, Shape
@@ -131,7 +129,7 @@ async def _outage(scene: Scene, job: Job, seconds: float) -> dict[str, Any]:
     await asyncio.gather(*map(send, range(SENDERS)))
     await asyncio.sleep(SAVED_SECONDS)
     size, copies = tree_bytes(scene.folder) - size, SENDERS * requests * batch * TOOLS
-    await _mend(scene)
+    await scene.recover()
     began = time.monotonic()
     while scene.ledger.outstanding and time.monotonic() < began + SET_UP_SECONDS_MAX:
         await asyncio.sleep(0.05)
@@ -140,53 +138,3 @@ async def _outage(scene: Scene, job: Job, seconds: float) -> dict[str, Any]:
         "bytes": size / copies,
         "per_second": copies / (time.monotonic() - began),
     }
-
-
-async def at_each_depth(
-    counters: Counters, depths: list[int], seconds: float, **told: Any
-) -> dict[str, Any]:
-    """Twenty customers flood five tools that are down. At each depth, stores as many more copies as
-    the first depth has, and delivers as many. At the last, quiet customers then send for `seconds`,
-    while the flood goes on and its backlog is delivered."""
-
-    async def cost(count: Callable[[], int], until: int) -> float:
-        cpu, before = scene.company.cpu_seconds()["nodes"], count()
-        while count() < until:
-            await asyncio.sleep(0.02)
-        return 1e6 * (scene.company.cpu_seconds()["nodes"] - cpu) / max(1, count() - before)
-
-    def stored() -> int:
-        return flood.accepted * TOOLS
-
-    def delivered() -> int:
-        return scene.tools.requests[flood.customer.number]
-
-    found = []
-    async with open_scene(seconds, **told) as scene:
-        alone = await measure(scene, {}, LIGHT_RATE, seconds / 5, finish=True)
-        await asyncio.sleep(FORGOTTEN_SECONDS)
-        flood = Flood(scene, tenants=20, connections=1)
-        for depth in depths:
-            scene.tools.down.add(flood.customer.number)
-            flood.begin()
-            await cost(stored, delivered() + depth)
-            stored_us = await cost(stored, stored() + depths[0])
-            await scene.stop()
-
-            await _mend(scene)
-            await cost(delivered, delivered() + depths[0] // 5)
-            found.append(
-                {
-                    "copies": depth,
-                    "stored_us": stored_us,
-                    "drained_us": await cost(delivered, delivered() + depths[0]),
-                }
-            )
-        quiet = judged([alone], [await measure(scene, {"flood": flood}, LIGHT_RATE, seconds)])
-    return {"depths": found, "quiet": quiet, "errors": quiet["missed"]}
-
-
-async def _mend(scene: Scene) -> None:
-    scene.tools.down.clear()
-    for tool in scene.tools.all:
-        await scene.client.admin.retry_stuck_queues(tool.name)  # saves the wait for the next probe

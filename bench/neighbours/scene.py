@@ -33,12 +33,15 @@ _TAKEN, _UNAVAILABLE = response(204), response(503)
 
 
 class CountingTools(Tools):
-    """Also counts requests by the customer in their mark. Those of the customers in `down` get a
+    """Also counts copies by the customer in their mark. Those of the customers in `down` get a
     503."""
 
-    def __init__(self, port: int) -> None:
+    def __init__(self, port: int, batches: bool = False) -> None:
         super().__init__(
-            [Tool(f"tool{n}" if n else ANALYTICS.name, *RECEIVER_SECONDS) for n in range(TOOLS)],
+            [
+                Tool(f"tool{n}" if n else ANALYTICS.name, *RECEIVER_SECONDS, batches=batches)
+                for n in range(TOOLS)
+            ],
             port,
         )
         self.requests: Counter[int] = Counter()
@@ -51,6 +54,9 @@ class CountingTools(Tools):
             self.respond(len(body) / UNMARKED_BYTES_PER_SECOND, transport, _TAKEN)
         elif (number := int(found[1])) in self.down:
             transport.write(_UNAVAILABLE)
+        elif self.all[0].batches:
+            self.requests[number] += body.count(b'"mark":"')
+            super().take(head, body, transport)
         else:
             self.requests[number] += 1
             super().take(head, body[found.start() : found.end() + 64], transport)
@@ -118,6 +124,12 @@ class Scene:
             Route(SOURCE, (*(RouteTarget(tool.name) for tool in self.tools.all), *more))
         )
 
+    async def recover(self) -> None:
+        """Lets the tools accept all customers again, without waiting for the next probes."""
+        self.tools.down.clear()
+        for tool in self.tools.all:
+            await self.client.admin.retry_stuck_queues(tool.name)
+
     def start(self, load: Coroutine[Any, Any, None]) -> None:
         """Runs a load until `stop`."""
         self._running.add(task := self.company.tasks.create_task(load))
@@ -181,10 +193,10 @@ class Scene:
 
 @asynccontextmanager
 async def open_scene(
-    seconds: float, port: int, folder: str = "", **told: Any
+    seconds: float, port: int, folder: str = "", batches: bool = False, **told: Any
 ) -> AsyncIterator[Scene]:
     """Yields a scene in which events arrive. `told` is what `Running` tells a role."""
-    async with open_company(tools := CountingTools(port), **told) as company:
+    async with open_company(tools := CountingTools(port, batches), **told) as company:
         scene = Scene(company, tools, seconds, told["addresses"], Path(folder), told.get("tls", ""))
         async with asyncio.timeout(SET_UP_SECONDS_MAX):
             await scene.open()

@@ -7,6 +7,7 @@ from collections import Counter, defaultdict
 from functools import partial
 from itertools import product
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 from bench.harness.checkout import TODAY, Checkout, interpreted, named
@@ -15,11 +16,12 @@ from bench.harness.pairs import undisturbed
 from bench.harness.programs import Running
 from bench.neighbours.rows import BARS, DEFAULT, TLS_ROWS, TOKEN_ROWS
 from bench.neighbours.rule import NO_BARS, judged
-from bench.plan import QUICK_SECONDS, Plan, say
+from bench.plan import Plan, say
 from bench.report import line
 
 ROUNDS = 3
 DEPTHS, QUICK_DEPTHS = (100_000, 10_000_000), (20_000, 200_000)
+DRAIN_RATIO_MAX = 1.3
 
 
 def measure(plan: Plan) -> dict[str, Any]:
@@ -81,14 +83,30 @@ def measure(plan: Plan) -> dict[str, Any]:
 
 
 def backlog(plan: Plan) -> dict[str, Any]:
-    """Measures one node with a small backlog and with a large one."""
+    """Measures one node with a small backlog and with a large one. The small one is drained before
+    and after the other, because the machine's speed drifts."""
+    small, large = plan.size(DEPTHS, QUICK_DEPTHS)
     with Children() as children:
         found = Running(plan.directory, children, 1).run(
             "at_each_depth",
-            depths=plan.size(DEPTHS, QUICK_DEPTHS),
-            seconds=plan.size(30.0, QUICK_SECONDS),
+            depths=(small, small, large, small, small),
+            seconds=plan.size(20.0, 2.0),
+            batches=plan.shape.batched_deliveries,
         )
-    return found | {"quiet": _shown(found["quiet"])}
+
+    def drained_us(depth: int) -> float:
+        parts = [
+            one for one in found["depths"] if one["copies"] == depth and one["part"] != "stored"
+        ]
+        return fmean([one["nodes_us"] for one in parts], [one["counted"] for one in parts])
+
+    ratio = round(drained_us(large) / drained_us(small), 2)
+    if ratio > DRAIN_RATIO_MAX and not plan.quick:
+        found["errors"] = [
+            *found["errors"],
+            f"a copy of the large backlog costs {ratio} times as much",
+        ]
+    return found | {"quiet": _shown(found["quiet"]), "drain_ratio": ratio}
 
 
 def _beside(

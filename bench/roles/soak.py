@@ -28,13 +28,13 @@ IMPORT_EVENTS = 100
 # For delivered messages and dedup ids, so that both reach their steady size early.
 KEEP_SECONDS = 120.0
 LOG_SECONDS = 3600.0  # the shortest retention that the delivery log allows
-BATCHES_PER_SECOND = 5.0  # of the customers that stay
+BATCHES_PER_SECOND = 2.5  # of the customers that stay
 DRAIN_SECONDS_MAX = 300.0
 _POLICY = TenantPolicy(2.0, Limit(50, leases_max=8), Retention(10 << 20))
 
 
 async def come_and_go(
-    counters: Counters, port: int, customers: int, stay_seconds: float, **told: Any
+    counters: Counters, port: int, customers: int, stay_seconds: float, logged: bool, **told: Any
 ) -> dict[str, Any]:
     """Lets customers come until STOP, and waits until all have left. Counts them as PRODUCED, and
     copies as DELIVERED."""
@@ -66,7 +66,13 @@ async def come_and_go(
         return itertools.takewhile(lambda _: not counters[STOP], items)
 
     async with open_company(tools, **told) as company:
-        await company.set_up(None, KEEP_SECONDS, KEEP_SECONDS, delivery_log_age=LOG_SECONDS)
+        await company.set_up(
+            None,
+            KEEP_SECONDS,
+            KEEP_SECONDS,
+            delivery_log="on" if logged else "off",
+            delivery_log_age=LOG_SECONDS,
+        )
         staying = await enrol(company, range(customers))
         counters[COUNTING] = 1
         numbers = until_stopped(itertools.count(customers))

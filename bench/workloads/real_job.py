@@ -43,8 +43,11 @@ EVENTS_PER_SECOND_MIN = 2_000  # for slow URLs, unless the dispatcher uses a ful
 CHECKPOINTS_MIN = 2
 POLL_SECONDS = 3.0  # polls cost the nodes CPU time
 SOAK_LOOKS = 60
-SOAK_CUSTOMERS = 1_000  # that stay; so few that all have sent within the first quarter
+SOAK_CUSTOMERS = 500  # that stay; so few that all have sent within the first quarter
 STAY_SECONDS_MAX = 120.0  # of a customer in the soak
+# The delivery log grows for up to two hours even with its shortest retention, which would hide any
+# other growth of the disk. So a shorter soak than this runs without it.
+LOGGED_SECONDS_MIN = 4 * 3600
 
 
 def measure(plan: Plan) -> dict[str, Any]:
@@ -98,6 +101,7 @@ def soak(plan: Plan) -> dict[str, Any]:
             "come_and_go",
             customers=plan.size(SOAK_CUSTOMERS, 100),
             stay_seconds=min(STAY_SECONDS_MAX, seconds / 4),
+            logged=seconds >= LOGGED_SECONDS_MIN,
         )
         running.wait(lambda: bool(running.counters[COUNTING]))
         series = _watch(running, load, seconds)
