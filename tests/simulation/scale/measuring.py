@@ -9,9 +9,10 @@ from statistics import fmean
 from typing import Any
 
 from tests.simulation.priced.measuring import GRACE_SECONDS
-from tests.simulation.priced.prices import in_seconds
+from tests.simulation.priced.prices import in_production, in_seconds
 from tests.simulation.priced.programs import QUIET
 from tests.simulation.priced.rule import Felt, felt
+from tests.simulation.scale.production import ProductionWorld
 from tests.simulation.scale.senders import Senders
 from tests.simulation.scale.setting import Setting
 from tests.simulation.scale.traffic import Traffic
@@ -20,7 +21,7 @@ from tests.simulation.scale.world import FAILING, FLOOD, ScaleWorld
 
 def measure(setting: Setting) -> dict[str, Any]:
     """Runs a cluster, and returns its figures."""
-    world = ScaleWorld(setting.completed())
+    world = (ProductionWorld if setting.job == "production" else ScaleWorld)(setting.completed())
     traffic = Traffic(world.zones)
     with traffic.counting():
         return world.play(_script(world, traffic))
@@ -32,7 +33,8 @@ async def _script(world: ScaleWorld, traffic: Traffic) -> dict[str, Any]:
         return [Counter(one) for one in (world.received, ran, traffic.frames, traffic.zone_bytes)]
 
     loop, setting, senders = world.loop, world.setting, Senders(world)
-    loop.begin(in_seconds(), len(loop.threads))
+    prices = in_production() if setting.job == "production" else in_seconds()
+    loop.begin(prices, len(loop.threads))
     world.sicken()
     senders.start()
     await asyncio.sleep(setting.lead_in)

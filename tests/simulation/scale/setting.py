@@ -16,6 +16,7 @@ ILLNESSES = ("disk", "link", "cpu", "dispatcher")
 class Setting:
     """See the module. `completed` works out the sizes that are 0."""
 
+    job: Annotated[str, "plain: fast receivers; production: five slow ones, and TLS"] = "plain"
     processes: Annotated[int, "node processes in the cluster"] = 12
     nodes: Annotated[
         int,
@@ -58,7 +59,7 @@ class Setting:
     def completed(self) -> Setting:
         """Returns the setting with all sizes. Raises ValueError, which names the flag."""
         for name, value in vars(self).items():
-            if name != "sick" and not 0 <= value < float("inf"):
+            if not isinstance(value, str) and not 0 <= value < float("inf"):
                 raise ValueError(
                     f"--{name.replace('_', '-')} is {value}; give a number that is not negative"
                 )
@@ -84,6 +85,12 @@ class Setting:
             )
         if self.shards and not count <= self.shards <= SHARDS_MAX:
             raise ValueError(f"--shards must be at least --processes, and at most {SHARDS_MAX}")
+        if self.job not in ("plain", "production"):
+            raise ValueError("--job must be plain or production")
+        if self.job == "production" and (
+            self.destinations != 5 or self.uses not in (0, 5) or self.batch_wait
+        ):
+            raise ValueError("--job production cannot take --destinations, --uses or --batch-wait")
         if self.sick and self.sick not in ILLNESSES:
             raise ValueError(f"--sick must be one of {', '.join(ILLNESSES)}")
 

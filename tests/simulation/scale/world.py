@@ -97,17 +97,21 @@ class ZonedDispatcher(Dispatching):
             world.waits += [(float(due), loop.time() - float(due)) for _, due in events]
 
         status = world.statuses.get(headers["Spillway-Tenant"], 200)
-        await asyncio.sleep(
-            RECEIVER_TIMEOUT_SECONDS if status == HANGS else self.rnd.uniform(*RECEIVER_SECONDS)
-        )
+        if status == HANGS:
+            await asyncio.sleep(RECEIVER_TIMEOUT_SECONDS)
+        else:
+            await self._receiver_works(headers)
         loop.charge("response")
         return Result(0, failure=Failure.TIMEOUT) if status == HANGS else Result(status)
+
+    async def _receiver_works(self, headers: Any) -> None:
+        await asyncio.sleep(self.rnd.uniform(*RECEIVER_SECONDS))
 
 
 class ScaleWorld(PricedWorld):
     """See the module."""
 
-    NODE = ZonedNode
+    NODE, DISPATCHER = ZonedNode, ZonedDispatcher
 
     def __init__(self, setting: Setting) -> None:
         self.setting = setting
@@ -152,7 +156,7 @@ class ScaleWorld(PricedWorld):
             ZonedWeb(self, f"web{number}") for number in range(setting.webs)
         ]
         self.consumers = self.dispatchers = [
-            ZonedDispatcher(self, f"dispatcher{number}") for number in range(setting.dispatchers)
+            self.DISPATCHER(self, f"dispatcher{number}") for number in range(setting.dispatchers)
         ]
         self.zones = {process: node_of(process) for process in self.addresses}
         for programs in (self.webs, self.dispatchers):
