@@ -394,7 +394,7 @@ def _end_span(channel: HttpChannel, span: Span, result: Result, outcome: Outcome
     assert channel.tracing is not None
     if result.status:
         span.set_attribute(STATUS, result.status)
-    if outcome.action is not ACK:
+    if outcome.action is not ACK and result.failure is not Failure.WITHDRAWN:
         channel.tracing.failed(
             span,
             None,

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from spillway.broker.core.queue_names import without_endpoint
+
 # Rounds alone never make a lease last this long, so they cannot keep themselves going.
 SLOW_MS: Final = 400
 TENANTS_MIN: Final = 8
@@ -26,7 +28,7 @@ class SlowReceivers:
         """Whether at least half of the tenants had a slow delivery in the last period."""
 
     def delivered(self, tenant: bytes, lease_ms: int) -> None:
-        """Notes a successful delivery, and how long its lease has lasted."""
+        """Notes a delivery to a tenant or one of its endpoints, and how long its lease lasted."""
         self._tenants.add(tenant)
         if lease_ms >= SLOW_MS:
             self._slow_tenants.add(tenant)
@@ -35,8 +37,12 @@ class SlowReceivers:
         """Notes that time has passed."""
         self._seconds += seconds
         if self._seconds >= PERIOD_SECONDS:
-            slow = len(self._slow_tenants)
-            self.common = slow >= TENANTS_MIN and 2 * slow >= len(self._tenants)
+            slow = _count_tenants(self._slow_tenants)
+            self.common = slow >= TENANTS_MIN and 2 * slow >= _count_tenants(self._tenants)
             self._tenants.clear()
             self._slow_tenants.clear()
             self._seconds = 0.0
+
+
+def _count_tenants(names: set[bytes]) -> int:
+    return len({without_endpoint(name) for name in names})

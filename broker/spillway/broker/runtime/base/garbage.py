@@ -2,7 +2,7 @@
 
 Reference counts free nearly everything. But calls and streams leave some cycles, also in grpcio.
 A collection takes up to a microsecond for each object that it visits, so the youngest generation is
-kept small. The middle one has most of the live objects, and is collected only when memory has grown
+kept small. The middle one has most of the live objects, and is collected when memory has grown
 enough to suspect garbage. The oldest one is hardly ever collected.
 """
 
@@ -13,8 +13,9 @@ import sys
 
 YOUNG_OBJECTS = 8_000
 GROWTH_BLOCKS = 400_000  # small allocations, which take about 30 MB
-# The collections of a generation after which the next older one is collected in any case.
-COLLECTIONS_MAX = 1000
+# After this many collections of a generation, the next older one is collected in any case, because
+# a few blocks of garbage can hold large payloads.
+YOUNG_COLLECTIONS_MAX, MIDDLE_COLLECTIONS_MAX = 100, 1000
 
 
 class GrowthTrigger:
@@ -30,7 +31,9 @@ class GrowthTrigger:
         if info["generation"] or blocks < self._fewest_blocks:
             self._fewest_blocks = blocks
         is_due = blocks > self._fewest_blocks + GROWTH_BLOCKS
-        gc.set_threshold(YOUNG_OBJECTS, 0 if is_due else COLLECTIONS_MAX, COLLECTIONS_MAX)
+        gc.set_threshold(
+            YOUNG_OBJECTS, 0 if is_due else YOUNG_COLLECTIONS_MAX, MIDDLE_COLLECTIONS_MAX
+        )
 
 
 def tune_collector() -> None:

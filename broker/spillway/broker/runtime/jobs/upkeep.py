@@ -273,7 +273,8 @@ class Upkeep:
                 or abs(grown) >= BUSY_BYTES
             ):
                 continue
-            if grown and shard.state.leases and skips < SKIPS_MAX:
+            # Only a checkpoint frees the disk space of removed messages.
+            if grown and shard.state.leases and skips < SKIPS_MAX and not self._disk.full:
                 self._skips[shard.number] = skips + 1
                 continue
             self._log_bytes[shard.number] = 0

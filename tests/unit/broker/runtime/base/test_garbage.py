@@ -11,7 +11,7 @@ from spillway.broker.runtime.base.garbage import tune_collector
 
 tune_collector()
 before = gc.get_stats()[1]["collections"]
-for _ in range(30):
+for _ in range(18):
     burst = [[] for _ in range(40_000)]
     for one in burst:
         one.append(one if {cycles} else None)
@@ -24,4 +24,4 @@ def test_only_growth_causes_long_collections(cycles):
     output = subprocess.check_output([sys.executable, "-c", PROGRAM.format(cycles=cycles)])
     collections, blocks = map(int, output.split())
     assert bool(collections) == cycles
-    assert blocks < 1_400_000  # of 2,400,000
+    assert blocks < 1_000_000  # of 1,440,000

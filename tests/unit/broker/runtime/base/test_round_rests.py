@@ -115,3 +115,12 @@ def test_spare_time_is_saved_if_most_receivers_are_slow_or_the_operator_says_so(
             process.rounds.slow_receivers.delivered(b"%d" % tenant, 900 if tenant < slow else 50)
         process.run(0.25, busy, 300)
     assert process.rounds.rest == rest
+
+
+def test_the_slow_endpoints_of_one_tenant_make_nobody_wait():
+    process = Process()
+    for _ in range(40):
+        for endpoint in range(2, 20):
+            process.rounds.slow_receivers.delivered(b"acme#%d" % endpoint, 900)
+        process.run(0.25, 0.3, 300)
+    assert process.rounds.rest == 0
