@@ -26,7 +26,7 @@ BATCHES = 2  # that a customer sends before it leaves
 USERS = 6  # in a batch: new ones, of which two have two events, and two users of the batch before
 IMPORT_EVENTS = 100
 # For delivered messages and dedup ids, so that both reach their steady size early.
-KEEP_SECONDS = 120.0
+KEEP_SECONDS = 300.0
 LOG_SECONDS = 3600.0  # the shortest retention that the delivery log allows
 BATCHES_PER_SECOND = 2.5  # of the customers that stay
 DRAIN_SECONDS_MAX = 300.0

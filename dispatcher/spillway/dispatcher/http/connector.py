@@ -22,6 +22,7 @@ from spillway.dispatcher.http1.pool import Connections
 from spillway.dispatcher.http1.pool_state import Pool
 from spillway.dispatcher.http1.read_shares import Share
 from spillway.dispatcher.http1.resolver import Address
+from spillway.dispatcher.http1.resumption import CAN_RESUME
 from spillway.dispatcher.http1.timeouts import Deadline
 from spillway.dispatcher.http1.tls import Tls
 from spillway.dispatcher.http1.url import Origin
@@ -54,7 +55,7 @@ class Connector:
             self._checks.append(address_check)
         self._context = None if http.tls is None else tls_context_with(http.tls)
         # A resumed handshake shows no client certificate, and some servers then reject the request.
-        self._resumes = http.tls is None or not http.tls.certificate
+        self._resumes = CAN_RESUME and (http.tls is None or not http.tls.certificate)
 
     async def open(self, origin: Origin, pool: Pool, deadline: Deadline) -> Connection | Result:
         """Returns a new connection, or why there is none."""

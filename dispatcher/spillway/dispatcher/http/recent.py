@@ -48,6 +48,14 @@ class Recent(Generic[Value]):
             self._forget(keys[0], self._entries.pop(keys[0]))
         self._entries[key] = owner, value
 
+    def forget_while(self, is_stale: Callable[[Value], bool]) -> None:
+        """Forgets the least recently used entries, up to the first that is not stale."""
+        while self._entries:
+            key = next(iter(self._entries))
+            if not is_stale(self._entries[key][1]):
+                return
+            self._forget(key, self._entries.pop(key))
+
     def _forget(self, key: object, entry: tuple[Owner, Value]) -> None:
         owner, value = entry
         self._keys[owner].remove(key)

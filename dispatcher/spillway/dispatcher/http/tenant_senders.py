@@ -36,6 +36,8 @@ from spillway.dispatcher.ports import Clocks, Target
 from spillway.v1 import http_pb2
 
 SENDERS_MAX = 16_384  # of tenants, in all destinations
+# A sender that was unused for this long is dropped, so that memory follows the active tenants.
+SENDER_IDLE_SECONDS = 600.0
 _NOTHING_OWN = Endpoint()
 _UNAUTHORIZED = (401, 403)
 
@@ -90,14 +92,20 @@ class TenantSenders:
             return self._common
         recent, key = self.shared.recent, (self, tenant, endpoint)
         sender = recent.get(key)
+        now = self.shared.clocks.monotonic()
         if sender is None:
+            self._forget_senders_before(now - SENDER_IDLE_SECONDS)
             own = endpoint_from_pb(http_pb2.Endpoint.FromString(endpoint))
             sender = TenantSender(self, own, tenant if has_sealed(endpoint) else None, tenant)
             self.logins_differ |= bool(
                 logins_of(own) or own.tls or own.url or own.headers or own.values or own.secrets
             )
             recent.add(Owner(self.target.destination, tenant), key, sender)
+        sender.used_at = now
         return sender
+
+    def _forget_senders_before(self, moment: float) -> None:
+        self.shared.recent.forget_while(lambda sender: sender.used_at < moment)
 
     def close(self) -> None:
         """Closes idle connections now, and the others when their requests are done."""
@@ -125,6 +133,7 @@ class TenantSender:
         "steering",
         "steps",
         "target",
+        "used_at",
         "values",
     )
 
@@ -137,6 +146,7 @@ class TenantSender:
     ) -> None:
         """`sealed_for` is the tenant, if `own` has sealed secrets."""
         self.group = group
+        self.used_at = 0.0
         self._tenant = tenant
         self._stored = TenantTarget(
             group.target,

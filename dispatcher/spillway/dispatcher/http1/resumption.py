@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import ssl
+import sys
 from collections.abc import Callable
 
+# Older versions of Python leak about 6 KB whenever a session is read (CPython's gh-116810).
+CAN_RESUME = sys.version_info >= (3, 12, 7)
 # A resumed handshake shows no certificate, so this bounds how long an expired one goes unnoticed.
 SESSION_SECONDS_MAX = 600.0
 # A session holds the server's certificate and ticket, whose sizes the server chooses. A usual
@@ -37,6 +40,5 @@ class Resumption:
             self._until = now + min(lifetime or SESSION_SECONDS_MAX, SESSION_SECONDS_MAX)
 
     def refused(self) -> None:
-        """Offers no session for the rest of this one's time. Python 3.11 copies a session whenever
-        it is taken or offered, so vain offers would make handshakes dearer."""
+        """Offers no session for the rest of this one's time."""
         self._session = None
