@@ -14,3 +14,13 @@ def test_an_owner_displaces_its_own_entries_and_many_owners_the_least_recently_u
         recent.add(Owner("d", key), key, key)
     assert forgotten == ["b1", "b2", "b3", "a1"]
     assert len(recent) == len(recent._keys) == 3
+
+
+def test_stale_entries_are_forgotten_with_their_owners():
+    forgotten = []
+    recent = Recent(10, forgotten.append)
+    for key in "abc":
+        recent.add(Owner("d", key), key, key)
+    recent.get("a")
+    recent.forget_while(lambda value: value != "a")
+    assert forgotten == ["b", "c"] and len(recent) == len(recent._keys) == 1

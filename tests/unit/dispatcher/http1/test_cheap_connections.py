@@ -2,6 +2,7 @@
 
 import asyncio
 import ssl
+import sys
 import threading
 from contextlib import asynccontextmanager, closing
 from dataclasses import replace
@@ -11,6 +12,7 @@ from types import SimpleNamespace
 import pytest
 import trustme
 from spillway.client.endpoints import Certificates
+from spillway.dispatcher.http import connector
 from spillway.dispatcher.http.sender import Sender
 from spillway.dispatcher.http1 import pool
 from spillway.dispatcher.http1.handshakes import Handshakes
@@ -103,8 +105,25 @@ async def test_a_request_is_repeated_if_the_receiver_has_just_closed_the_connect
         assert scene.receiver.requests == [(0, 0), (0, 1), (1, 0)]
 
 
+@pytest.fixture
+def resuming(monkeypatch):
+    """Resumes sessions with any Python. The few that leak here do no harm."""
+    monkeypatch.setattr(connector, "CAN_RESUME", True)
+
+
+async def test_no_session_is_read_where_python_would_leak_it(monkeypatch):
+    async def answer(connection, request, writer):
+        writer.write(CLOSING)
+
+    reads = []
+    monkeypatch.setattr(ssl.SSLObject, "session", property(reads.append))
+    async with https(answer) as scene:
+        await scene.post()
+    assert bool(reads) == (sys.version_info >= (3, 12, 7))
+
+
 @pytest.mark.parametrize("client_certificate", [False, True])
-async def test_a_session_is_resumed_for_a_while(client_certificate):
+async def test_a_session_is_resumed_for_a_while(client_certificate, resuming):
     resumed = []
 
     async def answer(connection, request, writer):
@@ -119,7 +138,7 @@ async def test_a_session_is_resumed_for_a_while(client_certificate):
     assert resumed == [False, not client_certificate] * 2
 
 
-async def test_a_failed_resumption_is_followed_by_a_full_handshake():
+async def test_a_failed_resumption_is_followed_by_a_full_handshake(resuming):
     async def answer(connection, request, writer):
         assert not writer.get_extra_info("ssl_object").session_reused
         writer.write(CLOSING)
@@ -184,7 +203,7 @@ async def test_handshakes_go_on_while_the_event_loop_is_busy():
     await running
 
 
-async def test_a_large_session_is_not_kept():
+async def test_a_large_session_is_not_kept(resuming):
     resumed = []
 
     async def answer(connection, request, writer):
