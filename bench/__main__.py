@@ -31,6 +31,7 @@ _OPTIONS_OF = {
     "checkout": _IN_TURNS,
     **dict.fromkeys(Shape._fields, ("release",)),
     "peers": ("peers",),
+    "batched_deliveries": ("release", "backlog"),
 }
 _RANGES = {
     "seconds": (1, 60),
