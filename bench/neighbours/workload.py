@@ -89,6 +89,7 @@ def backlog(plan: Plan) -> dict[str, Any]:
     with Children() as children:
         found = Running(plan.directory, children, 1).run(
             "at_each_depth",
+            folder=str(plan.directory),
             depths=(small, small, large, small, small),
             seconds=plan.size(20.0, 2.0),
             batches=plan.shape.batched_deliveries,
