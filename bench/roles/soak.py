@@ -30,6 +30,7 @@ KEEP_SECONDS = 300.0
 LOG_SECONDS = 3600.0  # the shortest retention that the delivery log allows
 BATCHES_PER_SECOND = 2.5  # of the customers that stay
 DRAIN_SECONDS_MAX = 300.0
+CALL_SECONDS = 120.0  # on a busy machine, administrative calls wait for spare CPU time
 _POLICY = TenantPolicy(2.0, Limit(50, leases_max=8), Retention(10 << 20))
 
 
@@ -48,10 +49,14 @@ async def come_and_go(
         passes_all = f'key != "hidden-{number}"'
         own = company.endpoint(customer)
         await company.client.admin.update_tenants(
-            HOOKS.name, [Tenant(customer.name, own, _POLICY, filter=passes_all)]
+            HOOKS.name,
+            [Tenant(customer.name, own, _POLICY, filter=passes_all)],
+            timeout=CALL_SECONDS,
         )
         await company.client.admin.update_tenants(
-            ANALYTICS.name, [Tenant(customer.name, policy=_POLICY, filter=passes_all)]
+            ANALYTICS.name,
+            [Tenant(customer.name, policy=_POLICY, filter=passes_all)],
+            timeout=CALL_SECONDS,
         )
         await _work(company, customer, stay_seconds)
         ends.update(await _leave(company, customer, named))
@@ -125,7 +130,9 @@ async def _leave(company: Company, customer: Customer, named: dict[str, str]) ->
         if customer.trouble:
             dead = sum(
                 [
-                    await client.admin.purge_dead_letters(tool.name, customer.name, dry_run=True)
+                    await client.admin.purge_dead_letters(
+                        tool.name, customer.name, dry_run=True, timeout=CALL_SECONDS
+                    )
                     for tool in TOOLS
                 ]
             )
@@ -137,10 +144,14 @@ async def _leave(company: Company, customer: Customer, named: dict[str, str]) ->
         named["first_lost"] = await first_lost(client, lambda: company.tools.missing([customer]))
     purged = dead = 0
     for tool in TOOLS if customer.trouble or customer.outstanding else (HOOKS,):
-        purged += (await client.admin.purge(tool.name, customer.name)).messages
-        dead += await client.admin.purge_dead_letters(tool.name, customer.name)
+        purged += (
+            await client.admin.purge(tool.name, customer.name, timeout=CALL_SECONDS)
+        ).messages
+        dead += await client.admin.purge_dead_letters(
+            tool.name, customer.name, timeout=CALL_SECONDS
+        )
     for tool in (HOOKS, ANALYTICS):
-        await client.admin.delete_tenants(tool.name, [customer.name])
+        await client.admin.delete_tenants(tool.name, [customer.name], timeout=CALL_SECONDS)
     dead *= bool(customer.trouble)  # a healthy customer's dead letter counts as lost
     left = max(customer.outstanding - dead, 0)
     stored = {"purged": purged} if customer.failing else {"late": min(purged, left)}
@@ -152,12 +163,18 @@ async def _stored(client: Client, customer: Customer) -> int:
     explains."""
     waiting = sum(
         [
-            (await client.admin.purge(tool.name, customer.name, dry_run=True)).messages
+            (
+                await client.admin.purge(
+                    tool.name, customer.name, dry_run=True, timeout=CALL_SECONDS
+                )
+            ).messages
             for tool in TOOLS
         ]
     )
     dead = [
-        await client.admin.purge_dead_letters(tool.name, customer.name, dry_run=True)
+        await client.admin.purge_dead_letters(
+            tool.name, customer.name, dry_run=True, timeout=CALL_SECONDS
+        )
         for tool in TOOLS
         if customer.trouble
     ]
