@@ -147,7 +147,8 @@ async def test_only_throttling_is_called_so(leader, reason, throttled):
 
 
 def test_no_failure_of_the_dispatcher_is_throttling():
-    assert not any(is_throttling(failure.value) for failure in Failure)
+    reported = set(Failure) - {Failure.WITHDRAWN}  # which is released without a reason
+    assert not any(is_throttling(failure.value) for failure in reported)
 
 
 def test_a_mapping_that_fails_is_neither_throttling_nor_a_dead_endpoint():
