@@ -1,5 +1,5 @@
-"""Writes the figures of performance.md and the README from the results of one run: `python -m
-bench.page RESULTS.json`.
+"""Writes the figures of performance.md, sizing.md and the README from the results of one run:
+`python -m bench.page RESULTS.json`.
 
 A page has `<!-- begin NAME -->` and `<!-- end NAME -->` where the part of that name goes. The text
 around them is written by hand.
@@ -20,7 +20,11 @@ from bench.neighbours.loads import SHARES, SINGLES
 from bench.neighbours.rule import KEPT_MIN
 from bench.plots import machine
 
-PAGES = (ROOT / "docs/reference/performance.md", ROOT / "README.md")
+PAGES = (
+    ROOT / "docs/reference/performance.md",
+    ROOT / "docs/operate/sizing.md",
+    ROOT / "README.md",
+)
 WORKLOADS = (
     "real-job",
     "latency",
@@ -36,6 +40,7 @@ WORKLOADS = (
 )
 PROGRAMS = ("nodes", "dispatcher", "web")
 LOAD, ZONES = 0.7, 1.5  # a core is planned to be this busy; two of three zones carry the peak
+TERABYTE_COPIES_PER_SECOND = 1e12 / 1024 / 86_400 * 5  # events of 1 KiB, for five destinations
 TROUBLES = {
     "flood": "one tenant floods",
     "floods": "twenty tenants flood",
@@ -101,6 +106,25 @@ def _costs(results: Results) -> str:
             *(row(name, found, found["copies_per_second"]) for name, found in full.items()),
             row("single events, three nodes", _load(results, "busy", 3), SINGLES["busy"] * 5),
         ],
+    )
+
+
+def _terabyte_cores(results: Results, programs: Sequence[str]) -> tuple[str, str]:
+    """Returns the cores that a terabyte a day keeps busy, and those to provision for it."""
+    planned = sum(cores(results, program, TERABYTE_COPIES_PER_SECOND) for program in programs)
+    return number(planned * LOAD / ZONES), number(planned)
+
+
+def _terabyte(results: Results) -> str:
+    rows = {
+        "nodes": ["nodes"],
+        "dispatchers": ["dispatcher"],
+        "web servers": ["web"],
+        "**total**": PROGRAMS,
+    }
+    return _table(
+        ("program", "busy cores", "cores with headroom"),
+        [[name, *_terabyte_cores(results, programs)] for name, programs in rows.items()],
     )
 
 
@@ -273,9 +297,14 @@ def _headlines(results: Results) -> str:
         ("scenario", "result"),
         [
             [
-                "5,000 tenants, with slow and failing receivers",
+                "5,000 tenants, with slow and failing HTTPS receivers",
                 f"{number(job['copies_per_second'])} deliveries/s, at {number(job['nodes_us'])} "
                 "µs of node CPU time per delivery",
+            ],
+            [
+                "a terabyte a day of that workload",
+                "{} busy cores, or {} with headroom ".format(*_terabyte_cores(results, PROGRAMS))
+                + "([extrapolated](docs/operate/sizing.md#cores-for-a-terabyte-a-day))",
             ],
             [
                 "200 tenants, with fast receivers",
@@ -313,6 +342,7 @@ def _headlines(results: Results) -> str:
 PARTS: dict[str, Callable[[Results], str]] = {
     "machine": _machine,
     "costs": _costs,
+    "terabyte": _terabyte,
     "features": _features,
     "latency": _latency,
     "neighbours": _neighbours,
@@ -353,7 +383,7 @@ def objections(results: Results) -> list[str]:
 def page(text: str, results: Results) -> str:
     """Returns a page with the figures of the results. Raises KeyError if they lack one."""
     return re.sub(
-        r"(<!-- begin (\w+) -->\n).*?(<!-- end \2 -->)",
+        rf"(<!-- begin ({'|'.join(PARTS)}) -->\n).*?(<!-- end \2 -->)",
         lambda found: f"{found[1]}{PARTS[found[2]](results)}\n{found[3]}",
         text,
         flags=re.DOTALL,

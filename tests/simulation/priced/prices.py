@@ -37,11 +37,11 @@ def in_seconds(changed: str = "", factor: float = 1.0) -> dict[str, float]:
 # in small pieces for thousands of tenants, so it finds little in the processor's caches. These
 # factors are fitted to that job; tests/README.md says how.
 PRODUCTION_FACTORS = {
-    **dict.fromkeys(("network", "bytes", "turn", "entry", "message", "row"), 1.0),
-    "delivery": 1.0,
-    "web": 1.0,
+    **dict.fromkeys(("network", "bytes", "turn", "entry", "message", "row"), 2.6),
+    "delivery": 2.2,
+    "web": 1.8,
 }
-HANDSHAKE = 2_400  # the mean of a full and a resumed one
+HANDSHAKE = 3_200  # a full one
 
 
 def in_production() -> dict[str, float]:

@@ -37,6 +37,11 @@ def test_a_tenant_gets_one_batch_for_each_wait_from_all_processes():
     assert found["copies_per_request"] == pytest.approx(6 * 20 * 0.5, rel=0.15)
 
 
+def test_the_production_job_reaches_all_its_destinations():
+    found = measure(Setting("production", processes=1, rate=40, tenants=20, lead_in=1, seconds=1))
+    assert found["arrivals"]["part"] == 1 and found["copies_per_request"] > 1
+
+
 def test_the_sizing_page_shows_the_committed_results_and_no_cluster_that_fell_behind():
     runs, text = json.loads(sizes.RESULTS.read_text()), sizes.PAGE.read_text()
     assert len(runs) == len(sizes.RUNS) and sizes.page(text, runs) == text
@@ -53,6 +58,7 @@ def test_the_sizing_page_shows_the_committed_results_and_no_cluster_that_fell_be
         {"destinations": 301},
         {"rate": float("nan")},
         {"sick": "flu"},
+        {"job": "easy"},
     ],
 )
 def test_a_wrong_setting_names_its_flag(wrong):
