@@ -37,7 +37,7 @@ def in_seconds(changed: str = "", factor: float = 1.0) -> dict[str, float]:
 # in small pieces for thousands of tenants, so it finds little in the processor's caches. These
 # factors are fitted to that job; tests/README.md says how.
 PRODUCTION_FACTORS = {
-    **dict.fromkeys(("network", "bytes", "turn", "entry", "message", "row"), 2.6),
+    **dict.fromkeys(("network", "bytes", "turn", "entry", "message", "row"), 3.2),
     "delivery": 2.2,
     "web": 1.8,
 }
