@@ -134,7 +134,8 @@ class AttemptLog:
 
         is_sample = not failed and not self._unsampled_left
         if is_sample:
-            if key in self._sampled:
+            # A sample that still waits for its report is replaced by this later success.
+            if key in self._sampled and key not in self._waiting:
                 return
         elif failed:
             self._sampled.discard((destination, tenant, False))

@@ -114,7 +114,7 @@ class Cluster:
 
 
 @pytest.mark.parametrize("processes", [3, 16, 128])
-async def test_calls_and_successes_in_a_second_do_not_grow_with_the_cluster_and_a_success_of_each_tenant_arrives(  # noqa: E501
+async def test_calls_and_successes_in_a_second_do_not_grow_with_the_cluster_and_each_tenants_last_success_arrives(  # noqa: E501
     processes: int,
 ) -> None:
     cluster, tenants = Cluster(processes), range(150 * processes)
@@ -131,7 +131,7 @@ async def test_calls_and_successes_in_a_second_do_not_grow_with_the_cluster_and_
     )
 
     await cluster.log.report_round(cluster.pause)
-    assert cluster.latest().keys() == set(tenants)
+    assert cluster.latest() == dict.fromkeys(tenants, 2)
 
 
 async def test_a_failure_is_reported_in_the_next_round_however_many_successes_wait() -> None:
