@@ -142,6 +142,7 @@ async def _leave(company: Company, customer: Customer, named: dict[str, str]) ->
         and customer.outstanding > await _stored(client, customer)
     ):
         named["first_lost"] = await first_lost(client, lambda: company.tools.missing([customer]))
+
     purged = dead = 0
     for tool in TOOLS if customer.trouble or customer.outstanding else (HOOKS,):
         purged += (
@@ -152,6 +153,7 @@ async def _leave(company: Company, customer: Customer, named: dict[str, str]) ->
         )
     for tool in (HOOKS, ANALYTICS):
         await client.admin.delete_tenants(tool.name, [customer.name], timeout=CALL_SECONDS)
+
     dead *= bool(customer.trouble)  # a healthy customer's dead letter counts as lost
     left = max(customer.outstanding - dead, 0)
     stored = {"purged": purged} if customer.failing else {"late": min(purged, left)}

@@ -31,8 +31,10 @@ class Resumption:
         return self._session if self._clock() < self._until else None
 
     def keep(self, connection: ssl.SSLObject, handshake_bytes: int) -> None:
-        """Takes the session of a full handshake, once the time of the earlier one is over.
-        Python does not tell a session's size, so the bytes received for it stand in for that."""
+        """Stores the session of a full handshake, if the previous session has expired.
+
+        Python does not expose a session's size, so the limit applies to `handshake_bytes` instead.
+        """
         now = self._clock()
         if now >= self._until and handshake_bytes <= HANDSHAKE_BYTES_MAX:
             session = self._session = connection.session
@@ -40,5 +42,5 @@ class Resumption:
             self._until = now + min(lifetime or SESSION_SECONDS_MAX, SESSION_SECONDS_MAX)
 
     def refused(self) -> None:
-        """Offers no session for the rest of this one's time."""
+        """Drops a session that the server refused. No other is stored until it has expired."""
         self._session = None

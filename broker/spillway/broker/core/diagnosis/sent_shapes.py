@@ -28,7 +28,8 @@ WINDOW_MS, WINDOW_SAMPLES = 600_000, 32
 # All tenants together get this many in a second, because a sample takes as long as storing an
 # event.
 SECOND_SAMPLES = 500
-# Only this many of them are for names that were sampled before, which seldom show anything new.
+# After this many samples in a second, known event names are not sampled again, because they seldom
+# show anything new.
 SECOND_REPEATS = WINDOW_SAMPLES
 KEPT_MS = 7 * 86_400_000  # older samples are ignored
 

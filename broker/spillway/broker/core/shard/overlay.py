@@ -41,7 +41,8 @@ class Overlay:
         # The keys that `_changes` had at the last call of `unsaved_between`.
         self._sorted: list[bytes] = []
         self._dropped: tuple[bytes, ...] = ()  # prefixes whose rows in the store do not count
-        # Once `stage` has begun, the changes that it has not handed out. The next one is last.
+        # The changes that `stage` has yet to hand out, or None before its first step. It takes
+        # them from the end of the dictionary.
         self._unstaged: dict[bytes, bytes] | None = None
         self.unsaved_bytes = 0
 

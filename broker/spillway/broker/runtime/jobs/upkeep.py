@@ -87,6 +87,7 @@ class Upkeep:
         self._disk = disk
         self._disk_share = disk_share
         self._gates = gates
+
         self._work_stealing = WorkStealer()
         # The led shards in which something can expire. They are listed anew when `busy_at`, the
         # time of the Raft host's last work, differs from `_listed_at`.
@@ -115,6 +116,7 @@ class Upkeep:
                 await self._context.idle_timer.pause(
                     TICK_SECONDS if self._timers else TICK_SECONDS * 10
                 )
+
             now = self._context.now_ms()
             # This gives queues back to the scheduler when their delay or backoff ends, and lets
             # closed gates send their probes.
@@ -127,6 +129,7 @@ class Upkeep:
                 # The granter applies new policies, and grants what has waited for a time, only in a
                 # turn of the Raft host. Without traffic, there might be none.
                 self._shards.take_turn()
+
             if self._checkpoints and not self._checkpoints.rest:
                 # Shards with much unsaved state wait in `replica.checkpoints`. They are saved in
                 # steps, with a rest in between for other work.
@@ -135,6 +138,7 @@ class Upkeep:
                     # The store's write buffer is nearly full. Unless `run` syncs it in a thread
                     # now, a later checkpoint blocks the event loop for that sync.
                     self._sync_due.set()
+
             if now // 1000 != last_second:
                 last_second = now // 1000
                 # This asks busy consumers to release leases that idle ones could take. It moves no

@@ -56,7 +56,7 @@ class Replica:
 
         self._process = process
         self._has_large_entry = False
-        self._staged = Checkpoint()  # the rows that the next checkpoint has got ahead
+        self._staged = Checkpoint()  # the rows already in the next checkpoint's write batch
         self._last_led_term = 0
         self._expiry_scan = ExpiryScan()
 
