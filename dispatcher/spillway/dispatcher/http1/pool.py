@@ -57,9 +57,12 @@ LONG_AGE_SECONDS: Final = 600.0
 # For all but an origin's most recent connection, so that a burst does not hold memory for minutes.
 SPARE_IDLE_SECONDS = 30.0
 SWEEP_SECONDS = 1.0
-# During a slow start, the window grows this often, by one or by a quarter: to 8 in 3 s, and to
-# 256 in 10 s.
-GROWTH_SECONDS = 0.4
+GROWTH_SECONDS = 0.4  # during a slow start, the window may grow this often
+# A burst gets a connection for this many of its requests, and a few more. It gets them early, as a
+# connection that is opened near its end costs as much and helps less.
+BURST_REQUESTS_PER_CONNECTION, BURST_EXTRA_CONNECTIONS = 4, 2
+BURST_GROWTH_FACTOR_MAX = 3  # for one step, because a quick receiver is done before it needs more
+BURST_STEPS = 8  # if requests wait for longer, the window grows until none waits
 
 
 def raise_file_limit() -> int:
@@ -119,6 +122,7 @@ class Connections:
         now = self._clock()
         if not pool.busy and not pool.waiting and now - pool.used_at > IDLE_SECONDS:
             pool.window = min(max(1, idle_connections), pool.busy_max)
+            pool.growth_steps = 0
         pool.used_at = now
 
     def _grow_later(self, pool: Pool) -> None:
@@ -129,7 +133,9 @@ class Connections:
     def _grow(self, pool: Pool) -> None:
         pool.growing = False
         if pool.waiting:
-            pool.window = min(pool.window + max(1, pool.window // 4), pool.busy_max)
+            pool.growth_steps += 1
+            window = next_window(pool.window, pool.busy + len(pool.waiting), pool.growth_steps)
+            pool.window = min(window, pool.busy_max)
             self._line_up(pool)
             self._admit()
             self._grow_later(pool)
@@ -293,6 +299,13 @@ class Connections:
         self._sweeping = bool(self._idle)
         if self._sweeping:
             asyncio.get_running_loop().call_later(SWEEP_SECONDS, self._sweep)
+
+
+def next_window(window: int, requests: int, step: int) -> int:
+    """Returns the window after a step of a slow start, given the requests that wait or run."""
+    for_burst = BURST_EXTRA_CONNECTIONS + requests // BURST_REQUESTS_PER_CONNECTION
+    least = window if step <= BURST_STEPS else window + max(1, window // 4)
+    return max(least, min(for_burst, BURST_GROWTH_FACTOR_MAX * window))
 
 
 def idle_seconds(keep_alive: bytes | None, long_lived: bool = False) -> float:
