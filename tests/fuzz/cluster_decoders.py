@@ -478,6 +478,7 @@ def _store() -> Iterator[Decode]:
         mock.patch.object(state_store, "Rdict", _Database),
         mock.patch.object(state_store, "_options", lambda size: None),
         mock.patch.object(state_store, "ReadOptions", _Read),
+        mock.patch.object(state_store, "perf_counter", lambda: 0.0),
     ):
         path = Path(name)
 

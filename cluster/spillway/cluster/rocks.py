@@ -37,7 +37,7 @@ def base_options() -> Options:
     options.set_max_background_jobs(2)
     options.set_max_open_files(open_files_max())
     options.set_keep_log_file_num(2)
-    options.set_max_log_file_size(4 << 20)
+    options.set_max_log_file_size(256 << 10)
     options.set_max_manifest_file_size(MANIFEST_BYTES_MAX)
     return options
 
@@ -95,7 +95,7 @@ def close_database(db: Any, path: Path) -> None:
 
 
 class Compaction:
-    """Rewrites all files of a database without the rows that were deleted."""
+    """Rewrites the files of a database without the rows that were deleted."""
 
     def __init__(self, db: Any, path: Path) -> None:
         self._db = db
@@ -103,9 +103,11 @@ class Compaction:
         self._running = threading.Lock()
         self._stopped = False
 
-    def run(self, then: Callable[[], None] = lambda: None) -> None:
-        """Blocks until it is done, and then calls `then`. Reads and writes go on in other threads.
-        Raises what RocksDB raises.
+    def run(
+        self, then: Callable[[], None] = lambda: None, keys: tuple[bytes, bytes] | None = None
+    ) -> None:
+        """Rewrites all files, or those with a range of `keys`. Blocks until it is done, and then
+        calls `then`. Reads and writes go on in other threads. Raises what RocksDB raises.
 
         The MANIFEST still has keys of the last files that were replaced, until the next flush."""
         with self._running:
@@ -113,7 +115,8 @@ class Compaction:
                 return
             options = CompactOptions()
             options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
-            self._db.compact_range(None, None, options)
+            begin, end = keys or (None, None)
+            self._db.compact_range(begin, end, options)
             if self._stopped:
                 return
             # The binding does not return the compaction's own status.

@@ -20,7 +20,8 @@ new write-ahead log with every write buffer. If the old log is not synced by the
 take its end and keep the beginning of the new one. Later commits would then be there without
 earlier ones, and no recovery mode notices if the cut falls between two records. So RocksDB never
 chooses the moment itself: its own limit is out of reach, and `_switch` begins a new buffer right
-after a sync. Only a scrub makes RocksDB begin one, and every write is synced until it has.
+after a sync. Only a compaction that we ask for makes RocksDB begin one, and every write is synced
+until it has.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from functools import partial
 from operator import itemgetter
 from pathlib import Path
+from time import perf_counter
 from typing import Any, NamedTuple
 from weakref import WeakSet
 
@@ -45,6 +47,13 @@ from rocksdict import (
     Rdict,
     ReadOptions,
     WriteBatch,
+)
+from spillway.cluster.deleted_runs import (
+    SLOW_STEP_SECONDS,
+    DeletedRuns,
+    KeyRange,
+    limited_read,
+    stopped_at_run,
 )
 from spillway.cluster.errors import REPLACE_HINT, StorageDamaged, StorageFailed, StoreRefused
 from spillway.cluster.exports import SNAPSHOT_BYTES_PER_SECOND, Exports
@@ -71,10 +80,6 @@ BLOB_BYTES_MIN = 16 << 10
 _BUFFERS_MAX = 4
 # RocksDB's own limit for a buffer is this many times ours, so that it is never reached.
 _BUFFER_BYTES_FACTOR = 4
-# Entries of a file, of which half must be deletions for it to be compacted soon.
-_DELETIONS_WINDOW = 4096
-# A run of deletions that stops `first_rows` is long enough to be compacted.
-_SKIPS_MAX = 2 * _DELETIONS_WINDOW
 # A seek steps over every deletion in the write buffer that lies in its way, at 0.6 µs each, and
 # cannot be interrupted. So a buffer with this many is flushed early, once no more than a few are
 # added between two syncs. While they keep coming, it soon fills up anyway.
@@ -110,7 +115,7 @@ class StateStore:
         self.path = path
         self._write_buffer_bytes = write_buffer_bytes
         self._write_lock = threading.Lock()  # `rest` may run in another thread than the loop
-        self._scrubbing = asyncio.Lock()  # `_before_switch` can follow only one scrub at a time
+        self._compacting = asyncio.Lock()  # `_before_switch` can follow one compaction at a time
         self._writes = 0
         self._writes_synced = 0
         self._deletions = 0  # in the write buffer, at the last sync
@@ -136,6 +141,7 @@ class StateStore:
             raise StoreRefused(why_not_opened(path, str(error))) from None
 
         self._compaction = Compaction(self.db, path)
+        self.deleted_runs = DeletedRuns(self.db)
         try:
             self._check_format()
             self._drop_unfinished()
@@ -220,17 +226,29 @@ class StateStore:
     async def scrub(self) -> None:
         """Removes the bytes of deleted rows from all files, in a thread. Files that an export or a
         scan still reads go when that ends. Raises StorageFailed."""
-        async with self._scrubbing:
+        async with self._compacting:
             await self._scrub()
 
-    async def _scrub(self) -> None:
+    async def compact_deleted_run(self) -> bool:
+        """Removes the run of deleted rows that has slowed reads the most, in a thread. Returns
+        whether there was one. Raises StorageFailed."""
+        async with self._compacting:
+            if (run := self.deleted_runs.take_worst()) is not None:
+                await self._compact_in_thread(run)
+            return run is not None
+
+    async def _compact_in_thread(self, keys: KeyRange | None) -> None:
         with self._write_lock:
             self._before_switch = self._buffered_rows()
         await self.sync()
-        self._write_nothing()  # only a buffer with rows can be seen to be replaced
-        await asyncio.get_running_loop().run_in_executor(None, self._compact_all)
+        # RocksDB replaces the buffer, which ends the syncs, only if that has a key in the range.
+        self._write_nothing(NO_ROW if keys is None else keys[0] + b"\0")
+        await asyncio.get_running_loop().run_in_executor(None, self._run_compaction, keys)
         self._before_switch = None  # not after a cancellation: the thread goes on until `close`
 
+    async def _scrub(self) -> None:
+        await self._compact_in_thread(None)
+        self.deleted_runs.clear()  # their keys may name an erased user, and must not be written
         self._write_nothing()
         self._switch()  # for a new MANIFEST
         await wait_until(
@@ -415,18 +433,19 @@ class StateStore:
     def _buffered_rows(self) -> int:
         return self.db.property_int_value("rocksdb.num-entries-active-mem-table") or 0
 
-    def _write_nothing(self) -> None:
-        batch = WriteBatch(raw_mode=True)
-        batch.delete(NO_ROW)
-        self.write(batch)
+    def _write_nothing(self, key: bytes = NO_ROW) -> None:
+        if self.read(key) is None:
+            batch = WriteBatch(raw_mode=True)
+            batch.delete(key)
+            self.write(batch)
 
     def _notice_switch(self) -> None:
         if self._before_switch is not None and self._buffered_rows() < self._before_switch:
             self._before_switch = None
 
-    def _compact_all(self) -> None:
+    def _run_compaction(self, keys: KeyRange | None) -> None:
         try:
-            self._compaction.run()
+            self._compaction.run(keys=keys)
         except Exception as error:
             raise self._fail("rewritten", error) from error
 
@@ -563,16 +582,23 @@ class GroupRows:
         if not cached:
             read.fill_cache(False)
         rows: Any = self._store.db.iter(read)
-        rows.seek(prefix + start)
+        position, began = prefix + start, perf_counter()
+        rows.seek(position)
 
         valid, key, value, step = rows.valid, rows.key, rows.value, rows.next
         cut = len(prefix)
         left = -1 if limit is None else limit
-        while valid():
-            yield key()[cut:], value()
+        while True:
+            if (seconds := perf_counter() - began) > SLOW_STEP_SECONDS:
+                self._store.deleted_runs.note(position, key() if valid() else prefix + end, seconds)
+            if not valid():
+                break
+            position = key()
+            yield position[cut:], value()
             left -= 1
             if not left:
                 return
+            began = perf_counter()
             step()
         self._store.check(rows)
 
@@ -583,13 +609,20 @@ class GroupRows:
         # rocksdict's set_iterate_lower_bound sets this one, too.
         read.set_iterate_upper_bound(self.prefix + end)
         rows: Any = self._store.db.iter(read)
+        position, began = self.prefix + end, perf_counter()
         rows.seek_to_last()
 
         found, cut, first = [], len(self.prefix), self.prefix + start
-        while rows.valid() and (key := rows.key()) >= first:
+        while True:
+            key = rows.key() if rows.valid() else b""
+            if (seconds := perf_counter() - began) > SLOW_STEP_SECONDS:
+                self._store.deleted_runs.note(key, position, seconds)
+            if key < first:
+                break
             found.append((key[cut:], rows.value()))
             if len(found) == limit:
                 return found
+            position, began = key, perf_counter()
             rows.prev()
         self._store.check(rows)
         return found
@@ -600,10 +633,7 @@ class GroupRows:
         """Returns what an uncached `scan` yields, until the values add up to `bytes_max`; `limit`
         is at least 1. Returns None if it meets a long run of deleted rows, because skipping those
         cannot be interrupted. Raises StorageFailed."""
-        read: Any = ReadOptions()
-        read.set_iterate_upper_bound(self.prefix + end)
-        read.fill_cache(False)
-        read.set_max_skippable_internal_keys(_SKIPS_MAX)
+        read = limited_read(self.prefix + end)
         rows: Any = self._store.db.iter(read)
         rows.seek(self.prefix + start)
 
@@ -613,11 +643,10 @@ class GroupRows:
             if len(found) == limit or (bytes_max := bytes_max - len(value)) <= 0:
                 return found
             rows.next()
-        try:
-            rows.status()
-        except Exception as error:
-            if "Too many internal keys skipped" in str(error):
-                return None
+        if stopped_at_run(rows):
+            last = found[-1][0] if found else start
+            self._store.deleted_runs.note(self.prefix + last, self.prefix + end, 0.0)
+            return None
         self._store.check(rows)
         return found
 
@@ -629,15 +658,18 @@ class GroupRows:
         if not prefixes:
             return found
         read: Any = ReadOptions()
-        read.set_iterate_upper_bound(
-            self.prefix + prefixes[-1][:-1] + bytes((prefixes[-1][-1] + 1,))
-        )
+        end = self.prefix + prefixes[-1][:-1] + bytes((prefixes[-1][-1] + 1,))
+        read.set_iterate_upper_bound(end)
         read.fill_cache(False)  # the rows that it meets are of no use to anybody
         rows: Any = self._store.db.iter(read)
         key = b""
         for prefix in prefixes:
             if key < prefix:
+                began = perf_counter()
                 rows.seek(self.prefix + prefix)
+                if (seconds := perf_counter() - began) > SLOW_STEP_SECONDS:
+                    reached = rows.key() if rows.valid() else end
+                    self._store.deleted_runs.note(self.prefix + prefix, reached, seconds)
                 if not rows.valid():
                     self._store.check(rows)
                     break
@@ -717,7 +749,7 @@ def ranges_of(group_id: int) -> list[tuple[bytes, bytes]]:
 
 
 def _options(write_buffer_bytes: int) -> Options:
-    """Returns options for small and bounded memory, few threads, and cheap scans after deletes."""
+    """Returns options for small and bounded memory, few threads, and little rewriting."""
     options = base_options()
 
     options.set_write_buffer_size(write_buffer_bytes * _BUFFER_BYTES_FACTOR)
@@ -738,14 +770,11 @@ def _options(write_buffer_bytes: int) -> Options:
     options.set_level_compaction_dynamic_level_bytes(False)
     options.set_target_file_size_base(8 << 20)
     options.set_max_bytes_for_level_base(64 << 20)
+    # A row is rewritten about this many times in each level. RocksDB's default is 10.
+    options.set_max_bytes_for_level_multiplier(5)
     # Each compaction of young files rewrites all of the next level, so they wait until they are
     # about as large as that.
     options.set_level_zero_file_num_compaction_trigger(8)
-    # Compacts a file soon if it has mostly deletions, so that scans over acknowledged messages stay
-    # cheap.
-    options.add_compact_on_deletion_collector_factory(
-        _DELETIONS_WINDOW, _DELETIONS_WINDOW // 2, 0.5
-    )
 
     options.set_enable_blob_files(True)
     options.set_min_blob_size(BLOB_BYTES_MIN)

@@ -44,7 +44,7 @@ from spillway.broker.serving import (
     settings_service,
     simple_service,
 )
-from spillway.cluster import regroup, snapshots, state_store
+from spillway.cluster import deleted_runs, regroup, snapshots, state_store
 from spillway.cluster.errors import StorageFailed, StoreRefused
 from spillway.cluster.machine import Role
 from spillway.cluster.raft import disk as log_disk
@@ -667,6 +667,8 @@ def system(world: World) -> Iterator[None]:
             stack.enter_context(patch.object(module, "WriteBatch", rocks.WriteBatch))
             stack.enter_context(patch.object(module, "ReadOptions", rocks.ReadOptions))
         stack.enter_context(patch.object(regroup, "WriteBatch", rocks.WriteBatch))
+        stack.enter_context(patch.object(deleted_runs, "ReadOptions", rocks.ReadOptions))
+        stack.enter_context(patch.object(state_store, "perf_counter", lambda: 0.0))
         stack.enter_context(patch.object(log_disk, "SyncMark", SimMark))
         stack.enter_context(patch.object(state_store, "_options", lambda size: None))
         stack.enter_context(patch.object(disk, "shutil", Shutil))

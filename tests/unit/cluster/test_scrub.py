@@ -75,16 +75,16 @@ def test_the_log_keeps_nothing_of_deleted_rows(tmp_path):
 async def test_commits_are_synced_until_rocksdb_has_begun_its_new_log(tmp_path, monkeypatch):
     """Otherwise a power cut could take a commit and keep a later one."""
     store, syncs = StateStore(tmp_path), []
-    group, compact, flush = store.group(1), store._compact_all, store._flush_wal
+    group, compact, flush = store.group(1), store._run_compaction, store._flush_wal
     reached, go_on = threading.Semaphore(0), threading.Semaphore(0)
 
-    def slowly():
-        for step in (compact, lambda: None):
+    def slowly(keys):
+        for step in (lambda: compact(keys), lambda: None):
             reached.release()
             go_on.acquire()
             step()
 
-    monkeypatch.setattr(store, "_compact_all", slowly)
+    monkeypatch.setattr(store, "_run_compaction", slowly)
     monkeypatch.setattr(store, "_flush_wal", lambda: (syncs.append(1), flush()))
     scrub = asyncio.create_task(store.scrub())
     counted = []
@@ -106,7 +106,7 @@ async def test_the_new_log_is_noticed_whenever_it_begins(tmp_path, monkeypatch, 
     store, syncs = StateStore(tmp_path), []
     group, flush = store.group(1), store._flush_wal
     reached, go_on = threading.Event(), threading.Event()
-    monkeypatch.setattr(store, "_compact_all", lambda: (reached.set(), go_on.wait()))
+    monkeypatch.setattr(store, "_run_compaction", lambda keys: (reached.set(), go_on.wait()))
     scrub = asyncio.create_task(store.scrub())
     await asyncio.to_thread(reached.wait)
     if when == "during a commit":

@@ -18,7 +18,6 @@ from spillway.cluster.errors import StorageDamaged, StorageFailed, StoreRefused
 from spillway.cluster.state_store import BLOB_BYTES_MIN, GroupRows, StateStore
 
 from tests.golden import golden
-from tests.waiting import until
 
 ALL = b"", b"\xff" * 8
 
@@ -488,20 +487,4 @@ def test_a_scan_backwards_stays_within_its_range_and_its_group(tmp_path):
         b"b", b"g", 1
     ) == [(b"e", b"2")]
     assert group.scan_back(b"h", b"i", 9) == group.scan_back(b"A", b"B", 9) == []
-    store.close()
-
-
-async def test_a_run_of_deleted_rows_goes_although_the_store_never_rests(tmp_path: Path) -> None:
-    """Every read would have to step over them, until a trickle of other writes has filled the
-    buffer."""
-    store = StateStore(tmp_path)
-    rows, keys = store.group(1), [b"q%d" % n for n in range(40_000)]
-    rows.commit(1, 1, [(key, b"") for key in keys], [], [])
-    store.rest()
-    rows.commit(2, 1, [], keys, [])
-    await store.sync()
-    assert rows.first_rows(b"q", b"r", 1, 1) is None
-    rows.commit(3, 1, [(b"x", b"1")], [b"y"], [])
-    await store.sync()
-    await until(lambda: rows.first_rows(b"q", b"r", 1, 1) == [])
     store.close()

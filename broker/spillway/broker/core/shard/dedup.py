@@ -32,6 +32,8 @@ class DedupIds:
         self._view = view
         # Digest -> (sequence of its message, remembered until).
         self._new: dict[bytes, tuple[int, int]] = {}
+        # All earlier rows of due ids are deleted, and a scan would have to skip each of them.
+        self._due_from = rows.DEDUP_DUE
 
     def __len__(self) -> int:
         """Counts the ids that are not in the store yet."""
@@ -67,7 +69,9 @@ class DedupIds:
         time."""
         now = checkpoint.now_ms
         limit = FORGOTTEN_MAX + 2 * len(self._new)
-        due = [key for key, _ in self._view.scan(rows.DEDUP_DUE, rows.dedup_due(now), limit)]
+        end = rows.dedup_due(now)
+        due = [key for key, _ in self._view.scan(min(self._due_from, end), end, limit)]
+        self._due_from = due[-1] if len(due) == limit else end
         checkpoint.deletes += due
         # The digest follows the row's letter and four bytes of the minute.
         id_rows = [rows.DEDUP + key[5:] for key in due]

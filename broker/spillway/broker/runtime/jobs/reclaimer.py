@@ -1,7 +1,7 @@
 """Gives disk space back after a large backlog has gone, be it purged, expired, delivered or moved
-to another node.
+to another node. Also removes the runs of deleted rows that slow reads down.
 
-RocksDB starts a compaction by the number of new files and of deletions, whatever the size of what
+RocksDB starts a compaction by the number and size of new files, whatever the size of what
 was deleted. So the payloads of a few thousand large messages would stay on the disk of an idle node
 for ever, although a purge is the runbook's remedy for a full disk.
 """
@@ -23,9 +23,13 @@ GARBAGE_BYTES_MIN = 16 << 20  # Less than one write buffer is not worth a compac
 # A compaction rewrites the whole store, so it must free a fair part of it, unless the disk is full.
 GARBAGE_FRACTION_MIN = 1 / 8
 SETTLE_SECONDS = 3.0  # A purge takes many entries, and one compaction at its end is enough.
+# A larger store waits longer, so that a slow drain does not look like one that has ended.
+SETTLE_SECONDS_PER_BYTE, SETTLE_SECONDS_MAX = 20 / (1 << 30), 120.0
 # A pause of this many times a compaction's duration follows it, so backlogs that come and go cost
 # at most 5 % of a core.
 PAUSE_FACTOR = 20
+# Reads hold the event loop, so their time is worth this many times that of a compaction's thread.
+READ_WEIGHT = 4
 
 
 class GarbageEstimate:
@@ -59,7 +63,10 @@ class GarbageEstimate:
             if disk_is_full
             else max(GARBAGE_BYTES_MIN, file_bytes * GARBAGE_FRACTION_MIN)
         )
-        return self.bytes >= enough and now - self._grew_at >= SETTLE_SECONDS
+        longer = (
+            0 if disk_is_full else min(file_bytes * SETTLE_SECONDS_PER_BYTE, SETTLE_SECONDS_MAX)
+        )
+        return self.bytes >= enough and now - self._grew_at >= max(SETTLE_SECONDS, longer)
 
 
 class Reclaimer:
@@ -80,6 +87,7 @@ class Reclaimer:
         self._disk = disk
         # The bytes of a shard's messages, by its number and its last checkpoint.
         self._sizes: dict[tuple[int, int], int] = {}
+        self._runs_paused_until = 0.0
 
     async def run(self) -> None:
         """Watches the sizes, and compacts whenever that is due."""
@@ -88,6 +96,7 @@ class Reclaimer:
         paused_until = 0.0
         while True:
             await self._context.idle_timer.pause(POLL_SECONDS)
+            await self._compact_deleted_run()
             message_bytes, file_bytes = self._message_bytes(), self._store.file_bytes
             garbage.update(message_bytes, file_bytes, now())
             if now() < paused_until and not self._disk.full:
@@ -106,6 +115,14 @@ class Reclaimer:
                 garbage.update(message_bytes, 0, now())
                 seconds = await self._compact()
                 paused_until = now() + PAUSE_FACTOR * seconds
+
+    async def _compact_deleted_run(self) -> None:
+        """The pause after the previous run ends early if waiting costs more than compacting."""
+        now = self._context.clock.monotonic
+        began = now()
+        earlier = PAUSE_FACTOR * READ_WEIGHT * self._store.deleted_runs.seconds_lost
+        if began >= self._runs_paused_until - earlier and await self._store.compact_deleted_run():
+            self._runs_paused_until = now() + PAUSE_FACTOR * (now() - began)
 
     def _message_bytes(self) -> int:
         """Adds up a shard only after a checkpoint, since it may have thousands of destinations."""

@@ -32,10 +32,27 @@ def test_a_compaction_waits_for_much_garbage_and_for_the_end_of_the_purge(
     for messages, files in sizes_mib:
         garbage.update(messages << 20, files << 20, now=100)
     assert not garbage.is_worth_compacting(files << 20, 100, disk_is_full=disk_is_full)
-    assert (
-        garbage.is_worth_compacting(files << 20, 100 + SETTLE_SECONDS, disk_is_full=disk_is_full)
-        == expected
-    )
+    settled = 100 + (SETTLE_SECONDS if disk_is_full else reclaimer.SETTLE_SECONDS_MAX)
+    assert garbage.is_worth_compacting(files << 20, settled, disk_is_full=disk_is_full) == expected
+
+
+def test_a_large_store_is_compacted_after_a_slow_drain_and_not_during_it():
+    garbage, files = GarbageEstimate(), 2000 << 20
+    for second in range(1000):
+        garbage.update(files - second * (2 << 20), files, second)
+        assert not garbage.is_worth_compacting(files, second, disk_is_full=False)
+    assert garbage.is_worth_compacting(files, 1060, disk_is_full=False)
+
+
+async def test_a_node_removes_the_deleted_rows_that_stop_a_read(leader):
+    store = leader.node.reclaimer._store
+    rows, keys = store.group(9999), [b"q%d" % n for n in range(10_000)]
+    rows.commit(1, 1, [(key, b"") for key in keys], [], [])
+    rows.commit(2, 1, [], keys, [])
+    assert rows.first_rows(b"q", b"r", 1, 1) is None
+    running = asyncio.create_task(leader.node.reclaimer.run())
+    await until(lambda: rows.first_rows(b"q", b"r", 1, 1) == [])
+    running.cancel()
 
 
 async def test_a_purge_of_a_few_large_messages_frees_their_files_and_keeps_the_others(
@@ -44,6 +61,7 @@ async def test_a_purge_of_a_few_large_messages_frees_their_files_and_keeps_the_o
     for name, value in (
         ("GARBAGE_BYTES_MIN", 1 << 20),
         ("SETTLE_SECONDS", 0),
+        ("SETTLE_SECONDS_MAX", 0),
         ("POLL_SECONDS", 0.001),
     ):
         monkeypatch.setattr(reclaimer, name, value)
