@@ -8,24 +8,25 @@ read, so only the runs that a read has met are compacted early.
 
 from __future__ import annotations
 
+from os.path import commonprefix
 from typing import Any
 
 from rocksdict import ReadOptions
 
-SKIPS_MAX = 8192  # a run is long if it has more deleted rows
-SLOW_STEP_SECONDS = 0.0004  # no machine skips a long run in less time
+RUN_ROWS_MIN = 2048  # a run is long if it has more deleted rows
+SLOW_STEP_SECONDS = 0.0002  # no machine skips a long run in less time
 RUNS_MAX = 256
 
 KeyRange = tuple[bytes, bytes]
 
 
-def limited_read(end: bytes) -> Any:
+def limited_read(end: bytes, skips_max: int = RUN_ROWS_MIN) -> Any:
     """Returns the options of an iterator that stops before `end`, or at a long run. Keep them for
     as long as the iterator, which points into the memory of `end` without owning it."""
     read: Any = ReadOptions()
     read.set_iterate_upper_bound(end)
     read.fill_cache(False)
-    read.set_max_skippable_internal_keys(SKIPS_MAX)
+    read.set_max_skippable_internal_keys(skips_max)
     return read
 
 
@@ -36,6 +37,12 @@ def stopped_at_run(rows: Any) -> bool:
     except Exception as error:
         return "Too many internal keys skipped" in str(error)
     return False
+
+
+def short_key_in(keys: KeyRange) -> bytes:
+    """Returns a key of a range that may be written. Either bound may name a user who was erased
+    since, so it has only one byte more than all rows of the run have in common."""
+    return keys[1][: len(commonprefix(keys)) + 1]  # noqa: RUF071 (keys are not paths)
 
 
 class DeletedRuns:
@@ -67,10 +74,6 @@ class DeletedRuns:
             if self._is_run(begin, end):
                 return begin, end
         return None
-
-    def clear(self) -> None:
-        """Forgets all runs."""
-        self._runs.clear()
 
     def _is_run(self, begin: bytes, end: bytes) -> bool:
         read = limited_read(end)

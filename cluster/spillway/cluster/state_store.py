@@ -53,6 +53,7 @@ from spillway.cluster.deleted_runs import (
     DeletedRuns,
     KeyRange,
     limited_read,
+    short_key_in,
     stopped_at_run,
 )
 from spillway.cluster.errors import REPLACE_HINT, StorageDamaged, StorageFailed, StoreRefused
@@ -80,6 +81,7 @@ BLOB_BYTES_MIN = 16 << 10
 _BUFFERS_MAX = 4
 # RocksDB's own limit for a buffer is this many times ours, so that it is never reached.
 _BUFFER_BYTES_FACTOR = 4
+_SKIPS_MAX = 8192  # deleted rows in a run that stop `first_rows`
 # A seek steps over every deletion in the write buffer that lies in its way, at 0.6 µs each, and
 # cannot be interrupted. So a buffer with this many is flushed early, once no more than a few are
 # added between two syncs. While they keep coming, it soon fills up anyway.
@@ -242,13 +244,12 @@ class StateStore:
             self._before_switch = self._buffered_rows()
         await self.sync()
         # RocksDB replaces the buffer, which ends the syncs, only if that has a key in the range.
-        self._write_nothing(NO_ROW if keys is None else keys[0] + b"\0")
+        self._write_nothing(NO_ROW if keys is None else short_key_in(keys))
         await asyncio.get_running_loop().run_in_executor(None, self._run_compaction, keys)
         self._before_switch = None  # not after a cancellation: the thread goes on until `close`
 
     async def _scrub(self) -> None:
         await self._compact_in_thread(None)
-        self.deleted_runs.clear()  # their keys may name an erased user, and must not be written
         self._write_nothing()
         self._switch()  # for a new MANIFEST
         await wait_until(
@@ -633,7 +634,7 @@ class GroupRows:
         """Returns what an uncached `scan` yields, until the values add up to `bytes_max`; `limit`
         is at least 1. Returns None if it meets a long run of deleted rows, because skipping those
         cannot be interrupted. Raises StorageFailed."""
-        read = limited_read(self.prefix + end)
+        read, began = limited_read(self.prefix + end, _SKIPS_MAX), perf_counter()
         rows: Any = self._store.db.iter(read)
         rows.seek(self.prefix + start)
 
@@ -645,7 +646,9 @@ class GroupRows:
             rows.next()
         if stopped_at_run(rows):
             last = found[-1][0] if found else start
-            self._store.deleted_runs.note(self.prefix + last, self.prefix + end, 0.0)
+            self._store.deleted_runs.note(
+                self.prefix + last, self.prefix + end, perf_counter() - began
+            )
             return None
         self._store.check(rows)
         return found
@@ -767,6 +770,8 @@ def _options(write_buffer_bytes: int) -> Options:
     options.set_compression_per_level(
         [DBCompressionType.none(), DBCompressionType.none(), DBCompressionType.lz4()]
     )
+    # In a small store, the rows that stay for weeks are in one of the first levels.
+    options.set_bottommost_compression_type(DBCompressionType.lz4())
     options.set_level_compaction_dynamic_level_bytes(False)
     options.set_target_file_size_base(8 << 20)
     options.set_max_bytes_for_level_base(64 << 20)

@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 from spillway.cluster import state_store
-from spillway.cluster.deleted_runs import SKIPS_MAX, limited_read, stopped_at_run
+from spillway.cluster.deleted_runs import limited_read, short_key_in, stopped_at_run
 from spillway.cluster.state_store import StateStore
 
 LIVE = [(b"p", b"1"), (b"r", b"2")]
@@ -14,7 +14,7 @@ LIVE = [(b"p", b"1"), (b"r", b"2")]
 def store(request, tmp_path, monkeypatch):
     monkeypatch.setattr(state_store, "SLOW_STEP_SECONDS", -1)
     with closing(StateStore(tmp_path)) as store:
-        rows, keys = store.group(1), [b"q%d" % n for n in range(2 * SKIPS_MAX)]
+        rows, keys = store.group(1), [b"q%d" % n for n in range(10_000)]
         rows.commit(1, 1, LIVE + [(key, b"") for key in keys], [], [])
         store.rest()
         rows.commit(2, 1, [], keys, [])
@@ -55,9 +55,24 @@ async def test_a_run_that_nobody_reads_causes_no_compaction(store):
     assert has_run(store)
 
 
-async def test_a_row_that_was_written_into_a_run_survives_its_compaction(store):
+async def test_a_live_row_that_ends_a_run_survives_its_compaction(store):
     rows = store.group(1)
+    assert short_key_in((b"q", b"r")) == b"r"
     assert list(rows.scan(b"q", b"r")) == []
-    rows.commit(3, 1, [(b"q\0", b"new")], [], [])
     assert await store.compact_deleted_run()
-    assert list(rows.scan(b"q", b"r")) == [(b"q\0", b"new")]
+    assert rows.get(b"r") == b"2"
+
+
+def test_the_key_that_a_compaction_writes_names_no_user():
+    assert short_key_in((b"m/acme/ada@example.com", b"m/acme/bob@example.com")) == b"m/acme/b"
+
+
+async def test_many_deletions_leave_the_write_buffer_although_the_store_never_rests(tmp_path):
+    with closing(StateStore(tmp_path)) as store:
+        rows = store.group(1)
+        rows.commit(1, 1, [], [b"q%d" % n for n in range(40_000)], [])
+        await store.sync()
+        assert store._buffered_rows() > 40_000
+        rows.commit(2, 1, [(b"x", b"1")], [b"y"], [])
+        await store.sync()
+        assert store._buffered_rows() == 0

@@ -30,6 +30,7 @@ SETTLE_SECONDS_PER_BYTE, SETTLE_SECONDS_MAX = 20 / (1 << 30), 120.0
 PAUSE_FACTOR = 20
 # Reads hold the event loop, so their time is worth this many times that of a compaction's thread.
 READ_WEIGHT = 4
+LOST_SECONDS_MIN = 0.05  # in runs of deleted rows; even the smallest compaction takes longer
 
 
 class GarbageEstimate:
@@ -120,8 +121,13 @@ class Reclaimer:
         """The pause after the previous run ends early if waiting costs more than compacting."""
         now = self._context.clock.monotonic
         began = now()
-        earlier = PAUSE_FACTOR * READ_WEIGHT * self._store.deleted_runs.seconds_lost
-        if began >= self._runs_paused_until - earlier and await self._store.compact_deleted_run():
+        lost = self._store.deleted_runs.seconds_lost
+        if (
+            lost >= LOST_SECONDS_MIN
+            and began >= self._runs_paused_until - PAUSE_FACTOR * READ_WEIGHT * lost
+            and 2 * self._store.scrub_bytes < self._disk.free_bytes
+            and await self._store.compact_deleted_run()
+        ):
             self._runs_paused_until = now() + PAUSE_FACTOR * (now() - began)
 
     def _message_bytes(self) -> int:
