@@ -41,7 +41,7 @@ class GarbageEstimate:
         self.bytes = 0
         self._peak_message_bytes = 0
         self._peak_file_bytes = 0
-        self._bytes_at_last_growth = 0
+        self._deleted_at_last_growth = 0
         self._grew_at = 0.0
 
     def update(self, message_bytes: int, file_bytes: int, now: float) -> None:
@@ -49,13 +49,13 @@ class GarbageEstimate:
         if message_bytes >= self._peak_message_bytes:
             self._peak_message_bytes, self._peak_file_bytes = message_bytes, file_bytes
         already_freed = max(0, self._peak_file_bytes - file_bytes)
-        self.bytes = max(
-            0, min(file_bytes, self._peak_message_bytes - message_bytes - already_freed)
-        )
+        deleted = self._peak_message_bytes - message_bytes
+        self.bytes = max(0, min(file_bytes, deleted - already_freed))
 
-        if self.bytes >= self._bytes_at_last_growth + GARBAGE_BYTES_MIN:
-            self._bytes_at_last_growth, self._grew_at = self.bytes, now
-        self._bytes_at_last_growth = min(self._bytes_at_last_growth, self.bytes)
+        # Copies share their bodies, so `bytes` reaches its bound long before a drain is over.
+        if deleted >= self._deleted_at_last_growth + GARBAGE_BYTES_MIN:
+            self._deleted_at_last_growth, self._grew_at = deleted, now
+        self._deleted_at_last_growth = min(self._deleted_at_last_growth, deleted)
 
     def is_worth_compacting(self, file_bytes: int, now: float, *, disk_is_full: bool) -> bool:
         """Returns whether there is much garbage, and the deletions seem to be over."""

@@ -36,10 +36,11 @@ def test_a_compaction_waits_for_much_garbage_and_for_the_end_of_the_purge(
     assert garbage.is_worth_compacting(files << 20, settled, disk_is_full=disk_is_full) == expected
 
 
-def test_a_large_store_is_compacted_after_a_slow_drain_and_not_during_it():
+@pytest.mark.parametrize("copies_per_body", [1, 5])
+def test_a_large_store_is_compacted_after_a_slow_drain_and_not_during_it(copies_per_body):
     garbage, files = GarbageEstimate(), 2000 << 20
     for second in range(1000):
-        garbage.update(files - second * (2 << 20), files, second)
+        garbage.update(copies_per_body * (files - second * (2 << 20)), files, second)
         assert not garbage.is_worth_compacting(files, second, disk_is_full=False)
     assert garbage.is_worth_compacting(files, 1060, disk_is_full=False)
 
