@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 
 from spillway.dispatcher.http.failure_text import NO_HANDSHAKE, not_connected
 from spillway.dispatcher.http.resolved_target import ResolvedTarget
@@ -57,8 +58,22 @@ class Connector:
         # A resumed handshake shows no client certificate, and some servers then reject the request.
         self._resumes = CAN_RESUME and (http.tls is None or not http.tls.certificate)
 
+    async def idle_or_turn(
+        self, origin: Origin, pool: Pool, deadline: Deadline
+    ) -> Connection | None:
+        """Returns a connection that has become idle, or None when it is time to open one."""
+        ticks = self._connections.ticks
+        began = ticks.now
+        connection = await pool.openings.idle_or_turn(partial(self._connections.take, pool, origin))
+        deadline.tick += ticks.now - began  # a busy dispatcher is not the endpoint's fault
+        return connection
+
     async def open(self, origin: Origin, pool: Pool, deadline: Deadline) -> Connection | Result:
         """Returns a new connection, or why there is none."""
+        with pool.openings.one():
+            return await self._open(origin, pool, deadline)
+
+    async def _open(self, origin: Origin, pool: Pool, deadline: Deadline) -> Connection | Result:
         connections = self._connections
         ticks, proxy = connections.ticks, connections.proxy
         connection = tls = None
@@ -77,9 +92,8 @@ class Connector:
                     )
                 if origin.secure:
                     tls = self._tls(origin, pool)
-                    await connection.handshake(
-                        tls, connections.handshakes.begin(self._share, limit)
-                    )
+                    run_step = connections.handshakes.begin(self._share, limit)
+                    await connection.handshake(tls, partial(pool.openings.compute, run_step))
             deadline.tick += limit.suspended_ticks
             # Behind a proxy, neither a changed address nor a forgotten connection would be noticed.
             if origin.secure and proxy is None:
@@ -92,7 +106,7 @@ class Connector:
                 # Some servers break off when they are offered a session, so try again without it.
                 pool.resumption.refused()
                 if not isinstance(error, TimeoutError):
-                    return await self.open(origin, pool, deadline)
+                    return await self._open(origin, pool, deadline)
             return _failure(error, began_tls=tls is not None)
         return connection
 

@@ -359,6 +359,10 @@ class Sender:
         connections = self._connections
         ticks = connections.ticks
         connection = connections.take(self.idle_pool, endpoint.origin)
+        if connection is None and endpoint.origin.secure:
+            connection = await self._connector.idle_or_turn(
+                endpoint.origin, self.idle_pool, deadline
+            )
         if (
             connection is not None
             and connections.needs_look_up(connection)

@@ -132,7 +132,9 @@ class Connections:
 
     def _grow(self, pool: Pool) -> None:
         pool.growing = False
-        if pool.waiting:
+        if pool.waiting and pool.openings.computing:
+            self._grow_later(pool)  # The delay is ours, and more handshakes would add to it.
+        elif pool.waiting:
             pool.growth_steps += 1
             window = next_window(pool.window, pool.busy + len(pool.waiting), pool.growth_steps)
             pool.window = min(window, pool.busy_max)
@@ -264,6 +266,8 @@ class Connections:
             idle = pool.idle[connection.origin] = {}
         idle[connection] = None
         self._idle[connection] = pool
+        if pool.openings.waiting:
+            pool.openings.wake(may_open=False)
         if not self._sweeping:
             self._sweeping = True
             asyncio.get_running_loop().call_later(SWEEP_SECONDS, self._sweep)

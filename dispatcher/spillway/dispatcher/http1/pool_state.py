@@ -7,6 +7,7 @@ import math
 from collections import OrderedDict
 
 from spillway.dispatcher.http1.connection import Connection
+from spillway.dispatcher.http1.openings import Openings
 from spillway.dispatcher.http1.resumption import Resumption
 from spillway.dispatcher.http1.url import Origin
 
@@ -22,6 +23,7 @@ class Pool:
         "growing",
         "growth_steps",
         "idle",
+        "openings",
         "resumption",
         "used_at",
         "waiting",
@@ -35,6 +37,7 @@ class Pool:
         self.growing = False  # whether a timer will raise the window
         self.growth_steps = 0  # since the slow start began
         self.used_at = -math.inf  # when its last request began; kept only with slow start
+        self.openings = Openings()
         self.resumption: Resumption | None = None
         self.idle: dict[Origin, dict[Connection, None]] = {}  # the one used last at the end
         self.waiting: OrderedDict[asyncio.Future[None], None] = OrderedDict()

@@ -14,7 +14,7 @@ import trustme
 from spillway.client.endpoints import Certificates
 from spillway.dispatcher.http import connector
 from spillway.dispatcher.http.sender import Sender
-from spillway.dispatcher.http1 import pool
+from spillway.dispatcher.http1 import openings, pool
 from spillway.dispatcher.http1.handshakes import Handshakes
 from spillway.dispatcher.http1.read_shares import Receiver, Shares
 from spillway.dispatcher.http1.resumption import SESSION_SECONDS_MAX
@@ -23,6 +23,7 @@ from spillway.dispatcher.http1.tls import Tls
 
 from tests.unit.dispatcher.http1.test_pool import ANSWER, receiving
 from tests.unit.dispatcher.sending import MESSAGE, Names, connecting, local
+from tests.waiting import until
 
 AUTHORITY = trustme.CA()
 CERTIFICATE = AUTHORITY.issue_cert("hooks.test")
@@ -54,14 +55,60 @@ async def https(answer=None, own_url=True, tls=TRUST, timeout=60):
             yield scene
 
 
-@pytest.mark.parametrize(("own_url", "connections"), [(True, 1), (False, 16)])
-async def test_a_burst_shares_a_connection_unless_other_tenants_could_wait_behind_it(
-    monkeypatch, own_url, connections
-):
+async def test_a_burst_to_a_tenants_own_url_shares_a_connection(monkeypatch):
     monkeypatch.setattr(pool, "GROWTH_SECONDS", 3600)
-    async with https(own_url=own_url) as scene:
+    async with https() as scene:
         await scene.post(16)
-        assert scene.receiver.connections == connections
+        assert scene.receiver.connections == 1
+
+
+async def test_no_request_to_a_shared_url_waits_for_the_response_to_another(monkeypatch):
+    monkeypatch.setattr(pool, "GROWTH_SECONDS", 3600)
+    everyone = asyncio.Barrier(16)
+
+    async def answer(connection, request, writer):
+        await everyone.wait()
+        writer.write(ANSWER)
+
+    async with https(answer, own_url=False) as scene:
+        await scene.post(16)
+        assert scene.receiver.connections == 16
+
+
+async def test_requests_use_a_free_connection_instead_of_queuing_for_handshakes(monkeypatch):
+    monkeypatch.setattr(openings, "STEP_SECONDS", 3600)
+    async with https(own_url=False) as scene:
+        await scene.post()
+        thread_is_free, shake = threading.Event(), Tls.shake
+        monkeypatch.setattr(Tls, "shake", lambda *call: thread_is_free.wait() and shake(*call))
+        burst = asyncio.create_task(scene.post(16))
+        try:
+            await until(lambda: len(scene.receiver.requests) == 1 + 16 - openings.AT_ONCE)
+        finally:
+            thread_is_free.set()
+        await burst
+        assert scene.receiver.connections == 1 + openings.AT_ONCE
+
+
+async def test_openings_double_while_they_wait_for_the_network_and_not_for_the_thread(monkeypatch):
+    monkeypatch.setattr(openings, "STEP_SECONDS", 3600)
+    pace, connected, opened, counts = openings.Openings(), asyncio.Event(), [], []
+
+    async def request(number):
+        await pace.idle_or_turn(lambda: None)
+        with pace.one():
+            opened.append(number)
+            await connected.wait()
+
+    requests = asyncio.gather(*map(request, range(32)))
+    for computing in (0, 1, 0, 0):
+        pace.computing = computing
+        await asyncio.sleep(0)
+        counts.append(len(opened))
+        pace._step()
+    connected.set()
+    await requests
+    assert counts == [2, 4, 4, 8] and opened == list(range(32))
 
 
 async def test_a_slow_receiver_gets_its_whole_concurrency(monkeypatch):
