@@ -19,6 +19,7 @@ from spillway.dispatcher.http1.dial import (
     tls_context,
     tls_context_with,
 )
+from spillway.dispatcher.http1.openings import Openings
 from spillway.dispatcher.http1.pool import Connections
 from spillway.dispatcher.http1.pool_state import Pool
 from spillway.dispatcher.http1.read_shares import Share
@@ -35,7 +36,16 @@ CONNECT_SECONDS_MAX = 10.0
 class Connector:
     """Applies one target's certificates, its time limit, and its rule about addresses."""
 
-    __slots__ = ("_checks", "_connections", "_context", "_origin", "_resumes", "_seconds", "_share")
+    __slots__ = (
+        "_checks",
+        "_connections",
+        "_context",
+        "_openings",
+        "_origin",
+        "_resumes",
+        "_seconds",
+        "_share",
+    )
 
     def __init__(
         self,
@@ -43,6 +53,7 @@ class Connector:
         origin: Origin,
         connections: Connections,
         share: Share,
+        openings: Openings,
         address_check: AddressCheck | None,
     ) -> None:
         """`origin` is that of the target's URL. Raises ValueError for unusable certificates."""
@@ -50,6 +61,7 @@ class Connector:
         self._origin = origin
         self._connections = connections
         self._share = share
+        self._openings = openings
         self._seconds = min(target.timeout / 2, CONNECT_SECONDS_MAX)
         self._checks: list[AddressCheck] = [] if http.allow_private_addresses else [check_public]
         if address_check is not None:
@@ -64,13 +76,15 @@ class Connector:
         """Returns a connection that has become idle, or None when it is time to open one."""
         ticks = self._connections.ticks
         began = ticks.now
-        connection = await pool.openings.idle_or_turn(partial(self._connections.take, pool, origin))
+        connection = await self._openings.idle_or_turn(
+            partial(self._connections.take, pool, origin)
+        )
         deadline.tick += ticks.now - began  # a busy dispatcher is not the endpoint's fault
         return connection
 
     async def open(self, origin: Origin, pool: Pool, deadline: Deadline) -> Connection | Result:
         """Returns a new connection, or why there is none."""
-        with pool.openings.one():
+        with self._openings.one():
             return await self._open(origin, pool, deadline)
 
     async def _open(self, origin: Origin, pool: Pool, deadline: Deadline) -> Connection | Result:
@@ -93,7 +107,7 @@ class Connector:
                 if origin.secure:
                     tls = self._tls(origin, pool)
                     run_step = connections.handshakes.begin(self._share, limit)
-                    await connection.handshake(tls, partial(pool.openings.compute, run_step))
+                    await connection.handshake(tls, partial(self._openings.compute, run_step))
             deadline.tick += limit.suspended_ticks
             # Behind a proxy, neither a changed address nor a forgotten connection would be noticed.
             if origin.secure and proxy is None:

@@ -181,14 +181,19 @@ class Sender:
 
         self._connections = connections
         self._share = connections.shares.of(Receiver(target.destination, http.url))
-        self._connector = Connector(
-            target, self.endpoint.origin, connections, self._share, address_check
-        )
         # At a shared URL, a slow start would make one tenant wait for another's burst.
         self._starts_slowly = target.own_url and self.endpoint.origin.secure
         self._pauses = 0  # responses that asked for a pause; counted only with slow start
         # With a URL per tenant, the broker applies `concurrency_max` to each tenant.
         self._pool = Pool(CONCURRENCY_MAX if http.url_per_tenant else target.concurrency_max)
+        self._connector = Connector(
+            target,
+            self.endpoint.origin,
+            connections,
+            self._share,
+            self._pool.openings,
+            address_check,
+        )
         self.idle_pool = self._pool
         """Holds its connections between requests. Senders of one destination may share one if they
         have the same certificates."""
@@ -390,6 +395,8 @@ class Sender:
 
         if connection.usable:
             connections.keep(self.idle_pool, connection, response.keep_alive)
+            if self._pool.openings.waiting:
+                self._pool.openings.wake(may_open=False)
         if (
             proxy is not None
             and not endpoint.origin.secure

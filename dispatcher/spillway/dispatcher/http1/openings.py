@@ -1,4 +1,4 @@
-"""Paces the new TLS connections of one pool, so that a request uses whichever comes first: a
+"""Paces the new TLS connections of one sender, so that a request uses whichever comes first: a
 connection that another request has finished with, or its own turn to open one.
 
 Without this, a dispatcher that is short of CPU time gets worse by itself. Handshakes wait for their
@@ -23,7 +23,8 @@ _Connection = TypeVar("_Connection")
 
 
 class Openings:
-    """The connections that a pool is opening, and the requests that wait for a turn."""
+    """The connections that a sender is opening, and its requests that wait for a turn. Senders that
+    share idle connections do not share this, or a tenant would wait behind another's burst."""
 
     __slots__ = ("_count", "_stepping", "computing", "waiting")
 
@@ -48,6 +49,8 @@ class Openings:
             finally:
                 self.waiting.pop(woken, None)
             if (connection := take()) is not None:
+                if may_open:
+                    self.wake(may_open=True)
                 return connection
         return None
 

@@ -266,8 +266,6 @@ class Connections:
             idle = pool.idle[connection.origin] = {}
         idle[connection] = None
         self._idle[connection] = pool
-        if pool.openings.waiting:
-            pool.openings.wake(may_open=False)
         if not self._sweeping:
             self._sweeping = True
             asyncio.get_running_loop().call_later(SWEEP_SECONDS, self._sweep)

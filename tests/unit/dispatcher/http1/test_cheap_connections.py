@@ -90,6 +90,16 @@ async def test_requests_use_a_free_connection_instead_of_queuing_for_handshakes(
         assert scene.receiver.connections == 1 + openings.AT_ONCE
 
 
+async def test_a_tenant_does_not_wait_for_the_openings_of_another_at_the_same_server(monkeypatch):
+    monkeypatch.setattr(openings, "STEP_SECONDS", 3600)
+    async with https() as scene:
+        target = local(scene.sender.endpoint.url + "quiet", tls=TRUST)
+        quiet, noisy = Sender(target, scene.connections, "test"), scene.sender.idle_pool
+        quiet.idle_pool = noisy
+        with noisy.openings.one(), noisy.openings.one():
+            assert (await quiet.post(b"", MESSAGE)).status == 200
+
+
 async def test_openings_double_while_they_wait_for_the_network_and_not_for_the_thread(monkeypatch):
     monkeypatch.setattr(openings, "STEP_SECONDS", 3600)
     pace, connected, opened, counts = openings.Openings(), asyncio.Event(), [], []
