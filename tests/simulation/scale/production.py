@@ -23,7 +23,7 @@ from tests.simulation.priced.world import SOURCE
 from tests.simulation.scale.world import ScaleWorld, ZonedDispatcher
 
 # The connection pool is not simulated, so this share comes from `make bench ARGS=real-job`.
-HANDSHAKES_PER_OWN_URL_REQUEST = 0.55
+HANDSHAKES_PER_OWN_URL_REQUEST = 0.34
 _TOOLS = {tool.name: tool for tool in TOOLS}
 
 
