@@ -18,6 +18,9 @@ from bench.plan import say
 from bench.roles.plain_job import TOOLS
 
 PARTS = 5  # of a drain, each measured by itself
+# A node saves the rows of its last deliveries only after them, which is a tenth of the work for a
+# small backlog. A longer wait would also count the reclaimer's compaction, but only for that one.
+FINAL_SAVE_SECONDS = 3.0
 
 
 async def at_each_depth(
@@ -38,7 +41,11 @@ async def at_each_depth(
                     beside.append(
                         await measure(scene, {"drain": backlog}, LIGHT_RATE, seconds, finish=True)
                     )
-                cost = await backlog.cost(backlog.delivered, backlog.stored() * part // PARTS)
+                cost = await backlog.cost(
+                    backlog.delivered,
+                    backlog.stored() * part // PARTS,
+                    FINAL_SAVE_SECONDS if part == PARTS else 0.0,
+                )
                 found.append({"copies": depth, "part": f"drained {part}/{PARTS}", **cost})
     quiet = judged([alone], beside)
     return {
@@ -71,9 +78,12 @@ class _Backlog(Trouble):
         await asyncio.sleep(SAVED_SECONDS)
         return cost
 
-    async def cost(self, count: Callable[[], int], until: int) -> dict[str, float]:
-        """Waits until a count of copies is reached, and returns what each has cost. Raises
-        RuntimeError if the count stands still, as it would after a loss."""
+    async def cost(
+        self, count: Callable[[], int], until: int, after: float = 0.0
+    ) -> dict[str, float]:
+        """Waits until a count of copies is reached, and returns what each has cost, with the CPU
+        time of `after` more seconds. Raises RuntimeError if the count stands still, as it would
+        after a loss."""
         cpu, began, first = self.scene.company.cpu_seconds(), time.monotonic(), count()
         latest, latest_at, longest_stall = first, began, 0.0
         while latest < until:
@@ -83,10 +93,11 @@ class _Backlog(Trouble):
                 raise RuntimeError(f"the backlog stands still at {latest:,} of {until:,} copies")
             if count() > latest:
                 latest, latest_at = count(), time.monotonic()
-        copies = latest - first
+        copies, seconds = latest - first, time.monotonic() - began
+        await asyncio.sleep(after)
         found = {
             "counted": copies,
-            "per_second": round(copies / (time.monotonic() - began)),
+            "per_second": round(copies / seconds),
             **{
                 f"{name}_us": round(1e6 * (used - cpu[name]) / max(1, copies), 1)
                 for name, used in self.scene.company.cpu_seconds().items()
