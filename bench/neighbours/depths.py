@@ -18,8 +18,8 @@ from bench.plan import say
 from bench.roles.plain_job import TOOLS
 
 PARTS = 5  # of a drain, each measured by itself
-# A node saves the rows of its last deliveries only after them, which is a tenth of the work for a
-# small backlog. A longer wait would also count the reclaimer's compaction, but only for that one.
+# A node writes its last checkpoints just after a drain, which is a tenth of the work for a small
+# backlog. A longer wait would also count the reclaimer's compaction, but only in a small store.
 FINAL_SAVE_SECONDS = 3.0
 
 
@@ -35,6 +35,7 @@ async def at_each_depth(
             await asyncio.sleep(FORGOTTEN_SECONDS)
             backlog = _Backlog(scene)
             found.append({"copies": depth, "part": "stored", **await backlog.store_copies(depth)})
+
             await scene.recover()
             for part in range(1, PARTS + 1):
                 if depth == max(depths) and backlog.delivered() < backlog.stored():
@@ -47,6 +48,7 @@ async def at_each_depth(
                     FINAL_SAVE_SECONDS if part == PARTS else 0.0,
                 )
                 found.append({"copies": depth, "part": f"drained {part}/{PARTS}", **cost})
+
     quiet = judged([alone], beside)
     return {
         "depths": found,

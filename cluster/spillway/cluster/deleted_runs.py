@@ -40,8 +40,8 @@ def stopped_at_run(rows: Any) -> bool:
 
 
 def short_key_in(keys: KeyRange) -> bytes:
-    """Returns a key of a range that may be written. Either bound may name a user who was erased
-    since, so it has only one byte more than all rows of the run have in common."""
+    """Returns a key within a range that is safe to write to disk. Either bound may contain the id
+    of an erased user, so the key ends one byte after the prefix that both bounds share."""
     return keys[1][: len(commonprefix(keys)) + 1]  # noqa: RUF071 (keys are not paths)
 
 

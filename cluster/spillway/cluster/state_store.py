@@ -243,7 +243,8 @@ class StateStore:
         with self._write_lock:
             self._before_switch = self._buffered_rows()
         await self.sync()
-        # RocksDB replaces the buffer, which ends the syncs, only if that has a key in the range.
+        # Every write is synced until RocksDB begins a new write buffer. It does so only if the
+        # present buffer has a key in the compacted range.
         self._write_nothing(NO_ROW if keys is None else short_key_in(keys))
         await asyncio.get_running_loop().run_in_executor(None, self._run_compaction, keys)
         self._before_switch = None  # not after a cancellation: the thread goes on until `close`

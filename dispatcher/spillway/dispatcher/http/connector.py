@@ -91,6 +91,7 @@ class Connector:
         connections = self._connections
         ticks, proxy = connections.ticks, connections.proxy
         connection = tls = None
+
         try:
             if proxy is not None:
                 await self._check_for_proxy(origin, deadline)
@@ -109,6 +110,7 @@ class Connector:
                     run_step = connections.handshakes.begin(self._share, limit)
                     await connection.handshake(tls, partial(self._openings.compute, run_step))
             deadline.tick += limit.suspended_ticks
+
             # Behind a proxy, neither a changed address nor a forgotten connection would be noticed.
             if origin.secure and proxy is None:
                 connection.addresses = _hosts(addresses)

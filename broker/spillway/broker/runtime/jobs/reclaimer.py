@@ -30,7 +30,8 @@ SETTLE_SECONDS_PER_BYTE, SETTLE_SECONDS_MAX = 20 / (1 << 30), 120.0
 PAUSE_FACTOR = 20
 # Reads hold the event loop, so their time is worth this many times that of a compaction's thread.
 READ_WEIGHT = 4
-LOST_SECONDS_MIN = 0.05  # in runs of deleted rows; even the smallest compaction takes longer
+# Until reads have spent this long skipping deleted rows, a compaction costs more than it saves.
+LOST_SECONDS_MIN = 0.05
 
 
 class GarbageEstimate:
@@ -52,7 +53,8 @@ class GarbageEstimate:
         deleted = self._peak_message_bytes - message_bytes
         self.bytes = max(0, min(file_bytes, deleted - already_freed))
 
-        # Copies share their bodies, so `bytes` reaches its bound long before a drain is over.
+        # A body is stored once, but counted for each copy that shares it. The estimate therefore
+        # stops at the size of the files early in a drain, and only `deleted` shows that it goes on.
         if deleted >= self._deleted_at_last_growth + GARBAGE_BYTES_MIN:
             self._deleted_at_last_growth, self._grew_at = deleted, now
         self._deleted_at_last_growth = min(self._deleted_at_last_growth, deleted)
@@ -118,7 +120,8 @@ class Reclaimer:
                 paused_until = now() + PAUSE_FACTOR * seconds
 
     async def _compact_deleted_run(self) -> None:
-        """The pause after the previous run ends early if waiting costs more than compacting."""
+        """Compacts one run of deleted rows, if that is due. The more time reads lose in such runs,
+        the shorter is the pause between these compactions."""
         now = self._context.clock.monotonic
         began = now()
         lost = self._store.deleted_runs.seconds_lost

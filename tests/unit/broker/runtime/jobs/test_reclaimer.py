@@ -32,7 +32,8 @@ def test_a_compaction_waits_for_much_garbage_and_for_the_end_of_the_purge(
     for messages, files in sizes_mib:
         garbage.update(messages << 20, files << 20, now=100)
     assert not garbage.is_worth_compacting(files << 20, 100, disk_is_full=disk_is_full)
-    settled = 100 + (SETTLE_SECONDS if disk_is_full else reclaimer.SETTLE_SECONDS_MAX)
+    seconds_by_file_mib = {5: SETTLE_SECONDS, 200: 4, 9000: 120}
+    settled = 100 + (SETTLE_SECONDS if disk_is_full else seconds_by_file_mib[files])
     assert garbage.is_worth_compacting(files << 20, settled, disk_is_full=disk_is_full) == expected
 
 
@@ -50,7 +51,9 @@ async def test_a_node_removes_the_deleted_rows_that_stop_a_read(leader):
     rows, keys = store.group(9999), [b"q%d" % n for n in range(10_000)]
     rows.commit(1, 1, [(key, b"") for key in keys], [], [])
     rows.commit(2, 1, [], keys, [])
+    # None means that the read gave up among the deleted rows, and [] that it reached the end.
     assert rows.first_rows(b"q", b"r", 1, 1) is None
+
     running = asyncio.create_task(leader.node.reclaimer.run())
     await until(lambda: rows.first_rows(b"q", b"r", 1, 1) == [])
     running.cancel()
