@@ -50,7 +50,7 @@ SYNC_SECONDS = 1.0
 SAMPLE_SECONDS = 5.0
 # How often free memory is returned to the operating system.
 TRIM_SECONDS = 10.0
-# After this long without a checkpoint the stores give back their write buffers, too.
+# After this long without an entry or a checkpoint, the stores give back their write buffers, too.
 QUIET_SECONDS = 5.0
 
 
@@ -243,6 +243,10 @@ class Upkeep:
                 synced_indexes = saved_indexes
                 busy_at = clock.monotonic()
                 buffers_freed = False
+            elif any(shard.needs_checkpoint() for shard in self._shards.values()):
+                # A busy process can go long without a checkpoint. Flushing its buffers would write
+                # rows to files that are about to be deleted.
+                busy_at = clock.monotonic()
             elif not buffers_freed and clock.monotonic() - busy_at > QUIET_SECONDS:
                 buffers_freed = True
                 loop = asyncio.get_running_loop()
