@@ -30,6 +30,7 @@ from spillway.broker.ports import check_free
 from spillway.broker.probes import BEAT_SECONDS, READINESS, unready_of
 from spillway.broker.runtime.node import Node
 from spillway.broker.security import clients_tls, peers_tls, protection
+from spillway.broker.services.admin.service import DELIVERY_CALLS
 from spillway.broker.services.auth.access import AuthenticationGuard, AuthorizationGuard, Sessions
 from spillway.broker.services.auth.audit import Audit
 from spillway.broker.services.auth.freshness_check import FreshnessCheck
@@ -481,7 +482,7 @@ class App:
             simple_service_pb2.DESCRIPTOR.services_by_name["SimpleService"],
             self._simple.handler(),
         )
-        admin_service(self.node).add_to(self.server)
+        admin_service(self.node).add_to(accepting.FewQueues(self.server, DELIVERY_CALLS))
         add_ClusterServiceServicer_to_server(cluster_service(self.node), self.server)
         health_pb2_grpc.add_HealthServicer_to_server(self.health, self.server)
         names = [

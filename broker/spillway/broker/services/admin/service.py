@@ -12,6 +12,18 @@ from spillway.broker.services.rpc.shard_leaders import HERE, ShardLeaders
 from spillway.broker.services.rpc.status import with_statuses
 from spillway.v1 import admin_service_pb2, admin_service_pb2_grpc
 
+# Web servers and dispatchers need these calls to take in and deliver events, so they must not wait
+# behind a flood of other administrative calls.
+DELIVERY_CALLS = (
+    "GetCaller",
+    "GetDestination",
+    "GetRoute",
+    "GetTenant",
+    "ListDestinations",
+    "RecordAttempts",
+    "SwapLoginState",
+)
+
 
 class AdminService:
     """Hands each call to the handler that has a method of its name. A call from another node goes

@@ -8,6 +8,9 @@ accept two calls in a turn, long before admission can tell whose they are.
 gRPC's core allows any number of pending accepts, but grpc.aio has no option for that. So this
 module overrides the private method by which it asks for the next call. With a version of grpcio
 that lacks the method, servers still work, and accept one call at a time.
+
+After every call, grpc.aio begins to wait for all accept queues anew, at a few microseconds each. So
+a service with many methods should register only some of them; see `FewQueues`.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -60,6 +63,21 @@ def add_service(server: grpc.aio.Server, service: ServiceDescriptor, handler: An
     # Calls work without this, but share one accept queue. A flood of Send calls would then delay
     # Receive and Settle.
     server.add_registered_method_handlers(service.full_name, methods)
+
+
+class FewQueues:
+    """Stands in for a server while generated code adds a service. Only the given methods get an
+    accept queue of their own, and the others share one."""
+
+    def __init__(self, server: grpc.aio.Server, methods: Collection[str]) -> None:
+        self.add_generic_rpc_handlers = server.add_generic_rpc_handlers
+        self._server = server
+        self._methods = methods
+
+    def add_registered_method_handlers(self, service: str, handlers: dict[str, Any]) -> None:
+        """Registers the chosen methods."""
+        chosen = {name: handlers[name] for name in self._methods}
+        self._server.add_registered_method_handlers(service, chosen)
 
 
 class _Server(_ORIGINAL_SERVER):  # type: ignore[misc]

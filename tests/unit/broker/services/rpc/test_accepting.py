@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 
 import grpc
 import pytest
+from spillway.broker.services.admin.service import DELIVERY_CALLS
 from spillway.broker.services.rpc import accepting
 from spillway.cluster.raft.host import ROUNDS_MAX
 from spillway.system.grpc_wakeups import drain_grpc_wakeups
@@ -25,6 +26,7 @@ LEASE, ADMIN, FORWARD = (
     "/spillway.v1.AdminService/GetTenant",
     "/spillway.peer.v1.ForwardService/Produce",
 )
+SEARCH = "/spillway.v1.AdminService/SearchMessages"
 
 
 class BusyNode(grpc.GenericRpcHandler):
@@ -39,8 +41,13 @@ class BusyNode(grpc.GenericRpcHandler):
             add_reader(source, *more),
         )
         self.server = accepting.server([], [])
-        for module in (admin_service_pb2, queue_service_pb2, simple_service_pb2):
+        for module in (queue_service_pb2, simple_service_pb2):
             accepting.add_service(self.server, *module.DESCRIPTOR.services_by_name.values(), self)
+        accepting.add_service(
+            accepting.FewQueues(self.server, DELIVERY_CALLS),
+            admin_service_pb2.DESCRIPTOR.services_by_name["AdminService"],
+            self,
+        )
         self.channel = grpc.insecure_channel(
             f"127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"
         )
@@ -86,7 +93,7 @@ async def node() -> AsyncIterator[BusyNode]:
         await asyncio.wait_for(made.server.stop(None), 60)
 
 
-@pytest.mark.parametrize("method", [SEND, RECEIVE, SETTLE, LEASE, ADMIN, FORWARD])
+@pytest.mark.parametrize("method", [SEND, RECEIVE, SETTLE, LEASE, ADMIN, SEARCH, FORWARD])
 async def test_the_last_of_many_calls_is_seen_within_a_few_turns(
     node: BusyNode, method: str
 ) -> None:
@@ -96,8 +103,9 @@ async def test_the_last_of_many_calls_is_seen_within_a_few_turns(
     assert {call.result() for call in calls} == {method.encode()}
 
 
-async def test_other_kinds_of_calls_overtake_a_flood_of_sends(node: BusyNode) -> None:
-    calls = [node.call(SEND) for _ in range(4 * FLOOD)]
+@pytest.mark.parametrize("flood", [SEND, SEARCH])
+async def test_other_kinds_of_calls_overtake_a_flood(node: BusyNode, flood: str) -> None:
+    calls = [node.call(flood) for _ in range(4 * FLOOD)]
     calls += [node.call(method, b"quiet") for method in (RECEIVE, SETTLE, LEASE, ADMIN)]
     await node.turns_until(lambda: node.seen.count(b"quiet") == 4)
     assert len(node.seen) < 4 * FLOOD
