@@ -42,6 +42,7 @@ from spillway.broker.services.admin.top_tenants import TopTenants
 from spillway.broker.services.admin.warnings.backlog_changes import BacklogChanges
 from spillway.broker.services.admin.warnings.examination import Examiner
 from spillway.broker.services.admin.warnings.setting_warnings import SettingWarnings
+from spillway.broker.services.admin.watermark import WatermarkHandler
 from spillway.broker.services.auth.audit import Audit
 from spillway.broker.services.diagnosis.dead_letter_summary import DeadLetterSummary
 from spillway.broker.services.diagnosis.deliveries import Deliveries
@@ -220,6 +221,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         StuckQueueHandlers(meta_leader, shards, gates, node.levels, now_ms),
         DeadLetterHandlers(node.context, meta_leader, shards, node.budgets),
         TopTenants(meta_leader, shards),
+        WatermarkHandler(meta_leader, shards, now_ms),
         counts,
         GateHandlers(meta_leader, shards, gates, now_ms),
         RouteHandlers(meta_leader, tenants.exist, node.mover, node.context.spare_time),

@@ -251,6 +251,9 @@ class HttpTarget:
     aws: AwsLogin | None = None
     # Add an HMAC signature of the body in a custom format
     signature: Signature | None = None
+    # Load each tenant's archived events into its own warehouse of this kind, with spillway load
+    # (postgres, parquet, iceberg)
+    warehouse: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1056,6 +1056,7 @@ class HttpTarget(_message.Message):
     VALUES_FIELD_NUMBER: _builtins.int
     AWS_FIELD_NUMBER: _builtins.int
     SIGNATURE_FIELD_NUMBER: _builtins.int
+    WAREHOUSE_FIELD_NUMBER: _builtins.int
     url: _builtins.str
     """The URL that messages are sent to: http:// or https://, up to 2048 bytes. Empty with
     `url_per_tenant`.
@@ -1091,6 +1092,12 @@ class HttpTarget(_message.Message):
     """"gzip" compresses request bodies, unless the message or `headers` has a Content-Encoding.
     Signatures and `batch.bytes_max` apply to the uncompressed body. Returns UNAVAILABLE while a
     node of the cluster is older than 0.5.0. Dispatchers before 0.5.0 ignore it.
+    """
+    warehouse: _builtins.str
+    """Makes the destination a warehouse: "postgres", "parquet" or "iceberg". `spillway load` then
+    loads each tenant's archived events into tables at the tenant's URL, and dispatchers ignore the
+    destination. Requires `url_per_tenant`, and cannot be changed later. Returns UNAVAILABLE while
+    a node of the cluster is older than 0.7.0.
     """
     @_builtins.property
     def timeout(self) -> _duration_pb2.Duration:
@@ -1205,10 +1212,11 @@ class HttpTarget(_message.Message):
         values: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         aws: _http_pb2.AwsLogin | None = ...,
         signature: _http_pb2.Signature | None = ...,
+        warehouse: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["aws", b"aws", "batch", b"batch", "mapping", b"mapping", "oauth2", b"oauth2", "signature", b"signature", "timeout", b"timeout", "tls", b"tls"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_private_addresses", b"allow_private_addresses", "aws", b"aws", "batch", b"batch", "compression", b"compression", "concurrency_auto", b"concurrency_auto", "concurrency_max", b"concurrency_max", "content_type", b"content_type", "headers", b"headers", "mapping", b"mapping", "method", b"method", "oauth2", b"oauth2", "redirects_max", b"redirects_max", "secrets", b"secrets", "signature", b"signature", "signing_secret_ends", b"signing_secret_ends", "signing_secrets", b"signing_secrets", "statuses", b"statuses", "timeout", b"timeout", "tls", b"tls", "url", b"url", "url_per_tenant", b"url_per_tenant", "values", b"values", "withhold_from_tenants", b"withhold_from_tenants"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_private_addresses", b"allow_private_addresses", "aws", b"aws", "batch", b"batch", "compression", b"compression", "concurrency_auto", b"concurrency_auto", "concurrency_max", b"concurrency_max", "content_type", b"content_type", "headers", b"headers", "mapping", b"mapping", "method", b"method", "oauth2", b"oauth2", "redirects_max", b"redirects_max", "secrets", b"secrets", "signature", b"signature", "signing_secret_ends", b"signing_secret_ends", "signing_secrets", b"signing_secrets", "statuses", b"statuses", "timeout", b"timeout", "tls", b"tls", "url", b"url", "url_per_tenant", b"url_per_tenant", "values", b"values", "warehouse", b"warehouse", "withhold_from_tenants", b"withhold_from_tenants"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1587,6 +1595,59 @@ class ListDestinationsResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ListDestinationsResponse: _TypeAlias = ListDestinationsResponse  # noqa: Y015
+
+@_typing.final
+class GetWatermarkRequest(_message.Message):
+    """Request of GetWatermark."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DESTINATION_FIELD_NUMBER: _builtins.int
+    TENANT_FIELD_NUMBER: _builtins.int
+    destination: _builtins.str
+    """The destination's name."""
+    tenant: _builtins.str
+    """The tenant's name. The empty name is a tenant, too."""
+    def __init__(
+        self,
+        *,
+        destination: _builtins.str = ...,
+        tenant: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetWatermarkRequest: _TypeAlias = GetWatermarkRequest  # noqa: Y015
+
+@_typing.final
+class GetWatermarkResponse(_message.Message):
+    """Response of GetWatermark."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WATERMARK_TIME_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def watermark_time(self) -> _timestamp_pb2.Timestamp:
+        """No message of the tenant with an earlier enqueue time is queued, delayed or leased in the
+        destination, and none can appear there later. Dead letters do not count, as a redrive gives
+        them a new time. A later call may return an earlier time; both then hold.
+        """
+
+    def __init__(
+        self,
+        *,
+        watermark_time: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["watermark_time", b"watermark_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["watermark_time", b"watermark_time"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetWatermarkResponse: _TypeAlias = GetWatermarkResponse  # noqa: Y015
 
 @_typing.final
 class GetDestinationStatsRequest(_message.Message):

@@ -82,6 +82,11 @@ class AdminServiceStub:
                 request_serializer=spillway_dot_v1_dot_admin__service__pb2.GetDestinationStatsRequest.SerializeToString,
                 response_deserializer=spillway_dot_v1_dot_admin__service__pb2.GetDestinationStatsResponse.FromString,
                 _registered_method=True)
+        self.GetWatermark = channel.unary_unary(
+                '/spillway.v1.AdminService/GetWatermark',
+                request_serializer=spillway_dot_v1_dot_admin__service__pb2.GetWatermarkRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_admin__service__pb2.GetWatermarkResponse.FromString,
+                _registered_method=True)
         self.ListDestinationStats = channel.unary_unary(
                 '/spillway.v1.AdminService/ListDestinationStats',
                 request_serializer=spillway_dot_v1_dot_admin__service__pb2.ListDestinationStatsRequest.SerializeToString,
@@ -427,6 +432,14 @@ class AdminServiceServicer:
 
     def GetDestinationStats(self, request, context):
         """Returns the counts of one destination over all shards, without scanning messages.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetWatermark(self, request, context):
+        """Returns the time up to which a tenant's messages have left a destination. Returns UNAVAILABLE
+        unless all shards respond in time. Since 0.7.0.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -942,6 +955,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     request_deserializer=spillway_dot_v1_dot_admin__service__pb2.GetDestinationStatsRequest.FromString,
                     response_serializer=spillway_dot_v1_dot_admin__service__pb2.GetDestinationStatsResponse.SerializeToString,
             ),
+            'GetWatermark': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetWatermark,
+                    request_deserializer=spillway_dot_v1_dot_admin__service__pb2.GetWatermarkRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_admin__service__pb2.GetWatermarkResponse.SerializeToString,
+            ),
             'ListDestinationStats': grpc.unary_unary_rpc_method_handler(
                     servicer.ListDestinationStats,
                     request_deserializer=spillway_dot_v1_dot_admin__service__pb2.ListDestinationStatsRequest.FromString,
@@ -1420,6 +1438,33 @@ class AdminService:
             '/spillway.v1.AdminService/GetDestinationStats',
             spillway_dot_v1_dot_admin__service__pb2.GetDestinationStatsRequest.SerializeToString,
             spillway_dot_v1_dot_admin__service__pb2.GetDestinationStatsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetWatermark(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/GetWatermark',
+            spillway_dot_v1_dot_admin__service__pb2.GetWatermarkRequest.SerializeToString,
+            spillway_dot_v1_dot_admin__service__pb2.GetWatermarkResponse.FromString,
             options,
             channel_credentials,
             insecure,

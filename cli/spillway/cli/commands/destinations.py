@@ -501,6 +501,8 @@ def _changed_target(target: HttpTarget | None, given: Given) -> HttpTarget | Non
 
     http = dict(given)
     url = http.pop("url", None)
+    if http.get("warehouse"):
+        http.setdefault("url_per_tenant", True)
     if http.get("url_per_tenant"):
         target = dataclasses.replace(target or HttpTarget(), url=url or "")
     elif url is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
+from datetime import datetime
 from typing import Any, TypeVar, cast
 
 import grpc
@@ -25,6 +26,7 @@ from spillway.client.admin.convert import (
     duration,
     from_pb,
     ignored,
+    moment,
     peeked_from_pb,
     reports_from_pb,
     route_from_pb,
@@ -210,6 +212,17 @@ class Admin(
         return from_pb(
             DestinationStats, response.stats, shards_missing=tuple(response.shards_missing)
         )
+
+    async def watermark(
+        self, destination: str, tenant: str, *, timeout: float = TIMEOUT_SECONDS
+    ) -> datetime:
+        """Returns the time up to which a tenant's messages have left a destination.
+
+        No message of the tenant with an earlier enqueue time waits there, or can appear later. Dead
+        letters do not count. Raises DestinationNotFound, or Unavailable unless all shards respond.
+        """
+        request = pb.GetWatermarkRequest(destination=destination, tenant=tenant)
+        return moment((await self._call(request, timeout)).watermark_time)
 
     async def report_destinations(
         self,

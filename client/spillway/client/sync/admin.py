@@ -155,6 +155,16 @@ class Admin:
         """Returns the counts of a destination in all shards. Raises DestinationNotFound."""
         return self._loop.run(self._admin.destination_stats(name, timeout=timeout))
 
+    def watermark(
+        self, destination: str, tenant: str, *, timeout: float = TIMEOUT_SECONDS
+    ) -> datetime:
+        """Returns the time up to which a tenant's messages have left a destination.
+
+        No message of the tenant with an earlier enqueue time waits there, or can appear later. Dead
+        letters do not count. Raises DestinationNotFound, or Unavailable unless all shards
+        respond."""
+        return self._loop.run(self._admin.watermark(destination, tenant, timeout=timeout))
+
     def report_destinations(
         self,
         order: DestinationOrder = DestinationOrder.TROUBLE,

@@ -44,6 +44,7 @@ from spillway.contract.policy import (
     Field,
     named,
 )
+from spillway.contract.warehouses import KINDS
 
 T = TypeVar("T")
 
@@ -779,6 +780,18 @@ FIELDS = named(
                 level=6,
                 heirs=ALL,
                 help="Add an HMAC signature of the body in a custom format",
+            ),
+            Field(
+                "warehouse",
+                CHOICE,
+                option="--warehouse",
+                level=7,
+                choices=KINDS,
+                heirs=ALL,
+                help=(
+                    "Load each tenant's archived events into its own warehouse of this kind, with "
+                    "`spillway load`"
+                ),
             ),
         ),
     }

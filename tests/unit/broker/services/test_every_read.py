@@ -116,6 +116,12 @@ READS = [
         Read("ListQueues", "queues", RANKS, destination=name, longest_waiting_first=True)
         for name in ("keys", "held")
     ),
+    *(
+        Read(
+            "GetWatermark", "watermark_time", "the tenant's queues", destination=name, tenant="acme"
+        )
+        for name in ("keys", "held")
+    ),
     Read("ListStuckQueues", "queues", RANKS, destination="stuck"),
     Read("ListTopTenants", "tenants", RANKS, destination="tenants", limit=1000),
     Read("ListTopTenants", "tenants", destination="keys", tenant="acme"),

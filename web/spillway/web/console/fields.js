@@ -118,6 +118,7 @@ export const FIELDS = [
   {"key": "http.signature.timestamp_format", "kind": "choice", "group": "Signature", "help": "Format of the timestamp, which is the time of the attempt", "range": "`seconds`, `milliseconds`, `rfc3339`", "default": "seconds", "choices": ["seconds", "milliseconds", "rfc3339"]},
   {"key": "http.signature.timestamp_header", "kind": "text", "group": "Signature", "help": "Send the timestamp in this header", "range": "up to 128 bytes"},
   {"key": "http.signature.alone", "kind": "switch", "group": "Signature", "help": "Omit the Standard Webhooks headers", "default": "false"},
+  {"key": "http.warehouse", "kind": "choice", "group": "HttpTarget", "help": "Load each tenant's archived events into its own warehouse of this kind, with `spillway load`", "range": "`postgres`, `parquet`, `iceberg`", "choices": ["postgres", "parquet", "iceberg"]},
 ];
 export const PARTS = [
   {"key": "limit", "help": "Rate and concurrency limits for all tenants together, across the cluster"},

@@ -119,6 +119,21 @@ async def test_events_for_targets_that_are_all_paused_are_held_from_a_small_back
     assert (hub.totals("a").held, hub.totals("a").messages) == (3, 5)
 
 
+async def test_they_hold_back_their_tenants_watermark(hub, receipts):
+    held_ms = hub.now
+    await hub.ask("PauseDelivery", pb.PauseDeliveryRequest(destination="a"))
+    await hub.ask(
+        "PurgeMessages", pb.PurgeMessagesRequest(destination="a", tenant="t", key="other")
+    )
+    hub.now += 1500
+    own, other = [
+        await hub.ask("GetWatermark", pb.GetWatermarkRequest(destination="a", tenant=tenant))
+        for tenant in ("t", "u")
+    ]
+    assert hub.totals("a").held == hub.totals("a").messages == 3
+    assert own.watermark_time.ToMilliseconds() <= held_ms < other.watermark_time.ToMilliseconds()
+
+
 async def test_budgets_count_them(hub, receipts):
     await hub.ask(
         "UpdateDestination",

@@ -19,6 +19,7 @@ from spillway.broker.core.queue_names import Subject, encode_subject
 from spillway.broker.core.rows import decode_settings
 from spillway.broker.core.tenant_settings import UNSET, TenantSettings
 from spillway.broker.errors import EtagMismatch, NotFound, PermissionDenied, RequestError
+from spillway.broker.runtime.base.warehouses import warehouse_of
 from spillway.broker.services.admin.convert.aws_roles import AwsRoles
 from spillway.broker.services.admin.convert.customer_parts import (
     check_and_mark,
@@ -220,7 +221,7 @@ def new_settings(
     # them.
     if not names_secrets(paths) and (request.as_customer or not given.etag):
         keep_signed(before.http, tenant.http, item.spare_secret)
-    settings = parse_tenant(field, tenant, old or UNSET)
+    settings = parse_tenant(field, tenant, old or UNSET, warehouse_of(place))
     if settings.endpoint and place.http is None:
         raise RequestError(
             f"{field}.http",

@@ -21,6 +21,7 @@ from spillway.broker.services.admin.convert.oauth_grants import (
     check_grant,
 )
 from spillway.broker.services.admin.convert.signing_ends import check_ends
+from spillway.broker.services.admin.convert.warehouses import check_connection
 from spillway.broker.services.rpc.fields import check_size, entry
 from spillway.contract.files import pem
 from spillway.contract.http.addresses import special_host
@@ -71,10 +72,16 @@ _ROLE_ARN = re.compile(r"arn:aws[a-z-]*:iam::\d{12}:role/[!-~]+", re.ASCII)
 _VALUE = re.compile(r"(?:[\x21-\x7e](?:[\x20-\x7e]*[\x21-\x7e])?)?", re.ASCII)
 
 
-def check_endpoint(field: str, http: Endpoint | HttpTarget, needs_url: bool) -> None:
-    """Checks a target or an endpoint. Raises RequestError naming the field. No error repeats a
-    secret."""
-    has_credentials = bool(http.url or needs_url) and _check_url(f"{field}.url", http.url)
+def check_endpoint(
+    field: str, http: Endpoint | HttpTarget, needs_url: bool, warehouse: str = ""
+) -> None:
+    """Checks a target or an endpoint. `warehouse` is that field of its destination. Raises
+    RequestError naming the field. No error repeats a secret."""
+    has_credentials = False
+    if warehouse:
+        check_connection(field, warehouse, http)
+    elif http.url or needs_url:
+        has_credentials = _check_url(f"{field}.url", http.url)
     _check_headers(f"{field}.headers", http.headers, has_credentials)
     _check_values(f"{field}.values", http.values)
     _check_references(field, http)

@@ -85,9 +85,14 @@ def parse_http(field: str, http: pb.HttpTarget) -> d.HttpTarget:
     # destination back would silently delete the fields that it does not know.
     check_nothing_dropped(field, http, http)
     http = checked(field, http)
+    if http.warehouse and not http.url_per_tenant:
+        raise RequestError(
+            f"{field}.url_per_tenant",
+            "must be true for a warehouse, because each tenant has its own connection",
+        )
     if http.url_per_tenant and http.url:
         raise RequestError(f"{field}.url", "must be empty with url_per_tenant")
-    check_endpoint(field, http, needs_url=not http.url_per_tenant)
+    check_endpoint(field, http, needs_url=not http.url_per_tenant, warehouse=http.warehouse)
     _check_batch(f"{field}.batch", http.batch)
     if http.HasField("signature"):
         check_signature(f"{field}.signature", http)

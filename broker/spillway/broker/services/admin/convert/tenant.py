@@ -47,16 +47,21 @@ SUBSCRIPTIONS_MICROSECONDS_MAX = 5000
 _NO_POLICY = TenantPolicy()
 
 
-def parse_tenant(field: str, tenant: pb.Tenant, old: TenantSettings = UNSET) -> TenantSettings:
+def parse_tenant(
+    field: str, tenant: pb.Tenant, old: TenantSettings = UNSET, warehouse: str = ""
+) -> TenantSettings:
     """Returns a tenant's settings as they are stored. A filter that `old` already has is not
-    checked again. Raises RequestError naming the field."""
+    checked again. `warehouse` is that field of its destination. Raises RequestError naming the
+    field."""
     check_name(f"{field}.name", tenant.name, empty=True)
     if (
         tenant.ByteSize() > TENANT_BYTES_MAX
         and (size := clear_message_size(tenant)) > TENANT_BYTES_MAX
     ):
         raise RequestError(field, f"has {size} bytes; at most {TENANT_BYTES_MAX} are allowed")
-    check_endpoint(f"{field}.http", checked(f"{field}.http", tenant.http), needs_url=False)
+    check_endpoint(
+        f"{field}.http", checked(f"{field}.http", tenant.http), needs_url=False, warehouse=warehouse
+    )
     if tenant.filter and tenant.filter != choice_in(old.filter)[1]:
         _check_filter(f"{field}.filter", tenant.filter)
     policy = (

@@ -1,0 +1,41 @@
+"""Checks the settings of warehouses, and their tenants' connections; see `contract.warehouses`."""
+
+from __future__ import annotations
+
+from spillway.broker.errors import RequestError
+from spillway.contract.http.customers import URL
+from spillway.contract.http.fields import HIDDEN, given
+from spillway.contract.http.sealed import is_sealed
+from spillway.contract.http.secrets import used_in
+from spillway.contract.warehouses import location_of, since_ms
+from spillway.v1.admin_service_pb2 import HttpTarget
+from spillway.v1.http_pb2 import Endpoint
+
+
+def check_connection(field: str, kind: str, http: Endpoint | HttpTarget) -> None:
+    """Checks the URL and values of a warehouse or of its tenant. Raises RequestError.
+
+    A sealed part of the URL passes as an ordinary path. The loader checks what it contains.
+    """
+    if http.url.endswith(f"/{HIDDEN}"):
+        raise RequestError(f"{field}.url", "has a hidden path; enter the whole URL")
+    if http.url:
+        by_customer = isinstance(http, Endpoint) and URL in http.set_by_customer
+        try:
+            location_of(kind, http.url, by_customer)
+        except ValueError as error:
+            raise RequestError(f"{field}.url", str(error)) from None
+
+    since = http.values.get("since", "")
+    if not (is_sealed(since) or used_in(since)):
+        try:
+            since_ms(since)
+        except ValueError as error:
+            raise RequestError(f"{field}.values.since", str(error)) from None
+
+    # A mapping may be meant to remove personal data, so it must not be ignored in silence.
+    for name in ("mapping", "batch", "signature"):
+        if name in given(http):
+            raise RequestError(
+                f"{field}.{name}", "applies to HTTP requests, and not to a warehouse; remove it"
+            )

@@ -1,0 +1,125 @@
+"""Defines what nodes and the loader must agree on about warehouses. Pure.
+
+A warehouse is a destination whose `http.warehouse` is set. Each tenant's `http.url` says where its
+tables are. Nodes check that URL when it is stored. The loader checks it again, because nodes cannot
+read the parts that are sealed or refer to a secret.
+
+No error repeats its input, which may contain a password.
+"""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, datetime, timedelta
+from ipaddress import IPv6Address
+from typing import NamedTuple
+from urllib.parse import unquote
+
+KINDS = ("postgres", "parquet", "iceberg")
+# The ordering key of the messages that ask for a sync. With one key, a tenant's syncs run in turn.
+SYNC_KEY = "spillway-sync"
+
+_SCHEMES = {
+    "postgres": ("postgresql", "postgres"),
+    "parquet": ("s3", "dir"),
+    "iceberg": ("https", "http", "glue"),
+}
+_FORMS = {
+    "postgres": "postgresql://HOST[:PORT]/DATABASE",
+    "parquet": "s3://BUCKET[/PREFIX]",
+    "iceberg": "https://CATALOG or glue://REGION",
+}
+# In these schemes, the host is the name of a bucket, a folder or a region.
+_SCHEMES_WITHOUT_SERVER = ("s3", "dir", "glue")
+# This is strict because drivers give meaning to other characters. For libpq, a comma separates
+# several hosts, and a leading slash names a Unix socket.
+_AUTHORITY = re.compile(
+    r"(?:(?P<name>\w[\w-]*(?:\.[\w-]+)*\.?)|\[(?P<ipv6>[0-9a-fA-F:.]+)\])(?::(?P<port>\d{1,5}))?",
+    re.ASCII,
+)
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+class Location(NamedTuple):
+    """The parts of a warehouse's URL."""
+
+    scheme: str  # in lower case
+    host: str  # an IPv6 address has no brackets
+    port: int | None
+    path: str  # percent-decoded, without leading and trailing slashes
+
+
+def location_of(kind: str, url: str, by_customer: bool) -> Location:
+    """Parses a tenant's URL for a kind of warehouse. `by_customer` says that a customer chose it.
+
+    Raises ValueError, whose message is meant to follow the name of the field.
+    """
+    if kind not in KINDS:
+        raise ValueError("is for a kind of warehouse that this version does not know; upgrade it")
+    scheme, separator, rest = url.partition("://")
+    scheme = scheme.lower()
+    if not separator or scheme not in _SCHEMES[kind]:
+        raise ValueError(f"must have the form {_FORMS[kind]}")
+    if by_customer and kind == "iceberg":
+        raise ValueError("names an Iceberg catalog, which only an operator can connect")
+    if by_customer and scheme == "dir":
+        raise ValueError(f"names a directory, which only an operator can do; use {_FORMS[kind]}")
+    if not url.isprintable() or " " in url:
+        raise ValueError("has a space or an invisible character; remove it, or write it as in %20")
+
+    authority, _, path = rest.partition("/")
+    if "@" in authority:
+        raise ValueError("must not contain a user or password; enter them as separate values")
+    if "?" in rest or "#" in rest:
+        raise ValueError("must not contain '?' or '#'; enter options as separate values")
+    location = Location(scheme, *_host_and_port(authority), _decoded_path(path))
+    if scheme in _SCHEMES_WITHOUT_SERVER and ":" in authority:
+        raise ValueError(f"must have a plain name after {scheme}://, without a port")
+    if kind == "postgres" and (not location.path or "/" in location.path):
+        raise ValueError(f"must name one database, as in {_FORMS[kind]}")
+    return location
+
+
+def _host_and_port(authority: str) -> tuple[str, int | None]:
+    found = _AUTHORITY.fullmatch(authority)
+    if found is None:
+        raise ValueError("must have one name or IP address after '://'")
+    if found["ipv6"]:
+        try:
+            IPv6Address(found["ipv6"])
+        except ValueError:
+            raise ValueError("has an invalid IPv6 address") from None
+    port = int(found["port"]) if found["port"] else None
+    if port is not None and not 1 <= port <= 65535:
+        raise ValueError("must have a port from 1 to 65535")
+    return found["name"] or found["ipv6"], port
+
+
+def _decoded_path(encoded: str) -> str:
+    try:
+        path = unquote(encoded, errors="strict").strip("/")
+    except UnicodeDecodeError:
+        raise ValueError("has percent escapes that are not UTF-8") from None
+    if not path.isprintable():
+        raise ValueError("has a control character in its path; remove it")
+    if path and not {"", ".", ".."}.isdisjoint(path.split("/")):
+        raise ValueError("must not have '.', '..' or an empty part in its path")
+    return path
+
+
+def since_ms(text: str) -> int:
+    """Returns the time from which a tenant's history is loaded, in ms since 1970.
+
+    An empty text means all history, and a time without a zone is in UTC. Raises ValueError.
+    """
+    if not text.strip():
+        return 0
+    try:
+        since = datetime.fromisoformat(text.strip())
+    except ValueError:
+        raise ValueError(
+            "must be an ISO 8601 date or time, such as 2030-01-31 or 2030-01-31T08:00:00Z"
+        ) from None
+    if since.tzinfo is None:
+        since = since.replace(tzinfo=UTC)
+    return max(0, (since - _EPOCH) // timedelta(milliseconds=1))
