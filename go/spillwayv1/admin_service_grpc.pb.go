@@ -26,6 +26,7 @@ const (
 	AdminService_GetDestination_FullMethodName        = "/spillway.v1.AdminService/GetDestination"
 	AdminService_ListDestinations_FullMethodName      = "/spillway.v1.AdminService/ListDestinations"
 	AdminService_GetDestinationStats_FullMethodName   = "/spillway.v1.AdminService/GetDestinationStats"
+	AdminService_GetWatermark_FullMethodName          = "/spillway.v1.AdminService/GetWatermark"
 	AdminService_ListDestinationStats_FullMethodName  = "/spillway.v1.AdminService/ListDestinationStats"
 	AdminService_ListDeadLetters_FullMethodName       = "/spillway.v1.AdminService/ListDeadLetters"
 	AdminService_SummarizeDeadLetters_FullMethodName  = "/spillway.v1.AdminService/SummarizeDeadLetters"
@@ -115,6 +116,9 @@ type AdminServiceClient interface {
 	ListDestinations(ctx context.Context, in *ListDestinationsRequest, opts ...grpc.CallOption) (*ListDestinationsResponse, error)
 	// Returns the counts of one destination over all shards, without scanning messages.
 	GetDestinationStats(ctx context.Context, in *GetDestinationStatsRequest, opts ...grpc.CallOption) (*GetDestinationStatsResponse, error)
+	// Returns the time up to which a tenant's messages have left a destination. Returns UNAVAILABLE
+	// unless all shards respond in time. Since 0.7.0.
+	GetWatermark(ctx context.Context, in *GetWatermarkRequest, opts ...grpc.CallOption) (*GetWatermarkResponse, error)
 	// Returns statistics for many destinations. Sorting by name returns all of them, in pages. Any
 	// other order returns only the top entries.
 	ListDestinationStats(ctx context.Context, in *ListDestinationStatsRequest, opts ...grpc.CallOption) (*ListDestinationStatsResponse, error)
@@ -376,6 +380,16 @@ func (c *adminServiceClient) GetDestinationStats(ctx context.Context, in *GetDes
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetDestinationStatsResponse)
 	err := c.cc.Invoke(ctx, AdminService_GetDestinationStats_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) GetWatermark(ctx context.Context, in *GetWatermarkRequest, opts ...grpc.CallOption) (*GetWatermarkResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetWatermarkResponse)
+	err := c.cc.Invoke(ctx, AdminService_GetWatermark_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -991,6 +1005,9 @@ type AdminServiceServer interface {
 	ListDestinations(context.Context, *ListDestinationsRequest) (*ListDestinationsResponse, error)
 	// Returns the counts of one destination over all shards, without scanning messages.
 	GetDestinationStats(context.Context, *GetDestinationStatsRequest) (*GetDestinationStatsResponse, error)
+	// Returns the time up to which a tenant's messages have left a destination. Returns UNAVAILABLE
+	// unless all shards respond in time. Since 0.7.0.
+	GetWatermark(context.Context, *GetWatermarkRequest) (*GetWatermarkResponse, error)
 	// Returns statistics for many destinations. Sorting by name returns all of them, in pages. Any
 	// other order returns only the top entries.
 	ListDestinationStats(context.Context, *ListDestinationStatsRequest) (*ListDestinationStatsResponse, error)
@@ -1208,6 +1225,9 @@ func (UnimplementedAdminServiceServer) ListDestinations(context.Context, *ListDe
 }
 func (UnimplementedAdminServiceServer) GetDestinationStats(context.Context, *GetDestinationStatsRequest) (*GetDestinationStatsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetDestinationStats not implemented")
+}
+func (UnimplementedAdminServiceServer) GetWatermark(context.Context, *GetWatermarkRequest) (*GetWatermarkResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetWatermark not implemented")
 }
 func (UnimplementedAdminServiceServer) ListDestinationStats(context.Context, *ListDestinationStatsRequest) (*ListDestinationStatsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListDestinationStats not implemented")
@@ -1523,6 +1543,24 @@ func _AdminService_GetDestinationStats_Handler(srv interface{}, ctx context.Cont
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AdminServiceServer).GetDestinationStats(ctx, req.(*GetDestinationStatsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_GetWatermark_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetWatermarkRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).GetWatermark(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_GetWatermark_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).GetWatermark(ctx, req.(*GetWatermarkRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -2580,6 +2618,10 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetDestinationStats",
 			Handler:    _AdminService_GetDestinationStats_Handler,
+		},
+		{
+			MethodName: "GetWatermark",
+			Handler:    _AdminService_GetWatermark_Handler,
 		},
 		{
 			MethodName: "ListDestinationStats",

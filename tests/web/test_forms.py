@@ -155,7 +155,7 @@ def test_a_recipe_is_applied_again_where_secrets_are_sealed(server, run, found):
     )
     own = {
         "retention.bytes_max": "500MiB",
-        "http.concurrency_max": "16",
+        "http.concurrency_max": "17",
         "http.headers.X-Own": "SECRET",
     }
     apply(server, name, recipe=found.name, set=blanks, fields=own)

@@ -41,6 +41,7 @@ from spillway.client.net.retry import Backoff
 from spillway.contract.ids import replay_name
 from spillway.contract.limits import ENDPOINT_SUFFIXES, HEADERS_BYTES_MAX
 from spillway.contract.uids import uid
+from spillway.contract.warehouses import NO_REPLAY
 from spillway.system.stores import StoreError
 
 log = logging.getLogger("spillway.archive")
@@ -111,6 +112,8 @@ class Replay:
                 "should receive the events",
             )
         destination = await self._admin.get_destination(self._destination)
+        if destination.http is not None and destination.http.warehouse:
+            raise InvalidArgument("destination", NO_REPLAY)
         offering = [
             route
             async for route in self._admin.list_routes()

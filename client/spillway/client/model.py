@@ -840,6 +840,7 @@ class DestinationReport:
     name: str
     stats: DestinationStats
     http: bool  # True if the dispatcher delivers the destination's messages over HTTP.
+    warehouse: str = ""  # The kind of warehouse, if `spillway load` serves the destination.
 
 
 @dataclass(frozen=True, slots=True)
@@ -965,6 +966,7 @@ class TenantDestination:
     missing: tuple[str, ...] = ()
     # The access that the tenant has granted to the destination's OAuth client, if any.
     grant: LoginGrant | None = None
+    warehouse: str = ""  # The kind of warehouse, if `spillway load` serves the destination.
 
 
 @dataclass(frozen=True, slots=True)

@@ -55,7 +55,9 @@ class ClientBroker:
         found = await asyncio.shield(wanted)
         if found is None:
             return "", None
-        return found.etag, None if found.http is None else Target(found.name, found.http)
+        if found.http is None or found.http.warehouse:
+            return found.etag, None
+        return found.etag, Target(found.name, found.http)
 
     def _read_wanted(self) -> None:
         """Reads all destinations that were asked for in this turn."""
@@ -94,7 +96,7 @@ class ClientBroker:
         return {
             found.name: found.etag
             async for found in self._client.admin.list_destinations()
-            if found.http is not None
+            if found.http is not None and not found.http.warehouse
         }
 
     def leader_of_tenant(self, destination: str, tenant: str) -> str:

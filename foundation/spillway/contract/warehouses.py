@@ -18,6 +18,11 @@ from urllib.parse import unquote
 KINDS = ("postgres", "parquet", "iceberg")
 # The ordering key of the messages that ask for a sync. With one key, a tenant's syncs run in turn.
 SYNC_KEY = "spillway-sync"
+# Nodes and the archive's replay give the same reason.
+NO_REPLAY = (
+    "is a warehouse, which cannot take a replay; to load a tenant's history again, change its "
+    "http.values.since"
+)
 
 _SCHEMES = {
     "postgres": ("postgresql", "postgres"),

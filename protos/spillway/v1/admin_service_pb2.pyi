@@ -2003,12 +2003,17 @@ class DestinationReport(_message.Message):
     STATS_FIELD_NUMBER: _builtins.int
     HTTP_FIELD_NUMBER: _builtins.int
     RANK_FIELD_NUMBER: _builtins.int
+    WAREHOUSE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The destination's name."""
     http: _builtins.bool
     """The destination has a URL, so the HTTP dispatcher delivers its messages."""
     rank: _builtins.float
     """Used between nodes: the value that the order sorts by."""
+    warehouse: _builtins.str
+    """The destination's `http.warehouse`. If set, `spillway load` serves the destination in place of
+    the dispatcher. Since 0.7.0.
+    """
     @_builtins.property
     def stats(self) -> Global___DestinationStats:
         """The destination's counts."""
@@ -2020,10 +2025,11 @@ class DestinationReport(_message.Message):
         stats: Global___DestinationStats | None = ...,
         http: _builtins.bool = ...,
         rank: _builtins.float = ...,
+        warehouse: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["stats", b"stats"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["http", b"http", "name", b"name", "rank", b"rank", "stats", b"stats"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["http", b"http", "name", b"name", "rank", b"rank", "stats", b"stats", "warehouse", b"warehouse"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4130,6 +4136,7 @@ class TenantDestination(_message.Message):
     LOGIN_FIELD_NUMBER: _builtins.int
     GRANT_FIELD_NUMBER: _builtins.int
     ACCOUNT_PATTERNS_FIELD_NUMBER: _builtins.int
+    WAREHOUSE_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The destination's name."""
     tenant: _builtins.str
@@ -4170,6 +4177,8 @@ class TenantDestination(_message.Message):
     """The destination's `tenant_endpoints_max`."""
     login: _logins_pb2.LoginStatus.ValueType
     """Whether the tenant has to authorize the destination's OAuth client. Since 0.6.0."""
+    warehouse: _builtins.str
+    """The destination's `http.warehouse`; empty unless it is a warehouse. Since 0.7.0."""
     @_builtins.property
     def explanation(self) -> Global___ExplainResponse:
         """What Explain says, without the problems of nodes. Set if there are messages."""
@@ -4235,10 +4244,11 @@ class TenantDestination(_message.Message):
         login: _logins_pb2.LoginStatus.ValueType = ...,
         grant: _logins_pb2.LoginGrant | None = ...,
         account_patterns: _abc.Iterable[_builtins.str] | None = ...,
+        warehouse: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["explanation", b"explanation", "grant", b"grant", "last_attempt", b"last_attempt", "setup", b"setup"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_patterns", b"account_patterns", "dead_letters", b"dead_letters", "dead_letters_incomplete", b"dead_letters_incomplete", "destination", b"destination", "destination_paused", b"destination_paused", "disabled", b"disabled", "disabled_reason", b"disabled_reason", "endpoints_max", b"endpoints_max", "explanation", b"explanation", "grant", b"grant", "has_own_url", b"has_own_url", "has_settings", b"has_settings", "http", b"http", "keeps_delivered", b"keeps_delivered", "last_attempt", b"last_attempt", "login", b"login", "messages", b"messages", "missing", b"missing", "offered_by", b"offered_by", "paused", b"paused", "setup", b"setup", "source", b"source", "subscribed", b"subscribed", "tenant", b"tenant", "url_per_tenant", b"url_per_tenant", "value_names", b"value_names"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_patterns", b"account_patterns", "dead_letters", b"dead_letters", "dead_letters_incomplete", b"dead_letters_incomplete", "destination", b"destination", "destination_paused", b"destination_paused", "disabled", b"disabled", "disabled_reason", b"disabled_reason", "endpoints_max", b"endpoints_max", "explanation", b"explanation", "grant", b"grant", "has_own_url", b"has_own_url", "has_settings", b"has_settings", "http", b"http", "keeps_delivered", b"keeps_delivered", "last_attempt", b"last_attempt", "login", b"login", "messages", b"messages", "missing", b"missing", "offered_by", b"offered_by", "paused", b"paused", "setup", b"setup", "source", b"source", "subscribed", b"subscribed", "tenant", b"tenant", "url_per_tenant", b"url_per_tenant", "value_names", b"value_names", "warehouse", b"warehouse"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -12,7 +12,7 @@ from hashlib import sha256
 
 import pytest
 from spillway.client.files.policy_file import load_destinations
-from spillway.client.files.recipes import read_filled, recipe, recipes
+from spillway.client.files.recipes import read_filled, recipe
 from spillway.contract.reasons import is_for_key
 from spillway.contract.trial import sample_payload
 from spillway.dispatcher.engine.attempts import AttemptLog
@@ -25,12 +25,13 @@ from spillway.dispatcher.http.sender import Sender
 from spillway.dispatcher.http.tenant_senders import Shared
 from spillway.dispatcher.ports import Clocks, Target
 
+from tests.http_recipes import http_recipes
 from tests.integration.recipes.apis import APIS, HOT, INVALID
 from tests.integration.recipes.tool_server import Response
 from tests.unit.dispatcher.broker_model import FakeBroker
 from tests.unit.dispatcher.sending import connecting
 
-NAMES = [one.name for one in recipes()]
+NAMES = [one.name for one in http_recipes()]
 PAGE = b"<!DOCTYPE html><html><body>Welcome</body></html>"
 FORBIDDEN = "forbidden"  # a firewall before the API refuses each request with such an event
 ODD = (None, [], {}, "", " ", "text", 7, True, [{"a": 1}], {"a": []})

@@ -13,10 +13,11 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from spillway.client.files.recipes import recipe, recipes
+from spillway.client.files.recipes import recipe
 
 from testkit.ports import free_ports
 from tests.golden import golden
+from tests.http_recipes import http_recipes
 from tests.hub import production_hub
 from tests.integration.dispatcher.aws_server import aws_server
 from tests.integration.recipes import real_servers, stand_ins
@@ -490,8 +491,8 @@ def test_a_recipe_takes_a_url_for_each_tenant(world, command_line, options):
 
 def test_every_recipe_is_tested_and_documented():
     page = (ROOT / "docs" / "deliver" / "recipes.md").read_text()
-    assert {one.name for one in recipes()} == TOOLS.keys()
-    for one in recipes():
+    assert {one.name for one in http_recipes()} == TOOLS.keys()
+    for one in http_recipes():
         assert "\n# Follows https://" in one.text and "\n# Tested against " in one.text
         assert [
             line
@@ -502,7 +503,9 @@ def test_every_recipe_is_tested_and_documented():
 
 def test_recipes_are_listed_and_printed(command_line):
     listing = ["destination", "recipes", "-o", "json"]
-    assert [one["name"] for one in json.loads(command_line(*listing)[1])] == sorted(TOOLS)
+    assert [one["name"] for one in json.loads(command_line(*listing)[1])] == sorted(
+        [*TOOLS, "parquet", "postgres"]
+    )
     assert command_line("destination", "recipes", "slack")[1] == recipe("slack").text
 
 

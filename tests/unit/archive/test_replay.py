@@ -13,6 +13,7 @@ from spillway.archive.errors import Damaged
 from spillway.archive.events import EPOCH, Event, time_text
 from spillway.archive.objects import Archive
 from spillway.archive.replay import Replay
+from spillway.client import Destination, HttpTarget, InvalidArgument
 from spillway.contract.hashing import digest_of
 from spillway.system.stores import open_store
 
@@ -65,6 +66,13 @@ async def test_a_backlog_of_unknown_age_does_not_count_as_archived(
         messages=messages, oldest_enqueue_time=oldest, enqueue_floor_time=floor, shards_missing=()
     )
     assert await replay._archived_until() == until
+
+
+async def test_a_warehouse_takes_no_replay(replay, admin, archive):
+    archive.label = AsyncMock()
+    admin.get_destination.return_value = Destination("tool", http=HttpTarget(warehouse="postgres"))
+    with pytest.raises(InvalidArgument, match="since"):
+        await replay.check()
 
 
 async def test_a_damaged_bookmark_is_named_with_the_remedy(archive):

@@ -132,6 +132,12 @@ def test_what_is_not_delivered_is_a_warning_with_the_reason(
     assert says is None or says in golden(found[0].what, hide=r"\S+(?= ago)"), found
 
 
+def test_a_warehouse_needs_a_loader() -> None:
+    """A dispatcher would not help, although the destination has an HTTP target."""
+    (found,) = judge(FINE, {"w": DestinationReport("w", STATS, True, "postgres")}, NEVER, NOW)
+    assert found.what.endswith(" load")
+
+
 def test_lines_for_monitors_stay_whole_whatever_names_are() -> None:
     """Bars in names cannot end the text for Nagios, and quotes cannot end labels of Prometheus."""
     measured = {'a|"b\\': {"age": 1.5, "backlog": 10.0, "dead": 0.0}}

@@ -25,6 +25,7 @@ from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.base.rounds import Rounds
 from spillway.broker.runtime.base.spare_time import SpareTime
 from spillway.broker.runtime.base.topology import Topology
+from spillway.broker.runtime.base.warehouses import warehouse_of
 from spillway.broker.runtime.jobs.backup import Backups
 from spillway.broker.runtime.jobs.erasure.driver import Driver
 from spillway.broker.runtime.jobs.erasure.feed import Feed
@@ -138,6 +139,7 @@ class Node:
             tenancy=meta.tenancy,
             feature=meta.feature,
             colocation=meta.directory.colocation,
+            is_warehouse=lambda name: bool(warehouse_of(self.meta.get(name))),
             has_only_events=meta.directory.has_only_events,
             revision_of=meta.revision_of,
         )

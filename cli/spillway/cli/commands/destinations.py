@@ -225,7 +225,10 @@ async def send_test(
         if output is Output.JSON:
             print_json({**plain(sent), "attempt": plain(attempt), "explanation": plain(waits)})
         elif attempt is not None:
-            status = f"HTTP {attempt.status}" if attempt.status else "no response"
+            # A warehouse's attempts succeed without an HTTP status.
+            status = "no response" if attempt.failed else "done"
+            if attempt.status:
+                status = f"HTTP {attempt.status}"
             say(
                 f"{'failed' if attempt.failed else 'delivered'}: {status} after "
                 f"{attempt.seconds * 1000:.0f} ms"

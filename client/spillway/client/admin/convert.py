@@ -617,6 +617,7 @@ def reports_from_pb(response: pb.ListDestinationStatsResponse) -> DestinationsRe
                 report.name,
                 from_pb(DestinationStats, report.stats, shards_missing=missing),
                 report.http,
+                report.warehouse,
             )
             for report in response.destinations
         ),

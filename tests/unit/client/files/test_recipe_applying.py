@@ -15,8 +15,10 @@ from spillway.client.files.policy_file import parse_destination
 from spillway.client.files.recipes import BLANK, recipe, recipes
 from spillway.client.files.recipes.applying import RELEASED, applied, worded_changes
 
+from tests.http_recipes import http_recipes
+
 EARLIER = json.loads(RELEASED.read_text())
-each_recipe = pytest.mark.parametrize("found", recipes(), ids=lambda one: one.name)
+each_recipe = pytest.mark.parametrize("found", http_recipes(), ids=lambda one: one.name)
 TUNED = {
     "http.concurrency_max": "auto",
     "dedup_window": "24h",

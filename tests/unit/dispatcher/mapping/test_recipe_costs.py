@@ -7,13 +7,15 @@ from functools import partial
 
 import pytest
 from spillway.client.files.policy_file import load_destinations
-from spillway.client.files.recipes import read_filled, recipe, recipes
+from spillway.client.files.recipes import read_filled, recipe
 from spillway.dispatcher.mapping.parts import REQUEST, RESPONSE, Step
 from spillway.dispatcher.mapping.runner import Runner
 from spillway.dispatcher.mapping.steps import steps_of
 from spillway.dispatcher.ports import Clocks
 
-NAMES = [one.name for one in recipes()]
+from tests.http_recipes import http_recipes
+
+NAMES = [one.name for one in http_recipes()]
 URL = (
     "https://shop.example/checkout/thanks?utm_source=newsletter&utm_medium=email&utm_campaign=winter&fbclid="
     + "x" * 60

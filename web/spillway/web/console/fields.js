@@ -142,6 +142,8 @@ export const RECIPES = [
   {"name": "kinesis", "summary": "Kinesis: puts every event into a data stream, with the user as the partition key.", "blanks": {"region": "the stream's region, such as eu-west-1", "stream": "the stream's name"}},
   {"name": "meta-conversions", "summary": "Meta Conversions: reports page views, sign-ups and the steps of a purchase as standard events.", "blanks": {"pixel_id": "the id of the pixel or dataset", "access_token": "an access token for the pixel or dataset"}},
   {"name": "mixpanel", "summary": "Mixpanel: imports track, page and screen events.", "blanks": {"token": "the token of the project"}},
+  {"name": "parquet", "summary": "Parquet: writes each tenant's events as tables of Parquet files to its own S3 bucket.", "blanks": {}},
+  {"name": "postgres", "summary": "PostgreSQL: loads each tenant's events into tables in its own database.", "blanks": {}},
   {"name": "slack", "summary": "Slack: posts a message for each track event that you choose.", "blanks": {"token": "a bot token with the scope chat:write", "channel": "the id of a channel that the bot is in", "event_names": "the names of the events to post, separated by commas"}},
   {"name": "sqs-fifo", "summary": "SQS FIFO: sends every event as a message, with a message group for each user.", "blanks": {"region": "the queue's region, such as eu-west-1", "queue_url": "the queue's URL, which ends in .fifo"}},
 ];

@@ -60,6 +60,7 @@ const LABELS = {
   "http.content_type": "Content type",
   "http.method": "HTTP method",
   "http.compression": "Compression",
+  "http.warehouse": "Warehouse",
   "http.oauth2": "Use OAuth 2",
   "http.tls": "Use custom certificates",
   "http.batch": "Send in batches",

@@ -71,6 +71,8 @@ class Context:
     """Returns whether a subject has only Spillway's notifications. They have no key, and stay when
     a customer of their tenant's name is erased."""
     login_codes: LoginCodes = field(default_factory=LoginCodes)
+    is_warehouse: Callable[[str], bool] = lambda destination: False
+    """Returns whether a destination is a warehouse; see `warehouses`."""
 
     def now_ms(self) -> int:
         """Returns milliseconds since 1970: the time that goes into log entries."""

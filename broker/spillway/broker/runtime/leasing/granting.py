@@ -87,7 +87,7 @@ class Granter:
         self._colocation = context.colocation
         self._policy_of = context.policy
         self._pacer = RecordPacer()
-        self._runs = Runs(timers)
+        self._runs = Runs(timers, context.is_warehouse)
         self._bundler = Bundler(scheduler, self._runs, shards, self._shard_of)
         self._backlog_filter = BacklogFilter(scheduler, self._runs, self._shard_of)
         self._behind = False  # the last turn made as many picks as it may

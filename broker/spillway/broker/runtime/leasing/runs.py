@@ -6,6 +6,7 @@ unwanted by their tenant's filter. `granting`, `bundling` and `drop_filtered` fi
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from spillway.broker.core.entry import DEAD, FILTER_FAILED, FILTERED, NOT_CHOSEN, HeadAction
@@ -21,6 +22,7 @@ from spillway.contract.filters import Filter, FilterError, compile_filter
 from spillway.contract.limits import FRAME_BYTES_SOFT_MAX
 from spillway.contract.text import printable
 from spillway.contract.trial import TEST_HEADER, TEST_KEY_PREFIX
+from spillway.contract.warehouses import SYNC_KEY
 from spillway.v1.message_pb2 import Message
 
 # One pick filters out at most this many messages, so that a long unwanted backlog cannot prolong a
@@ -43,7 +45,8 @@ class Runs:
     back, or it would never be delivered: a timer, or the entry that removes its first messages.
     """
 
-    def __init__(self, timers: Timers) -> None:
+    def __init__(self, timers: Timers, is_warehouse: Callable[[str], bool]) -> None:
+        self._is_warehouse = is_warehouse
         self._timers = timers
         # `Granter` resets this in each turn, and stops picking at a limit. So what is added for
         # filters keeps costly ones from prolonging a turn.
@@ -103,7 +106,11 @@ class Runs:
     ) -> int:
         """Returns how many of the first `messages_max` messages pass a filter in a row. Proposes to
         remove those at the head that do not."""
-        _, tenant, key = decode_queue(queue.key)
+        destination, tenant, key = decode_queue(queue.key)
+        # A warehouse's filter is for the archived events, and the loader applies it to them. The
+        # key is tested first because that is cheaper.
+        if (key == SYNC_KEY or key.startswith(TEST_KEY_PREFIX)) and self._is_warehouse(destination):
+            return messages_max
         passing = unwanted = 0
         # The unwanted messages are removed and counted together, so they must have the same reason.
         fate = FILTERED

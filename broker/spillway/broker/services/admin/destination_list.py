@@ -23,6 +23,7 @@ from spillway.broker.core.queue import Counters
 from spillway.broker.core.queue_names import DestinationName, encode_destination
 from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.runtime.base.meta_group import MetaRuntime
+from spillway.broker.runtime.base.warehouses import warehouse_of
 from spillway.broker.runtime.peers.all_leaders import RequiredShards
 from spillway.broker.runtime.replica.gates import Gates
 from spillway.broker.runtime.replica.leader import Leader
@@ -291,7 +292,9 @@ class DestinationList:
         async for name in self._shards.sliced(names):
             destination = self._meta.get(name)
             reports[name] = response.destinations.add(
-                name=name, http=destination is not None and destination.http is not None
+                name=name,
+                http=destination is not None and destination.http is not None,
+                warehouse=warehouse_of(destination),
             )
         if not names:
             response.shards_missing.extend(self._shards.leaderless())

@@ -61,6 +61,7 @@ from spillway.broker.services.rpc.unhurried import UNHURRIED
 from spillway.broker.services.traffic.record_checks import DIGEST_BYTES
 from spillway.contract.filters import passes
 from spillway.contract.uids import uid
+from spillway.contract.warehouses import NO_REPLAY
 from spillway.v1 import history_pb2 as pb
 from spillway.v1.message_pb2 import Message
 
@@ -201,6 +202,8 @@ class ReplayHandler:
     async def _check(self, request: pb.ReplayMessagesRequest) -> None:
         await self._meta_leader.check_subject(*subject_of_request(request))
         _check_ids(request)
+        if self._context.is_warehouse(request.destination):
+            raise RequestError("destination", NO_REPLAY)
         if request.HasField("end_time") and _ms(request.end_time) <= _ms(request.start_time):
             raise RequestError("end_time", "must be after the start")
         policy = self._context.policy(encode_destination(request.destination))

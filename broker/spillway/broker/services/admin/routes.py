@@ -23,6 +23,7 @@ from spillway.broker.core.queue_names import encode_destination
 from spillway.broker.errors import NotFound, PermissionDenied, RequestError
 from spillway.broker.runtime.base.route_table import COPIES_MAX, FILTERS_MICROSECONDS_MAX, cost_of
 from spillway.broker.runtime.base.spare_time import SpareTime
+from spillway.broker.runtime.base.warehouses import warehouse_of
 from spillway.broker.runtime.jobs.moves.driver import Mover
 from spillway.broker.services.admin.convert.differences import differences
 from spillway.broker.services.admin.convert.tenant import checked_filter
@@ -273,17 +274,23 @@ class RouteHandlers:
 
 
 def check_copies(directory: d.Directory, route: d.Route) -> None:
-    """Makes the three checks of a route that need the directory.
+    """Makes the checks of a route that need the directory.
 
-    Raises RequestError if the route leads to more destinations than a message may be copied to, if
-    its filters may take too long, or if it opens a target by subscription to all tenants. Runs on
-    the meta group's leader. If another route changes later so that this one leads to too many,
-    messages to it are refused."""
+    Raises RequestError if the route leads to a warehouse, or to more destinations than a message
+    may be copied to, if its filters may take too long, or if it opens a target by subscription to
+    all tenants. Runs on the meta group's leader. If another route changes later so that this one
+    leads to too many, messages to it are refused."""
     old = directory.routes.get(route.source)
     by_subscription = {
         target.destination for target in (old.targets if old else ()) if target.by_subscription
     }
     for number, target in enumerate(route.targets):
+        if warehouse_of(directory.destinations.get(target.destination)):
+            raise RequestError(
+                f"route.targets[{number}].destination",
+                f"{target.destination!r} is a warehouse, which gets its events from the archive; "
+                "route them to the archived destination instead",
+            )
         # Clients before 0.5.0 drop `by_subscription` when they write a route back. The target would
         # then get the messages of tenants that never subscribed.
         if target.destination in by_subscription and not target.by_subscription:

@@ -38,6 +38,7 @@ from spillway.broker.core.tenant_settings import UNSET
 from spillway.broker.runtime.base.admission import IMPORTS, Admission
 from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.base.spare_time import SpareTime
+from spillway.broker.runtime.base.warehouses import warehouse_of
 from spillway.broker.runtime.replica.gates import Closure, Gates, Keeper
 from spillway.broker.runtime.replica.leader import Leader
 from spillway.broker.runtime.replica.shards import Shards
@@ -235,6 +236,13 @@ class Causes:
         http = self._http(name)
 
         if not waiting.consumers:
+            if warehouse_of(self._meta.get(name.decode())):
+                return Cause(
+                    pb.STALL_CAUSE_NO_CONSUMER,
+                    "no loader is syncing this warehouse",
+                    "start a loader: spillway load; if one is already running, check its log and "
+                    "its --destination",
+                )
             if http is not None:
                 return Cause(
                     pb.STALL_CAUSE_NO_CONSUMER,
@@ -400,6 +408,12 @@ class Causes:
                 pb.STALL_CAUSE_NO_CREDIT,
                 busy,
                 "start more consumers, or give them more credit (credit_messages)",
+            )
+        if warehouse_of(self._meta.get(name.decode())):
+            return Cause(
+                pb.STALL_CAUSE_NO_CREDIT,
+                "its loaders are busy with other syncs",
+                "if this persists, raise --syncs, or start another loader: spillway load",
             )
         if http.concurrency_auto and not http.url_per_tenant:
             if (failure := self._progress.recent_failure(name)) is None:

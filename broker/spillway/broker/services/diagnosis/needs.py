@@ -57,11 +57,15 @@ class Needs:
             effective(http, own).target.mapping if self._lacks_url else inherited.target.mapping
         )
         if (
-            not reads_other_values(mapping)
+            not http.warehouse
+            and not reads_other_values(mapping)
             and (in_wrapper := values_of_wrapper(destination.http)) is not None
         ):
             self._values_read = {*values_read_by(mapping), *in_wrapper}
         own = own if self._lacks_url else inherited.own
+        if http.warehouse and own.url.lower().startswith("dir://"):
+            # A directory needs none of a bucket's credentials.
+            self._values_read = {"since"}
         for part, need in sorted(
             self._declared.items(),
             key=lambda item: (not item[1].required, _ORDER.index(item[0].partition(".")[0])),

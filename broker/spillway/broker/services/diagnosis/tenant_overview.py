@@ -335,6 +335,7 @@ class TenantOverview:
             overview.http = True
             overview.url_per_tenant = known.http.url_per_tenant
             target = pb.HttpTarget.FromString(known.http.delivery)
+            overview.warehouse = target.warehouse
             if target.oauth2.authorization_url:
                 overview.login = _login_status(
                     target.oauth2,

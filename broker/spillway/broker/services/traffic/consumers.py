@@ -28,6 +28,7 @@ from spillway.broker.core.tenant_settings import LOGINS
 from spillway.broker.errors import RequestError
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.lease_buffers import LeaseBuffer, Taker, session_of
+from spillway.broker.runtime.base.warehouses import warehouse_of
 from spillway.broker.runtime.leasing.demand_stream import DemandStream
 from spillway.broker.runtime.leasing.granting import Granter
 from spillway.broker.runtime.leasing.on_demand import OnDemand
@@ -398,7 +399,7 @@ def _wanted(
 
     def wants(destination: Destination) -> bool:
         return (
-            (destination.http is not None or not http_only)
+            (not http_only or (destination.http is not None and not warehouse_of(destination)))
             and matches(encode_destination(destination.name))
             and (permissions is None or permissions.allows(LEASE, destination.name))
             and (

@@ -26,6 +26,7 @@ from spillway.broker.core.tenant_settings import BUDGETS, CONSENT
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.base.route_table import RouteTable, dedup_ms_of, filtered_sources
+from spillway.broker.runtime.base.warehouses import warehouse_of
 from spillway.broker.runtime.limits.disk_share import DiskShare
 from spillway.contract.opt_outs import WAREHOUSE_QUERY, Tool, tool_of
 
@@ -206,7 +207,8 @@ def as_tool(destination: Destination) -> Tool:
         policy.consent_categories,
         policy.segment_all,
         http is not None,
-        http is not None and WAREHOUSE_QUERY.encode() in http.delivery,
+        bool(warehouse_of(destination))
+        or (http is not None and WAREHOUSE_QUERY.encode() in http.delivery),
     )
 
 

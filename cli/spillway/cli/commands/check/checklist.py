@@ -152,7 +152,9 @@ def _of_destinations(destinations: Iterable[Destination]) -> _Found:
         policy, name = destination.policy, destination.name
         # An archive must keep all events while its store is down.
         is_archive = destination.http is None and policy.ordered is False
-        if is_archive or name == NOTIFICATIONS:
+        # A warehouse holds no events, and gets no HTTP requests.
+        is_warehouse = destination.http is not None and destination.http.warehouse
+        if is_archive or is_warehouse or name == NOTIFICATIONS:
             continue
         if policy.retention is None:
             yield "retention", name, "an outage can fill half the disk; set retention.bytes_max"
@@ -232,7 +234,11 @@ def _of_logins(destinations: Iterable[Destination]) -> _Found:
 
 def _of_consumers(reports: Mapping[str, DestinationReport]) -> _Found:
     for name, report in reports.items():
-        if (
+        if report.warehouse:
+            # Loaders produce the syncs themselves, so without one nothing need be queued.
+            if not (report.stats.consumers or report.stats.paused):
+                yield "consumers", name, "no loader is syncing this warehouse; start spillway load"
+        elif (
             report.stats.messages
             and not (report.stats.consumers or report.stats.leased or report.stats.paused)
             and name != NOTIFICATIONS

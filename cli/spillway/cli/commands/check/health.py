@@ -193,6 +193,11 @@ def troubles(report: DestinationReport, today: datetime) -> list[str]:
             f"deliveries are parked for another {left}, with {plural(stats.messages, 'message')} "
             f"queued{failure}; see {program()} explain {name}"
         )
+    elif report.warehouse and not stats.consumers:
+        found.append(
+            f"{plural(stats.messages, 'sync')} queued, but no loader is syncing this warehouse; "
+            f"start one: {program()} load"
+        )
     elif report.http and not stats.consumers:
         found.append(
             f"{plural(stats.messages, 'message')} queued, but no dispatcher is delivering to its "

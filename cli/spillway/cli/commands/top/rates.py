@@ -95,7 +95,12 @@ class Watch:
         self._sums_before = moment, found
         rows = [
             destination_row(
-                report.name, report.stats, self._before.get(report.name), moment, today, report.http
+                report.name,
+                report.stats,
+                self._before.get(report.name),
+                moment,
+                today,
+                report.http and not report.warehouse,
             )
             for report in found.destinations
         ]

@@ -5,10 +5,11 @@ declares the blank `<region>`, which may stand in any string. A key that has onl
 out if that is filled with nothing; without its URL, a destination has one for each tenant. A user's
 own file may have blanks, too.
 
-A new recipe needs a mock of its API and an entry in `tests/integration/recipes/apis.py`, so that
-`test_every_recipe.py` tries it, and a section in docs/deliver/recipes.md. It may count an event as
-delivered only if the response confirms that. When you change a recipe, name the new release in the
-comment that begins its `outcome`, and run `make policies`.
+A new recipe for an HTTP API needs a mock of its API and an entry in
+`tests/integration/recipes/apis.py`, so that `test_every_recipe.py` tries it, and a section in
+docs/deliver/recipes.md. It may count an event as delivered only if the response confirms that. When
+you change a recipe, name the new release in the comment that begins its `outcome`, and run `make
+policies`.
 """
 
 from __future__ import annotations

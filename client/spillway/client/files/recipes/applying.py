@@ -87,6 +87,10 @@ def origin(found: Recipe, stored: Destination) -> Destination | None:
             len(compared(candidate, stored, False)[1]),
         ),
     )
+    # A warehouse has no expressions, and each kind has one recipe.
+    if closest.http is not None and closest.http.warehouse:
+        is_same_kind = stored.http is not None and stored.http.warehouse == closest.http.warehouse
+        return closest if is_same_kind and (stored.policy.title or stored.policy.needs) else None
     has_title = stored.policy.title == _versions(found.name)[0].policy.title
     return closest if shared_expressions(closest) or (has_title and _expressions(stored)) else None
 

@@ -23,7 +23,7 @@ from spillway.client.files.field_texts import with_texts
 from spillway.client.files.policy_changes import compared
 from spillway.client.files.policy_export import destination_table
 from spillway.client.files.policy_file import parse_destination as from_table
-from spillway.client.files.recipes import read_filled, recipe, recipes
+from spillway.client.files.recipes import read_filled, recipe
 from spillway.client.model import TenantDestination
 from spillway.contract.http.sealed import is_sealed
 from spillway.v1 import admin_service_pb2 as pb
@@ -31,6 +31,7 @@ from spillway.v1.http_pb2 import Endpoint
 from spillway.v1.portal_pb2 import SendTestEventRequest
 
 from tests.golden import golden
+from tests.http_recipes import http_recipes
 from tests.unit.broker.node_world import Refused
 from tests.unit.broker.services.diagnosis.test_tenant_overview import described, token
 from tests.unit.contract.test_sealed import KEY
@@ -208,7 +209,7 @@ def test_a_declaration_survives_the_protocol_and_an_export():
     )
 
 
-@pytest.mark.parametrize("name", [one.name for one in recipes()])
+@pytest.mark.parametrize("name", [one.name for one in http_recipes()])
 def test_a_recipe_asks_for_what_its_operator_left_open(name):
     """That includes the URL: without one, the destination has one for each tenant."""
     whole = stored(of_recipe(name))

@@ -42,7 +42,7 @@ export function headline(told, letters) {
 }
 
 /** Uses the counts alone. Asking Explain for each row would cost the nodes twenty times as much. */
-export function stateOfDestination({ stats, http }, { at, shards_missing: missing }) {
+export function stateOfDestination({ stats, http, warehouse }, { at, shards_missing: missing }) {
   const last = stats.last_failure;
   const failure = last?.reason ?? "";
   const rejects = last?.outcome === "OUTCOME_REJECT" &&
@@ -56,7 +56,7 @@ export function stateOfDestination({ stats, http }, { at, shards_missing: missin
   if (stats.queues_stuck > 0)
     return ["bad", `${plural(stats.queues_stuck, "queue")} failing`, failure];
   if (!stats.consumers && stats.leased === "0")
-    return ["warn", http ? "no dispatcher" : "no consumer"];
+    return ["warn", warehouse ? "no loader" : http ? "no dispatcher" : "no consumer"];
   if (stats.parked_tenants > 0)
     return ["warn", `${plural(stats.parked_tenants, "tenant")} stopped`, failure];
   if (stats.queues_waiting === stats.queues) return ["", "delayed", "its messages are not due yet"];

@@ -220,7 +220,8 @@ def new_settings(
     # They are removed only if the mask names them, or if an operator's etag shows that it has read
     # them.
     if not names_secrets(paths) and (request.as_customer or not given.etag):
-        keep_signed(before.http, tenant.http, item.spare_secret)
+        # A warehouse gets no requests, so it needs no first secret.
+        keep_signed(before.http, tenant.http, "" if warehouse_of(place) else item.spare_secret)
     settings = parse_tenant(field, tenant, old or UNSET, warehouse_of(place))
     if settings.endpoint and place.http is None:
         raise RequestError(

@@ -31,6 +31,7 @@ from spillway.broker.core.policy import (
     stored_name,
 )
 from spillway.broker.errors import RequestError
+from spillway.broker.runtime.base.warehouses import warehouse_of
 from spillway.broker.services.admin.convert.http_target import http_proto, parse_http
 from spillway.broker.services.rpc.fields import (
     check_destination,
@@ -123,6 +124,13 @@ def parse_destination(
 
 def check_replacement(before: d.Destination | None, wanted: d.Destination) -> None:
     """Raises RequestError if a destination cannot take the place of `before`."""
+    # Queued events would be taken for syncs or the reverse, and no tenant's URL would fit any more.
+    if before is not None and warehouse_of(before) != warehouse_of(wanted):
+        raise RequestError(
+            "destination.http.warehouse",
+            f"cannot change from {warehouse_of(before) or 'none'} to "
+            f"{warehouse_of(wanted) or 'none'}; use another name, or delete the destination first",
+        )
     if (
         before is not None
         and before.policy.tenant_endpoints_max

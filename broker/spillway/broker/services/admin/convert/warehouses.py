@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from spillway.broker.errors import RequestError
-from spillway.contract.http.customers import URL
+from spillway.contract.http.customers import URL, value_part
 from spillway.contract.http.fields import HIDDEN, given
 from spillway.contract.http.sealed import is_sealed
 from spillway.contract.http.secrets import used_in
@@ -25,6 +25,8 @@ def check_connection(field: str, kind: str, http: Endpoint | HttpTarget) -> None
             location_of(kind, http.url, by_customer)
         except ValueError as error:
             raise RequestError(f"{field}.url", str(error)) from None
+        if isinstance(http, Endpoint) and not by_customer:
+            _check_not_steered(field, http)
 
     since = http.values.get("since", "")
     if not (is_sealed(since) or used_in(since)):
@@ -39,3 +41,17 @@ def check_connection(field: str, kind: str, http: Endpoint | HttpTarget) -> None
             raise RequestError(
                 f"{field}.{name}", "applies to HTTP requests, and not to a warehouse; remove it"
             )
+
+
+def _check_not_steered(field: str, http: Endpoint) -> None:
+    """Refuses a customer's settings beside an operator's URL.
+
+    With a schema or an endpoint of its choice, the customer could use the operator's credentials
+    on another tenant's tables, or at its own server.
+    """
+    if parts := set(http.set_by_customer) - {value_part("since")}:
+        raise RequestError(
+            f"{field}.{min(parts)}",
+            "cannot be set by a customer while an operator has chosen the warehouse's URL; remove "
+            "it, or have an operator set it and remove it from set_by_customer",
+        )

@@ -16,6 +16,7 @@ from spillway.broker.core.queue_names import Subject
 from spillway.broker.core.rows import encode_settings
 from spillway.broker.core.tenant_settings import UNSET
 from spillway.broker.runtime.base.meta_group import MetaRuntime
+from spillway.broker.runtime.base.warehouses import warehouse_of
 from spillway.broker.runtime.peers.all_leaders import RequiredShards
 from spillway.broker.services.admin.convert.changed_tenant import TenantEdit, new_choices
 from spillway.broker.services.admin.convert.patches import Path
@@ -64,11 +65,15 @@ class BacklogChanges:
         later_only: bool,
     ) -> None:
         """Adds `backlog` and a warning to those changes of a dry run that may remove messages."""
-        risky = [
-            (item, change, fields)
-            for item, change in zip(items, changes, strict=True)
-            if (fields := _risky_fields(item, change))
-        ]
+        risky = []
+        for item, change in zip(items, changes, strict=True):
+            if not (fields := _risky_fields(item, change)):
+                continue
+            if isinstance(item.place, Destination) and warehouse_of(item.place):
+                # Only syncs wait here, and no filter removes those.
+                change.backlog.SetInParent()
+            else:
+                risky.append((item, change, fields))
         if not risky:
             return
         # A trial without a filter only counts the backlog.
