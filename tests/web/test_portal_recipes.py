@@ -5,13 +5,18 @@ from __future__ import annotations
 
 import json
 import re
+import time
 from contextlib import ExitStack
 from types import SimpleNamespace
 
+import grpc
 import pytest
 from playwright.sync_api import expect
-from spillway.client.files.recipes import recipe, recipes
+from spillway.client.files.recipes import recipe
+from spillway.v1.admin_service_pb2_grpc import AdminServiceStub
+from spillway.v1.history_pb2 import RecordAttemptsRequest
 
+from tests.http_recipes import http_recipes
 from tests.hub import production_hub
 from tests.integration.dispatcher.aws_server import PRINCIPAL, REGION, aws_server, role_arn
 from tests.integration.recipes import real_servers, stand_ins
@@ -134,6 +139,7 @@ def world(tmp_path_factory):
                 "targets": [{"destination": one, "by_subscription": True} for one in tools],
             },
         )
+        server.run("destination", "apply", "--recipe", "postgres")
         server.start("dispatcher", "--aws-access", "roles", env=aws.environment)
         stack.callback(server.stop, "dispatcher")
         yield SimpleNamespace(
@@ -213,7 +219,7 @@ def allow(page, dialog):
     button(opened.value, "Allow").click(no_wait_after=True)
 
 
-@pytest.mark.parametrize("name", [one.name for one in recipes()])
+@pytest.mark.parametrize("name", [one.name for one in http_recipes()])
 def test_a_recipe_is_connected_and_its_test_event_arrives(page, world, name):
     if name not in world.tools:
         pytest.skip("clickhouse-server is not installed")
@@ -478,3 +484,61 @@ def test_a_customer_reads_its_log_and_skips_the_event_that_holds_up_a_user(page,
     block_until(lambda: "acme-behind" in taken)
     shows(page, "1 failed event")
     in_its_words(page)
+
+
+def test_a_customer_connects_a_warehouse_and_follows_its_syncs(page, world):
+    """No loader runs, so nothing connects to the URL. The test records what a loader would."""
+    server, subject = world.server, {"destination": "postgres", "tenant": "analyst"}
+
+    def record(outcome, answer, message_id="sync", **more):
+        attempt = {
+            "start_unix_ms": int(time.time() * 1000),
+            "outcome": f"OUTCOME_{outcome}",
+            "answer": answer,
+            "message_id": message_id,
+        }
+        request = RecordAttemptsRequest(tenants=[subject | {"attempts": [attempt | more]}])
+        credentials = grpc.ssl_channel_credentials((server.config / "ca.pem").read_bytes())
+        with grpc.secure_channel(server.node_address, credentials) as channel:
+            AdminServiceStub(channel).RecordAttempts(
+                request, metadata=[("authorization", f"Bearer {server.token}")], timeout=30
+            )
+
+    enter(page, world, "analyst")
+    page.get_by_role("link", name="PostgreSQL").click()
+    shows(page, "Not connected")
+    button(page, "Connect").click()
+    dialog = page.get_by_role("dialog")
+    for label, text in {
+        "Database URL": "postgresql://db.example/Events1",
+        "User": "loader",
+        "Password": "s3cret",
+        "Load history from": "yesterday",
+    }.items():
+        dialog.get_by_label(label).fill(text)
+    expect(dialog).to_contain_text("ISO 8601")
+    dialog.get_by_label("Load history from").fill("2020-01-31")
+    expect(button(dialog, "Connect")).to_be_enabled()
+    button(dialog, "Connect").click()
+    expect(dialog).to_contain_text("Testing")
+    # The hub's dispatcher leaves the test event alone.
+    (queue,) = server.call("ListQueues", **subject)["queues"]
+    assert server.call("Explain", **subject)["cause"] == "STALL_CAUSE_NO_CONSUMER"
+    server.call("PurgeMessages", **subject)
+    record("ACK", "connected", queue["key"], key=queue["key"])
+    expect(dialog).to_contain_text("Connected")
+    button(dialog, "Close").click()
+
+    record("ACK", "loaded up to 2030-01-31T08:00:00.000Z", messages=123)
+    record("THROTTLED", "permission denied", failed=1)
+    page.reload()
+    expect(page.locator(".notice.bad")).to_contain_text(
+        re.compile("permission denied.*Loaded up to.*17:00", re.DOTALL)
+    )
+    expect(page.get_by_role("row").filter(has_text="synced")).to_contain_text("123")
+    expect(page.locator("main")).not_to_contain_text(re.compile("HTTP|request|secret|s3cret"))
+    inspect(page, "portal-warehouse")
+    change(
+        page, "Edit", "history again", "saved", verb="Save", **{"Load history from": "2019-01-31"}
+    )
+    shows(page, "2019-01-31")

@@ -30,6 +30,9 @@ const HELP = {
 
 export const needsOf = (use) => use?.setup?.needs ?? [];
 
+export const shownNeed = (need) =>
+  need.value ? visible(need.value) : need.given ? "Saved (hidden)" : need.required && "Missing";
+
 /** Returns whether the customer logs in at the tool. `use` is an entry of DescribeTenant. */
 export const logsIn = (use) => Boolean(use?.login) && use.login !== "LOGIN_STATUS_UNSPECIFIED";
 export const lacksLogin = (use) =>

@@ -15,9 +15,11 @@ import { name, number, plural, sentence, time, visible } from "../words.js";
 import * as changes from "./changes.js";
 import { choose } from "./choosing.js";
 import { authorize, connect } from "./connecting.js";
-import { lacksLogin, logsIn, needsOf } from "./forms.js";
+import { lacksLogin, logsIn, needsOf, shownNeed } from "./forms.js";
 import { grantNotices, removeLogin, whichLogin } from "./grants.js";
 import { isTest, useLately } from "./tools.js";
+import { Warehouse } from "./warehouse.js";
+import { editConnection, testConnection } from "./warehouse_changes.js";
 import { warningNotices } from "./warnings.js";
 import { stateOf, titleOf, untold } from "./words.js";
 
@@ -47,6 +49,7 @@ export const Log = ({ children, uses, ...scope }) => html`
 
 /** Returns the change without which an entry of DescribeTenant cannot deliver, if there is one. */
 export function nextStep(customer, use) {
+  if (use.warehouse) return use.missing.length > 0 && editConnection(use);
   if (use.offered_by && !use.subscribed) return connect(customer, use);
   if (lacksLogin(use)) return authorize(customer, use);
   return (
@@ -96,14 +99,12 @@ function Settings({ subject, use, choice }) {
   const { tenant } = useCall("GetTenant", subject, { live: false }).data ?? {};
   const { "http.url": url, filter } = textsOf(tenant ?? {});
   const filters = [...new Set([choice?.filter, filter])].filter(Boolean);
-  const shown = (need) =>
-    need.value ? visible(need.value) : need.given ? "Saved (hidden)" : need.required && "Missing";
   const needs = needsOf(use).filter((one) => !["url", "oauth2"].includes(one.part));
   const names = (events) => events?.length > 0 && visible(events.join(", "));
   return facts([
     ["URL", url && visible(url)],
     ["Account", use.grant && `The account ${whichLogin(use)}`],
-    ...needs.map((one) => [visible(needLabel(one)), shown(one)]),
+    ...needs.map((one) => [visible(needLabel(one)), shownNeed(one)]),
     [
       "External id",
       tenant?.http?.aws?.external_id && html`<code>${tenant.http.aws.external_id}</code>`,
@@ -191,11 +192,11 @@ export function Integration({ customer, query }) {
   const use = described.data?.destinations.find((one) => one.tenant === subject.tenant);
   return html`
     <${Heading} title=${titleOf(customer, use ?? subject)} above=${[HOME]}>
-      ${use?.http && !use.missing.length && !lacksLogin(use) && changeButton(changes.test(subject, use))}
+      ${use?.http && !use.missing.length && !lacksLogin(use) && changeButton(use.warehouse ? testConnection(use) : changes.test(subject, use))}
     <//>
     ${loaded(described, () =>
       use
-        ? html`<${Details} customer=${customer} subject=${subject} use=${use} />`
+        ? html`<${use.warehouse ? Warehouse : Details} customer=${customer} subject=${subject} use=${use} />`
         : html`<p>There is no such integration.</p>`,
     )}`;
 }

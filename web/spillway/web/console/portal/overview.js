@@ -28,7 +28,7 @@ function Used({ customer, use }) {
     use.messages > 0 && `${number(use.messages)} waiting`,
     use.dead_letters > 0 &&
       `${number(use.dead_letters)}${use.dead_letters_incomplete ? "+" : ""} failed`,
-  ].filter(Boolean);
+  ].filter((text) => text && !use.warehouse);
   return html`
     <${Card} subject=${use} title=${titleOf(customer, use)} description=${use.setup?.description}>
       <div class="state" aria-busy=${!lately.data && !lately.error}>
@@ -56,18 +56,20 @@ export function Overview({ customer }) {
   }
   function show({ destinations }) {
     const uses = inTools(destinations, catalogue.data);
+    // A warehouse's messages are syncs, which its own page lists.
+    const delivered = uses.filter((one) => !one.warehouse);
     const unused = tools.filter((one) => !uses.some((use) => use.destination === one.name));
     return html`
       <h2 class=${uses.length > 0 ? "unseen" : "muted"}>${uses.length > 0 ? "In use" : "You have no integrations yet."}</h2>
       ${uses.length > 0 && html`<ul class="cards">${[...uses].sort(byTitle).map(usedCard)}</ul>`}
       ${unused.length > 0 && html`<h2>Available</h2><ul class="cards">${unused.map(unusedCard)}</ul>`}
       ${
-        uses.length > 0 &&
+        delivered.length > 0 &&
         html`
         <${Log} tenant=${customer} uses=${uses} titles=${titlesOf(tools.filter((one) => !unused.includes(one)))}>
           <${Ask} label="Event id" button="Find" then=${(id) => id.trim() && (location.hash = href("event", { id: id.trim() }))} />
         <//>
-        <${History} request=${historyOf(customer, uses)} />`
+        <${History} request=${historyOf(customer, delivered)} />`
       }`;
   }
   const described = useCustomer(customer);

@@ -51,7 +51,8 @@ export const titlesOf = (tools = []) =>
 export async function sentNames(customer, use, options) {
   const request = {
     tenant: customer,
-    destinations: [use.source || use.offered_by || use.destination],
+    // No route leads to a warehouse, so all routes that the link covers are asked.
+    destinations: use.warehouse ? [] : [use.source || use.offered_by || use.destination],
   };
   return (await call("ListEventNames", request, options).catch(orElse({ names: [] }))).names.map(
     (one) => one.name,

@@ -3,6 +3,7 @@ import { listsEvents } from "../changes/needs.js";
 import { missingSentence, reasonOf } from "../customer_text.js";
 import { lastWord, name, time, visible } from "../words.js";
 import { endWords } from "./grants.js";
+import { warehouseState } from "./syncs.js";
 import { isTest } from "./tools.js";
 import { warningWords } from "./warnings.js";
 
@@ -86,6 +87,7 @@ export const untold = ({ data: lately }, told) =>
 
 /** Returns [tone, word, sentence] for an entry of DescribeTenant. `lately` is the result of `useLately`. */
 export function stateOf(use, { data: lately, error }) {
+  if (use.warehouse) return warehouseState(use);
   if (use.paused || use.destination_paused)
     return ["warn", "paused", "We have paused these deliveries. Your events are kept."];
   if (use.disabled)

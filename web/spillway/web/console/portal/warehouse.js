@@ -1,0 +1,58 @@
+// Shows a customer its warehouse: how far it is loaded, its settings, and its last syncs.
+import { useCall } from "../api.js";
+import { changeButton } from "../changes/dialog.js";
+import { needLabel } from "../changes/needs.js";
+import { textsOf } from "../changes/settings.js";
+import { Section, badge, facts, loaded, table } from "../parts.js";
+import { html } from "../ui.js";
+import { number, sentence, time, visible } from "../words.js";
+import { needsOf, shownNeed } from "./forms.js";
+import { isSync, loadedUpTo, resultOf, useAttempts, warehouseState } from "./syncs.js";
+import { chooseEvents, editConnection, retry, turn } from "./warehouse_changes.js";
+
+function Settings({ use }) {
+  const subject = { destination: use.destination, tenant: use.tenant };
+  const { tenant } = useCall("GetTenant", subject, { live: false }).data ?? {};
+  const { "http.url": url, filter } = textsOf(tenant ?? {});
+  return facts([
+    ["URL", url && visible(url)],
+    ...needsOf(use)
+      .filter((one) => one.part !== "url")
+      .map((one) => [visible(needLabel(one)), shownNeed(one)]),
+    ["Events", tenant && (visible(tenant.events.join(", ")) || "All events")],
+    ["Filter", filter && html`<code>${visible(filter)}</code>`],
+  ]);
+}
+
+const syncsTable = ({ attempts }) =>
+  table(attempts, (one) => `${one.start_unix_ms} ${one.message_id}`, "No syncs yet.", {
+    Time: (one) => html`<time>${time(Number(one.start_unix_ms))}</time>`,
+    Result: (one) => badge(...resultOf(one).slice(0, 2)),
+    "Events#": (one) => (isSync(one) ? number(one.messages) : ""),
+    Details: (one) => (isSync(one) ? "" : "Connection test: ") + resultOf(one)[2],
+  });
+
+export function Warehouse({ customer, use }) {
+  const listed = useAttempts(use);
+  const [tone, word, more] = warehouseState(use);
+  const connected = use.missing.length === 0;
+  const step = connected ? tone === "bad" && retry(use) : editConnection(use);
+  return html`
+    ${use.setup?.description && html`<p class="muted">${visible(use.setup.description)}</p>`}
+    <div class="notice ${tone}">
+      <strong>${sentence(word)}.</strong> ${tone !== "good" && more}
+      ${facts({ "Loaded up to": loadedUpTo(listed.data?.attempts ?? []) })}
+      <div class="row">${changeButton(step)}</div>
+    </div>
+    ${
+      use.has_settings &&
+      html`
+      <${Section} title="Settings">
+        <${Settings} use=${use} />
+        <div class="row">
+          ${[connected && editConnection(use), chooseEvents(customer, use), turn(use)].map(changeButton)}
+        </div>
+      <//>
+      <${Section} title="Last syncs">${loaded(listed, syncsTable)}<//>`
+    }`;
+}
