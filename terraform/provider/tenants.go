@@ -127,6 +127,11 @@ func tryParts(ctx context.Context, c *cluster, place string, tenant *pb.Tenant) 
 				target.Set(same, value)
 			}
 		}
+		switch scheme, _, _ := strings.Cut(strings.ToLower(holder.Http.Url), "://"); scheme {
+		case "postgresql", "postgres", "s3", "dir", "glue":
+			// Only a warehouse's tenants can have such a URL, so it is checked once the destination exists.
+			holder.Http.Url, holder.Http.UrlPerTenant = "", true
+		}
 		holder.Http.Aws = nil // what is cleared here needs the destination's URL, batch or body
 		if mapping := holder.Http.Mapping; mapping != nil {
 			if mapping.Action = ""; mapping.Body == "" {

@@ -300,7 +300,7 @@ def targets(folder: Path) -> list[dict[str, Any]]:
         "failed_item": "item",
     }
     return [
-        without(every, "url_per_tenant", "aws", "mapping")
+        without(every, "url_per_tenant", "aws", "mapping", "warehouse")
         | {
             "url": "https://a.example/in",
             "headers": {"X-Key": SECRET},
@@ -363,6 +363,7 @@ def targets(folder: Path) -> list[dict[str, Any]]:
                 **of_flow,
             },
         },
+        {"url_per_tenant": True, "warehouse": "postgres"},
     ]
 
 
@@ -532,6 +533,7 @@ async def test_every_field_goes_round_trip(tofu: Tofu, client: Client, tmp_path:
         label: {"name": one["name"], "http": {"url": "https://b.example"}}
         for label, one in destinations.items()
     }
+    destinations["d4"]["http"] = https[4]  # A warehouse cannot become another kind of destination.
     destinations["d0"] |= {
         "tenant_endpoints_max": 1,
         "secrets_version": 2,

@@ -230,3 +230,21 @@ def test_wrong_names_and_blanks_are_refused(tofu):
         "needs api_key (the API key of the project)",
     ):
         assert words in tofu.said()
+
+
+async def test_a_warehouse_and_its_tenant_are_created_together(tofu, client):
+    """A plan tries a tenant's URL before the destination exists, and must not insist on HTTP."""
+    url = "postgresql://db.example/events"
+    tofu.write(
+        destination={"w": {"name": "tables", "recipe": "postgres"}},
+        tenant={
+            "t": {
+                "destination": "${spillway_destination.w.name}",
+                "name": "acme",
+                "http": {"url": url},
+            }
+        },
+    )
+    tofu.apply()
+    assert (await client.admin.get_tenant("tables", "acme")).http.url == url
+    assert tofu.plan() == {}

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from spillway.client.files.recipes import recipes
 from spillway.contract.http.seal_keys import new_key
+from spillway.contract.warehouses import KINDS
 from spillway.web.api import forms
 
 from tests.web.openapi import SCHEMAS, check_against_openapi
@@ -155,9 +156,11 @@ def test_a_recipe_is_applied_again_where_secrets_are_sealed(server, run, found):
     )
     own = {
         "retention.bytes_max": "500MiB",
-        "http.concurrency_max": "17",
+        "http.concurrency_max": "16",
         "http.headers.X-Own": "SECRET",
     }
+    if found.name in KINDS:
+        own = {"backoff_cap": "7m", "http.values.password": "SECRET"}
     apply(server, name, recipe=found.name, set=blanks, fields=own)
     for given in ({}, blanks):
         again = apply(server, name, recipe=found.name, set=given)
