@@ -117,7 +117,7 @@ lint: dev  ## check formatting, style, types, imports and generated code, and th
 	@.venv/bin/ruff format --check .
 	@$(call prettier,--check)
 	@.venv/bin/ruff check .
-	@.venv/bin/mypy foundation client broker cluster dispatcher web archive ingest cli
+	@.venv/bin/mypy foundation client broker cluster dispatcher web archive warehouse ingest cli
 	@.venv/bin/lint-imports
 	@$(PY) scripts/protos.py --check
 	@$(PY) scripts/openapi.py --check

@@ -18,7 +18,7 @@ compile() {
 }
 compile pyproject.toml --extra dev --output-file requirements/dev.txt
 compile pyproject.toml --extra broker --extra jwt --extra dispatch --extra web --extra archive --extra kafka --extra cli \
-  --constraint requirements/dev.txt --output-file requirements/run.txt
+  --extra postgres --extra parquet --constraint requirements/dev.txt --output-file requirements/run.txt
 compile pyproject.toml --extra peers --constraint requirements/dev.txt --output-file requirements/peers.txt
 printf 'hatchling\npip\nsetuptools\nwheel\n' | compile - --constraint requirements/dev.txt --output-file requirements/build.txt
 printf 'mypy\ntypes-grpcio\ntypes-protobuf\n' | compile - --constraint requirements/dev.txt --output-file requirements/native.txt

@@ -37,6 +37,7 @@ TYPED = (
     "spillway/web",
     "spillway/archive",
     "spillway/ingest",
+    "spillway/warehouse",
     "spillway/cli",
     "spillway/primitives",
     "spillway/system",

@@ -103,12 +103,17 @@ def _fits_as_json(content: bytes) -> bool:
         _decode(content)
     except (ValueError, RecursionError):
         return False
+    return not is_too_deep(content)
+
+
+def is_too_deep(content: bytes) -> bool:
+    """Returns whether a valid JSON object or array has more than DEPTH_MAX levels."""
     if content.count(b"{") + content.count(b"[") <= DEPTH_MAX:
-        return True
+        return False
     # By the text, because decoding keeps only the last value of a repeated name.
     return (
         max(accumulate(1 if bracket in b"[{" else -1 for bracket in _NO_BRACKETS.sub(b"", content)))
-        <= DEPTH_MAX
+        > DEPTH_MAX
     )
 
 

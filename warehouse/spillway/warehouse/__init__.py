@@ -1,0 +1,14 @@
+"""Loads each tenant's events from the archive into its own warehouse.
+
+program.py      `spillway load`
+metrics.py      what the loader reports
+loader.py       produces, leases and settles sync messages
+sync.py         one sync of one tenant
+reading.py      reads the archive for many syncs at once
+connections.py  makes a checked connection from a tenant's settings
+workers.py      the child processes, as the loader sees them
+worker.py       a child process, which makes rows and runs a writer
+writers/        one module for each kind of warehouse
+rows.py         makes rows from events; pure
+layout.py       the names and types of tables and columns, which are a stored format; pure
+"""

@@ -1,0 +1,95 @@
+"""Says what every writer promises.
+
+A writer blocks, and runs in a child process without the loader's environment. It can be killed or
+frozen at any moment, and another one may then take over. Readers must still never see a row twice.
+"""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Protocol
+
+import msgspec
+from spillway.archive.events import Place
+from spillway.warehouse.layout import Tables
+from spillway.warehouse.rows import Batch
+
+FORMAT = 1  # of the tables and of `Progress`
+CONNECT_SECONDS = 10
+STEP_SECONDS = 5.0  # after this long, `Writer.erase` returns as soon as it can
+
+# A `_key_digest`, or "" for all, with the latest `_accepted_at` that is erased.
+Erasures = dict[str, datetime]
+
+
+class WarehouseError(Exception):
+    """A warehouse failed, or its settings are wrong. The tenant sees the text."""
+
+
+class Busy(WarehouseError):
+    """Another writer is at work in the same warehouse."""
+
+
+class Connection(msgspec.Struct):
+    """Says how to reach one tenant's warehouse. Its secrets are in clear."""
+
+    kind: str
+    scheme: str
+    host: str
+    port: int | None
+    path: str  # without outer slashes; for the scheme "dir", the absolute path of the folder
+    schema: str
+    values: dict[str, str]
+    allow_private_addresses: bool = False
+    ca: str = ""  # PEM certificates to trust instead of the system's
+
+    def __repr__(self) -> str:
+        return f"<connection to {self.kind} at {self.host}>"
+
+    def required(self, name: str) -> str:
+        """Returns a value. Raises WarehouseError if it is missing."""
+        if not (value := self.values.get(name)):
+            raise WarehouseError(f"the setting {name} is missing; add it to the connection")
+        return value
+
+
+class ErasureMark(msgspec.Struct, frozen=True):
+    """Stands for the erasures of a tenant that ended up to a time. The checksum shows if another
+    one has become known among them."""
+
+    until_ms: int = -1
+    checksum: str = ""
+
+
+class Progress(msgspec.Struct):
+    """Says how far a warehouse is. It is stored there as JSON, together with the rows."""
+
+    tenant: str
+    format: int = FORMAT
+    since_ms: int = 0  # the tenant's setting; a change of it begins a reload
+    cursor: Place = (0, 0, 0)  # the events up to here are loaded
+    reloading_until_ms: int = -1  # the tables may already have events that came up to this time
+    erased: ErasureMark = ErasureMark()
+    erasing: ErasureMark | None = None  # what `erased` becomes after the last step
+    erasing_after: str = ""  # the last result of `Writer.erase`
+
+
+class Writer(Protocol):
+    """Writes one tenant's tables. Connecting creates nothing but a place for the progress. All
+    methods raise WarehouseError, after which only `close` may be called."""
+
+    tables: Tables
+    """What exists now."""
+    progress: Progress | None
+    """That of the last commit, or None before the first."""
+
+    def commit(self, batch: Batch, progress: Progress) -> None:
+        """Creates the missing tables and columns, and stores the rows together with the progress.
+        Up to `reloading_until_ms`, it skips each row whose id is in its table already."""
+
+    def erase(self, erasures: Erasures, after: str) -> str:
+        """Takes one step in deleting rows from all tables. `after` is "" for the first step.
+        Returns it for the next step, or "" after the last. A step may be repeated."""
+
+    def close(self) -> None:
+        """Releases the warehouse, and does not fail."""
