@@ -31,6 +31,7 @@ from spillway.client.programs.exit_codes import EXIT_CODES
 from spillway.dispatcher import program as dispatcher
 from spillway.dispatcher.preview import program as preview
 from spillway.ingest import program as ingest
+from spillway.warehouse import program as loader
 from spillway.web import program as web
 
 PAGE = Path(__file__).parents[1] / "docs" / "reference/cli.md"
@@ -119,6 +120,7 @@ def plugin_parser(name: str) -> argparse.ArgumentParser:
         "map": preview.parser,
         "web": web.parser,
         "archive": archive.parser,
+        "load": loader.parser,
         "ingest": ingest.parser,
     }
     with mock.patch.dict(os.environ, clear=True):  # some defaults come from environment variables

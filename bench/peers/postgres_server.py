@@ -60,6 +60,7 @@ def serve(directory: Path, _node_count: int, _queues: int) -> Iterator[Servers]:
                 "--auth=scram-sha-256",
                 f"--pwfile={inside}/password",
                 "--no-locale",
+                "--encoding=UTF8",
                 "--no-sync",
             ],
             directory,

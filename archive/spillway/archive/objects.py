@@ -109,6 +109,8 @@ class Archive:
     def __init__(self, store: Store) -> None:
         self.store = store
         self.bytes_read = self.bytes_written = self.objects_written = 0
+        self.only_lines_with = b""
+        """`events` leaves out the lines without these bytes, which saves parsing them."""
 
     async def label(self) -> Label:
         """Raises ArchiveError if this is no archive, or one that this version cannot read."""
@@ -273,7 +275,11 @@ class Archive:
             *lines, rest = _decompress(data).split(b"\n")
             if rest or len(lines) != count:
                 raise ValueError(f"it has {len(lines)} lines, but {count} were written")
-            return [(event := parse(line), event.unix_ms, line) for line in lines]
+            return [
+                (event := parse(line), event.unix_ms, line)
+                for line in lines
+                if self.only_lines_with in line
+            ]
         except _UNREADABLE as error:
             raise Damaged(
                 f"{self.store.where(one.path)} is truncated or damaged: {error}"

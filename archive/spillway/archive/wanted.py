@@ -35,7 +35,7 @@ class Wanted:
             policy.consent_categories,
             policy.segment_all,
             http is not None,
-            opt_outs.WAREHOUSE_QUERY in query,
+            opt_outs.WAREHOUSE_QUERY in query or bool(http and http.warehouse),
         )
         self._filters = filters
         self._categories_of = categories_of

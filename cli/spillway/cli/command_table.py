@@ -21,7 +21,7 @@ class Group(NamedTuple):
 HEADINGS: dict[str, dict[str, str | Group]] = {  # heading -> command -> its module in `commands`
     "Run Spillway": {
         **dict.fromkeys(
-            ("dev", "serve", "dispatch", "web", "archive", "ingest", "config", "restore"),
+            ("dev", "serve", "dispatch", "web", "archive", "load", "ingest", "config", "restore"),
             "plugin_help",
         ),
         "init": "init.command",

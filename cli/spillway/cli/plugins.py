@@ -70,6 +70,11 @@ PLUGINS = {
         "Writes a destination's messages to an object store.",
         ("spillway archive archive", "spillway archive archive ./events --every 5m"),
     ),
+    "load": Plugin(
+        "all",
+        "Loads archived events into the warehouses of tenants.",
+        ("spillway load", "spillway load ./events --every 1m"),
+    ),
     "web": Plugin(
         "web",
         "Serves the console and the HTTP/JSON API.",

@@ -1,9 +1,9 @@
-"""Has both ends of a child process that evaluates mappings, with limits of time and memory and a
+"""Has both ends of a child process that does risky work, with limits of time and memory and a
 low priority.
 
-Dispatchers use such processes for long evaluations, and `spillway web` for previews. The child
-reads jobs from its standard input, a socket, and ends when that closes. So it never outlives its
-parent by more than one job.
+Dispatchers use such processes for long evaluations, `spillway web` for previews, and loaders for
+warehouses. The child reads jobs from its standard input, a socket, and ends when that closes. So it
+never outlives its parent by more than one job.
 """
 
 from __future__ import annotations
@@ -116,17 +116,21 @@ def fault_of_job(code: int) -> str:
     return ""
 
 
-def serve(respond: Callable[[bytes], bytes]) -> None:
+def serve(
+    respond: Callable[[bytes], bytes],
+    cpu_seconds: float | None = None,
+    memory_bytes: int | None = None,
+) -> None:
     """Makes this process a child, and responds to jobs until its parent goes. What it has loaded
     before counts for no job."""
-    _limit()
+    _limit(memory_bytes or MEMORY_BYTES_MAX)
     with socket.socket(fileno=0) as peer, peer.makefile("rb") as jobs:
         try:
             peer.sendall(b"\1")
             while head := jobs.read(LENGTH_BYTES):
                 job = jobs.read(int.from_bytes(head))
                 # Ends the process, as nothing else interrupts the engine.
-                signal.setitimer(signal.ITIMER_PROF, CPU_SECONDS_MAX)
+                signal.setitimer(signal.ITIMER_PROF, cpu_seconds or CPU_SECONDS_MAX)
                 response = respond(job)
                 signal.setitimer(signal.ITIMER_PROF, 0)
                 peer.sendall(len(response).to_bytes(LENGTH_BYTES) + response)
@@ -134,12 +138,12 @@ def serve(respond: Callable[[bytes], bytes]) -> None:
             os._exit(OUT_OF_MEMORY)  # before the socket closes, which has it killed
 
 
-def _limit() -> None:
+def _limit(memory_bytes: int) -> None:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a dump would have secrets
     with suppress(OSError, ValueError):  # only Linux has these
         most = (
             int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
-            + MEMORY_BYTES_MAX
+            + memory_bytes
         )
         resource.setrlimit(resource.RLIMIT_AS, (most, most))
         # If the machine lacks memory, it goes before its parent.

@@ -59,7 +59,7 @@ UNFILLED = {
     "init",
 }
 # These run until they are ended.
-GOES_ON = re.compile(r"spillway (serve|dev|dispatch|web|archive|ingest)\b|--watch")
+GOES_ON = re.compile(r"spillway (serve|dev|dispatch|web|archive|load|ingest)\b|--watch")
 # Printed once it works.
 SAYS = {
     "web": "the console",

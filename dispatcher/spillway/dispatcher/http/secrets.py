@@ -16,7 +16,7 @@ from spillway.contract.http.authentication import logins_of
 from spillway.contract.http.fields import SECRET_PARTS, with_texts
 from spillway.contract.http.sealed import Owner
 from spillway.contract.http.secrets import REFERENCE, REFERENCE_FORMS, expanded
-from spillway.dispatcher.http.keyring import Keyring
+from spillway.system.keyring import Keyring
 
 H = TypeVar("H", Endpoint, HttpTarget)
 FILE_BYTES_MAX = 1 << 20

@@ -16,7 +16,6 @@ from spillway.contract.http.customers import added_login
 from spillway.contract.http.sealed import Owner, has_sealed, secrets_of
 from spillway.contract.http.secrets import SEALED, wrapper_names
 from spillway.dispatcher.http.failure_text import CLIENT_CERTIFICATE
-from spillway.dispatcher.http.keyring import Keyring
 from spillway.dispatcher.http.logins.authenticator import Authenticator, TenantLogin
 from spillway.dispatcher.http.logins.aws_keys import NONE, Aws
 from spillway.dispatcher.http.logins.kinds import Logins
@@ -33,6 +32,7 @@ from spillway.dispatcher.mapping.request_line import RequestLine
 from spillway.dispatcher.mapping.runner import Runner
 from spillway.dispatcher.mapping.steps import steps_of
 from spillway.dispatcher.ports import Clocks, Target
+from spillway.system.keyring import Keyring
 from spillway.v1 import http_pb2
 
 SENDERS_MAX = 16_384  # of tenants, in all destinations

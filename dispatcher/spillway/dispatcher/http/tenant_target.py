@@ -17,11 +17,11 @@ from spillway.contract.http.inheritance import Effective, at_login_server, effec
 from spillway.contract.http.sealed import Owner
 from spillway.contract.http.secrets import SEALED_PREFIX, used_in
 from spillway.dispatcher.http.account_urls import NO_ACCOUNT, at_account
-from spillway.dispatcher.http.keyring import Keyring
 from spillway.dispatcher.http.resolved_target import ResolvedTarget
 from spillway.dispatcher.http.secrets import PEM_MARK, opened, resolved, values_of
 from spillway.dispatcher.http.signing import still_signing
 from spillway.dispatcher.ports import Target
+from spillway.system.keyring import Keyring
 
 SECRETS_SECONDS = 2.0  # for which a secret is used before it is read again
 # While a signing secret is about to end, the time of day is checked this often, because that clock

@@ -7,10 +7,10 @@ from spillway.client import Batch, HttpTarget
 from spillway.contract.http.rotation import INHERITED, end_text, new_signing_secret
 from spillway.contract.http.seal_keys import PrivateKeys, new_key
 from spillway.contract.http.sealed import Owner, signing_secret_id, with_secrets
-from spillway.dispatcher.http import keyring
 from spillway.dispatcher.http.result import Failure, Result
 from spillway.dispatcher.http.tenant_senders import SENDERS_MAX, Shared, TenantSenders
 from spillway.dispatcher.ports import Clocks, Target
+from spillway.system import keyring
 from spillway.v1.http_pb2 import Endpoint
 
 from tests.unit.dispatcher.http.leased import guarded

@@ -1,4 +1,4 @@
-"""Opens sealed secrets with the keys of the dispatcher's file, and remembers them, so that no
+"""Opens sealed secrets with the keys of a program's file, and remembers them, so that no
 request waits for that."""
 
 from __future__ import annotations

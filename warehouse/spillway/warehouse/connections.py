@@ -1,0 +1,68 @@
+"""Makes the connection to a tenant's warehouse from its settings and those of its destination.
+
+The rules of HTTP targets decide what a tenant inherits. So a URL that a customer has set gets
+neither the destination's credentials nor its right to private addresses.
+"""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from spillway.client import Destination, Endpoint
+from spillway.contract.http.customers import URL, value_part
+from spillway.contract.http.inheritance import effective
+from spillway.contract.http.sealed import Owner
+from spillway.contract.warehouses import KINDS, location_of
+from spillway.system.keyring import Keyring
+from spillway.warehouse.layout import table_name
+from spillway.warehouse.workers import LoaderError
+from spillway.warehouse.writers.interface import Connection, WarehouseError
+
+# Any other value could send the operator's credentials elsewhere, or name another tenant's tables.
+CUSTOMER_VALUES = ("since", "user", "password", "access_key_id", "secret_access_key")
+_SCHEMA = re.compile(r"\w{1,63}", re.ASCII)
+
+
+def connection_of(
+    destination: Destination, tenant: str, endpoint: Endpoint, keyring: Keyring, directory: Path
+) -> Connection:
+    """Raises WarehouseError for wrong settings, and LoaderError if a secret cannot be opened."""
+    if destination.http is None or destination.http.warehouse not in KINDS:
+        raise LoaderError(f"{destination.name!r} is no kind of warehouse that this version knows")
+    try:
+        found = effective(
+            keyring.opened(destination.http, Owner(destination.name)),
+            keyring.opened(endpoint, Owner(destination.name, tenant)),
+        )
+    except ValueError as error:
+        raise LoaderError(str(error).replace("dispatcher", "loader")) from None
+    target, by_customer = found.target, URL in endpoint.set_by_customer
+    for name in () if by_customer else found.own.values:
+        if name not in CUSTOMER_VALUES and value_part(name) in endpoint.set_by_customer:
+            raise WarehouseError(
+                f"an operator has set the URL, so only they can set {name}; remove it"
+            )
+    try:
+        location = location_of(target.warehouse, target.url, by_customer)
+    except ValueError as error:
+        raise WarehouseError(f"url: {error}") from None
+    schema = target.values.get("schema") or table_name(tenant) or "spillway"
+    if not _SCHEMA.fullmatch(schema):
+        raise WarehouseError(
+            "the setting schema must have up to 63 letters, digits and underscores"
+        )
+    path = location.path
+    if location.scheme == "dir":
+        path = str(directory.absolute() / location.host / path)
+    return Connection(
+        target.warehouse,
+        location.scheme,
+        location.host,
+        location.port,
+        path,
+        schema,
+        dict(target.values),
+        target.allow_private_addresses,
+        target.tls.ca if target.tls else "",
+    )

@@ -1,0 +1,134 @@
+"""Runs the loader as a program: `spillway load`."""
+
+from __future__ import annotations
+
+import argparse
+import os
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
+from functools import partial
+from pathlib import Path
+
+from spillway.archive.program import STORE
+from spillway.client.errors import SpillwayError
+from spillway.client.files.policy_file import parse_duration
+from spillway.client.programs.connecting import add_arguments, connect, from_arguments
+from spillway.client.programs.exit_codes import exit_code_of
+from spillway.client.programs.monitoring import add_log_arguments, add_monitor_arguments, publish
+from spillway.client.programs.running import Failed, option_type, run_program, stop_on_signals
+from spillway.system.stores import open_store
+from spillway.warehouse.loader import SYNCS, Loader, Settings, log
+from spillway.warehouse.metrics import collect
+
+EVERY_SECONDS_MIN, EVERY_SECONDS_MAX = 1, 86_400
+SYNCS_MIN, SYNCS_MAX = 2, 128  # with one, a warehouse that hangs would stop all others
+GC_OBJECTS = 50_000
+
+
+def parser() -> argparse.ArgumentParser:
+    """Returns the parser of `spillway load`."""
+    out = argparse.ArgumentParser(
+        prog="spillway load",
+        description=(
+            "Loads each tenant's events from the archive into its own warehouse. Any number of "
+            "loaders may run; they share the work."
+        ),
+    )
+    out.add_argument(
+        "store",
+        metavar="STORE",
+        type=option_type(open_store),
+        nargs="?",
+        default=STORE,
+        help="the store that `spillway archive` writes to (default: ./%(default)s)",
+    )
+    out.add_argument(
+        "--destination",
+        metavar="PATTERN",
+        action="append",
+        help="load only these warehouses; may be repeated (default: all)",
+    )
+    out.add_argument(
+        "--every",
+        metavar="DURATION",
+        type=option_type(_every),
+        help="time between a tenant's syncs (default: 5m for PostgreSQL, otherwise 1h)",
+    )
+    out.add_argument(
+        "--syncs",
+        metavar="N",
+        type=option_type(_syncs),
+        default=SYNCS,
+        help="syncs at a time, each in its own process (default: %(default)s)",
+    )
+    out.add_argument(
+        "--directory",
+        metavar="DIR",
+        type=Path,
+        default=Settings.directory,
+        help="the folder that dir:// URLs are relative to (default: ./%(default)s)",
+    )
+    out.add_argument(
+        "--seal-keys",
+        metavar="FILE",
+        type=option_type(_seal_keys),
+        default=os.environ.get("SPILLWAY_SEAL_KEYS") or None,
+        help="private keys that decrypt sealed secrets (env var: SPILLWAY_SEAL_KEYS)",
+    )
+    out.add_argument("--name", default="", help="display name of this loader")
+    add_arguments(out)
+    add_monitor_arguments(out)
+    add_log_arguments(out)
+    return out
+
+
+def _every(text: str) -> float:
+    if not EVERY_SECONDS_MIN <= (seconds := parse_duration(text)) <= EVERY_SECONDS_MAX:
+        raise ValueError(f"must be 1s to 24h, not {text}")
+    return seconds
+
+
+def _syncs(text: str) -> int:
+    if not text.isdecimal() or not SYNCS_MIN <= int(text) <= SYNCS_MAX:
+        raise ValueError(f"must be {SYNCS_MIN} to {SYNCS_MAX}, not {text}")
+    return int(text)
+
+
+def _seal_keys(text: str) -> Path:
+    from spillway.contract.http.seal_keys import PrivateKeys
+
+    PrivateKeys(Path(text))  # raises ValueError now, and not in every sync
+    return Path(text)
+
+
+async def load(options: argparse.Namespace) -> None:
+    """Loads until SIGTERM or SIGINT."""
+    settings = Settings(
+        options.destination or ["*"],
+        options.every,
+        options.syncs,
+        options.directory,
+        options.seal_keys,
+        options.name,
+    )
+    try:
+        async with AsyncExitStack() as stack, connect(from_arguments(options)) as client:
+            loader = Loader(client, options.store, settings)
+            stop_on_signals(stack, loader.stop)
+            await publish(
+                stack,
+                options,
+                "spillway-loader",
+                loader.unready,
+                partial(collect, loader),
+                options.name,
+            )
+            log.info("loading warehouses from %s", options.store.url)
+            await loader.run()
+    except SpillwayError as error:
+        raise Failed(f"cannot load warehouses: {error}", exit_code_of(error)) from None
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Runs the loader and returns the exit code, which is 0 after a signal."""
+    return run_program(parser(), argv, load, log.error, GC_OBJECTS)

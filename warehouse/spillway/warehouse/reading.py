@@ -1,0 +1,129 @@
+"""Reads the archive and the list of erasures for many syncs at once.
+
+Tenants share objects, so their syncs need the same listings, indexes and bytes at about the same
+time. Objects never change, and can be cached. A listing serves a sync only if it began after that
+sync got its watermark: an older one could lack events that the cursor is about to pass.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import re
+from collections.abc import Awaitable, Callable, Hashable
+from functools import partial
+from typing import Any, NoReturn, TypeVar
+
+import msgspec
+from spillway.archive import erasures
+from spillway.archive.erasures import RUNNING, Entry
+from spillway.archive.errors import Damaged
+from spillway.archive.objects import Archive, Block, Object, OnDamage
+from spillway.client import Admin
+from spillway.primitives.bounded_map import BoundedMap
+from spillway.system.stores import Store
+
+PAGE_BYTES = 256 << 10
+PAGES_MAX, INDEXES_MAX, LISTINGS_MAX = 512, 512, 256
+
+T = TypeVar("T")
+
+
+def stop_at_damage(error: Damaged) -> NoReturn:
+    """Keeps a cursor from passing events that could not be read."""
+    raise error
+
+
+class _SharedReads:
+    """Lets callers share reads that are under way or have succeeded."""
+
+    def __init__(self, most: int, tick: Callable[[], int]) -> None:
+        self.reads: BoundedMap[Hashable, tuple[int, asyncio.Future[Any]]] = BoundedMap(most)
+        self._tick = tick
+
+    async def get(self, key: Hashable, read: Callable[[], Awaitable[T]], after: int = 0) -> T:
+        """Returns the result of a read that began after the given tick."""
+        began, task = self.reads.get(key, (0, None))
+        if task is None or began < after or (task.done() and _has_failed(task)):
+            began, task = self._tick(), asyncio.ensure_future(read())
+            task.add_done_callback(_has_failed)  # its callers may all have left
+        self.reads.put(key, (began, task))
+        result: T = await asyncio.shield(task)
+        return result
+
+
+def _has_failed(task: asyncio.Future[Any]) -> bool:
+    return task.cancelled() or task.exception() is not None
+
+
+class SharedArchive:
+    """Has what the syncs of one loader share."""
+
+    def __init__(self, store: Store, admin: Admin) -> None:
+        self.archive = Archive(store)
+        self.tick = itertools.count(1).__next__
+        self.pages = _SharedReads(PAGES_MAX, self.tick)
+        self.indexes = _SharedReads(INDEXES_MAX, self.tick)
+        self.listings = _SharedReads(LISTINGS_MAX, self.tick)
+        self.erasures: dict[str, dict[str, int]] = {}
+        """Tenant -> digest -> the time up to which events are erased."""
+        self._admin = admin
+        self._cursor: str | None = None
+
+    async def poll_erasures(self) -> None:
+        """Learns of finished erasures. A running one has no time yet, and comes again."""
+        entries, cursor = await erasures.listed(self._admin, self._cursor or "")
+        if self._cursor is None:  # the cluster has forgotten the old ones
+            for file in (await erasures.stored(self.archive)).values():
+                entries += file.erasures
+        self._cursor = cursor
+        for tenant, digest, until_ms in entries:
+            if until_ms != RUNNING:
+                users = self.erasures.setdefault(tenant, {})
+                users[digest] = max(until_ms, users.get(digest, 0))
+
+    def forget_events(self) -> None:
+        """Drops the cached bytes, which may be those of users who are erased by now."""
+        self.pages.reads.clear()
+
+
+class TenantArchive(Archive):
+    """Is the archive as one sync reads it. It has all that was archived before it was made."""
+
+    def __init__(self, shared: SharedArchive, tenant: str) -> None:
+        super().__init__(shared.archive.store)
+        self.tenant = tenant
+        self.only_lines_with = b'"tenant":' + msgspec.json.encode(tenant)
+        self._shared = shared
+        self._made = shared.tick()
+        self._listed: set[str] = set()
+
+    async def erasures(self) -> list[Entry]:
+        """Returns the tenant's finished erasures."""
+        await self._shared.listings.get("erasures", self._shared.poll_erasures, self._made)
+        users = self._shared.erasures.get(self.tenant, {})
+        return [Entry(self.tenant, digest, until_ms) for digest, until_ms in users.items()]
+
+    async def _folders(self, below: str, form: re.Pattern[str], on_damage: OnDamage) -> list[str]:
+        read = partial(super()._folders, below, form, stop_at_damage)
+        return await self._shared.listings.get(below, read, self._made)
+
+    async def objects(self, hour: str, on_damage: OnDamage) -> list[Object]:
+        # A reader asks again when a scrub has replaced an object, and then needs a new listing.
+        after = self._shared.tick() if hour in self._listed else self._made
+        self._listed.add(hour)
+        read = partial(self._shared.archive.objects, hour, stop_at_damage)
+        return await self._shared.listings.get(hour, read, after)
+
+    async def blocks(self, one: Object) -> list[Block] | None:
+        return await self._shared.indexes.get(one, partial(self._shared.archive.blocks, one))
+
+    async def _get(self, path: str, start: int = 0, end: int | None = None) -> bytes:
+        if end is None or end - start > PAGE_BYTES:  # so much is of this tenant alone
+            return await self.store.get(path, start, end)
+        parts = []
+        for offset in range(start - start % PAGE_BYTES, end, PAGE_BYTES):
+            read = partial(self.store.get, path, offset, offset + PAGE_BYTES)
+            page = await self._shared.pages.get((path, offset), read)
+            parts.append(page[max(0, start - offset) : end - offset])
+        return b"".join(parts)

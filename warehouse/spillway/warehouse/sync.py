@@ -1,0 +1,176 @@
+"""Brings one tenant's warehouse up to date, or a bounded step nearer to that.
+
+The warehouse itself stores how far it is, so a sync can be repeated or broken off at any moment.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from contextlib import aclosing
+from datetime import UTC, datetime, timedelta
+
+import msgspec
+from msgspec.structs import replace
+from spillway.archive.erasures import Entry, Erased
+from spillway.archive.events import EPOCH, Event, Place, ms_of, time_text
+from spillway.archive.merging import Selection, merged
+from spillway.archive.objects import HOUR_MS
+from spillway.archive.wanted import Wanted
+from spillway.contract.warehouses import since_ms
+from spillway.warehouse.reading import TenantArchive, stop_at_damage
+from spillway.warehouse.worker import Commit, Erase, Open
+from spillway.warehouse.workers import Ask, LoaderError
+from spillway.warehouse.writers.interface import (
+    FORMAT,
+    Connection,
+    ErasureMark,
+    Progress,
+    WarehouseError,
+)
+
+# These bound the memory for one commit.
+COMMIT_EVENTS, COMMIT_BYTES = 10_000, 8 << 20
+
+
+class Sync:
+    """Its methods raise WarehouseError for a fault of the tenant's, and SpillwayError or StoreError
+    for one of the operator's."""
+
+    def __init__(self, ask: Ask, archive: TenantArchive, wanted: Wanted, seconds: float) -> None:
+        """After `seconds`, it stops as soon as it has made some progress."""
+        self.loaded = 0  # events
+        self.gap = ""  # says which events had left the archive before they could be loaded
+        self.progress = Progress(archive.tenant)
+        self._ask = ask
+        self._archive = archive
+        self._wanted = wanted
+        self._now = asyncio.get_running_loop().time
+        self._deadline = self._now() + seconds
+        self._events: list[Event] = []
+        self._event_bytes = 0
+        self._erasures: list[Entry] = []
+
+    async def open(self, connection: Connection) -> None:
+        """Connects, and moves the cursor if the tenant has changed `since`."""
+        try:
+            since = since_ms(connection.values.get("since", ""))
+        except ValueError as error:
+            raise WarehouseError(f"since: {error}") from None
+        stored = (await self._ask(Open(connection))).progress
+        self._erasures = sorted(await self._archive.erasures())
+        progress = stored or self.progress
+        if progress.format != FORMAT:
+            raise LoaderError(f"the tables have format {progress.format}; upgrade this loader")
+        if progress.tenant != self._archive.tenant:
+            raise WarehouseError(
+                "these tables are another tenant's; choose another schema or folder"
+            )
+        if progress.since_ms != since:
+            loaded_until = max(progress.reloading_until_ms, progress.cursor[0])
+            progress = replace(
+                progress, since_ms=since, cursor=_before(since), reloading_until_ms=loaded_until
+            )
+        self.progress = progress
+
+    async def run(self, until_ms: int) -> bool:
+        """Applies new erasures, and then loads the events that came before a time. Returns whether
+        it has finished."""
+        finished = await self._erase() and await self._load(until_ms)
+        await self.commit()
+        return finished
+
+    async def commit(self) -> None:
+        """Stores the events that were read, and the progress."""
+        await self._ask(Commit(self._events, self.progress))
+        self.loaded += len(self._events)
+        self._events, self._event_bytes = [], 0
+
+    def _mark(self, until_ms: int) -> ErasureMark:
+        covered = [entry for entry in self._erasures if entry.until_ms <= until_ms]
+        if not covered:
+            return ErasureMark()
+        return ErasureMark(until_ms, hashlib.sha256(msgspec.json.encode(covered)).hexdigest())
+
+    async def _erase(self) -> bool:
+        progress = self.progress
+        newest = self._mark(max((entry.until_ms for entry in self._erasures), default=-1))
+        if progress.erasing is None or progress.erasing != self._mark(progress.erasing.until_ms):
+            progress.erasing, progress.erasing_after = newest, ""
+        done = progress.erased
+        if done != self._mark(done.until_ms):  # an older erasure has come late, so all are repeated
+            done = ErasureMark()
+        due = {
+            entry.digest: EPOCH + timedelta(milliseconds=entry.until_ms)
+            for entry in self._erasures
+            if entry.until_ms > done.until_ms
+        }
+        while due:
+            progress.erasing_after = (await self._ask(Erase(due, progress.erasing_after))).after
+            if not progress.erasing_after:
+                break
+            if self._now() > self._deadline:
+                return False
+        progress.erased, progress.erasing = progress.erasing, None
+        return True
+
+    async def _load(self, until_ms: int) -> bool:
+        progress = self.progress
+        oldest = await anext(self._archive.hours(0, until_ms, stop_at_damage), None)
+        if oldest is None:
+            return True
+        if _before(progress.since_ms) < progress.cursor < _before(_start_of(oldest)):
+            self.gap = (
+                f"any events from {time_text(progress.cursor[0])} to {time_text(_start_of(oldest))}"
+                " are missing, because the archive no longer has that time"
+            )
+        erased = Erased(self._erasures)
+        # Hour by hour, so that the deadline also holds where the tenant has no events.
+        async for hour in self._archive.hours(progress.cursor[0], until_ms, stop_at_damage):
+            start = _start_of(hour)
+            end = min(until_ms, start + HOUR_MS)
+            if not await self._load_span(Selection(start, end, self._archive.tenant), erased):
+                return False
+            progress.cursor = max(progress.cursor, _before(end))
+            if end < until_ms and self._now() > self._deadline:
+                return False
+        progress.cursor = max(progress.cursor, _before(until_ms))
+        return True
+
+    async def _load_span(self, span: Selection, erased: Erased) -> bool:
+        read = 0
+        async with aclosing(
+            merged(self._archive, span, self.progress.cursor, stop_at_damage)
+        ) as batches:
+            async for batch in batches:
+                for place, event in batch:
+                    if (
+                        not erased.covers(event.tenant, event.key, place[0])
+                        and self._wanted.passes(event)
+                        and not await self._wanted.opts_out(event)
+                    ):
+                        self._events.append(event)
+                        self._event_bytes += len(event.content) + sum(
+                            map(len, event.headers.values())
+                        )
+                self.progress.cursor = batch[-1][0]
+                read += len(batch)
+                if (
+                    max(read, len(self._events)) >= COMMIT_EVENTS
+                    or self._event_bytes >= COMMIT_BYTES
+                ):
+                    if self._now() > self._deadline:
+                        return False
+                    await self.commit()
+                    read = 0
+                await asyncio.sleep(0)  # other syncs share this loop
+        return True
+
+
+def _before(unix_ms: int) -> Place:
+    """Returns the place before every event of a time. Shard numbers begin at 1."""
+    return unix_ms, 0, 0
+
+
+def _start_of(hour: str) -> int:
+    return ms_of(datetime.strptime(hour, "dt=%Y-%m-%d/hour=%H").replace(tzinfo=UTC))

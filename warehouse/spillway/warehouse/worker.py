@@ -1,0 +1,128 @@
+"""Is a child process of the loader, which serves one sync at a time.
+
+Drivers block, and a tenant's server can make them hang or use much memory. Here that harms no other
+tenant, and the drivers find none of the loader's credentials in their environment.
+"""
+
+from __future__ import annotations
+
+import gc
+import importlib
+import traceback
+from datetime import UTC, datetime
+
+import msgspec
+from spillway.archive.events import Event
+from spillway.system.child import serve
+from spillway.warehouse.rows import Batch
+from spillway.warehouse.writers.interface import (
+    Busy,
+    Connection,
+    Erasures,
+    Progress,
+    WarehouseError,
+    Writer,
+)
+
+JOB_SECONDS_MAX = 240.0
+ADDRESS_SPACE_BYTES = 4 << 30  # Arrow reserves far more than it uses
+GC_OBJECTS = 100_000  # rows make many objects, and no cycles
+
+
+class Open(msgspec.Struct, tag=True):
+    """Connects, and responds with the stored progress."""
+
+    connection: Connection
+
+
+class Commit(msgspec.Struct, tag=True):
+    """Stores events together with the progress."""
+
+    events: list[Event]
+    progress: Progress
+
+
+class Erase(msgspec.Struct, tag=True):
+    """Takes one step of `Writer.erase`."""
+
+    erasures: Erasures
+    after: str
+
+
+class Close(msgspec.Struct, tag=True):
+    """Disconnects."""
+
+
+Job = Open | Commit | Erase | Close
+
+
+class Response(msgspec.Struct):
+    """Says how a job went."""
+
+    progress: Progress | None = None
+    after: str = ""
+    busy: bool = False
+    warehouse_error: str = ""
+    own_error: str = ""  # for which the tenant is not to blame
+
+
+_decode_job = msgspec.json.Decoder(Job).decode
+
+
+class Worker:
+    """Does the jobs. It disconnects after one that fails."""
+
+    def __init__(self) -> None:
+        self._writer: Writer | None = None
+
+    def respond(self, job: bytes) -> bytes:
+        """Returns the encoded Response to an encoded Job."""
+        try:
+            return msgspec.json.encode(self._run(_decode_job(job)))
+        except Busy:
+            failure = Response(busy=True)
+        except WarehouseError as error:
+            failure = Response(warehouse_error=str(error) or "the warehouse failed")
+        except Exception as error:
+            # Its text may quote an event or a secret.
+            place = traceback.extract_tb(error.__traceback__)[-1]
+            failure = Response(
+                own_error=f"{type(error).__name__} at {place.filename}:{place.lineno}"
+            )
+        self._close()
+        return msgspec.json.encode(failure)
+
+    def _run(self, job: Job) -> Response:
+        if isinstance(job, Open):
+            return self._open(job.connection)
+        if isinstance(job, Close):
+            self._close()
+            return Response()
+        assert self._writer is not None
+        if isinstance(job, Erase):
+            return Response(after=self._writer.erase(job.erasures, job.after))
+        batch = Batch(self._writer.tables, datetime.now(UTC))
+        for event in job.events:
+            batch.add(event)
+        self._writer.commit(batch, job.progress)
+        return Response()
+
+    def _open(self, connection: Connection) -> Response:
+        try:
+            module = importlib.import_module(f"spillway.warehouse.writers.{connection.kind}")
+        except ModuleNotFoundError as error:
+            return Response(
+                own_error=f"{error.name} is missing; install spillway-queue[{connection.kind}]"
+            )
+        self._writer = writer = module.connect(connection)
+        return Response(writer.progress)
+
+    def _close(self) -> None:
+        if self._writer is not None:
+            self._writer.close()
+        self._writer = None
+
+
+if __name__ == "__main__":
+    gc.set_threshold(GC_OBJECTS)
+    serve(Worker().respond, JOB_SECONDS_MAX, ADDRESS_SPACE_BYTES)

@@ -1,0 +1,79 @@
+"""Lends each sync a child process, and replaces those that hang or crash."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from functools import partial
+
+import msgspec
+from spillway.client import SpillwayError
+from spillway.system.child import Child
+from spillway.warehouse import worker
+from spillway.warehouse.worker import JOB_SECONDS_MAX, Close, Job, Open, Response
+from spillway.warehouse.writers.interface import Busy, WarehouseError
+
+OPEN_SECONDS_MAX = 60.0
+Ask = Callable[[Job], Awaitable[Response]]
+
+
+class LoaderError(SpillwayError):
+    """A sync failed for a reason that only an operator can remove."""
+
+
+class Workers:
+    """Keeps idle children. The caller limits how many are in use."""
+
+    def __init__(self) -> None:
+        self._idle: list[Child] = []
+
+    @asynccontextmanager
+    async def session(self) -> AsyncIterator[Ask]:
+        """Yields a function that does a job, and raises WarehouseError and LoaderError. The first
+        job must be Open."""
+        try:
+            child = self._idle.pop() if self._idle else Child(worker.__name__, 0, urgent=True)
+        except OSError as error:
+            raise LoaderError(f"a worker process cannot start: {error}") from None
+        is_reusable = False
+        try:
+            yield partial(_ask, child)
+            await _ask(child, Close())
+            is_reusable = True
+        except WarehouseError:
+            # A new process would make every sync of a dead warehouse expensive.
+            if child.process.poll() is None:
+                await _ask(child, Close())
+                is_reusable = True
+            raise
+        finally:
+            if is_reusable:
+                self._idle.append(child)
+            else:
+                child.end()
+
+    def close(self) -> None:
+        """Ends the idle children."""
+        while self._idle:
+            self._idle.pop().end()
+
+
+async def _ask(child: Child, job: Job) -> Response:
+    seconds = OPEN_SECONDS_MAX if isinstance(job, Open) else JOB_SECONDS_MAX
+    try:
+        async with asyncio.timeout(seconds):
+            encoded = await child.ask(msgspec.json.encode(job))
+    except TimeoutError:
+        child.end()
+        raise WarehouseError(f"the warehouse did not respond within {seconds:g} s") from None
+    except (OSError, EOFError):
+        raise LoaderError(f"a worker process ended with exit code {child.end()}") from None
+    response = msgspec.json.decode(encoded, type=Response)
+    if response.busy:
+        raise Busy
+    if response.warehouse_error:
+        raise WarehouseError(response.warehouse_error)
+    if response.own_error:
+        raise LoaderError(response.own_error)
+    return response
