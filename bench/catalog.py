@@ -30,6 +30,7 @@ from bench.workloads import (
     round_trip,
     tracing,
     transfer,
+    warehouse,
     web,
 )
 
@@ -67,6 +68,7 @@ WORKLOADS = {
     "slow-urls": Workload(real_job.slow_urls),
     "mapping": Workload(mapping.measure, limits=False),
     "archive": Workload(archive.measure, limits=False),
+    "warehouse": Workload(warehouse.measure, limits=False),
     "console": Workload(console.measure, limits=False),
     "failover": Workload(lambda p: failover.measure(p.directory, p.size(6.0, 4.0))),
     "changes": Workload(lambda p: changes.measure(p.directory, p.size(3_000.0, 500.0))),

@@ -31,7 +31,9 @@ SETTINGS = {
 
 
 @contextmanager
-def serve(directory: Path, _node_count: int, _queues: int) -> Iterator[Servers]:
+def serve(
+    directory: Path, _node_count: int, _queues: int, tuning: dict[str, str] = SETTINGS
+) -> Iterator[Servers]:
     """Creates a database, and runs one server on it."""
     (port,) = free_ports(1)
     program, home, passfile = _program(), directory / "postgres", directory / "passfile"
@@ -69,7 +71,7 @@ def serve(directory: Path, _node_count: int, _queues: int) -> Iterator[Servers]:
         children.start(initdb).succeed(START_SECONDS)
 
         settings = {
-            **SETTINGS,
+            **tuning,
             "listen_addresses": "127.0.0.1",
             "port": str(port),
             "unix_socket_directories": "",

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from spillway.client import Destination, Endpoint
 from spillway.contract.http.customers import URL, value_part
+from spillway.contract.http.guard import GUARDS
 from spillway.contract.http.inheritance import effective
 from spillway.contract.http.sealed import Owner
 from spillway.contract.warehouses import KINDS, location_of
@@ -38,6 +39,10 @@ def connection_of(
     except ValueError as error:
         raise LoaderError(str(error).replace("dispatcher", "loader")) from None
     target, by_customer = found.target, URL in endpoint.set_by_customer
+    if target.secrets.keys() - {*GUARDS}:
+        raise LoaderError(
+            "a loader cannot read http.secrets; put them in http.values, and seal them"
+        )
     for name in () if by_customer else found.own.values:
         if name not in CUSTOMER_VALUES and value_part(name) in endpoint.set_by_customer:
             raise WarehouseError(

@@ -11,12 +11,13 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import NamedTuple
 
+from spillway.archive.errors import Damaged
 from spillway.archive.events import ms_of, time_text
 from spillway.archive.wanted import Wanted, own_categories
 from spillway.client import (
@@ -26,14 +27,14 @@ from spillway.client import (
     PermissionDenied,
     Producer,
     Record,
+    ResourceExhausted,
     SpillwayError,
-    Unauthenticated,
+    Unavailable,
 )
 from spillway.contract.event_names import filter_of
 from spillway.contract.limits import ENDPOINT_SUFFIXES
 from spillway.contract.trial import TEST_HEADER
 from spillway.contract.warehouses import SYNC_KEY
-from spillway.primitives.bounded_map import BoundedMap
 from spillway.primitives.cancelling import cancel_all
 from spillway.system.keyring import Keyring
 from spillway.system.stores import Store, StoreError
@@ -42,6 +43,8 @@ from spillway.v1.queue_service_pb2 import OUTCOME_ACK, OUTCOME_SKIP, OUTCOME_THR
 from spillway.warehouse.connections import connection_of
 from spillway.warehouse.reading import SharedArchive, TenantArchive
 from spillway.warehouse.sync import Sync
+from spillway.warehouse.turns import Turns
+from spillway.warehouse.worker import ERROR_LENGTH_MAX
 from spillway.warehouse.workers import LoaderError, Workers
 from spillway.warehouse.writers.interface import Busy, WarehouseError
 
@@ -52,15 +55,19 @@ EVERY_SECONDS = {"postgres": 300.0, "parquet": 3600.0, "iceberg": 3600.0}
 SYNCS = 8
 SYNC_SECONDS = 20.0  # after this long, a sync lets other tenants have a turn
 POLL_SECONDS = 5.0  # between readings of the destinations
-BUSY_SECONDS = 2.0
+LOOKUPS_MAX = 2  # at a time; a node runs only a few for each token
 # Syncs that wait for a worker share the archive's listings, and can pass those that are slow.
 LEASES_MAX = 256
-SLOW_TENANTS_MAX = 100_000
-ANSWER_LENGTH_MAX = 300
 OUR_FAULT = "the sync failed on our side, and the next one will load these events"
 
-LOADED, FAILED, ERROR = "loaded", "failed", "error"  # the last is the operator's fault
-_OUTCOMES = {LOADED: OUTCOME_ACK, FAILED: OUTCOME_THROTTLED, ERROR: OUTCOME_SKIP}
+# The last is the operator's fault.
+LOADED, FAILED, BUSY, ERROR = "loaded", "failed", "busy", "error"
+_OUTCOMES = {
+    LOADED: OUTCOME_ACK,
+    FAILED: OUTCOME_THROTTLED,
+    BUSY: OUTCOME_SKIP,
+    ERROR: OUTCOME_SKIP,
+}
 
 
 @dataclass(frozen=True)
@@ -98,9 +105,8 @@ class Loader:
         self._source = ""
         self._destinations: dict[str, Destination] = {}
         self._slots = asyncio.Semaphore(settings.syncs)
-        # Tenants whose last sync failed, was slow or left work get only half of the workers.
-        self._slow: BoundedMap[tuple[str, str], None] = BoundedMap(SLOW_TENANTS_MAX)
-        self._slow_slots = asyncio.Semaphore(max(1, settings.syncs // 2))
+        self._turns = Turns(max(1, settings.syncs // 2))
+        self._lookups = asyncio.Semaphore(LOOKUPS_MAX)
         self._stopping = asyncio.Event()
 
     def unready(self) -> str:
@@ -143,7 +149,7 @@ class Loader:
                 and any(fnmatchcase(destination.name, one) for one in self._settings.patterns)
             }
             self.reachable = True
-        except (PermissionDenied, Unauthenticated):
+        except PermissionDenied:
             raise
         except SpillwayError as error:
             self.reachable = False
@@ -202,31 +208,46 @@ class Loader:
         if run.key != SYNC_KEY and not is_test:
             run.reject("a warehouse loads its events from the archive; send this one there")
             return
-        began = time.time()
-        try:
-            result = await self._sync(run, seconds, is_test)
-        except Busy:
-            await asyncio.sleep(BUSY_SECONDS)
-            run.release()
-            return
-        except WarehouseError as error:
-            result = _Result(FAILED, str(error)[:ANSWER_LENGTH_MAX])
-        except (SpillwayError, StoreError) as error:
-            log.error("cannot sync tenant %r of %r: %s", run.tenant, run.destination, error)
-            self._shared.forget_events()  # a damaged object may be restored
-            result = _Result(ERROR, OUR_FAULT)
+        if run.count > 1:  # one sync stands for all, and the others would take up credit
+            run.ack(run.message_at(run.count - 2).sequence)
+        async with self._turns.take((run.destination, run.tenant)) as has_turn:
+            if not has_turn:
+                run.release()
+                return
+            began = time.time()
+            result = await self._attempt(run, seconds, is_test)
 
         self.syncs[run.destination, result.outcome] += 1
         self.events[run.destination] += result.events
         await self._record(run, message.id if is_test else "sync", began, result)
         if result.outcome == FAILED:
             run.throttled(reason=result.answer)
-        elif result.outcome == ERROR:
-            run.skip(reason=result.answer)  # a failure would count towards disabling the tenant
-        elif result.finished:
+        elif not result.finished:
+            if result.outcome != LOADED:
+                await asyncio.sleep(seconds)
+            run.release()
+        elif result.outcome == LOADED:
             run.ack()
         else:
-            run.release()
+            run.skip(reason=result.answer)  # a failure would count towards disabling the tenant
+
+    async def _attempt(self, run: LeasedRun, seconds: float, is_test: bool) -> _Result:
+        try:
+            return await self._sync(run, seconds, is_test)
+        except Busy:
+            return _Result(BUSY, "another sync is writing to these tables", finished=False)
+        except WarehouseError as error:
+            return _Result(FAILED, str(error)[:ERROR_LENGTH_MAX])
+        except (SpillwayError, StoreError) as error:
+            log.error("cannot sync tenant %r of %r: %s", run.tenant, run.destination, error)
+            if isinstance(error, Damaged):  # the object may be restored
+                self._shared.forget_events()
+            passes_soon = isinstance(error, Unavailable | ResourceExhausted)
+            return _Result(ERROR, OUR_FAULT, finished=not passes_soon)
+        except Exception:
+            # Otherwise this tenant's message would end one loader after the other.
+            log.exception("cannot sync tenant %r of %r", run.tenant, run.destination)
+            return _Result(ERROR, OUR_FAULT)
 
     async def _sync(self, run: LeasedRun, seconds: float, is_test: bool) -> _Result:
         destination = await self._admin.get_destination(run.destination)
@@ -245,16 +266,17 @@ class Loader:
             [chosen] if chosen else [],
             lambda _: own_categories(self._admin, destination.name, [tenant.name, owner]),
         )
-        until_ms = 0 if is_test else await self._archived_until(owner)
+        until_ms, no_watermark = 0, None
+        try:
+            if not is_test:
+                until_ms = await self._archived_until(owner)
+        except SpillwayError as error:
+            no_watermark = error  # erasures do not wait for one
         archive = TenantArchive(self._shared, owner)
 
         subject = run.destination, run.tenant
-        async with (
-            self._slow_slots if subject in self._slow else nullcontext(),
-            self._slots,
-            self._workers.session() as ask,
-        ):
-            self._slow[subject] = None
+        async with self._slots, self._workers.session() as ask:
+            self._turns.slow[subject] = None
             began = time.monotonic()
             sync = Sync(ask, archive, wanted, seconds)
             await sync.open(connection)
@@ -262,7 +284,9 @@ class Loader:
                 await sync.commit()
             finished = is_test or await sync.run(until_ms)
             if finished and time.monotonic() - began < SYNC_SECONDS:
-                self._slow.pop(subject, None)
+                self._turns.slow.pop(subject, None)
+        if no_watermark is not None:
+            raise no_watermark
         if is_test:
             return _Result(LOADED, "connected")
         answer = f"loaded up to {time_text(until_ms if finished else sync.progress.cursor[0])}"
@@ -280,7 +304,8 @@ class Loader:
             if (await self._admin.get_destination(source)).policy.ordered:
                 raise LoaderError(f"the archive's destination {source!r} must be --unordered")
             self._source = source
-        return ms_of(await self._admin.watermark(self._source, tenant))
+        async with self._lookups:
+            return ms_of(await self._admin.watermark(self._source, tenant))
 
     async def _record(self, run: LeasedRun, message_id: str, began: float, result: _Result) -> None:
         request = RecordAttemptsRequest()
@@ -292,7 +317,7 @@ class Loader:
             key=run.key,
             message_id=message_id,
             shard=run.shard,
-            sequence=run.message_at(0).sequence,
+            sequence=run.message_at(run.count - 1).sequence,
             messages=result.events,
             failed=int(result.outcome != LOADED),
         )

@@ -10,8 +10,8 @@ SYNCS = Metric(
     "spillway_load_syncs_total",
     "counter",
     "{sync}",
-    "Syncs by outcome: `loaded`, `failed` because of the tenant's warehouse, or `error` because of "
-    "the archive, the cluster or the loader.",
+    "Syncs by outcome: `loaded`, `busy` with another sync, `failed` because of the tenant's "
+    "warehouse, or `error` because of the archive, the cluster or the loader.",
     ("destination", "outcome"),
 )
 EVENTS = Metric(

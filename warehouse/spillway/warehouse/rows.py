@@ -140,12 +140,25 @@ class Batch:
         if call.table == TRACKS and isinstance(name := fields.get("event"), str):
             own["event"] = snake_case(name)
             if table := self._table_for(name):
-                in_own_table = _Call(table, call.fields, "properties")
-                self.rows[table].append(self._row(in_own_table, fields, own))
-                fields.pop("properties", None)
+                self._add_track(table, fields, own)
+                return
         self.rows[call.table].append(self._row(call, fields, own))
         if call.table == "identifies" and (user := _as_id(fields.get("userId"))):
             self._change_user(fields, own | {"id": user}, is_import=event.lane == "bulk")
+
+    def _add_track(self, table: str, fields: Object, own: Row) -> None:
+        """Adds a row to `tracks`, and one with the properties to the event's table."""
+        properties = {"properties": fields.pop("properties", None)}
+        common = self._row(_CALLS["track"], fields, own)
+        self.rows[TRACKS].append(common)
+        types, own_types = self.tables[TRACKS], self.tables[table]
+        # Nearly always the two tables agree, which saves flattening the context again.
+        if UNMAPPED not in common and [*map(types.get, common)] == [*map(own_types.get, common)]:
+            row = self._row(_Call(table, {}, "properties"), properties, common)
+        else:
+            call = _Call(table, _CALLS["track"].fields, "properties")
+            row = self._row(call, fields | properties, own)
+        self.rows[table].append(row)
 
     def _table_for(self, event: str) -> str:
         name = table_name(event)
@@ -158,7 +171,7 @@ class Batch:
         columns, row, unmapped = self.tables[call.table], dict(own), dict(fields)
         for key, column in call.fields.items():
             value = unmapped.pop(key, None)
-            if value is not None and not _put(row, columns, column, value):
+            if type(value) is dict or not (value is None or _put(row, columns, column, value)):
                 unmapped[key] = value
         for key in ("context", call.flattened):
             if key and type(unmapped.get(key)) is dict:

@@ -31,6 +31,7 @@ from spillway.warehouse.writers.interface import (
 
 # These bound the memory for one commit.
 COMMIT_EVENTS, COMMIT_BYTES = 10_000, 8 << 20
+TIME_MS_MAX = ms_of(datetime(9999, 1, 1, tzinfo=UTC))
 
 
 class Sync:
@@ -46,7 +47,8 @@ class Sync:
         self._archive = archive
         self._wanted = wanted
         self._now = asyncio.get_running_loop().time
-        self._deadline = self._now() + seconds
+        self._seconds = seconds
+        self._deadline = 0.0
         self._events: list[Event] = []
         self._event_bytes = 0
         self._erasures: list[Entry] = []
@@ -71,11 +73,14 @@ class Sync:
             progress = replace(
                 progress, since_ms=since, cursor=_before(since), reloading_until_ms=loaded_until
             )
+        if not 0 <= progress.cursor[0] < TIME_MS_MAX:
+            raise WarehouseError("since: the time to load from is out of range; set another date")
         self.progress = progress
 
     async def run(self, until_ms: int) -> bool:
         """Applies new erasures, and then loads the events that came before a time. Returns whether
         it has finished."""
+        self._deadline = self._now() + self._seconds
         finished = await self._erase() and await self._load(until_ms)
         await self.commit()
         return finished
@@ -112,6 +117,8 @@ class Sync:
             if self._now() > self._deadline:
                 return False
         progress.erased, progress.erasing = progress.erasing, None
+        if due:  # so that a failure of the archive does not repeat this work
+            await self.commit()
         return True
 
     async def _load(self, until_ms: int) -> bool:
@@ -138,7 +145,6 @@ class Sync:
         return True
 
     async def _load_span(self, span: Selection, erased: Erased) -> bool:
-        read = 0
         async with aclosing(
             merged(self._archive, span, self.progress.cursor, stop_at_damage)
         ) as batches:
@@ -154,15 +160,10 @@ class Sync:
                             map(len, event.headers.values())
                         )
                 self.progress.cursor = batch[-1][0]
-                read += len(batch)
-                if (
-                    max(read, len(self._events)) >= COMMIT_EVENTS
-                    or self._event_bytes >= COMMIT_BYTES
-                ):
-                    if self._now() > self._deadline:
-                        return False
+                if self._now() > self._deadline:
+                    return False
+                if len(self._events) >= COMMIT_EVENTS or self._event_bytes >= COMMIT_BYTES:
                     await self.commit()
-                    read = 0
                 await asyncio.sleep(0)  # other syncs share this loop
         return True
 

@@ -25,6 +25,8 @@ from spillway.warehouse.writers.interface import (
 )
 
 JOB_SECONDS_MAX = 240.0
+ERROR_LENGTH_MAX = 300
+PROGRESS_BYTES_MAX = 8 << 10
 ADDRESS_SPACE_BYTES = 4 << 30  # Arrow reserves far more than it uses
 GC_OBJECTS = 100_000  # rows make many objects, and no cycles
 
@@ -82,7 +84,9 @@ class Worker:
         except Busy:
             failure = Response(busy=True)
         except WarehouseError as error:
-            failure = Response(warehouse_error=str(error) or "the warehouse failed")
+            failure = Response(
+                warehouse_error=str(error)[:ERROR_LENGTH_MAX] or "the warehouse failed"
+            )
         except Exception as error:
             # Its text may quote an event or a secret.
             place = traceback.extract_tb(error.__traceback__)[-1]
@@ -115,6 +119,9 @@ class Worker:
                 own_error=f"{error.name} is missing; install spillway-queue[{connection.kind}]"
             )
         self._writer = writer = module.connect(connection)
+        # The tenant can write there, and the loader's memory is shared by all.
+        if len(msgspec.json.encode(writer.progress)) > PROGRESS_BYTES_MAX:
+            raise WarehouseError("the stored progress is damaged; choose another schema or folder")
         return Response(writer.progress)
 
     def _close(self) -> None:

@@ -1,0 +1,111 @@
+"""Workload warehouse: measures a real loader and its workers, from an archive to PostgreSQL."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from pathlib import Path
+from typing import Any
+
+from spillway.archive.archiver import FULL_MESSAGES
+from spillway.archive.events import Event, line_of, time_text
+from spillway.archive.objects import Archive
+from spillway.client import Client, DeliveryPolicy, Destination, HttpTarget, Record, Tenant
+from spillway.contract.warehouses import SYNC_KEY
+from spillway.system.stores import Directory
+
+from bench.harness.children import command
+from bench.harness.nodes import Nodes, open_nodes
+from bench.harness.usage import (
+    children_of,
+    meter,
+    peak_rss_bytes,
+    tree_cpu_seconds,
+)
+from bench.harness.warehouses import Postgres, running_postgres, segment_call
+from bench.plan import Plan
+
+# Of each tenant in one sync: five minutes of a billion events a day from 5,000 tenants.
+EVENTS = 700
+FIRST_EVENTS = 30  # of the sync that creates the tables, which is not counted
+LOADER_US_MAX, GROWTH_MAX = 200, 2
+
+
+def measure(plan: Plan) -> dict[str, Any]:
+    """Measures one sync of all tenants, and again with ten times as many."""
+    few, many = (
+        with_tenants(plan.directory / str(count), count)
+        for count in plan.size((1_000, 10_000), (10, 100))
+    )
+    errors = []
+    if few["loader_us"] > LOADER_US_MAX:
+        errors.append(f"an event takes the loader more than {LOADER_US_MAX} us")
+    if many["loader_us"] > GROWTH_MAX * few["loader_us"]:
+        errors.append("ten times as many tenants more than double the cost of an event")
+    return {"sizes": [few, many], "errors": [] if plan.quick else errors}
+
+
+def with_tenants(directory: Path, count: int) -> dict[str, Any]:
+    """Returns CPU time for an event, and peak memory."""
+    with open_nodes(directory) as nodes, running_postgres(directory) as postgres:
+        return asyncio.run(_run(nodes, postgres, [f"t{number:05}" for number in range(count)]))
+
+
+async def _archive(archive: Archive, tenants: list[str], numbers: range) -> None:
+    """Writes full objects, in each of which all tenants have events."""
+    lines = []
+    for number in numbers:
+        now, call = time.time_ns() // 1_000_000, segment_call(number)
+        for position, tenant in enumerate(tenants):
+            event = Event(time_text(now), 1, number * len(tenants) + position, tenant, f"k{number}")
+            lines.append((tenant, now, line_of(event, call)))
+        if len(lines) >= FULL_MESSAGES or number == numbers[-1]:
+            await archive.write(lines)
+            lines = []
+    await asyncio.sleep(1.5)  # the watermark of an idle shard may be a second behind
+
+
+async def _run(nodes: Nodes, postgres: Postgres, tenants: list[str]) -> dict[str, Any]:
+    async def synced(times: int) -> None:
+        while (stats := await client.admin.destination_stats("postgres")).acked_total < times * len(
+            tenants
+        ):
+            if stats.discarded_total or stats.parked_tenants or not loader.running:
+                raise RuntimeError(f"a sync has failed: {stats.last_failure}\n{loader.tail()}")
+            await asyncio.sleep(0.25)
+
+    archive = Archive(Directory(nodes.directory / "archive"))
+    await archive.claim("archive")
+    await _archive(archive, tenants, range(FIRST_EVENTS))
+    async with Client(nodes.addresses) as client, client.producer() as producer:
+        http = HttpTarget(warehouse="postgres", url_per_tenant=True, allow_private_addresses=True)
+        await client.admin.create_destination(Destination("postgres", http=http))
+        await client.admin.create_destination(Destination("archive", DeliveryPolicy(ordered=False)))
+        await client.admin.update_tenants(
+            "postgres", [Tenant(name, postgres.endpoint()) for name in tenants]
+        )
+        loader = nodes.started.start(
+            command(nodes.directory, nodes.addresses, "load", archive.store.url, "--every", "24h")
+        )
+        await synced(1)
+
+        await _archive(archive, tenants, range(FIRST_EVENTS, FIRST_EVENTS + EVENTS))
+        pids = {"loader": loader.pid, "postgres": postgres.pid, **nodes.pids}
+        read, read_parent = meter(pids, cpu=lambda pid: tree_cpu_seconds([pid])), meter(pids)
+        await producer.send_many([Record("postgres", b"", name, SYNC_KEY) for name in tenants])
+        await synced(2)
+    used, by_parent = (one()._replace(count=EVENTS * len(tenants)) for one in (read, read_parent))
+    for tenant in tenants[:: len(tenants) // 10]:
+        counts = (
+            f"(select count(*) from {tenant}.{name})" for name in ("tracks", "pages", "identifies")
+        )
+        assert postgres.query(f"select {' + '.join(counts)}") == [(FIRST_EVENTS + EVENTS,)]
+    return {
+        "tenants": len(tenants),
+        "event_bytes": len(segment_call(1)),
+        "loader_us": used.us("loader"),
+        "of_it_reading_us": by_parent.us("loader"),
+        "postgres_us": used.us("postgres"),
+        "nodes_us": used.us(*nodes.pids),
+        "peak_mb": sum(map(peak_rss_bytes, [loader.pid, *children_of(loader.pid)])) // 10**6,
+    }

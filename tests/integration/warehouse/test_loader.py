@@ -1,0 +1,170 @@
+"""Tests the loader with a real node that seals secrets, an archiver, and real warehouses."""
+
+import asyncio
+import json
+import socket
+from dataclasses import replace
+from datetime import UTC, datetime
+
+import pytest
+from spillway.archive.archiver import Archiver
+from spillway.archive.events import line_of, time_text
+from spillway.archive.objects import HOUR_MS, Archive
+from spillway.client import Client, DeliveryPolicy, Destination, Record, Tenant
+from spillway.contract.http.seal_keys import new_key
+from spillway.system.stores import open_store
+from spillway.warehouse import sync
+from spillway.warehouse.loader import ERROR, Loader, Settings
+
+from tests.integration.cluster_process import ClusterProcesses
+from tests.unit.warehouse.calls import PAST_MS, archived, track
+from tests.waiting import until
+
+pytestmark = pytest.mark.xdist_group("warehouse")
+only_postgres = pytest.mark.parametrize("warehouse", ["postgres"], indirect=True)
+PRIVATE_KEY, PUBLIC_KEY = new_key()
+
+
+@pytest.fixture(scope="module")
+def address(tmp_path_factory):
+    nodes = ClusterProcesses(
+        tmp_path_factory.mktemp("node"), 1, ["--shards", "4", "--seal-public-key", PUBLIC_KEY.text]
+    )
+    try:
+        nodes.start()
+        yield nodes.addresses[0]
+    finally:
+        nodes.end()
+
+
+class Hub:
+    """The warehouse's destination is named like its tenant."""
+
+    def __init__(self, client, warehouse, directory):
+        self.client, self.admin, self.warehouse = client, client.admin, warehouse
+        self.name, self.source = warehouse.tenant, f"{warehouse.tenant}-archive"
+        self.archive = Archive(open_store(str(directory / "archive")))
+        (keys := directory / "keys").write_text(PRIVATE_KEY)
+        self.loader = Loader(
+            client, self.archive.store, Settings([self.name], 0.3, 2, warehouse.directory, keys)
+        )
+
+    async def connect(self, events=(), **values):
+        endpoint = self.warehouse.endpoint
+        endpoint = replace(endpoint, values={**endpoint.values, **values})
+        await self.admin.update_tenants(self.name, [Tenant(self.name, endpoint, events=events)])
+
+    async def send(self, call, key="ada", tenant=None, **options):
+        async with self.client.producer() as producer:
+            await producer.send_many(
+                [
+                    Record(
+                        self.source, json.dumps(call).encode(), tenant or self.name, key, **options
+                    )
+                ]
+            )
+
+    async def history(self, *numbers):
+        events = [archived(number, track(number), tenant=self.name) for number in numbers]
+        await self.archive.write(
+            [(self.name, event.unix_ms, line_of(event, event.content)) for event in events]
+        )
+
+    async def answered(self, test):
+        answers = []
+
+        async def found():
+            answers[:] = [one.answer for one in await self.admin.attempts(self.name, self.name)]
+            return any(map(test, answers))
+
+        await until(found, lambda: str(answers))
+
+    async def loaded(self):
+        """Returns the ids in `tracks` after two more syncs. The first may have old settings."""
+        for _ in range(2):
+            now = f"loaded up to {datetime.now(UTC).isoformat()}"
+            await self.answered(
+                lambda answer, now=now: answer.startswith("loaded") and answer > now
+            )
+        return self.warehouse.ids()
+
+
+@pytest.fixture
+async def hub(address, warehouse, tmp_path):
+    async with Client(address) as client:
+        hub = Hub(client, warehouse, tmp_path)
+        await hub.admin.create_destination(Destination(hub.source, DeliveryPolicy(ordered=False)))
+        await hub.admin.create_destination(warehouse.destination)
+        await hub.archive.claim(hub.source)
+        archiver = Archiver(client, hub.source, hub.archive, every=0.1)
+        running = asyncio.gather(archiver.run(), hub.loader.run())
+        yield hub
+        archiver.stop()
+        hub.loader.stop()
+        await running
+
+
+async def test_chosen_events_consent_and_erasure_reach_the_tables(hub):
+    await hub.connect(events=("Paid",))
+    await hub.send(track(1))
+    await hub.send(track(2) | {"integrations": {"All": False}}, "bob", delay=1)
+    await hub.send(track(3, "Other"))
+    await hub.send(track(4) | {"integrations": {"Warehouses": {"all": False}}})
+    await hub.send(track(5), tenant="another")
+    assert await hub.loaded() == ["m1", "m2"]
+    await hub.admin.erase_users(hub.name, ["ada"])
+    assert await hub.loaded() == ["m2"]
+    await hub.send(track(6))
+    await hub.connect(since="2020-01-01")
+    assert await hub.loaded() == ["m2", "m6"]
+
+
+async def test_history_is_loaded_in_steps_from_the_chosen_time(hub, monkeypatch):
+    monkeypatch.setattr(sync, "COMMIT_EVENTS", 1)
+    monkeypatch.setattr("spillway.warehouse.loader.SYNC_SECONDS", 0)
+    await hub.history(*range(500), HOUR_MS)
+    await hub.history(*range(400, 600))
+    await hub.connect(since=time_text(PAST_MS + 300))
+    assert len(await hub.loaded()) == 301
+    await hub.connect()
+    assert await hub.loaded() == sorted(f"m{n}" for n in (*range(600), HOUR_MS))
+
+
+@only_postgres
+async def test_wrong_settings_are_shown_and_lose_nothing(hub):
+    await hub.connect(since="9999-12-31T23:59:59-12:00")
+    await hub.answered(lambda answer: answer.startswith("since:"))
+    await hub.send(track(1))
+    await hub.connect(password="wrong")
+    await hub.answered(lambda answer: "authentication" in answer)
+    await hub.connect()
+    await hub.admin.send_test_event(hub.name, hub.name)
+    await hub.answered(lambda answer: answer == "connected")
+    assert await hub.loaded() == ["m1"]
+
+
+@only_postgres
+async def test_a_damaged_object_stops_the_cursor_and_parks_nobody(hub):
+    await hub.history(1)
+    (path,) = await hub.archive.store.list("events")
+    intact = await hub.archive.store.get(path)
+    await hub.archive.store.put(path, intact[:-9])
+    await hub.connect()
+    await until(lambda: hub.loader.syncs[hub.name, ERROR] > 1)
+    assert not (await hub.admin.destination_stats(hub.name)).parked_tenants
+    await hub.archive.store.put(path, intact)
+    assert await hub.loaded() == ["m1"]
+
+
+@only_postgres
+async def test_others_are_loaded_while_a_warehouse_hangs(hub):
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        silent.setblocking(False)
+        url = f"postgresql://127.0.0.1:{silent.getsockname()[1]}/events"
+        await hub.admin.update_tenants(
+            hub.name, [Tenant("hangs", replace(hub.warehouse.endpoint, url=url))]
+        )
+        with (await asyncio.get_running_loop().sock_accept(silent))[0]:
+            await hub.send(track(1))
+            await hub.connect()
+            assert await hub.loaded() == ["m1"]

@@ -1,0 +1,56 @@
+"""Makes archived Segment calls, and batches of them."""
+
+import json
+from datetime import UTC, datetime
+
+from hypothesis import strategies as st
+from spillway.archive.events import Event, line_of, parse, time_text
+from spillway.warehouse.rows import Batch
+
+PAST_MS = 1_700_000_000_000
+KEYS = st.text(max_size=4) | st.sampled_from(
+    ["a", "A", "a_a", "id", "xmin", "name", "ip", "context", "2fa", "k" * 70, "k" * 300]
+)
+TIMES = ["2030-01-31T08:00:00Z", "2030-01-31T08:00:00.123456789+20:00", "0001-01-01T00:00:00+01:00"]
+VALUES = st.recursive(
+    st.none()
+    | st.booleans()
+    | st.integers()
+    | st.floats(allow_nan=False, allow_infinity=False)
+    | st.text(max_size=5)
+    | st.sampled_from([*TIMES, "a\0b"]),
+    lambda inner: st.lists(inner, max_size=2) | st.dictionaries(KEYS, inner, max_size=4),
+    max_leaves=6,
+)
+CALLS = st.fixed_dictionaries(
+    {"type": st.sampled_from(["track", "track", "page", "identify", "group", "alias", "odd"])},
+    optional={
+        "event": st.sampled_from(["Paid", "Tracks", "Tracks Pkey", "購入"]) | VALUES,
+        **dict.fromkeys(
+            ["properties", "traits", "context"], st.dictionaries(KEYS, VALUES, max_size=4) | VALUES
+        ),
+        **dict.fromkeys(["userId", "timestamp", "name", "integrations"], VALUES),
+    },
+)
+
+
+def archived(number, call, key="ada", tenant="acme", lane="live"):
+    content = call if isinstance(call, bytes) else json.dumps(call).encode()
+    return parse(
+        line_of(Event(time_text(PAST_MS + number), 1, number, tenant, key, lane=lane), content)
+    )
+
+
+def track(number, name="Paid", **properties):
+    return {"type": "track", "event": name, "messageId": f"m{number}", "properties": properties}
+
+
+def identify(user, **traits):
+    return {"type": "identify", "userId": user, "traits": traits}
+
+
+def batch_of(events, tables=None):
+    batch = Batch(tables or {}, datetime.now(UTC))
+    for event in events:
+        batch.add(event)
+    return batch

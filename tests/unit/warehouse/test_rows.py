@@ -1,0 +1,124 @@
+"""Tests the layout of warehouse tables. The names here are a stored format."""
+
+import json
+from base64 import b64decode
+from contextlib import suppress
+from datetime import datetime
+
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+from spillway.warehouse import layout
+
+from tests.unit.warehouse.calls import CALLS, archived, batch_of, track
+
+
+def rows_of(*calls):
+    return batch_of(archived(number, call) for number, call in enumerate(calls)).rows
+
+
+def scalars(value, path=()):
+    if isinstance(value, dict):
+        for key, inner in value.items():
+            yield from scalars(inner, (*path, key))
+    elif value is not None:
+        yield path, value
+
+
+def is_in(row, path, value):
+    if (path, value) in scalars(json.loads(row.get("_unmapped", "{}"))):
+        return True
+    column, parent = {"event": "event_text"}.get(path[0], layout.snake_case(path[0])), ""
+    for key in path[1:]:
+        column, parent = layout.column_name(parent, key, path[0] == "context")
+    stored = row.get(column)
+    with suppress(ValueError, TypeError):
+        if isinstance(stored, datetime):
+            return stored == datetime.fromisoformat(value) and "789" not in value
+        return stored == value or json.loads(stored) == value
+    return False
+
+
+@settings(max_examples=100, deadline=None, suppress_health_check=list(HealthCheck))
+@given(st.lists(CALLS, min_size=1, max_size=4))
+def test_every_value_is_in_its_column_or_unmapped_or_rejected(calls):
+    tables = {}
+    for call in calls:
+        batch = batch_of([archived(0, call)], tables)
+        tables, rows = batch.tables, [row for (row,) in batch.rows.values()]
+        if "_rejects" in batch.rows:
+            assert json.loads(rows[0]["payload"]) == call and call["type"] == "odd"
+            continue
+        for path, value in scalars(call):
+            assert path == ("type",) or any(is_in(row, path, value) for row in rows), path
+
+
+@pytest.mark.parametrize(
+    ("event", "table"),
+    [
+        ("Order Completed", "order_completed"),
+        ("HTMLParser", "htmlparser"),
+        ("iOS Version", "i_os_version"),
+        ("2FA Enabled", "_2fa_enabled"),
+        ("Users", "_users"),
+        ("購入", ""),
+        ("a" * 64, "a" * 50 + "_ffe054fe7ae0"),
+    ],
+)
+def test_names_of_tables(event, table):
+    assert layout.table_name(event) == table
+
+
+def test_properties_never_take_the_place_of_other_columns():
+    call = track(0, id=1, xmin=2, context={"ip": 3}, cartID=4, cart={"id": 5}) | {
+        "context": {"ip": "::1"}
+    }
+    rows = rows_of(call)
+    wanted = {"id": "m0", "_id": 1, "_xmin": 2, "_context_ip": 3, "context_ip": "::1", "cart_id": 4}
+    assert wanted.items() <= rows["paid"][0].items()
+    assert json.loads(rows["paid"][0]["_unmapped"]) == {"properties": {"cart": {"id": 5}}}
+    assert not {"cart_id", "_unmapped"} & rows["tracks"][0].keys()
+
+
+@pytest.mark.parametrize(
+    "number", ["9007199254740993", "0.12345678901234567890123", "1e400", "1e" + "9" * 30]
+)
+def test_a_number_is_never_rounded(number):
+    call = json.dumps(track(1, old="N", new="N")).replace('"N"', number).encode()
+    row = rows_of(track(0, old=1), call)["paid"][1]
+    assert row["new"] == number and "old" not in row and number in row["_unmapped"]
+
+
+def test_what_is_beyond_a_cap_is_unmapped():
+    wide = track(0, **{f"p{n}": n for n in range(400)})
+    rows = rows_of(wide, *(track(n, f"Order {n}", total=n) for n in range(300)))
+    assert len(rows) == layout.EVENT_TABLES_MAX + 1 and len(rows["paid"][0]) <= layout.COLUMNS_MAX
+    assert json.loads(rows["paid"][0]["_unmapped"])["properties"]["p399"] == 399
+    assert json.loads(rows["tracks"][-1]["_unmapped"]) == {"properties": {"total": 299}}
+
+
+@pytest.mark.parametrize(
+    "payload",
+    [
+        b"",
+        b"[]",
+        b"\xff",
+        b"\0",
+        b'{"type":[]}',
+        b'{"type":"page","a":"\\ud800"}',
+        b'{"type":"page","a":' + b"[" * 900 + b"]" * 900 + b"}",
+    ],
+    ids=range(7),
+)
+def test_other_payloads_are_rejected_whole(payload):
+    (row,) = rows_of(payload)["_rejects"]
+    assert payload == row.get("payload", "").encode() + b64decode(row.get("payload_base64", ""))
+
+
+def test_pages_has_the_columns_of_segments_dbt_package_from_the_start():
+    needed = {"id", "anonymous_id", "user_id", "received_at", "sent_at", "timestamp", "url", "path"}
+    needed |= {"title", "search", "referrer", "context_ip", "context_user_agent"}
+    needed |= {
+        f"context_campaign_{part}" for part in ("source", "medium", "name", "term", "content")
+    }
+    assert needed <= batch_of([]).tables["pages"].keys()
