@@ -16,6 +16,7 @@ from spillway.dispatcher.monitor import metrics
 from spillway.ingest import metrics as ingest_metrics
 from spillway.system.telemetry import process
 from spillway.system.telemetry.metrics import table
+from spillway.warehouse import metrics as loader_metrics
 from spillway.web.monitor import metrics as web_metrics
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -40,6 +41,7 @@ def wanted() -> dict[Path, str]:
         ("a dispatcher", metrics.ALL),
         ("spillway web", web_metrics.ALL),
         ("spillway ingest", ingest_metrics.ALL),
+        ("a loader", loader_metrics.ALL),
     ):
         text = filled(
             text, f"metrics of {program}", table(one for one in defined if one not in process.ALL)

@@ -43,7 +43,7 @@ ports:
   client: 7070
   # -- Port for traffic between nodes.
   peer: 7071
-  # -- Plaintext port for the health probes of nodes, dispatchers, archivers and ingest pods.
+  # -- Plaintext port for the health probes of nodes, dispatchers, archivers, loaders and ingest pods.
   probe: 7072
   # -- Prometheus port.
   metrics: 7073
@@ -85,7 +85,7 @@ auth:
   mode: none
   # -- Secret with the first admin token (key `token`). If empty, the chart generates a token. `helm upgrade` keeps that token, but every `helm template` generates a new one.
   adminTokenSecret: ""
-  # -- Additional tokens, as `NAME: {scopes: [{action, destinations, tenants}], secret}`. If you omit `secret`, the chart generates the secret RELEASE-NAME-token, as it does for the admin token. It adds the tokens `archiver`, `backup`, `dispatcher`, `hooks` and `ingest` automatically when they are needed.
+  # -- Additional tokens, as `NAME: {scopes: [{action, destinations, tenants}], secret}`. If you omit `secret`, the chart generates the secret RELEASE-NAME-token, as it does for the admin token. It adds the tokens `archiver`, `backup`, `dispatcher`, `hooks`, `ingest` and `loader` automatically when they are needed.
   tokens: {}
   jwt:
     # -- Secret with JWT public keys (key `jwks.json`). If empty, JWTs are not accepted.
@@ -97,7 +97,7 @@ auth:
 sealing:
   # -- Public key from `spillway secret new-key`. Nodes use it to encrypt secrets at rest. If empty, secrets are stored in plaintext.
   publicKey: ""
-  # -- Secret (key `keys.pem`) with the private keys. Only dispatchers mount it.
+  # -- Secret (key `keys.pem`) with the private keys. Only dispatchers and loaders mount it.
   keysSecret: ""
 tls:
   certManager:
@@ -303,7 +303,7 @@ archiver:
   destination: archive
   # -- URL of the archive: s3://BUCKET/PREFIX, gs://… or az://….
   url: ""
-  # -- PersistentVolumeClaim to write to instead of a URL. With several archivers, it must be ReadWriteMany.
+  # -- PersistentVolumeClaim to write to instead of a URL. With several archivers, or with loaders, it must be ReadWriteMany.
   existingClaim: ""
   # -- How long an archiver collects events before it writes them, from 100ms to 15m.
   every: 60s
@@ -339,6 +339,57 @@ archiver:
   # -- Extra arguments for `spillway archive`.
   extraArgs: []
   # -- Extra environment variables, such as AWS_REGION, AWS_ENDPOINT_URL or credentials.
+  extraEnv: []
+  # -- Extra volumes.
+  extraVolumes: []
+  # -- Extra volume mounts.
+  extraVolumeMounts: []
+  # -- Overrides for the pod spec. They are applied last, and lists are replaced instead of merged.
+  podSpec: {}
+
+loader:
+  # -- Run `spillway load` (docs/deliver/warehouses.md). It reads the archive at archiver.url or archiver.existingClaim.
+  enabled: false
+  # -- Patterns of the warehouse destinations to load, such as [postgres, parquet] ('*' is a wildcard). Required, because the loader's token gets `admin` on them.
+  destinations: []
+  # -- Time between a tenant's syncs, from 1s to 24h. Defaults to 5m for PostgreSQL, and otherwise 1h.
+  every: ""
+  # -- Concurrent syncs in each loader, from 2 to 128. If you raise it, raise the memory too.
+  syncs: 8
+  # -- PersistentVolumeClaim for Parquet tables with dir:// URLs. With several loaders, it must be ReadWriteMany.
+  directoryClaim: ""
+  # -- Number of loaders. They share the syncs.
+  replicas: 1
+  # -- Secret (key `token`) with a token from `spillway token create`. If empty, the chart uses auth.tokens.loader.
+  tokenSecret: ""
+  # -- How many pods may be evicted at once, as a number or percentage. If empty, no PodDisruptionBudget is created.
+  maxUnavailable: 25%
+  serviceAccount:
+    # -- Give loaders their own service account, RELEASE-loader. Its role only needs to list and read the archive.
+    create: true
+    # -- Service account annotations, such as eks.amazonaws.com/role-arn.
+    annotations: {}
+  # -- `egress` rules for the archive's bucket, the credentials provider and all warehouses, used if networkPolicy.egress is enabled.
+  egress:
+    - ports: [{port: 443}, {port: 5432}]
+  # -- Loader resources. Allow 300Mi of memory, plus 150Mi for each concurrent sync.
+  resources:
+    requests:
+      cpu: 500m
+      memory: 1536Mi
+    limits:
+      memory: 1536Mi
+  # -- Node selector.
+  nodeSelector: {}
+  # -- Tolerations.
+  tolerations: []
+  # -- Extra pod annotations.
+  podAnnotations: {}
+  # -- Extra pod labels, such as azure.workload.identity/use.
+  podLabels: {}
+  # -- Extra arguments for `spillway load`.
+  extraArgs: []
+  # -- Extra environment variables, such as AWS_REGION, AWS_ENDPOINT_URL or credentials for the archive. They do not apply to warehouses.
   extraEnv: []
   # -- Extra volumes.
   extraVolumes: []

@@ -95,6 +95,15 @@ tests:
         values: '1x120'
       - series: 'spillway_ingest_lost_records_total{job="spillway-ingest",instance="f"}'
         values: '0x120'
+      # One customer's warehouse fails, which the operator cannot fix.
+      - series: 'spillway_load_broker_reachable{job="spillway-loader",instance="h"}'
+        values: '1x120'
+      - series: 'spillway_load_syncs_total{job="spillway-loader",instance="h",destination="postgres",outcome="failed"}'
+        values: '0+1x120'
+      - series: 'spillway_load_syncs_total{job="spillway-loader",instance="h",destination="postgres",outcome="error"}'
+        values: '3x120'
+      - series: 'spillway_load_gaps_total{job="spillway-loader",instance="h",destination="postgres"}'
+        values: '0x120'
       # A busy archive, whose messages are leased for up to 15 minutes.
       - series: 'spillway_archive_broker_reachable{job="spillway-archiver",instance="e",destination="archive"}'
         values: '1x120'
@@ -247,6 +256,12 @@ tests:
         values: '0x120'
       - series: 'spillway_ingest_lost_records_total{job="spillway-ingest",instance="f"}'
         values: '0+1x120'
+      - series: 'spillway_load_broker_reachable{job="spillway-loader",instance="h"}'
+        values: '1x20 _x100'
+      - series: 'spillway_load_syncs_total{job="spillway-loader",instance="h",destination="postgres",outcome="error"}'
+        values: '0+1x120'
+      - series: 'spillway_load_gaps_total{job="spillway-loader",instance="h",destination="postgres"}'
+        values: '0+1x120'
       - series: 'spillway_ingest_ready{job="spillway-ingest-2",instance="g"}'
         values: '1x20 _x100'
       - series: 'spillway_archive_store_failing{job="spillway-archiver",instance="e",destination="d"}'
@@ -327,6 +342,10 @@ tests:
             value: 1
           - labels: '{alertname="SpillwayLeasesExpire"}'
             value: 1
+          - labels: '{alertname="SpillwayLoadErrors"}'
+            value: 1
+          - labels: '{alertname="SpillwayLoadGap"}'
+            value: 1
           - labels: '{alertname="SpillwayMessagesWait"}'
             value: 1
           - labels: '{alertname="SpillwayNoArchiver"}'
@@ -334,6 +353,8 @@ tests:
           - labels: '{alertname="SpillwayNoConsumers"}'
             value: 1
           - labels: '{alertname="SpillwayNoIngest"}'
+            value: 1
+          - labels: '{alertname="SpillwayNoLoader"}'
             value: 1
           - labels: '{alertname="SpillwayNodeDemoted"}'
             value: 1

@@ -203,6 +203,43 @@ def test_records_that_were_lost_before_the_first_scrape(tmp_path: Path) -> None:
     )
 
 
+def of_loader(name: str) -> str:
+    """Returns a series of the release's loader."""
+    return target(name, "queues", "queue-spillway-loader")
+
+
+@needs_promtool
+def test_hourly_syncs_are_no_outage(tmp_path: Path) -> None:
+    """A warehouse with one parked tenant and a queue of syncs raises none of the alerts that
+    another destination would. It does once its syncs stop succeeding, or wait over an hour."""
+    groups = [one for one in rules() if one["name"] == "spillway-destinations"]
+    age = target('spillway_oldest_message_seconds{destination="d",state="ready"}', "queues")
+    series = {
+        age: "900x60 4000x100",
+        target('spillway_parked_tenants{destination="d"}', "queues"): "1x160",
+        target('spillway_messages_acked_total{destination="d"}', "queues"): "0x5 200x155",
+        target('spillway_fairness_index{destination="d"}', "queues"): "0.2x160",
+    }
+    stalled = "SpillwayDestinationParked queues d", "SpillwayMessagesWait queues d"
+    firing(tmp_path, groups, series, 55, *stalled, "SpillwayUnfair queues d")
+    series[of_loader('spillway_load_syncs_total{destination="d",outcome="loaded"}')] = "0x5 200x155"
+    firing(tmp_path, groups, series, 55)
+    firing(tmp_path, groups, series, 155, *stalled)
+
+
+@needs_promtool
+def test_failures_of_a_loader(tmp_path: Path) -> None:
+    """Two hourly syncs with errors raise an alert, and one does not. Errors and gaps from before
+    the first scrape count."""
+    groups = [one for one in rules() if one["name"] == "spillway-load"]
+    errors = of_loader('spillway_load_syncs_total{destination="d",outcome="error"}')
+    gaps = of_loader('spillway_load_gaps_total{destination="d"}')
+    new = {of_loader("process_start_time_seconds"): "0x90"}
+    firing(tmp_path, groups, new | {errors: "9x59 18x30"}, 76, "SpillwayLoadErrors queues d")
+    firing(tmp_path, groups, new | {errors: "9x90"}, 76)
+    firing(tmp_path, groups, new | {gaps: "1x90"}, 5, "SpillwayLoadGap queues d")
+
+
 def test_links_lead_to_the_runbook() -> None:
     """Each alert links to its entry in the runbook, at the configured address. Without an address
     it only names the entry, because a broken link helps nobody."""

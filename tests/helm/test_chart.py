@@ -161,6 +161,27 @@ NEW_CASES: dict[str, Values] = {  # values that the last release does not know
             "every": "5m",
         }
     },
+    "warehouses from a bucket": {
+        **SECURE,
+        "networkPolicy": {"egress": True},
+        "metrics": {"enabled": True, "serviceMonitor": {"enabled": True}},
+        "archiver": {"url": "s3://bucket/archive"},
+        "loader": {
+            "enabled": True,
+            "destinations": ["postgres"],
+            "serviceAccount": {"annotations": {"role": "reader"}},
+        },
+    },
+    "warehouses on a volume": {
+        "archiver": {"enabled": True, "existingClaim": "events"},
+        "loader": {
+            "enabled": True,
+            "destinations": ["*"],
+            "directoryClaim": "tables",
+            "every": "2h",
+            "syncs": 4,
+        },
+    },
     "records from Kafka": {
         **SECURE,
         "networkPolicy": {"egress": True},

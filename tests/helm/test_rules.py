@@ -15,13 +15,17 @@ from spillway.broker.telemetry import registry
 from spillway.dispatcher.monitor import metrics as dispatcher
 from spillway.ingest import metrics as ingest
 from spillway.system.telemetry.metrics import Metric
+from spillway.warehouse import metrics as loader
 from spillway.web.monitor import metrics as web
 
 ROOT = Path(__file__).resolve().parents[2]
 RULES = ROOT / "helm/spillway/rules/spillway.yaml"
 BOARDS = sorted((ROOT / "helm/spillway/dashboards").glob("*.json"))
 PROMTOOL = shutil.which("promtool")
-METRICS = {m.name: m for m in (*registry.ALL, *dispatcher.ALL, *web.ALL, *archive.ALL, *ingest.ALL)}
+METRICS = {
+    m.name: m
+    for m in (*registry.ALL, *dispatcher.ALL, *web.ALL, *archive.ALL, *ingest.ALL, *loader.ALL)
+}
 OF_THE_SCRAPE = {"instance", "job", "namespace"}  # labels that Prometheus adds
 needs_promtool = pytest.mark.skipif(
     PROMTOOL is None, reason="promtool is not installed: apt-get install prometheus"

@@ -469,7 +469,8 @@ def test_the_locks_are_what_the_project_asks_for() -> None:
 
     run, dev = pinned("run.txt"), pinned("dev.txt")
     assert run.items() | pinned("native.txt").items() <= dev.items(), "run: make lock"
-    for lock, names in (run, ("broker", "jwt", "dispatch", "web", "kafka", "cli")), (dev, ("dev",)):
+    in_image = "broker", "jwt", "dispatch", "web", "archive", "postgres", "parquet", "kafka", "cli"
+    for lock, names in (run, in_image), (dev, ("dev", "iceberg")):
         for asked in map(
             Requirement,
             [*project["dependencies"], *(one for name in names for one in extras[name])],

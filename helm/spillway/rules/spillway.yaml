@@ -15,7 +15,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: 'A node, dispatcher, archiver, ingest process or web server cannot be scraped: {{ $labels.instance }}'
+          summary: 'A node, dispatcher, archiver, loader, ingest process or web server cannot be scraped: {{ $labels.instance }}'
           description: 'The process is down or hangs, or Prometheus cannot reach it over the network.'
           runbook_url: docs/operate/runbook.md#node-down
       - alert: SpillwayGone
@@ -191,9 +191,11 @@ groups:
           runbook_url: docs/operate/runbook.md#clients-refused
   - name: spillway-destinations
     rules:
+      # A destination that has spillway_load_syncs_total is a warehouse. The syncs of all its tenants become ready at once, by default up to
+      # an hour apart, so they may wait that long.
       - alert: SpillwayMessagesWait
         expr: >-
-          max by (namespace, job, destination) (spillway_oldest_message_seconds{state="ready"}) > 300
+          max by (namespace, job, destination) (spillway_oldest_message_seconds{state="ready"}) > 300 unless (max by (namespace, job, destination) (spillway_oldest_message_seconds{state="ready"}) <= 3600 and on (namespace, destination) spillway_load_syncs_total)
         for: 5m
         labels:
           severity: warning
@@ -221,9 +223,10 @@ groups:
           summary: '{{ $labels.destination }}: {{ $value | humanize }} messages are queued, and the backlog is growing'
           description: 'For half an hour, more messages have arrived than were acknowledged.'
           runbook_url: docs/operate/runbook.md#backlog-grows
+      # A healthy warehouse acknowledges nothing between its hourly syncs, so it is judged over two hours.
       - alert: SpillwayDestinationParked
         expr: >-
-          max by (namespace, job, destination) (spillway_parked) == 1 or (max by (namespace, job, destination) (spillway_parked_tenants) > 0 unless sum by (namespace, job, destination) (rate(spillway_messages_acked_total[15m])) > 0)
+          max by (namespace, job, destination) (spillway_parked) == 1 or (max by (namespace, job, destination) (spillway_parked_tenants) > 0 unless sum by (namespace, job, destination) (rate(spillway_messages_acked_total[15m])) > 0 unless (sum by (namespace, job, destination) (rate(spillway_messages_acked_total[2h])) > 0 and on (namespace, destination) spillway_load_syncs_total))
         for: 15m
         labels:
           severity: warning
@@ -290,9 +293,10 @@ groups:
           summary: 'Routes skip copies for {{ $labels.destination }}'
           description: 'A storage quota is full or a filter fails. Producers get no error, and the destination never gets these messages.'
           runbook_url: docs/operate/runbook.md#copies-skipped
+      # Warehouses are exempt, because the number of syncs says nothing about the service that a tenant gets.
       - alert: SpillwayUnfair
         expr: >-
-          min by (namespace, job, destination) (spillway_fairness_index) < 0.5
+          min by (namespace, job, destination) (spillway_fairness_index) < 0.5 unless on (namespace, destination) spillway_load_syncs_total
         for: 15m
         labels:
           severity: warning
@@ -377,6 +381,40 @@ groups:
           summary: '{{ $labels.destination }}: erasures have not been copied to the archive in the last day'
           description: 'The cluster forgets an erasure after 30 days. A replay could then bring the user back.'
           runbook_url: docs/operate/runbook.md#erasures-not-copied
+  # A loader syncs as soon as it starts, often before its first scrape. So the counters of a new process count in full.
+  - name: spillway-load
+    rules:
+      # The window spans the default interval of an hour. `for` is longer, so a failure that the next sync repairs does not fire.
+      - alert: SpillwayLoadErrors
+        expr: >-
+          sum by (namespace, destination) ((spillway_load_syncs_total{outcome="error"} and on (namespace, job, instance) process_start_time_seconds > time() - 3900) or increase(spillway_load_syncs_total{outcome="error"}[65m])) > 0
+        for: 75m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.destination }}: syncs keep failing because of the archive, the cluster or the loader'
+          description: 'Warehouses fall behind, and their tenants cannot fix it. The loader''s log says why.'
+          runbook_url: docs/operate/runbook.md#warehouse-syncs-fail
+      - alert: SpillwayLoadGap
+        expr: >-
+          sum by (namespace, destination) ((spillway_load_gaps_total and on (namespace, job, instance) process_start_time_seconds > time() - 3600) or increase(spillway_load_gaps_total[1h])) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.destination }}: part of the archive expired before it was loaded'
+          description: 'A warehouse may lack events. The loader''s log names the tenant and the time range.'
+          runbook_url: docs/operate/runbook.md#warehouse-has-a-gap
+      # Loaders produce the sync messages themselves, so without one there is no backlog that SpillwayNoConsumers could see.
+      - alert: SpillwayNoLoader
+        expr: >-
+          max by (namespace, job) (max_over_time(spillway_load_broker_reachable[1d])) unless max by (namespace, job) (spillway_load_broker_reachable) == 1
+        for: 10m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.job }}: no loader is running, or none can reach the cluster'
+          description: 'A loader was running within the last day. Warehouses get neither new events nor erasures.'
+          runbook_url: docs/operate/runbook.md#warehouses-are-behind
   - name: spillway-ingest
     rules:
       - alert: SpillwayIngestNotReading

@@ -70,6 +70,7 @@
 {{- end }}
 {{- include "spillway.webChecks" . }}
 {{- include "spillway.archiverChecks" . }}
+{{- include "spillway.loaderChecks" . }}
 {{- include "spillway.ingestChecks" . }}
 {{- end }}
 

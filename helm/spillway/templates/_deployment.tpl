@@ -228,7 +228,7 @@ volumes:
   {{- end }}
 {{- end }}
 
-{{/* The options for probes and metrics, which dispatchers, archivers and ingest share. */}}
+{{/* The options for probes and metrics, which dispatchers, archivers, loaders and ingest share. */}}
 {{- define "spillway.monitorArgs" -}}
 - {{ printf "--probe-listen=%s:%d" .Values.listenHost (int .Values.ports.probe) | quote }}
 {{- if .Values.metrics.enabled }}

@@ -25,7 +25,8 @@ stored token in its tokenSecret. Nodes never see such a token, so it keeps its o
   "backup" (dict "scopes" (list (dict "action" "admin" "destinations" "*")) "needed" (and (.Values.backup).enabled (not (.Values.backup).tokenSecret)))
   "dispatcher" (dict "scopes" $deliver "needed" (and $d.enabled (not $d.tokenSecret)))
   "hooks" (dict "scopes" $store "needed" (and $w.enabled (not $w.tokenSecret) (not (empty $store))))
-  "ingest" (dict "scopes" (include "spillway.ingestScopes" . | fromJsonArray) "needed" (and (.Values.ingest).enabled (not (.Values.ingest).tokenSecret)))) }}
+  "ingest" (dict "scopes" (include "spillway.ingestScopes" . | fromJsonArray) "needed" (and (.Values.ingest).enabled (not (.Values.ingest).tokenSecret)))
+  "loader" (dict "scopes" (include "spillway.loaderScopes" . | fromJsonArray) "needed" (and (.Values.loader).enabled (not (.Values.loader).tokenSecret)))) }}
 {{- end }}
 
 {{/* The tokens that nodes accept beside the admin's, as JSON: name -> {secret, generated, scopes}. */}}

@@ -143,8 +143,8 @@ async def of_web(nodes: Any) -> dict[str, float]:
         await program.communicate()
 
 
-async def of_program(nodes: Any, *words: str) -> dict[str, float]:
-    """Returns the series of a command that keeps running."""
+async def of_program(nodes: Any, *words: str, awaited: str = "") -> dict[str, float]:
+    """Returns the series of a command that keeps running, once it has the metric `awaited`."""
     metrics = f"127.0.0.1:{free_ports(1)[0]}"
     program = await asyncio.create_subprocess_exec(
         sys.executable,
@@ -160,6 +160,11 @@ async def of_program(nodes: Any, *words: str) -> dict[str, float]:
     try:
         while b"metrics on" not in (line := await program.stderr.readline()):
             assert line, f"spillway {words[0]} has ended"
+
+        async def is_reported() -> bool:
+            return any(series.startswith(awaited) for series in await scraped(metrics))
+
+        await until(is_reported)
         return await scraped(metrics)
     finally:
         program.kill()
@@ -169,8 +174,8 @@ async def of_program(nodes: Any, *words: str) -> dict[str, float]:
 async def test_rules_and_dashboards_find_what_they_name(
     cluster: Cluster, target: TestServer
 ) -> None:
-    """A node, a dispatcher, `spillway web`, an archiver and ingest provide every metric that a rule
-    or a dashboard names. The counts match the traffic, and do not change while nothing happens."""
+    """The running programs provide every metric that a rule or a dashboard names. The counts match
+    the traffic, and do not change while nothing happens."""
     address, of_dispatcher = (f"127.0.0.1:{port}" for port in free_ports(2))
     nodes = cluster(flags=["--metrics-listen", address])
     dispatcher = await asyncio.create_subprocess_exec(
@@ -234,6 +239,12 @@ async def test_rules_and_dashboards_find_what_they_name(
                 *await of_web(nodes),
                 *await of_program(nodes, "archive", "archive", str(nodes.directory / "archive")),
             ]
+            await client.admin.create_destination(
+                Destination("tables", http=HttpTarget("", url_per_tenant=True, warehouse="parquet"))
+            )
+            others += await of_program(
+                nodes, "load", str(nodes.directory / "archive"), awaited="spillway_load_syncs_total"
+            )
             with mock_kafka() as kafka:
                 (settings := nodes.directory / "kafka.properties").write_text(
                     f"bootstrap.servers={kafka.brokers}\n"
