@@ -147,6 +147,8 @@ def test_the_hub_lives_and_its_hints_work(tmp_path):
             typed(hints["repair"])
             client.admin.unpark("webhooks", "globex")  # or the next probe may be a minute away
             block_until(lambda: "webhooks" in delivered("globex"), said)
+        tables = tmp_path / hints["tables"].partition(",")[0]
+        block_until(lambda: any(tables.glob("globex/**/tracks/[0-9]*.parquet")), said)
         process.send_signal(signal.SIGKILL)
         block_until(lambda: not any((tmp_path / "tmp").iterdir()), said)
     assert "Traceback" not in said()

@@ -7,7 +7,7 @@ from spillway.client.files.policy_file import parse_destination
 from spillway.client.files.recipes import read_filled, recipe
 from spillway.client.programs.running import Failed
 
-SOURCE, ARCHIVE, WEBHOOKS = "track", "archive", "webhooks"
+SOURCE, ARCHIVE, WEBHOOKS, WAREHOUSE = "track", "archive", "webhooks", "warehouse"
 OFFERED = ("slack", "amplitude", "mixpanel", WEBHOOKS)
 # The largest tenant comes first. `acme` is left to the reader of the quickstart.
 TENANTS = {
@@ -28,7 +28,7 @@ async def set_up(admin: Admin, stand_ins: str) -> None:
     names = {destination.name async for destination in admin.list_destinations()} | {
         route.source async for route in admin.list_routes()
     }
-    if taken := names & {SOURCE, ARCHIVE, *OFFERED}:
+    if taken := names & {SOURCE, ARCHIVE, WAREHOUSE, *OFFERED}:
         raise Failed(
             f"the node already has {min(taken)!r}; omit --data-dir, or use an empty directory"
         )
@@ -52,11 +52,20 @@ async def set_up(admin: Admin, stand_ins: str) -> None:
             for tenant, names in TENANTS.items()
         ],
     )
+    await admin.patch_tenants(
+        WAREHOUSE, [Tenant(tenant, http=Endpoint(f"dir://{tenant}")) for tenant in TENANTS]
+    )
 
 
 def _destinations(stand_ins: str) -> list[Destination]:
     tables = [
         {"name": ARCHIVE, "ordered": False},
+        {
+            "name": WAREHOUSE,
+            "title": "Warehouse",
+            "description": "Loads your events into tables of Parquet files.",
+            "http": {"url_per_tenant": True, "warehouse": "parquet"},
+        },
         {
             "name": WEBHOOKS,
             "title": "Webhooks",

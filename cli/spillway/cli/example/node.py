@@ -30,11 +30,6 @@ class Greeting(NamedTuple):
 @asynccontextmanager
 async def running_node(flags: Sequence[str]) -> AsyncIterator[asyncio.subprocess.Process]:
     """Starts the node, and stops it on leaving. Enter it before any thread is started."""
-
-    def end_with_parent() -> None:
-        if sys.platform == "linux":
-            ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
-
     # Ctrl-C must not reach it, as the archiver needs it to stop.
     node = await asyncio.create_subprocess_exec(
         sys.executable,
@@ -51,11 +46,22 @@ async def running_node(flags: Sequence[str]) -> AsyncIterator[asyncio.subprocess
     try:
         yield node
     finally:
-        if node.returncode is None:
-            with suppress(ProcessLookupError):
-                # `terminate` may take the exit code from asyncio, if the node has just ended.
-                os.kill(node.pid, signal.SIGTERM)
-        await node.communicate()
+        await stop_child(node)
+
+
+def end_with_parent() -> None:
+    """Has the kernel send SIGTERM to this process when its parent ends."""
+    if sys.platform == "linux":
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
+
+
+async def stop_child(child: asyncio.subprocess.Process) -> None:
+    """Asks a process to stop, and waits until it has."""
+    if child.returncode is None:
+        with suppress(ProcessLookupError):
+            # `terminate` may take the exit code from asyncio, if the child has just ended.
+            os.kill(child.pid, signal.SIGTERM)
+    await child.communicate()
 
 
 async def greeting_of(node: asyncio.subprocess.Process) -> Greeting | None:

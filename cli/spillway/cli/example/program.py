@@ -16,6 +16,7 @@ import aiohttp
 from spillway.archive.archiver import Archiver
 from spillway.archive.objects import Archive
 from spillway.cli.example.hub import ARCHIVE, OFFERED, SOURCE, TENANTS, UNLUCKY, WEBHOOKS, set_up
+from spillway.cli.example.loader import run_loader
 from spillway.cli.example.node import Greeting, greeting_of, running_node
 from spillway.cli.example.stand_ins import StandIns
 from spillway.cli.example.traffic import send_events, wait_for_console
@@ -25,11 +26,13 @@ from spillway.client import Client, PermissionDenied, SpillwayError
 from spillway.client.programs.exit_codes import EXIT_FAILED, exit_code_of
 from spillway.client.programs.running import Failed, stop_on_signals
 from spillway.contract.text import arguments
+from spillway.primitives.cancelling import cancel_all
 from spillway.system.program import program
 from spillway.system.stores import open_store
 
 NAME = "spillway dev --example"
 STORE = Path("spillway-example-archive")  # not in a temporary directory, so that a page can name it
+TABLES = Path("spillway-example-warehouse")
 ARCHIVE_SECONDS = 3.0  # an event is in the archive by the time that somebody looks
 STOP_SECONDS = 5.0  # for the archiver, which would wait for a node that has ended
 
@@ -41,7 +44,7 @@ def run(argv: list[str]) -> int:
         argparse.ArgumentParser("spillway dev", allow_abbrev=False)
     ).parse_known_args(argv)
     try:
-        with _own_store():
+        with _own_directory(STORE), _own_directory(TABLES):
             return asyncio.run(_run(options.example_port, flags))
     except Failed as error:
         remark(f"{NAME}: {error}")
@@ -53,24 +56,24 @@ def run(argv: list[str]) -> int:
 
 
 @contextmanager
-def _own_store() -> Iterator[None]:
-    """Makes the archive's directory, and deletes it at the end. One that exists may be anybody's,
+def _own_directory(path: Path) -> Iterator[None]:
+    """Makes a directory, and deletes it at the end. One that exists may be anybody's,
     and is left alone."""
     try:
-        STORE.mkdir()
+        path.mkdir()
     except FileExistsError:
         raise Failed(
-            f"./{STORE} exists; stop the example that uses it, delete it, or start in another "
+            f"./{path} exists; stop the example that uses it, delete it, or start in another "
             "directory"
         ) from None
     except OSError as error:
         raise Failed(
-            f"./{STORE} cannot be created: {error.strerror}; start in another directory"
+            f"./{path} cannot be created: {error.strerror}; start in another directory"
         ) from None
     try:
         yield
     finally:
-        shutil.rmtree(STORE, ignore_errors=True)
+        shutil.rmtree(path, ignore_errors=True)
 
 
 async def _run(port: int, flags: list[str]) -> int:
@@ -112,14 +115,23 @@ async def _live(node: asyncio.subprocess.Process, stand_ins: str) -> None:
         archiver = Archiver(client, ARCHIVE, Archive(open_store(str(STORE))), ARCHIVE_SECONDS)
         archiving = asyncio.create_task(archiver.run())
         sending = asyncio.create_task(send_events(session))
+        loading = asyncio.create_task(_load(archiver, greeting.address))
         try:
             _greet(greeting, portal.url, stand_ins)
-            await asyncio.gather(asyncio.shield(archiving), sending)
+            await asyncio.gather(asyncio.shield(archiving), sending, asyncio.shield(loading))
         finally:
             sending.cancel()
             archiver.stop()
+            await cancel_all([loading])
             with suppress(TimeoutError):
                 await asyncio.wait_for(archiving, STOP_SECONDS)
+
+
+async def _load(archiver: Archiver, address: str) -> None:
+    """Starts the loader only once its first sync will find events, so the hub starts no slower."""
+    while not archiver.events:  # noqa: ASYNC110  # the archiver has no event to wait for
+        await asyncio.sleep(ARCHIVE_SECONDS / 3)
+    await run_loader(address, STORE, TABLES)
 
 
 def _greet(greeting: Greeting, portal: str, stand_ins: str) -> None:
@@ -129,6 +141,7 @@ def _greet(greeting: Greeting, portal: str, stand_ins: str) -> None:
         "portal": portal,
         "route": f"{SOURCE!r} offers {', '.join(OFFERED)}; {len(TENANTS)} tenants send events",
         "archive": f"./{STORE}, deleted at the end",
+        "tables": f"./{TABLES}, as Parquet files for each tenant, deleted at the end",
         "failing": f"{program()} explain {WEBHOOKS} {UNLUCKY}{flag}",
         "repair": f"curl -X POST '{stand_ins}/fail/{WEBHOOKS}/{UNLUCKY}?times=0'",
         "stop": "Ctrl-C",
