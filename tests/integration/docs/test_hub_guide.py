@@ -262,6 +262,32 @@ def test_the_hub_violates_the_checklist_only_by_being_one_machine(hub):
     ][0].get("checklist")
 
 
+def test_the_loader_works_with_the_token_and_command_of_the_guide(hub):
+    """It loads a warehouse whose settings are sealed. Parquet takes the place of PostgreSQL."""
+    guide = (ROOT / "docs/operate/hub.md").read_text().replace("\\\n", "")
+    guide = guide.replace("postgres", "parquet").replace("127.0.0.1:7070", hub.node_address)
+    guide = guide.replace("/opt/spillway/", "/usr/local/")
+    guide = re.sub(r"/(etc|var|usr)/", rf"{hub.directory}/\1/", guide)
+    with chdir(hub.config):
+        shell(hub, re.search(r"spillway token create loader .*", guide)[0])
+    hub.run("destination", "apply", "--recipe", "parquet")
+    hub.run(*shlex.split("tenant apply parquet hooli --url dir://hooli --value schema=sealed"))
+    batch = {"batch": [track("ada.loaded", "Signed Up")]}
+    assert hub.request("/segment/events/hooli/v1/batch", batch)[0] == 200
+
+    unit = hub.directory / "etc/systemd/system/spillway-loader.service"
+    unit.write_text(re.search(r"ExecStart=\S+ load .*", guide)[0] + " $OPTIONS")
+    hub.start("loader", "--every", "1s")
+    tables = hub.directory / "var/lib/spillway-warehouse/hooli"
+    block_until(
+        lambda: any(tables.glob("**/signed_up/[0-9]*.parquet")), lambda: hub.log_of("loader")
+    )
+    block_until(lambda: hub.call("ListAttempts", destination="parquet", tenant="hooli")["attempts"])
+    hub.stop("loader")
+    unit.unlink()
+    (hub.config / "tokens/loader.token").unlink()
+
+
 async def test_a_missing_ca_is_named_as_the_likely_cause(hub, caplog):
     """Dispatchers, archivers and ingest log the client's warning, and commands print its errors."""
     async with Client(hub.node_address) as client, client.producer() as producer:
