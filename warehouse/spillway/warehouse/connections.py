@@ -21,7 +21,7 @@ from spillway.warehouse.workers import LoaderError
 from spillway.warehouse.writers.interface import Connection, WarehouseError
 
 # Any other value could send the operator's credentials elsewhere, or name another tenant's tables.
-CUSTOMER_VALUES = ("since", "user", "password", "access_key_id", "secret_access_key")
+CUSTOMER_VALUES = ("since",)
 _SCHEMA = re.compile(r"\w{1,63}", re.ASCII)
 
 
