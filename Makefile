@@ -22,7 +22,7 @@ CONSOLE := web/spillway/web/console
 PRETTIER := npx --yes prettier@3.10.3 --embedded-language-formatting off --log-level warn '$(CONSOLE)/**/*.js' '!$(CONSOLE)/vendor/**' '!$(CONSOLE)/fields.js'
 prettier = if command -v npx >/dev/null; then $(PRETTIER) $(1); else echo "The console's JavaScript is left out, because npm is not installed."; fi
 
-.PHONY: docs format release test-release rename help archive chdb kube tofu test-go go-code run native wheel demo test test-all test-native test-newest lock sim sim-priced sim-scale sizes sim-raft torture delivery kafka fuzz lint released protos client-code cli-page settings-page policies screenshots bench plots clean venv dev
+.PHONY: docs format release test-release rename help archive chdb kube seaweedfs tofu test-go go-code run native wheel demo test test-all test-native test-newest lock sim sim-priced sim-scale sizes sim-raft torture delivery kafka fuzz lint released protos client-code cli-page settings-page policies screenshots bench plots clean venv dev
 
 help:  ## list these commands
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 15
@@ -100,9 +100,11 @@ delivery: dev  ## deliver to hundreds of moody HTTP receivers while dispatchers 
 kafka: dev  ## ingest a million records of a real Kafka through kills and rebalances (needs Java and Maven; ARGS="--protocol consumer")
 	@$(PY) -m tests.integration.ingest.million $(ARGS)
 
-archive: dev  ## archive a million events in a real S3 server and replay them, through kills of every program (needs micromamba)
+seaweedfs:  ## install an S3 server with an Iceberg catalog in build/seaweedfs, for the tests of warehouses (needs micromamba)
 	@test -x build/seaweedfs/bin/weed || micromamba create --quiet --yes --prefix $(CURDIR)/build/seaweedfs --channel conda-forge \
 	  seaweedfs=4.18
+
+archive: dev seaweedfs  ## archive a million events in a real S3 server and replay them, through kills of every program (needs micromamba)
 	@$(PY) -m tests.archive $(ARGS)
 
 fuzz: dev  ## feed 100,000 inputs to every decoder (ARGS="--decoder entry --inputs 1000000 --seed 2", "--list")

@@ -103,10 +103,12 @@ def role_arn(name: str) -> str:
 
 
 @contextmanager
-def aws_server(directory: Path) -> Iterator[AwsServer]:
+def aws_server(directory: Path, checks: bool = True) -> Iterator[AwsServer]:
     """Starts a server, which logs to a file in `directory`. Each takes seconds of CPU time, so
-    share it."""
-    environment = isolated(directory) | {"INITIAL_NO_AUTH_ACTION_COUNT": str(_UNCHECKED_CALLS)}
+    share it. Without `checks`, it takes any keys."""
+    environment = isolated(directory)
+    if checks:
+        environment["INITIAL_NO_AUTH_ACTION_COUNT"] = str(_UNCHECKED_CALLS)
     with ExitStack() as stack:
         log = stack.enter_context((directory / "moto.log").open("wb"))
         process = stack.enter_context(

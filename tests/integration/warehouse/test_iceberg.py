@@ -1,0 +1,366 @@
+"""Tests the Iceberg writer against SeaweedFS's REST catalog, and against moto as Glue."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import os
+import sys
+from contextlib import ExitStack, closing
+from datetime import UTC, datetime, timedelta
+from unittest.mock import patch
+
+import duckdb
+import pytest
+from aiohttp import test_utils, web
+from msgspec.structs import replace
+from spillway.archive.events import EPOCH, Event, time_text
+from spillway.contract.hashing import digest_of
+from spillway.warehouse.rows import Batch
+from spillway.warehouse.worker import Commit, Erase, Open
+from spillway.warehouse.workers import Workers
+from spillway.warehouse.writers import iceberg
+from spillway.warehouse.writers.interface import Busy, Connection, Progress, WarehouseError
+
+from bench.harness.children import Children, wait_listening
+from tests.archive.seaweed import BUCKET, TABLE_BUCKET, WEED, Seaweed
+from tests.integration.dispatcher.aws_server import REGION, aws_server, isolated
+
+pytestmark = [
+    pytest.mark.skipif(not WEED.exists(), reason="needs `make seaweedfs`"),
+    pytest.mark.xdist_group("iceberg"),
+]
+both_catalogs = pytest.mark.parametrize("lake", ["rest", "glue"], indirect=True)
+
+# These are named and not imported, so that collecting the tests does not load Arrow.
+WRITER, TABLE = f"{iceberg.__name__}.writer", f"{iceberg.__name__}.table"
+START_MS, DAY_MS = 1_900_000_000_000, 86_400_000
+_numbers = itertools.count()
+
+
+@pytest.fixture(scope="module")
+def rest(tmp_path_factory):
+    with Children() as children:
+        with patch.dict(os.environ):
+            server = children.start(Seaweed(tmp_path_factory.mktemp("weed"), iceberg=True))
+            server.create_bucket()
+            server.create_table_bucket()
+        wait_listening(server, server.iceberg_port)
+        values = {
+            "prefix": TABLE_BUCKET,
+            "signing_name": "s3",
+            "endpoint": server.url,
+            "access_key_id": "test",
+            "secret_access_key": "secret",
+        }
+        yield Connection("iceberg", "http", "127.0.0.1", server.iceberg_port, "", "", values, True)
+
+
+@pytest.fixture(scope="module")
+def glue(rest, tmp_path_factory):
+    """The files are in SeaweedFS, whose keys moto does not know."""
+    with aws_server(tmp_path_factory.mktemp("moto"), checks=False) as aws:
+        values = rest.values | {"glue_endpoint": aws.url, "warehouse": f"s3://{BUCKET}/glue"}
+        yield Connection("iceberg", "glue", REGION, None, "", "", values, True)
+
+
+class Lake:
+    """Is one tenant's namespace."""
+
+    def __init__(self, connection, stack):
+        self.connection = replace(connection, schema=f"tenant{next(_numbers)}")
+        self._stack = stack
+        self.catalog = self.writer()._catalog
+
+    def writer(self, **values):
+        connection = replace(self.connection, values=self.connection.values | values)
+        return self._stack.enter_context(closing(iceberg.connect(connection)))
+
+    def table(self, name):
+        return self.catalog.load_table((self.connection.schema, name))
+
+    def rows(self, name):
+        return sorted(self.table(name).scan().to_arrow().to_pylist(), key=lambda row: row["id"])
+
+    def ids(self, name):
+        return sorted(int(row["id"]) for row in self.rows(name))
+
+    def set_properties(self, name, properties):
+        self.table(name).transaction().set_properties(properties).commit_transaction()
+
+
+@pytest.fixture
+def lake(request, tmp_path):
+    connection = request.getfixturevalue(getattr(request, "param", "rest"))
+    with patch.dict(os.environ, isolated(tmp_path), clear=True), ExitStack() as stack:
+        yield Lake(connection, stack)
+
+
+def event(number, ms=0, user="bob", **fields):
+    call = {"type": "track", "event": "Paid", "messageId": str(number), "userId": user} | fields
+    return Event(time_text(START_MS + ms), 1, number, "acme", user, text=json.dumps(call))
+
+
+def identify(number, user, ms=0, **traits):
+    return event(number, ms, user, type="identify", traits=traits)
+
+
+def progress_after(events):
+    return Progress("acme", cursor=(events[-1].unix_ms, 1, events[-1].sequence))
+
+
+def load(writer, *events):
+    batch = Batch(writer.tables, datetime.now(UTC))
+    for one in events:
+        batch.add(one)
+    writer.commit(batch, progress_after(events))
+
+
+def erasure(user, ms=0):
+    digest = user and digest_of(b"acme", user.encode()).hex()
+    return {digest: EPOCH + timedelta(milliseconds=START_MS + ms)}
+
+
+def erase(writer, erasures, after=""):
+    while after := writer.erase(erasures, after):
+        pass
+
+
+class Killed(BaseException):
+    """Ends a commit, and passes every handler of errors."""
+
+
+def interrupted(writer, table, events):
+    """Stops a commit just before the request that changes one table. Returns a function that sends
+    this request, as a frozen writer does when it wakes."""
+    send, held = writer._catalog.commit_table, []
+
+    def hold(*request):
+        if request[0].name()[-1] != table:
+            return send(*request)
+        held.extend(request)
+        raise Killed
+
+    with patch.object(writer._catalog, "commit_table", hold), pytest.raises(Killed):
+        load(writer, *events)
+    return lambda: send(*held)
+
+
+@both_catalogs
+async def test_a_real_worker_loads_adds_columns_and_erases(lake, tmp_path):
+    first = [
+        event(1, properties={"total": 10}),
+        event(2, user="eve"),
+        event(3, type="unknown"),
+        identify(4, "bob", plan="free", city="Oslo"),
+        identify(5, "ann", plan="free"),
+        identify(6, "eve"),
+    ]
+    second = [
+        event(7, 1, properties={"total": 10.5, "gift": True, "due": "0001-01-01T00:00:00Z"}),
+        identify(8, "bob", 1, plan="pro", age=30),
+    ]
+    with closing(Workers()) as workers:
+        async with workers.session() as ask:
+            assert (await ask(Open(lake.connection))).progress is None
+            await ask(Commit(first, progress_after(first)))
+        async with workers.session() as ask:
+            assert (await ask(Open(lake.connection))).progress == progress_after(first)
+            await ask(Commit(second, progress_after(second)))
+            after = ""
+            while after := (await ask(Erase(erasure("eve"), after))).after:
+                pass
+    assert [(row["total"], row["gift"], row["due"]) for row in lake.rows("paid")] == [
+        (10, None, None),
+        (10.5, True, datetime(1, 1, 1, tzinfo=UTC)),
+    ]
+    assert [(row["id"], row["plan"], row["city"], row["age"]) for row in lake.rows("users")] == [
+        ("ann", "free", None, None),
+        ("bob", "pro", "Oslo", 30),
+    ]
+    assert len(lake.rows("spillway__rejects")) == 1
+
+    tracks = lake.table("tracks")
+    for number, task in enumerate(tracks.scan().plan_files()):
+        assert b"bob" not in task.file.lower_bounds.values()
+        with tracks.io.new_input(task.file.file_path).open() as file:
+            (tmp_path / f"{number}.parquet").write_bytes(file.read())
+    with duckdb.connect() as reader:
+        found = reader.sql(f"select id from '{tmp_path}/*.parquet' order by id").fetchall()
+    assert found == [("1",), ("7",)]
+
+
+def test_batches_may_end_elsewhere_in_the_same_millisecond_after_a_kill(lake):
+    events = [event(number) for number in range(6)]
+    interrupted(lake.writer(), "paid", events[:4])
+    assert (lake.ids("tracks"), lake.ids("paid")) == ([0, 1, 2, 3], [])
+    writer = lake.writer()
+    assert writer.progress is None
+    load(writer, *events[:2])
+    load(writer, *events[2:])
+    assert lake.ids("tracks") == lake.ids("paid") == list(range(6))
+
+
+def test_a_reload_adds_only_missing_rows_even_after_snapshots_have_expired(lake, monkeypatch):
+    monkeypatch.setattr(f"{TABLE}.SNAPSHOTS_MAX", 2)
+    events = [event(number, number * DAY_MS) for number in range(6)]
+    writer = lake.writer()
+    load(writer, events[2], events[4])
+    for start in (0, 2, 4):
+        load(writer, *events[start : start + 2])
+    assert lake.ids("tracks") == list(range(6))
+    assert len(lake.table("tracks").snapshots()) == 2
+
+
+@both_catalogs
+def test_an_overtaken_writer_changes_nothing_even_if_the_table_allows_retries(lake):
+    load(lake.writer(), event(0, event=None))
+    lake.set_properties("tracks", {"commit.retry.num-retries": "4"})
+    idle, frozen = lake.writer(), lake.writer()
+    events = [event(number, number, event=None) for number in (1, 2)]
+    change = frozen._change
+
+    def change_late(*arguments):
+        load(lake.writer(), *events)
+        return change(*arguments)
+
+    frozen._change = change_late
+    for writer in frozen, idle:
+        with pytest.raises(Busy):
+            load(writer, events[0])
+    assert lake.ids("tracks") == [0, 1, 2]
+    assert lake.writer().progress == progress_after(events)
+
+
+def test_a_writer_that_wakes_cannot_bring_back_an_erased_user(lake):
+    from pyiceberg.exceptions import CommitFailedException
+
+    wake = interrupted(lake.writer(), "paid", [identify(1, "bob"), event(2, user="eve")])
+    load(lake.writer(), identify(1, "bob"))
+    idle = lake.writer()
+    erase(lake.writer(), erasure("eve"))
+    with pytest.raises(CommitFailedException):
+        wake()
+    with pytest.raises(Busy):
+        load(idle, event(3, user="eve", type="page"))
+    assert lake.ids("tracks") == lake.ids("paid") == lake.ids("pages") == []
+
+
+def test_a_commit_that_the_network_repeats_leaves_the_table_readable(lake):
+    writer = lake.writer()
+    send = writer._catalog.commit_table
+
+    def repeat(*request):
+        if request[0].name()[-1] == "tracks":
+            send(*request)
+        return send(*request)
+
+    with patch.object(writer._catalog, "commit_table", repeat), pytest.raises(Busy):
+        load(writer, event(1))
+    load(lake.writer(), event(1))
+    assert lake.ids("tracks") == [1]
+
+
+def test_an_erasure_in_steps_survives_compaction_and_spares_later_events(lake, monkeypatch):
+    monkeypatch.setattr(f"{WRITER}.STEP_SECONDS", -1)
+    writer = lake.writer()
+    load(writer, *(event(n, n // 2 * DAY_MS, ("eve", "bob")[n % 2], event=None) for n in range(8)))
+    after = writer.erase(erasure("eve", 2 * DAY_MS), "tracks/0")
+    assert lake.ids("tracks") == list(range(1, 8))
+    tracks = lake.table("tracks")
+    tracks.overwrite(tracks.scan().to_arrow())
+    writer = lake.writer()
+    erase(writer, erasure("eve", 2 * DAY_MS), after)
+    assert lake.ids("tracks") == [1, 3, 5, 6, 7]
+    erase(writer, erasure("", DAY_MS) | erasure("bob"))
+    assert lake.ids("tracks") == [5, 6, 7]
+
+
+def test_tables_of_other_programs_are_left_alone(lake):
+    schema = lake.table("spillway__progress").schema()
+    lake.catalog.create_table((lake.connection.schema, "paid"), schema)
+    assert lake.writer().tables == {"paid": {}}
+    lake.catalog.create_table((lake.connection.schema, "tracks"), schema)
+    with pytest.raises(WarehouseError, match="tracks"):
+        lake.writer()
+
+
+def test_a_catalog_chooses_no_class_and_no_local_file(lake, tmp_path, monkeypatch):
+    from pyiceberg.catalog.rest import ConfigResponse
+
+    (tmp_path / "named_by_catalog.py").touch()
+    monkeypatch.syspath_prepend(tmp_path)
+    named, elsewhere = "named_by_catalog.Class", f"{lake.catalog.uri}/elsewhere"
+    steering = {"py-io-impl": named, "s3.retry-strategy-impl": named, "s3.endpoint": elsewhere}
+    overrides = steering | {"uri": elsewhere, "auth": {"type": "custom", "impl": named}}
+    config = ConfigResponse(defaults={}, overrides=overrides)
+    lake.set_properties("spillway__progress", steering)
+    with patch.object(ConfigResponse, "model_validate_json", return_value=config):
+        load(lake.writer(), event(1))
+
+    lake.set_properties("tracks", {"write.data.path": f"file://{tmp_path}/stolen"})
+    with pytest.raises(WarehouseError, match="file:"):
+        load(lake.writer(), event(2))
+    lake.set_properties("tracks", {"write.py-location-provider.impl": named})
+    with pytest.raises(WarehouseError, match="py-location-provider"):
+        lake.writer()
+    assert "named_by_catalog" not in sys.modules
+    assert not (tmp_path / "stolen").exists()
+
+
+def test_storage_takes_vended_keys_but_never_those_of_the_machine(lake):
+    from spillway.warehouse.writers.iceberg.storage import Storage
+
+    os.environ.update(AWS_ACCESS_KEY_ID="test", AWS_SECRET_ACCESS_KEY="secret")
+    keyless = replace(lake.connection, values={"endpoint": lake.connection.values["endpoint"]})
+    storage, location = Storage(keyless, REGION, None), f"s3://{BUCKET}/vended"
+    with pytest.raises(WarehouseError, match="access_key_id"):
+        storage.files({}).new_output(location)
+    vended = storage.files({"s3.access-key-id": "test", "s3.secret-access-key": "secret"})
+    vended.new_output(location).create().close()
+    assert vended.new_input(location).exists()
+
+
+def test_wrong_settings_are_errors_of_the_warehouse(lake):
+    for name, value in ("endpoint", "s3"), ("region", "a/b"), ("token", "a\n"):
+        with pytest.raises(WarehouseError, match=name):
+            lake.writer(**{name: value})
+    with pytest.raises(WarehouseError):
+        load(lake.writer(secret_access_key="wrong"), event(1))
+    with pytest.raises(WarehouseError, match="allow_private_addresses"):
+        iceberg.connect(replace(lake.connection, allow_private_addresses=False))
+
+
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        ({}, None),
+        ({"token": "fixed"}, "Bearer fixed"),
+        ({"client_id": "me", "client_secret": "a:b"}, "Bearer for-a:b"),
+    ],
+)
+async def test_a_catalog_gets_only_the_credentials_of_the_connection(values, expected, tmp_path):
+    seen = set()
+
+    async def respond(request):
+        if request.path == "/api/v1/oauth/tokens":
+            token = f"for-{(await request.post())['client_secret']}"
+            return web.json_response({"access_token": token, "token_type": "bearer"})
+        seen.add(request.headers.get("Authorization"))
+        if request.path == "/api/v1/config":
+            return web.json_response({"defaults": {}, "overrides": {"prefix": "chosen"}})
+        error = {"message": request.path, "type": "Refused", "code": 401}
+        return web.json_response({"error": error}, status=401)
+
+    (tmp_path / ".netrc").write_text("default login machine password secret")
+    async with test_utils.RawTestServer(respond) as server:
+        connection = Connection(
+            "iceberg", "http", server.host, server.port, "api", "a", values, True
+        )
+        with (
+            patch.dict(os.environ, HOME=str(tmp_path)),
+            pytest.raises(WarehouseError, match="/api/v1/chosen/"),
+        ):
+            await asyncio.to_thread(iceberg.connect, connection)
+    assert seen == {expected}

@@ -1,0 +1,170 @@
+"""Connects to a REST or Glue catalog, with nothing but the settings of the connection."""
+
+from __future__ import annotations
+
+import re
+import socket
+from contextlib import ExitStack
+from tempfile import NamedTemporaryFile
+from typing import Any
+from urllib.parse import quote, urlsplit
+
+import boto3
+import requests
+from botocore.config import Config
+from pyiceberg.catalog import Catalog
+from pyiceberg.catalog.glue import GlueCatalog
+from pyiceberg.catalog.rest import RestCatalog
+from pyiceberg.catalog.rest.auth import AuthManager, AuthManagerAdapter, NoopAuthManager
+from pyiceberg.io import FileIO
+from pyiceberg.typedef import EMPTY_DICT, Identifier, Properties
+from spillway.contract.http.addresses import special
+from spillway.warehouse.writers.iceberg.storage import REQUEST_SECONDS, Storage
+from spillway.warehouse.writers.interface import CONNECT_SECONDS, Connection, WarehouseError
+
+_REGION = re.compile(r"[a-z0-9-]{1,63}")
+
+
+def open_catalog(connection: Connection, stack: ExitStack) -> Catalog:
+    """Returns a catalog that works until `stack` is closed."""
+    is_glue = connection.scheme == "glue"
+    region = connection.values.get("region") or (connection.host if is_glue else "us-east-1")
+    if not _REGION.fullmatch(region) or (is_glue and not _REGION.fullmatch(connection.host)):
+        raise WarehouseError("the region must be a name such as eu-west-1")
+    for name in ("endpoint", "glue_endpoint", "token_url"):
+        if url := connection.values.get(name):
+            _check_url(connection, name, url)
+    ca_file = None
+    if connection.ca:
+        file = stack.enter_context(NamedTemporaryFile(buffering=0))  # noqa: SIM115
+        file.write(connection.ca.encode())
+        ca_file = file.name
+    storage = Storage(connection, region, ca_file)
+    stack.callback(storage.close)
+    if is_glue:
+        return stack.enter_context(_Glue(connection, storage, ca_file))
+    return stack.enter_context(_Rest(_rest_settings(connection, region), storage, ca_file))
+
+
+def _check_url(connection: Connection, name: str, url: str) -> None:
+    """Catches an operator's mistake. It would not stop an attacker, because the libraries resolve
+    the host again."""
+    try:
+        parts = urlsplit(url)
+        if parts.scheme not in ("http", "https") or not parts.hostname:
+            raise ValueError
+        found = socket.getaddrinfo(parts.hostname, parts.port, type=socket.SOCK_STREAM)
+    except ValueError:
+        raise WarehouseError(f"the setting {name} must have the form https://HOST") from None
+    except OSError:
+        raise WarehouseError(f"the host of the setting {name} was not found; check it") from None
+    if not connection.allow_private_addresses and any(special(str(one[4][0])) for one in found):
+        raise WarehouseError(
+            f"the host of the setting {name} has an address that is not public; use a public "
+            "host, or set allow_private_addresses"
+        )
+
+
+def _rest_settings(connection: Connection, region: str) -> dict[str, str]:
+    values = connection.values
+    host = f"[{connection.host}]" if ":" in connection.host else connection.host
+    port = f":{connection.port}" if connection.port else ""
+    url = f"{connection.scheme}://{host}{port}/{quote(connection.path)}".rstrip("/")
+    _check_url(connection, "url", url)
+    settings = {
+        "uri": url,
+        "oauth2-server-uri": values.get("token_url") or f"{url}/v1/oauth/tokens",
+    }
+    for name in ("warehouse", "prefix", "token", "scope"):
+        if value := values.get(name):
+            # The HTTP library's own error would quote the token.
+            if not (value.isascii() and value.isprintable()):
+                raise WarehouseError(f"the setting {name} must have only visible ASCII characters")
+            settings[name] = value
+    if client_id := values.get("client_id"):
+        settings["credential"] = f"{client_id}:{connection.required('client_secret')}"
+    if service := values.get("signing_name"):
+        settings |= {
+            "rest.signing-name": service,
+            "rest.signing-region": region,
+            "rest.sigv4.max-retries": "0",
+            "client.access-key-id": connection.required("access_key_id"),
+            "client.secret-access-key": connection.required("secret_access_key"),
+        }
+    return settings
+
+
+class _Session(requests.Session):
+    def __init__(self, ca_file: str | None) -> None:
+        super().__init__()
+        self.trust_env = False  # or it would send the passwords in ~/.netrc
+        self.max_redirects = 0
+        self.verify = ca_file or True
+
+    def send(self, request: requests.PreparedRequest, **options: Any) -> requests.Response:
+        options["timeout"] = CONNECT_SECONDS, REQUEST_SECONDS
+        return super().send(request, **options)
+
+
+class _Rest(RestCatalog):
+    def __init__(self, settings: dict[str, str], storage: Storage, ca_file: str | None) -> None:
+        self._settings = settings
+        self._storage = storage
+        self._ca_file = ca_file
+        super().__init__("spillway", **settings)
+
+    def _fetch_config(self) -> None:
+        """Takes only the prefix of paths. The rest could name other hosts, files and classes."""
+        super()._fetch_config()
+        self.properties = self._settings | {"prefix": self.properties.get("prefix", "")}
+        self.uri = self._settings["uri"]
+
+    def _create_session(self) -> requests.Session:
+        session = _Session(self._ca_file)
+        self._config_headers(session)
+        manager: AuthManager = NoopAuthManager()
+        if "token" in self._settings or "credential" in self._settings:
+            manager = self._create_legacy_oauth2_auth_manager(session)
+        session.auth = AuthManagerAdapter(manager)
+        if "rest.signing-name" in self._settings:
+            self._init_sigv4(session)
+        return session
+
+    def _load_file_io(
+        self, properties: Properties = EMPTY_DICT, location: str | None = None
+    ) -> FileIO:
+        return self._storage.files(properties)
+
+
+class _Glue(GlueCatalog):
+    def __init__(self, connection: Connection, storage: Storage, ca_file: str | None) -> None:
+        self._storage = storage
+        warehouse = connection.required("warehouse")
+        client = boto3.client(
+            "glue",
+            region_name=connection.host,
+            endpoint_url=connection.values.get("glue_endpoint") or None,
+            aws_access_key_id=connection.required("access_key_id"),
+            aws_secret_access_key=connection.required("secret_access_key"),
+            verify=ca_file,
+            config=Config(
+                connect_timeout=CONNECT_SECONDS,
+                read_timeout=REQUEST_SECONDS,
+                retries={"mode": "standard"},
+            ),
+        )
+        super().__init__("spillway", client, warehouse=warehouse)
+
+    def list_tables(self, namespace: str | Identifier) -> list[Identifier]:
+        """Also returns views and tables of other formats, because their names are taken."""
+        database = self.identifier_to_database(namespace)
+        pages = self.glue.get_paginator("get_tables").paginate(DatabaseName=database)
+        return [(database, table["Name"]) for page in pages for table in page["TableList"]]
+
+    def _load_file_io(
+        self, properties: Properties = EMPTY_DICT, location: str | None = None
+    ) -> FileIO:
+        return self._storage.files(properties)
+
+    def close(self) -> None:
+        self.glue.close()

@@ -1,0 +1,259 @@
+"""Changes one Iceberg table.
+
+Each change adds a snapshot, which the catalog refuses if the table has got another one since it was
+loaded. Rows are removed by rewriting their files, because not every reader understands delete
+files.
+"""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from datetime import timedelta
+
+import pyarrow as pa
+import pyarrow.compute as pc
+from pyiceberg.catalog import Catalog
+from pyiceberg.expressions import AlwaysTrue
+from pyiceberg.io.pyarrow import ArrowScan, _dataframe_to_data_files, _read_all_delete_files
+from pyiceberg.partitioning import PartitionField, PartitionSpec
+from pyiceberg.schema import Schema
+from pyiceberg.table import FileScanTask, Table, TableProperties, Transaction
+from pyiceberg.table.update.snapshot import ExpireSnapshots
+from pyiceberg.transforms import DayTransform
+from pyiceberg.typedef import Identifier
+from pyiceberg.types import BooleanType, DoubleType, NestedField, StringType, TimestamptzType
+from spillway.archive.events import EPOCH, ms_of
+from spillway.warehouse import layout
+from spillway.warehouse.layout import ACCEPTED_AT, KEY_DIGEST, USERS, Columns
+from spillway.warehouse.rows import Row, UserChange
+from spillway.warehouse.writers.iceberg.storage import refuse_named_class
+from spillway.warehouse.writers.interface import Erasures
+
+SNAPSHOTS_MAX = 20  # each one makes every later commit slower
+REWRITE_BYTES = 64 << 20  # of rows in memory, before they are written to a file
+_NEWEST_ROW_MS = "spillway.newest-row-ms"  # a property: no row has a later `_accepted_at`
+_PROPERTIES = {
+    TableProperties.FORMAT_VERSION: "2",
+    TableProperties.MANIFEST_MERGE_ENABLED: "true",
+    TableProperties.MANIFEST_MIN_MERGE_COUNT: "20",
+    TableProperties.METADATA_PREVIOUS_VERSIONS_MAX: str(SNAPSHOTS_MAX),
+    # A file's least and greatest values would stay in the manifests after a user is erased.
+    TableProperties.DEFAULT_WRITE_METRICS_MODE: "counts",
+}
+_COLUMNS_WITH_BOUNDS = (ACCEPTED_AT, "received_at", "timestamp", "uuid_ts")
+_ICEBERG_TYPES = {
+    layout.TEXT: StringType(),
+    layout.NUMBER: DoubleType(),
+    layout.BOOLEAN: BooleanType(),
+    layout.TIMESTAMP: TimestamptzType(),
+}
+_TYPES = {str(iceberg): kind for kind, iceberg in _ICEBERG_TYPES.items()}
+
+_Matcher = Callable[[pa.RecordBatch], pa.BooleanArray]
+
+
+def create(catalog: Catalog, identifier: Identifier, columns: Columns) -> Table:
+    """Creates an empty table."""
+    schema = Schema(
+        *(
+            NestedField(number, name, _ICEBERG_TYPES[kind], required=False)
+            for number, (name, kind) in enumerate(columns.items(), 1)
+        )
+    )
+    spec = PartitionSpec()
+    if ACCEPTED_AT in columns and identifier[-1] != USERS:
+        # A sender can choose `received_at`, and could so make one commit write thousands of files.
+        source = schema.find_field(ACCEPTED_AT).field_id
+        spec = PartitionSpec(PartitionField(source, 1000, DayTransform(), "_accepted_day"))
+    properties = _PROPERTIES | {
+        f"{TableProperties.METRICS_MODE_COLUMN_CONF_PREFIX}.{name}": "full"
+        for name in _COLUMNS_WITH_BOUNDS
+        if name in columns
+    }
+    return catalog.create_table(identifier, schema, partition_spec=spec, properties=properties)
+
+
+def columns_of(table: Table) -> Columns:
+    """Returns no columns for a table that another program has made."""
+    columns = {
+        field.name: _TYPES.get(str(field.field_type), layout.OTHER)
+        for field in table.schema().fields
+    }
+    return columns if KEY_DIGEST in columns else {}
+
+
+@contextmanager
+def _transaction(table: Table, columns: Columns) -> Iterator[Transaction]:
+    """Also adds those columns that are missing, and expires old snapshots."""
+    refuse_named_class(table.properties)
+    # A retry would add the rows on top of those of another writer. This changes only our copy of
+    # the properties, so the table's owner cannot turn retries on, and compaction keeps its own.
+    table.properties[TableProperties.COMMIT_NUM_RETRIES] = "0"
+    named = {ref.snapshot_id for ref in table.metadata.refs.values()}
+    newest_first = sorted(table.snapshots(), key=lambda one: -(one.sequence_number or 0))
+    expired = [one.snapshot_id for one in newest_first[SNAPSHOTS_MAX - 1 :]]
+    stored = {field.name for field in table.schema().fields}
+    with table.transaction() as transaction:
+        if missing := [name for name in columns if name not in stored]:
+            with transaction.update_schema() as schema:
+                for name in missing:
+                    schema.add_column(name, _ICEBERG_TYPES[columns[name]])
+        yield transaction
+        if expired := [snapshot for snapshot in expired if snapshot not in named]:
+            ExpireSnapshots(transaction).by_ids(expired).commit()
+
+
+def fence(table: Table, properties: dict[str, str]) -> None:
+    """Sets properties, and makes the commit of everyone fail who has loaded the table before."""
+    with _transaction(table, {}) as transaction:
+        # A catalog compares snapshots but not properties, so this adds a snapshot without rows.
+        transaction.update_snapshot().fast_append().commit()
+        if properties:
+            transaction.set_properties(properties)
+
+
+def append(table: Table, columns: Columns, rows: list[Row]) -> bool:
+    """Adds the rows that the table lacks, and returns whether it had to commit.
+
+    It has some already during a reload, or if a writer was killed before it stored the progress.
+    They are recognized by id, because that batch may have ended within any millisecond.
+    """
+    newest_ms = int(table.properties.get(_NEWEST_ROW_MS, -1))
+    if rows and ms_of(rows[0][ACCEPTED_AT]) <= newest_ms:
+        is_repeated = _has_id(row["id"] for row in rows)
+        stored: set[str] = set()
+        for file in _files(table, ms_of(rows[0][ACCEPTED_AT]), ms_of(rows[-1][ACCEPTED_AT])):
+            for part in _read(table, file, table.schema().select("id")):
+                stored.update(part.filter(is_repeated(part))["id"].to_pylist())
+        rows = [row for row in rows if row["id"] not in stored]
+    if not rows and columns == columns_of(table):
+        return False
+    with _transaction(table, columns) as transaction:
+        transaction.append(
+            pa.Table.from_pylist(rows, transaction.table_metadata.schema().as_arrow())
+        )
+        if rows:
+            newest_ms = max(newest_ms, ms_of(rows[-1][ACCEPTED_AT]))
+            transaction.set_properties({_NEWEST_ROW_MS: str(newest_ms)})
+    return True
+
+
+def change_users(table: Table, columns: Columns, changes: dict[str, UserChange]) -> None:
+    """Replaces or adds one row for each user."""
+    is_changed = _has_id(changes)
+    files = [file for file in table.scan().plan_files() if _matches(table, file, is_changed)]
+
+    def new_parts(schema: Schema) -> Iterator[pa.RecordBatch]:
+        stored: dict[str, Row] = {}
+        for file in files:
+            for part in _read(table, file, schema):
+                changed = is_changed(part)
+                stored.update((row["id"], row) for row in part.filter(changed).to_pylist())
+                yield part.filter(pc.invert(changed))
+        rows = [change.applied_to(stored.get(user, {})) for user, change in changes.items()]
+        yield pa.RecordBatch.from_pylist(rows, schema.as_arrow())
+
+    with _transaction(table, columns) as transaction:
+        _replace(table, transaction, files, new_parts(transaction.table_metadata.schema()))
+
+
+def erase(table: Table, erasures: Erasures, from_ms: int, deadline: float) -> int | None:
+    """Deletes erased rows from a time on. Returns the time from which to go on, or None at the end.
+
+    A file's name could not say where to go on, because compaction moves rows between two steps.
+    """
+    is_erased = _is_erased(erasures)
+    files = _files(table, from_ms, ms_of(max(erasures.values())))
+    replaced: list[FileScanTask] = []
+    next_ms = None
+
+    def kept_parts() -> Iterator[pa.RecordBatch]:
+        nonlocal next_ms
+        for number, file in enumerate(sorted(files, key=lambda file: _oldest_ms(table, file))):
+            if number and time.monotonic() > deadline and _oldest_ms(table, file) > from_ms:
+                next_ms = _oldest_ms(table, file)
+                return
+            if _matches(table, file, is_erased):
+                replaced.append(file)
+                for part in _read(table, file, table.schema()):
+                    yield part.filter(pc.invert(is_erased(part)))
+
+    parts = kept_parts()
+    if (first := next(parts, None)) is not None:
+        with _transaction(table, {}) as transaction:
+            _replace(table, transaction, replaced, itertools.chain([first], parts))
+    return next_ms
+
+
+def _has_id(ids: Iterable[str]) -> _Matcher:
+    wanted = pa.array(list(ids))
+    return lambda part: pc.is_in(part["id"], wanted)
+
+
+def _is_erased(erasures: Erasures) -> _Matcher:
+    of_tenant = erasures.get("", EPOCH)
+    digests = pa.array(list(erasures))
+    times = pa.array([max(until, of_tenant) for until in erasures.values()])
+
+    def matcher(part: pa.RecordBatch) -> pa.BooleanArray:
+        until = times.take(pc.index_in(part[KEY_DIGEST], digests)).fill_null(of_tenant)
+        return pc.less_equal(part[ACCEPTED_AT], until).fill_null(False)
+
+    return matcher
+
+
+def _files(table: Table, first_ms: int, last_ms: int) -> Iterable[FileScanTask]:
+    """Returns the files that may have rows of a span of time."""
+    first, last = ((EPOCH + timedelta(milliseconds=ms)).isoformat() for ms in (first_ms, last_ms))
+    return table.scan(
+        f""""{ACCEPTED_AT}" >= '{first}' and "{ACCEPTED_AT}" <= '{last}'"""
+    ).plan_files()
+
+
+def _oldest_ms(table: Table, file: FileScanTask) -> int:
+    """Returns 0 for a file without statistics."""
+    bound = (file.file.lower_bounds or {}).get(table.schema().find_field(ACCEPTED_AT).field_id, b"")
+    return int.from_bytes(bound, "little", signed=True) // 1000
+
+
+def _matches(table: Table, file: FileScanTask, matcher: _Matcher) -> bool:
+    keys = table.schema().select("id", KEY_DIGEST, ACCEPTED_AT)
+    return any(matcher(part).true_count for part in _read(table, file, keys))
+
+
+def _read(table: Table, file: FileScanTask, schema: Schema) -> Iterator[pa.RecordBatch]:
+    # The public methods hold a whole file in memory, and compaction makes large ones.
+    scan = ArrowScan(table.metadata, table.io, schema, AlwaysTrue())
+    deletes = _read_all_delete_files(table.io, [file])
+    for part in scan._record_batches_from_scan_tasks_and_deletes([file], deletes):
+        yield part.cast(schema.as_arrow())
+
+
+def _replace(
+    table: Table,
+    transaction: Transaction,
+    files: list[FileScanTask],
+    parts: Iterable[pa.RecordBatch],
+) -> None:
+    """Replaces files by new ones with these rows. `files` may grow while `parts` is read."""
+    with transaction.update_snapshot().overwrite() as snapshot:
+        for rows in _joined(parts):
+            for written in _dataframe_to_data_files(transaction.table_metadata, rows, table.io):
+                snapshot.append_data_file(written)
+        for file in files:
+            snapshot.delete_data_file(file.file)
+
+
+def _joined(parts: Iterable[pa.RecordBatch]) -> Iterator[pa.Table]:
+    held, size = [], 0
+    for part in filter(len, parts):
+        held.append(part)
+        size += part.nbytes
+        if size >= REWRITE_BYTES:
+            yield pa.Table.from_batches(held)
+            held, size = [], 0
+    if held:
+        yield pa.Table.from_batches(held)
