@@ -22,7 +22,7 @@ CONSOLE := web/spillway/web/console
 PRETTIER := npx --yes prettier@3.10.3 --embedded-language-formatting off --log-level warn '$(CONSOLE)/**/*.js' '!$(CONSOLE)/vendor/**' '!$(CONSOLE)/fields.js'
 prettier = if command -v npx >/dev/null; then $(PRETTIER) $(1); else echo "The console's JavaScript is left out, because npm is not installed."; fi
 
-.PHONY: docs format release test-release rename help archive chdb kube seaweedfs tofu test-go go-code run native wheel demo test test-all test-native test-newest lock sim sim-priced sim-scale sizes sim-raft torture delivery kafka fuzz lint released protos client-code cli-page settings-page policies screenshots bench plots clean venv dev
+.PHONY: docs format release test-release rename help archive chdb kube seaweedfs warehouse tofu test-go go-code run native wheel demo test test-all test-native test-newest lock sim sim-priced sim-scale sizes sim-raft torture delivery kafka fuzz lint released protos client-code cli-page settings-page policies screenshots bench plots clean venv dev
 
 help:  ## list these commands
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 15
@@ -106,6 +106,9 @@ seaweedfs:  ## install an S3 server with an Iceberg catalog in build/seaweedfs, 
 
 archive: dev seaweedfs  ## archive a million events in a real S3 server and replay them, through kills of every program (needs micromamba)
 	@$(PY) -m tests.archive $(ARGS)
+
+warehouse: dev seaweedfs  ## load 200,000 events into real warehouses, through kills of every program (needs PostgreSQL and micromamba)
+	@$(PY) -m tests.warehouse $(ARGS)
 
 fuzz: dev  ## feed 100,000 inputs to every decoder (ARGS="--decoder entry --inputs 1000000 --seed 2", "--list")
 	@$(PY) -m tests.fuzz $(ARGS)

@@ -1,7 +1,7 @@
 """Checks that events reach real warehouses exactly once, while every program is killed.
 
-Half of the tenants use PostgreSQL, and half have Parquet files in a real S3 server. The table
-`tracks` loses its primary key, so that only the cursor prevents duplicates.
+Of 50 tenants, one has Iceberg tables and nine have Parquet files, both in SeaweedFS. The others use
+PostgreSQL, where `tracks` loses its primary key, so that only the cursor prevents duplicates.
 """
 
 import argparse
@@ -10,11 +10,14 @@ import itertools
 import os
 import signal
 import tempfile
+import time
 from collections import Counter
+from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
 
 import duckdb
+from msgspec.structs import replace
 from spillway.client import (
     Client,
     DeliveryPolicy,
@@ -24,13 +27,16 @@ from spillway.client import (
     Record,
     Tenant,
 )
+from spillway.contract.warehouses import KINDS
 from spillway.system.stores import open_store
+from spillway.warehouse.writers import iceberg
+from spillway.warehouse.writers.interface import Connection
 
 from bench.harness.children import command
 from bench.harness.nodes import open_nodes
 from bench.harness.usage import children_of
 from bench.harness.warehouses import running_postgres, segment_call
-from tests.archive.seaweed import BUCKET, Seaweed
+from tests.archive.seaweed import BUCKET, TABLE_BUCKET, Seaweed
 from tests.waiting import until
 
 SECONDS_MAX = 900
@@ -46,13 +52,14 @@ VICTIMS = (
     "loader",
     "loader",
 )
+MIX = ["iceberg"] + ["parquet"] * 9 + ["postgres"] * 40
 TABLES = ("tracks", "pages", "identifies")
 
 
 class Proof:
     def __init__(self, client, nodes, postgres, tenant_count):
         self.client, self.admin, self.nodes, self.postgres = client, client.admin, nodes, postgres
-        self.kinds = {f"t{n}": ("postgres", "parquet")[n % 2] for n in range(tenant_count)}
+        self.kinds = {f"t{n}": MIX[n % len(MIX)] for n in range(tenant_count)}
         store = f"s3://{BUCKET}/archive"
         self.archiver = self.start("archive", "archive", store, "--every", "1s")
         self.loaders = itertools.cycle(
@@ -64,19 +71,25 @@ class Proof:
             command(self.nodes.directory, self.nodes.addresses, *arguments)
         )
 
-    async def connect(self, s3_url):
+    async def connect(self, s3):
         await self.admin.update_destination(
             Destination("archive", DeliveryPolicy(ordered=False)), create=True
         )
-        login = {"endpoint": s3_url, "access_key_id": "test", "secret_access_key": "secret"}
-        for kind in ("postgres", "parquet"):
+        login = {"endpoint": s3.url, "access_key_id": "test", "secret_access_key": "secret"}
+        for_catalog = login | {"prefix": TABLE_BUCKET, "signing_name": "s3"}
+        self.catalog = Connection(
+            "iceberg", "http", "127.0.0.1", s3.iceberg_port, "", "", for_catalog, True
+        )
+        for kind in KINDS:
             http = HttpTarget(warehouse=kind, url_per_tenant=True, allow_private_addresses=True)
             await self.admin.create_destination(Destination(kind, http=http))
         for name, kind in self.kinds.items():
-            in_bucket = Endpoint(f"s3://{BUCKET}/{name}", values=login)
-            await self.admin.update_tenants(
-                kind, [Tenant(name, in_bucket if kind == "parquet" else self.postgres.endpoint())]
-            )
+            endpoints = {
+                "postgres": self.postgres.endpoint(),
+                "parquet": Endpoint(f"s3://{BUCKET}/{name}", values=login),
+                "iceberg": Endpoint(f"http://127.0.0.1:{s3.iceberg_port}", values=for_catalog),
+            }
+            await self.admin.update_tenants(kind, [Tenant(name, endpoints[kind])])
         await self.caught_up()
         for table, key in self.postgres.query(
             "select conrelid::regclass, conname from pg_constraint where contype = 'p' and "
@@ -95,12 +108,7 @@ class Proof:
             await until(is_loaded, next(self.loaders).tail, SECONDS_MAX)
 
     async def syncs(self):
-        return sum(
-            [
-                (await self.admin.destination_stats(kind)).acked_total
-                for kind in ("postgres", "parquet")
-            ]
-        )
+        return sum([(await self.admin.destination_stats(kind)).acked_total for kind in KINDS])
 
     async def send(self, events):
         async with self.client.producer() as producer:
@@ -113,7 +121,7 @@ class Proof:
                 if victim != "archiver":  # it is busiest right now
                     await self.wait_for_syncs()
                 await self.kill(victim)
-                print("killed:", victim, flush=True)
+                print(time.strftime("%X"), "killed:", victim, flush=True)
 
     async def wait_for_syncs(self):
         before = await self.syncs()
@@ -136,25 +144,34 @@ class Proof:
             program.kill()
             program.start()
 
+    async def files_of(self, name, table):
+        if self.kinds[name] == "parquet":
+            store = open_store(f"s3://{BUCKET}/{name}")
+            return store, await store.list(table)
+        with closing(iceberg.connect(replace(self.catalog, schema=name))) as writer:
+            tasks = writer._catalog.load_table((name, table)).scan().plan_files()
+        url = f"s3://{TABLE_BUCKET}/"
+        return open_store(url), [task.file.file_path.removeprefix(url) for task in tasks]
+
     async def ids_of(self, name):
         if self.kinds[name] == "postgres":
             return self.postgres.query(
                 " union all ".join(f"select id from {name}.{table}" for table in TABLES)
             )
-        store = open_store(f"s3://{BUCKET}/{name}")
         with tempfile.TemporaryDirectory() as copies:
             for table in TABLES:
-                for path in await store.list(table):
-                    Path(copies, path.replace("/", "-")).write_bytes(await store.get(path))
+                store, paths = await self.files_of(name, table)
+                for number, path in enumerate(paths):
+                    Path(copies, f"{table}{number}").write_bytes(await store.get(path))
             return duckdb.sql(
                 f"select id from read_parquet('{copies}/*', union_by_name = true)"
             ).fetchall()
 
 
-async def prove(nodes, postgres, s3_url, options):
+async def prove(nodes, postgres, s3, options):
     async with Client(nodes.addresses) as client:
         proof = Proof(client, nodes, postgres, options.tenants)
-        await proof.connect(s3_url)
+        await proof.connect(s3)
         await proof.send(options.events)
         await proof.caught_up()
         wanted = Counter((f"m{number}",) for number in range(options.events))
@@ -175,9 +192,10 @@ def main():
         open_nodes(Path(folder), 3) as nodes,
         running_postgres(Path(folder)) as postgres,
     ):
-        s3 = nodes.started.start(Seaweed(Path(folder)))
+        s3 = nodes.started.start(Seaweed(Path(folder), iceberg=True))
         s3.create_bucket()
-        return asyncio.run(prove(nodes, postgres, s3.url, options))
+        s3.create_table_bucket()
+        return asyncio.run(prove(nodes, postgres, s3, options))
 
 
 raise SystemExit(main())

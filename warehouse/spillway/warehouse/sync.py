@@ -119,7 +119,7 @@ class Sync:
         progress.erased, progress.erasing = progress.erasing, None
         if due:  # so that a failure of the archive does not repeat this work
             await self.commit()
-        return True
+        return progress.erased == newest
 
     async def _load(self, until_ms: int) -> bool:
         progress = self.progress

@@ -32,6 +32,9 @@ class Workers:
     async def session(self) -> AsyncIterator[Ask]:
         """Yields a function that does a job, and raises WarehouseError and LoaderError. The first
         job must be Open."""
+        for ended in [idle for idle in self._idle if idle.process.poll() is not None]:
+            self._idle.remove(ended)
+            ended.end()
         try:
             child = self._idle.pop() if self._idle else Child(worker.__name__, 0, urgent=True)
         except OSError as error:
