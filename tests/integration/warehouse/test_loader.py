@@ -3,6 +3,8 @@
 import asyncio
 import json
 import socket
+import subprocess
+import sys
 from dataclasses import replace
 from datetime import UTC, datetime
 
@@ -168,3 +170,19 @@ async def test_others_are_loaded_while_a_warehouse_hangs(hub):
             await hub.send(track(1))
             await hub.connect()
             assert await hub.loaded() == ["m1"]
+
+
+@pytest.mark.parametrize("warehouse", ["parquet"], indirect=True)
+async def test_the_program_loads_and_ends_on_a_signal(hub, address, tmp_path):
+    hub.loader.stop()
+    await hub.history(1)
+    await hub.connect()
+    command = [sys.executable, "-m", "spillway.cli.main", "load", hub.archive.store.url]
+    command += ["--address", address, "--destination", hub.name, "--every", "1s"]
+    command += ["--directory", hub.warehouse.directory, "--seal-keys", tmp_path / "keys"]
+    with subprocess.Popen(command) as program:
+        try:
+            assert await hub.loaded() == ["m1"]
+        finally:
+            program.terminate()
+    assert program.returncode == 0
