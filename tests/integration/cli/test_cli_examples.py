@@ -64,6 +64,7 @@ GOES_ON = re.compile(r"spillway (serve|dev|dispatch|web|archive|load|ingest)\b|-
 SAYS = {
     "web": "the console",
     "archive": "archiving ",
+    "load": "loading warehouses ",
     "ingest": "ingesting ",
     "serve": "serves ",
     "dev": "serves ",
