@@ -10,7 +10,7 @@ from pathlib import Path
 from spillway.cli.example.node import end_with_parent, stop_child
 from spillway.cli.plugins import run_plugin
 
-EVERY = "30s"  # each sync leaves a file in each table, and the example may run for hours
+EVERY = "15s"  # each sync leaves a file in each table, and the example may run for hours
 NICENESS = 10  # the console and the reader's commands come first
 
 
