@@ -149,7 +149,9 @@ def test_a_customer_sees_its_own_in_its_words_and_in_the_companys_colours(page, 
     shows(page, "No event with this id")
     assert all(one.ok for one in answers)
     foreign = f"globex|warehouse|unpaid|key-of-acme|orValue|{server.tools}/(?:crm|analytics)"
-    assert not re.findall(foreign, "".join(one.text() for one in answers))
+    # An empty field of the API has the same name as the destination that must stay hidden.
+    bodies = "".join(one.text() for one in answers).replace('"warehouse":""', "")
+    assert not re.findall(foreign, bodies)
     server.call("ResumeDelivery", destination="hooks", tenant="acme")
 
 
