@@ -128,6 +128,7 @@ class Replay:
                 f"is required: {self._destination!r} only receives the events of tenants that "
                 "subscribe to it, so replay one tenant at a time",
             )
+
         self._has_endpoints = bool(destination.policy.tenant_endpoints_max)
         filters = []
         if self._tenant is not None:
@@ -143,6 +144,7 @@ class Replay:
                     self._admin, offering, self._source, self._destination + suffix, owner
                 )
         self._wanted = Wanted(destination, filters, self._categories_of)
+
         if not self.mark.exact and time.time() - self.mark.saved_ms / 1000 > (
             destination.policy.dedup_window or 0
         ):
@@ -160,6 +162,7 @@ class Replay:
                     self._source,
                     lost,
                 )
+
         self._erased = Erased(
             endpoints=bool(
                 await self._patiently(lambda: erasures.has_endpoints(self._admin, self._source))

@@ -157,6 +157,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
     stats = DestinationStatsHandler(meta_leader, shards, scheduler, gates, now_ms)
     destination_list = DestinationList(node.meta, shards, stats, scheduler, gates, now_ms)
     explain = explain_of(node, peer)
+
     store = TenantStore(node.context, meta_leader, shards, node.settings)
     tenants = TenantHandlers(meta_leader, shards, store)
     sealer = Sealer(
@@ -164,6 +165,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         node.meta.require,
         AwsRoles(lambda: node.meta.directory, node.context.config.aws_principal),
     )
+
     trials = FilterTrials(node.context, shards, node.links)
     deliveries = Deliveries(node.context, meta_leader, shards)
     counts = DeliveryCounts(meta_leader, shards, now_ms)
@@ -187,6 +189,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         BacklogChanges(node.meta, trials),
         warnings,
     )
+
     attempts = AttemptHandlers(meta_leader, shards, now_ms)
     exchanges = CodeExchanges(meta_leader, node.context.login_codes)
     oauth = OAuthFlow(
@@ -196,6 +199,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         lambda: node.members.cluster_id,
         now_ms,
     )
+
     return AdminService(
         shards,
         SigningSecrets(meta_leader, shards, store, sealer, now_ms),

@@ -3,7 +3,7 @@
 program.py      `spillway load`
 metrics.py      what the loader reports
 loader.py       produces, leases and settles sync messages
-turns.py        which syncs may run together
+turns.py        decides which syncs may run together
 sync.py         one sync of one tenant
 reading.py      reads the archive for many syncs at once
 connections.py  makes a checked connection from a tenant's settings

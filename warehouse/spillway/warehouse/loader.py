@@ -50,7 +50,7 @@ from spillway.warehouse.writers.interface import Busy, WarehouseError
 
 log = logging.getLogger("spillway.warehouse")
 
-# Each sync leaves new files in the other two, which makes queries slower.
+# Each sync leaves new files in Parquet and Iceberg tables, which makes queries slower.
 EVERY_SECONDS = {"postgres": 300.0, "parquet": 3600.0, "iceberg": 3600.0}
 SYNCS = 8
 SYNC_SECONDS = 20.0  # after this long, a sync lets other tenants have a turn

@@ -73,7 +73,8 @@ class SharedArchive:
     async def poll_erasures(self) -> None:
         """Learns of finished erasures. A running one has no time yet, and comes again."""
         entries, cursor = await erasures.listed(self._admin, self._cursor or "")
-        if self._cursor is None:  # the cluster has forgotten the old ones
+        # The cluster forgets erasures after 30 days, so the first poll adds the archive's list.
+        if self._cursor is None:
             for file in (await erasures.stored(self.archive)).values():
                 entries += file.erasures
         self._cursor = cursor
@@ -119,7 +120,8 @@ class TenantArchive(Archive):
         return await self._shared.indexes.get(one, partial(self._shared.archive.blocks, one))
 
     async def _get(self, path: str, start: int = 0, end: int | None = None) -> bytes:
-        if end is None or end - start > PAGE_BYTES:  # so much is of this tenant alone
+        # A long range mostly has one tenant's events, and would evict pages that others share.
+        if end is None or end - start > PAGE_BYTES:
             return await self.store.get(path, start, end)
         parts = []
         for offset in range(start - start % PAGE_BYTES, end, PAGE_BYTES):

@@ -11,7 +11,7 @@ from spillway.v1.admin_service_pb2 import HttpTarget
 
 
 def warehouse_of(destination: Destination | None) -> str:
-    """Returns the kind of warehouse that a destination is, or "" if it is none."""
+    """Returns a warehouse's kind, such as "postgres", or "" for any other destination."""
     http = None if destination is None else destination.http
     if http is None or not (http.url_per_tenant and http.delivery):
         return ""

@@ -77,12 +77,14 @@ class Granter:
         self._on_demand = on_demand
         self._rounds = rounds
         self._expansions = expansions
+
         # The tenants that were picked in this turn. They may need more of their held messages
         # expanded.
         self._picked_tenants: dict[bytes, None] = {}
         self._rested = False  # a rest has ended since the last turn
         # Whether the last turn left it to this one to announce ready work to dispatchers.
         self._announcements_deferred = False
+
         self._shard_count = context.config.shards
         self._colocation = context.colocation
         self._policy_of = context.policy
@@ -95,6 +97,7 @@ class Granter:
         self._proposing: dict[int, Leader] = {}
         self.lease_streams = LeaseStreams()
         self.hints = Hints()
+
         self._policies: dict[DestinationName, Policy] = {}  # those that the scheduler uses
         self.meta_changed = True
         """Whether destinations or operator stops have changed since the last `follow_meta`."""

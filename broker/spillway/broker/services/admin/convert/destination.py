@@ -124,7 +124,9 @@ def parse_destination(
 
 def check_replacement(before: d.Destination | None, wanted: d.Destination) -> None:
     """Raises RequestError if a destination cannot take the place of `before`."""
-    # Queued events would be taken for syncs or the reverse, and no tenant's URL would fit any more.
+    # A warehouse queues sync messages, and other destinations queue events. After a change of kind,
+    # the wrong program could get the waiting messages, and the tenants' URLs would have the wrong
+    # scheme.
     if before is not None and warehouse_of(before) != warehouse_of(wanted):
         raise RequestError(
             "destination.http.warehouse",

@@ -96,6 +96,7 @@ def parse_http(field: str, http: pb.HttpTarget) -> d.HttpTarget:
     _check_batch(f"{field}.batch", http.batch)
     if http.HasField("signature"):
         check_signature(f"{field}.signature", http)
+
     # Reads show the default `concurrency_max` beside `concurrency_auto`. A caller may write that
     # back, so only another value is a conflict.
     if http.concurrency_auto and http.concurrency_max != CONCURRENCY:
@@ -109,6 +110,7 @@ def parse_http(field: str, http: pb.HttpTarget) -> d.HttpTarget:
             f"{field}.content_type",
             f'{http.content_type[:100]!r} is not a media type such as "application/json"',
         )
+
     statuses = _parse_statuses(f"{field}.statuses", http.statuses)
     http.ClearField("statuses")
     http.statuses.update(statuses)

@@ -64,6 +64,7 @@ def parse_tenant(
     )
     if tenant.filter and tenant.filter != choice_in(old.filter)[1]:
         _check_filter(f"{field}.filter", tenant.filter)
+
     policy = (
         parse_tenant_policy(f"{field}.policy", tenant.policy)
         if tenant.HasField("policy")
