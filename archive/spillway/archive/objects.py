@@ -14,10 +14,13 @@ import asyncio
 import logging
 import re
 import secrets
-from bisect import bisect_left
+import sys
+from array import array
+from bisect import bisect_left, bisect_right
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
-from itertools import groupby
+from functools import lru_cache
+from itertools import accumulate, groupby
 from operator import itemgetter
 from typing import Any, NamedTuple, TypeVar
 
@@ -67,6 +70,29 @@ class Block(NamedTuple):
     lines: int
 
 
+class Index:
+    """Finds tenants in the blocks of an object. It is compact, since a loader keeps thousands."""
+
+    def __init__(self, blocks: list[Block]) -> None:
+        self._first_tenants = [sys.intern(block.first_tenant) for block in blocks]
+        self._last_tenants = [sys.intern(block.last_tenant) for block in blocks]
+        self._bytes_before = array("q", accumulate((block.size for block in blocks), initial=0))
+        self._lines_before = array("q", accumulate((block.lines for block in blocks), initial=0))
+
+    def part_with(self, tenants: Sequence[str]) -> tuple[int, int, int]:
+        """Returns the start, the end and the number of lines of the part that has all events of
+        some tenants (sorted). All three are zero if no block can have any."""
+        spans = [span for span in map(self._blocks_with, tenants) if span]
+        first, end = (spans[0].start, spans[-1].stop) if spans else (0, 0)
+        lines = self._lines_before[end] - self._lines_before[first]
+        return self._bytes_before[first], self._bytes_before[end], lines
+
+    def _blocks_with(self, tenant: str) -> range:
+        return range(
+            bisect_left(self._last_tenants, tenant), bisect_right(self._first_tenants, tenant)
+        )
+
+
 class Object(NamedTuple):
     """Describes an object of events. They sort by the time of their oldest event."""
 
@@ -92,6 +118,7 @@ class Object(NamedTuple):
         return f"index/{self.hour}/{self.name}.json.gz"
 
 
+@lru_cache(maxsize=4096)
 def hour_of(unix_ms: int) -> str:
     """Returns the folder for a time."""
     text = time_text(unix_ms - unix_ms % HOUR_MS)
@@ -226,24 +253,14 @@ class Archive:
         """Returns an object, or a part with all events of some tenants (sorted), and the number of
         its lines. Raises Missing."""
         start, end, lines = 0, one.size, one.lines
-        if tenants is not None and (blocks := await self.blocks(one)) is not None:
-            wanted = [
-                i
-                for i, block in enumerate(blocks)
-                if (at := bisect_left(tenants, block.first_tenant)) < len(tenants)
-                and tenants[at] <= block.last_tenant
-            ]
-            if not wanted:
-                return b"", 0
-            start, blocks = (
-                sum(block.size for block in blocks[: wanted[0]]),
-                blocks[wanted[0] : wanted[-1] + 1],
-            )
-            end, lines = (
-                start + sum(block.size for block in blocks),
-                sum(block.lines for block in blocks),
-            )
+        if tenants is not None and (index := await self.index(one)) is not None:
+            start, end, lines = index.part_with(tenants)
         return await self._get(one.path, start, end) if end else b"", lines
+
+    async def index(self, one: Object) -> Index | None:
+        """Returns `blocks` in a form that is quick to search."""
+        blocks = await self.blocks(one)
+        return None if blocks is None else Index(blocks)
 
     async def blocks(self, one: Object) -> list[Block] | None:
         """Returns an object's index, or None if that is missing or does not fit."""

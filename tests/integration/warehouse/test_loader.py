@@ -16,7 +16,8 @@ from spillway.client import Client, DeliveryPolicy, Destination, Record, Tenant
 from spillway.contract.http.seal_keys import new_key
 from spillway.system.stores import open_store
 from spillway.warehouse import sync
-from spillway.warehouse.loader import ERROR, Loader, Settings
+from spillway.warehouse.loader import Loader, Settings
+from spillway.warehouse.syncer import ERROR
 
 from tests.integration.cluster_process import ClusterProcesses
 from tests.unit.warehouse.calls import PAST_MS, archived, track
@@ -152,7 +153,7 @@ async def test_a_damaged_object_stops_the_cursor_and_parks_nobody(hub):
     intact = await hub.archive.store.get(path)
     await hub.archive.store.put(path, intact[:-9])
     await hub.connect()
-    await until(lambda: hub.loader.syncs[hub.name, ERROR] > 1)
+    await until(lambda: hub.loader.syncer.syncs[hub.name, ERROR] > 1)
     assert not (await hub.admin.destination_stats(hub.name)).parked_tenants
     await hub.archive.store.put(path, intact)
     assert await hub.loaded() == ["m1"]

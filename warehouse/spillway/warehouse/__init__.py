@@ -2,10 +2,12 @@
 
 program.py      `spillway load`
 metrics.py      what the loader reports
-loader.py       produces, leases and settles sync messages
+loader.py       produces and leases sync messages
+syncer.py       runs the sync of a leased message, and settles it
 turns.py        decides which syncs may run together
 sync.py         one sync of one tenant
 reading.py      reads the archive for many syncs at once
+page_file.py    keeps recently read parts of the archive on disk
 connections.py  makes a checked connection from a tenant's settings
 workers.py      the child processes, as the loader sees them
 worker.py       a child process, which makes rows and runs a writer

@@ -37,9 +37,9 @@ ALL = [SYNCS, EVENTS, GAPS, REACHABLE, *process.ALL]
 async def collect(loader: Loader) -> list[Family]:
     """Returns all metrics as they are now."""
     return [
-        Family(SYNCS, [(labels, count) for labels, count in loader.syncs.items()]),
-        Family(EVENTS, [((name,), count) for name, count in loader.events.items()]),
-        Family(GAPS, [((name,), count) for name, count in loader.gaps.items()]),
+        Family(SYNCS, [(labels, count) for labels, count in loader.syncer.syncs.items()]),
+        Family(EVENTS, [((name,), count) for name, count in loader.syncer.events.items()]),
+        Family(GAPS, [((name,), count) for name, count in loader.syncer.gaps.items()]),
         Family(REACHABLE, [((), int(loader.reachable))]),
         *(Family(metric, [((), value)]) for metric, value in process.values().items()),
     ]

@@ -17,8 +17,9 @@ from spillway.client.programs.exit_codes import exit_code_of
 from spillway.client.programs.monitoring import add_log_arguments, add_monitor_arguments, publish
 from spillway.client.programs.running import Failed, option_type, run_program, stop_on_signals
 from spillway.system.stores import open_store
-from spillway.warehouse.loader import SYNCS, Loader, Settings, log
+from spillway.warehouse.loader import SYNCS, Loader, Settings
 from spillway.warehouse.metrics import collect
+from spillway.warehouse.syncer import log
 
 EVERY_SECONDS_MIN, EVERY_SECONDS_MAX = 1, 86_400
 SYNCS_MIN, SYNCS_MAX = 2, 128  # with one, a warehouse that hangs would stop all others

@@ -18,13 +18,16 @@ import msgspec
 from spillway.archive import erasures
 from spillway.archive.erasures import RUNNING, Entry
 from spillway.archive.errors import Damaged
-from spillway.archive.objects import Archive, Block, Object, OnDamage
+from spillway.archive.objects import Archive, Index, Object, OnDamage
 from spillway.client import Admin
 from spillway.primitives.bounded_map import BoundedMap
 from spillway.system.stores import Store
+from spillway.warehouse.page_file import PAGE_BYTES, PageFile
 
-PAGE_BYTES = 256 << 10
-PAGES_MAX, INDEXES_MAX, LISTINGS_MAX = 512, 512, 256
+PAGES_MAX = (4 << 30) // PAGE_BYTES - 1  # the file has room for one more
+# An hour of a billion events a day has about 1,300 full objects. The index of one takes 25 KB.
+INDEXES_MAX = 4096
+PAGE_READS_MAX, LISTINGS_MAX = 64, 256
 
 T = TypeVar("T")
 
@@ -60,9 +63,10 @@ class SharedArchive:
     """Has what the syncs of one loader share."""
 
     def __init__(self, store: Store, admin: Admin) -> None:
-        self.archive = Archive(store)
+        self.uncached = Archive(store)
         self.tick = itertools.count(1).__next__
-        self.pages = _SharedReads(PAGES_MAX, self.tick)
+        self.pages = PageFile(PAGES_MAX)
+        self.page_reads = _SharedReads(PAGE_READS_MAX, self.tick)
         self.indexes = _SharedReads(INDEXES_MAX, self.tick)
         self.listings = _SharedReads(LISTINGS_MAX, self.tick)
         self.erasures: dict[str, dict[str, int]] = {}
@@ -75,7 +79,7 @@ class SharedArchive:
         entries, cursor = await erasures.listed(self._admin, self._cursor or "")
         # The cluster forgets erasures after 30 days, so the first poll adds the archive's list.
         if self._cursor is None:
-            for file in (await erasures.stored(self.archive)).values():
+            for file in (await erasures.stored(self.uncached)).values():
                 entries += file.erasures
         self._cursor = cursor
         for tenant, digest, until_ms in entries:
@@ -85,14 +89,15 @@ class SharedArchive:
 
     def forget_events(self) -> None:
         """Drops the cached bytes, which may be those of users who are erased by now."""
-        self.pages.reads.clear()
+        self.pages.clear()
+        self.page_reads.reads.clear()
 
 
 class TenantArchive(Archive):
     """Is the archive as one sync reads it. It has all that was archived before it was made."""
 
     def __init__(self, shared: SharedArchive, tenant: str) -> None:
-        super().__init__(shared.archive.store)
+        super().__init__(shared.uncached.store)
         self.tenant = tenant
         self.only_lines_with = b'"tenant":' + msgspec.json.encode(tenant)
         self._shared = shared
@@ -113,11 +118,11 @@ class TenantArchive(Archive):
         # A reader asks again when a scrub has replaced an object, and then needs a new listing.
         after = self._shared.tick() if hour in self._listed else self._made
         self._listed.add(hour)
-        read = partial(self._shared.archive.objects, hour, stop_at_damage)
+        read = partial(self._shared.uncached.objects, hour, stop_at_damage)
         return await self._shared.listings.get(hour, read, after)
 
-    async def blocks(self, one: Object) -> list[Block] | None:
-        return await self._shared.indexes.get(one, partial(self._shared.archive.blocks, one))
+    async def index(self, one: Object) -> Index | None:
+        return await self._shared.indexes.get(one, partial(self._shared.uncached.index, one))
 
     async def _get(self, path: str, start: int = 0, end: int | None = None) -> bytes:
         # A long range mostly has one tenant's events, and would evict pages that others share.
@@ -125,7 +130,11 @@ class TenantArchive(Archive):
             return await self.store.get(path, start, end)
         parts = []
         for offset in range(start - start % PAGE_BYTES, end, PAGE_BYTES):
-            read = partial(self.store.get, path, offset, offset + PAGE_BYTES)
-            page = await self._shared.pages.get((path, offset), read)
-            parts.append(page[max(0, start - offset) : end - offset])
+            page, low, high = (path, offset), max(0, start - offset), end - offset
+            if (part := self._shared.pages.read(page, low, high)) is None:
+                read = partial(self.store.get, path, offset, offset + PAGE_BYTES)
+                data = await self._shared.page_reads.get(page, read)
+                self._shared.pages.keep(page, data)
+                part = data[low:high]
+            parts.append(part)
         return b"".join(parts)

@@ -1,4 +1,8 @@
-"""Keeps slow warehouses from taking all workers and all lease credit of a loader."""
+"""Keeps slow warehouses from taking all workers and all lease credit of a loader.
+
+A tenant is slow if its last sync failed, took long or left work. Slow tenants share half of the
+workers, which are called the slow lane.
+"""
 
 from __future__ import annotations
 
@@ -8,32 +12,106 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from weakref import WeakValueDictionary
 
 from spillway.primitives.bounded_map import BoundedMap
+from spillway.warehouse.writers.interface import CONNECT_SECONDS
 
-SLOW_TENANTS_MAX = 100_000
+REMEMBERED_MAX = 100_000  # slow tenants, and likewise servers
 WAIT_SECONDS_MAX = 5.0
+# A healthy sync stops well before this. One that does not must move to the slow lane.
+OVERRUN_SECONDS = 30.0
+# If so many tenants of a server begin to hang in a row, its other tenants are taken for slow, too.
+HANGS_MAX = 3
 
 Subject = tuple[str, str]  # destination and tenant
+Server = tuple[str, int | None]  # host or bucket, and port
+
+
+class NoTurn(Exception):
+    """A sync cannot run now. The caller gives its lease back."""
 
 
 class Turns:
     """Lets a tenant have one sync at a time, and all slow tenants together only a few."""
 
-    def __init__(self, slow_syncs_max: int) -> None:
-        self.slow: BoundedMap[Subject, None] = BoundedMap(SLOW_TENANTS_MAX)
-        """Tenants whose last sync failed, took long or left work."""
-        self._slow_syncs = asyncio.Semaphore(slow_syncs_max)
+    def __init__(self, syncs_max: int) -> None:
+        self.slow: BoundedMap[Subject, None] = BoundedMap(REMEMBERED_MAX)
+        self.hangs: BoundedMap[Server, int] = BoundedMap(REMEMBERED_MAX)
+        self.workers = asyncio.Semaphore(syncs_max)
+        self.slow_lane = asyncio.Semaphore(max(1, syncs_max // 2))
         self._locks = WeakValueDictionary[Subject, asyncio.Lock]()
 
     @asynccontextmanager
-    async def take(self, subject: Subject) -> AsyncIterator[bool]:
-        """Yields False if the turn does not come soon. The caller then gives its lease back."""
+    async def take(self, subject: Subject) -> AsyncIterator[Turn]:
+        """Raises NoTurn if the turn does not come soon."""
         async with AsyncExitStack() as held:
-            has_turn = True
-            try:
-                async with asyncio.timeout(WAIT_SECONDS_MAX):
-                    await held.enter_async_context(self._locks.setdefault(subject, asyncio.Lock()))
-                    if subject in self.slow:
-                        await held.enter_async_context(self._slow_syncs)
-            except TimeoutError:
-                has_turn = False
-            yield has_turn
+            await _acquire_soon(held, self._locks.setdefault(subject, asyncio.Lock()))
+            turn = Turn(self, subject, held)
+            if subject in self.slow:
+                await turn.enter_slow_lane()
+            yield turn
+
+
+class Turn:
+    """Is one tenant's right to prepare a sync, and then to ask for a worker."""
+
+    def __init__(self, turns: Turns, subject: Subject, held: AsyncExitStack) -> None:
+        self.finished = False
+        """The caller sets this if the sync has left no work."""
+        self._turns = turns
+        self._subject = subject
+        self._held = held
+        self._in_slow_lane = False
+
+    async def enter_slow_lane(self) -> None:
+        """Raises NoTurn if it stays full."""
+        if not self._in_slow_lane:
+            await _acquire_soon(self._held, self._turns.slow_lane)
+            self._in_slow_lane = True
+
+    @asynccontextmanager
+    async def worker(self, server: Server) -> AsyncIterator[None]:
+        """Waits until a worker is free. Raises NoTurn, also in order to break off a sync that
+        overruns while the slow lane is full."""
+        turns, now = self._turns, asyncio.get_running_loop().time
+        await turns.workers.acquire()
+        # Checked only now, because the server may have begun to hang while this sync waited.
+        if turns.hangs.get(server, 0) >= HANGS_MAX and not self._in_slow_lane:
+            turns.workers.release()
+            await self.enter_slow_lane()
+            await turns.workers.acquire()
+
+        was_slow, began = self._subject in turns.slow, now()
+        turns.slow[self._subject] = None
+        deadline = asyncio.timeout(None)
+        watching = asyncio.create_task(self._watch_overrun(deadline))
+        try:
+            async with deadline:
+                yield
+        except Exception:
+            # A worker's clock starts a little later than this one, so a timeout always counts.
+            if not was_slow and now() - began >= CONNECT_SECONDS:
+                turns.hangs[server] = turns.hangs.get(server, 0) + 1
+            if deadline.expired():
+                raise NoTurn from None
+            raise
+        finally:
+            watching.cancel()
+            turns.workers.release()
+
+        turns.hangs.pop(server, None)
+        if self.finished and now() - began < OVERRUN_SECONDS:
+            turns.slow.pop(self._subject, None)
+
+    async def _watch_overrun(self, deadline: asyncio.Timeout) -> None:
+        await asyncio.sleep(OVERRUN_SECONDS)
+        try:
+            await self.enter_slow_lane()
+        except NoTurn:
+            deadline.reschedule(asyncio.get_running_loop().time())
+
+
+async def _acquire_soon(held: AsyncExitStack, lock: asyncio.Lock | asyncio.Semaphore) -> None:
+    try:
+        async with asyncio.timeout(WAIT_SECONDS_MAX):
+            await held.enter_async_context(lock)
+    except TimeoutError:
+        raise NoTurn from None
