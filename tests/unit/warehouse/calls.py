@@ -49,6 +49,20 @@ def identify(user, **traits):
     return {"type": "identify", "userId": user, "traits": traits}
 
 
+def repeated_ids():
+    """Returns calls and their retries. The third and the last reuse the id of a different call."""
+
+    def sent(call, second):
+        times = dict.fromkeys(("sentAt", "receivedAt", "timestamp"), f"2030-01-31T08:00:0{second}Z")
+        return call | times
+
+    paid = track(1, total=1) | {"originalTimestamp": TIMES[0]}
+    free = identify("ada", plan="free") | {"messageId": "i1"}
+    calls = [paid, dict(reversed(paid.items())), paid | {"properties": {"total": 2}}]
+    calls += [free, identify("ada", plan="pro"), free, paid | {"event": "Left"}]
+    return [archived(number, sent(call, number)) for number, call in enumerate(calls)]
+
+
 def batch_of(events, tables=None):
     batch = Batch(tables or {}, datetime.now(UTC))
     for event in events:

@@ -1,6 +1,7 @@
 """Tests the layout of warehouse tables. The names here are a stored format."""
 
 import json
+import re
 from base64 import b64decode
 from contextlib import suppress
 from datetime import datetime
@@ -67,6 +68,17 @@ def test_every_value_is_in_its_column_or_unmapped_or_rejected(calls):
 )
 def test_names_of_tables(event, table):
     assert layout.table_name(event) == table
+
+
+def test_each_tenant_has_a_default_schema_of_its_own():
+    plain = {"acme": "acme", "acme-corp": "acme_corp", "42": "_42", "users": "users"}
+    assert {tenant: layout.schema_name(tenant) for tenant in plain} == plain
+    tenants = {*plain, "Acme", "acme_corp", "acme--corp", "acme#2", "acme-2", "購入", "販売", ""}
+    tenants |= {"pg", "PG", "pg-a", "pg_a", "public", "information-schema", "a" * 64, "1" * 63}
+    tenants |= {layout.schema_name(one).replace("_", mark) for one in tenants for mark in "_-"}
+    schemas = set(map(layout.schema_name, tenants))
+    assert len(schemas) == len(tenants) and not schemas & {"public", "information_schema"}
+    assert all(re.fullmatch(r"(?!pg_)[a-z_][a-z0-9_]{0,62}", name) for name in schemas)
 
 
 def test_properties_never_take_the_place_of_other_columns():

@@ -16,7 +16,7 @@ from spillway.contract.http.inheritance import effective
 from spillway.contract.http.sealed import Owner
 from spillway.contract.warehouses import KINDS, location_of
 from spillway.system.keyring import Keyring
-from spillway.warehouse.layout import table_name
+from spillway.warehouse.layout import schema_name
 from spillway.warehouse.workers import LoaderError
 from spillway.warehouse.writers.interface import Connection, WarehouseError
 
@@ -52,7 +52,7 @@ def connection_of(
         location = location_of(target.warehouse, target.url, by_customer)
     except ValueError as error:
         raise WarehouseError(f"url: {error}") from None
-    schema = target.values.get("schema") or table_name(tenant) or "spillway"
+    schema = target.values.get("schema") or schema_name(tenant)
     if not _SCHEMA.fullmatch(schema):
         raise WarehouseError(
             "the setting schema must have up to 63 letters, digits and underscores"

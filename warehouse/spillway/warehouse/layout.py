@@ -23,9 +23,12 @@ NAME_BYTES_MAX = 63
 KEY_LENGTH_MAX = 255  # a longer key or event name gets no column or table
 
 UNMAPPED, KEY_DIGEST, ACCEPTED_AT = "_unmapped", "_key_digest", "_accepted_at"
-TRACKS, USERS, REJECTS = "tracks", "users", "_rejects"
+FINGERPRINT = "_fingerprint"
+TRACKS, IDENTIFIES, USERS, REJECTS = "tracks", "identifies", "users", "_rejects"
+RETRIES = "_retries"  # exists only where tables have no primary key
 
 _EVERYWHERE = {"id": TEXT, "uuid_ts": TIMESTAMP, KEY_DIGEST: TEXT, ACCEPTED_AT: TIMESTAMP}
+RETRY_COLUMNS = _EVERYWHERE
 _COMMON = _EVERYWHERE | {
     "user_id": TEXT,
     "anonymous_id": TEXT,
@@ -34,6 +37,7 @@ _COMMON = _EVERYWHERE | {
     "timestamp": TIMESTAMP,
     "original_timestamp": TIMESTAMP,
     UNMAPPED: TEXT,
+    FINGERPRINT: TEXT,
 }
 EVENT_COLUMNS = _COMMON | {"event": TEXT, "event_text": TEXT}
 # Segment's dbt package selects these even if no event has had them.
@@ -45,7 +49,7 @@ STANDARD_TABLES: Tables = {
     TRACKS: EVENT_COLUMNS,
     "pages": _COMMON | dict.fromkeys(_PAGE_COLUMNS, TEXT),
     "screens": _COMMON | {"name": TEXT},
-    "identifies": _COMMON,
+    IDENTIFIES: _COMMON,
     "groups": _COMMON | {"group_id": TEXT},
     "aliases": _COMMON | {"previous_id": TEXT},
     USERS: _EVERYWHERE | {"received_at": TIMESTAMP, UNMAPPED: TEXT},
@@ -55,11 +59,27 @@ STANDARD_TABLES: Tables = {
 _SYSTEM_COLUMNS = ("tableoid", "xmin", "cmin", "xmax", "cmax", "ctid")  # of PostgreSQL
 _RESERVED_COLUMNS = frozenset((*EVENT_COLUMNS, *_SYSTEM_COLUMNS))
 _WORD = re.compile(r"[A-Z0-9]+[a-z0-9]*|[a-z][a-z0-9]*")
+_PLAIN_TENANT = re.compile(r"[a-z0-9]+(-[a-z0-9]+)*")
+_RESERVED_SCHEMA = re.compile(r"pg(_.*)?|public|information_schema|default")
 
 
 def snake_case(text: str) -> str:
     """Returns a name as Segment writes it. It is empty if the text has no ASCII letter or digit."""
     return "_".join(_WORD.findall(text)).lower()
+
+
+def schema_name(tenant: str) -> str:
+    """Returns a tenant's default schema, which is no other tenant's."""
+    name = snake_case(tenant)
+    if name[:1].isdigit():
+        name = f"_{name}"
+    if not name or _RESERVED_SCHEMA.fullmatch(name):
+        name = "tenant"
+    elif _PLAIN_TENANT.fullmatch(tenant) and len(name) <= NAME_BYTES_MAX:
+        return name
+    # No plain name has two underscores in a row. Where Iceberg's prefix adds them, a digit follows.
+    suffix = "__x" + hashlib.sha256(tenant.encode()).hexdigest()[:16]
+    return name[: NAME_BYTES_MAX - len(suffix)] + suffix
 
 
 def table_name(event: str) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from base64 import b64encode
 from collections import defaultdict
+from collections.abc import Collection
 from datetime import UTC, datetime
 from decimal import Decimal, InvalidOperation
 from typing import Any, NamedTuple
@@ -24,10 +25,13 @@ from spillway.warehouse.layout import (
     DEPTH_MAX,
     EVENT_COLUMNS,
     EVENT_TABLES_MAX,
+    FINGERPRINT,
+    IDENTIFIES,
     KEY_DIGEST,
     KEY_LENGTH_MAX,
     NUMBER,
     REJECTS,
+    RETRIES,
     STANDARD_TABLES,
     TEXT,
     TIMESTAMP,
@@ -40,10 +44,14 @@ from spillway.warehouse.layout import (
     snake_case,
     table_name,
 )
+from xxhash import xxh3_64_hexdigest
 
 # A value is a str, a bool, a datetime in UTC, or an int or float that a double holds exactly.
 Row = dict[str, Any]
 Object = dict[str, Any]  # of JSON
+# The values of IDENTITY_COLUMNS. They tell an event from its retries, and from others with its id.
+Identity = tuple[str, str | None, datetime]
+IDENTITY_COLUMNS = ("id", FINGERPRINT, ACCEPTED_AT)
 
 
 class _Call(NamedTuple):
@@ -68,10 +76,11 @@ _CALLS = {
     "track": _Call(TRACKS, _COMMON_FIELDS | {"event": "event_text"}),
     "page": _Call("pages", _VIEW_FIELDS, "properties"),
     "screen": _Call("screens", _VIEW_FIELDS, "properties"),
-    "identify": _Call("identifies", _COMMON_FIELDS, "traits"),
+    "identify": _Call(IDENTIFIES, _COMMON_FIELDS, "traits"),
     "group": _Call("groups", _COMMON_FIELDS | {"groupId": "group_id"}, "traits"),
     "alias": _Call("aliases", _COMMON_FIELDS | {"previousId": "previous_id"}),
 }
+CALL_TABLES = tuple(call.table for call in _CALLS.values())
 _USER = _Call(USERS, {"receivedAt": "received_at"}, "traits")
 _TIME = re.compile(
     r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d{1,6}(\d*))?(?:Z|[+-]\d\d:?\d\d)", re.ASCII
@@ -91,6 +100,7 @@ def _number(text: str) -> float | msgspec.Raw:
 
 _decode = msgspec.json.Decoder(float_hook=_number).decode
 _encode = msgspec.json.Encoder().encode
+_encode_sorted = msgspec.json.Encoder(order="sorted").encode
 
 
 class UserChange(NamedTuple):
@@ -118,35 +128,97 @@ class Batch:
             self.tables[name] = columns | self.tables.get(name, {})
         self.rows: dict[str, list[Row]] = defaultdict(list)
         """New rows by table, the oldest first. Those of `users` are not among them."""
-        self.users: dict[str, UserChange] = {}
-        self._event_tables = sum(map(bool, self.tables.values())) - len(STANDARD_TABLES)
+        self._user_rows: list[tuple[Row, bool]] = []  # each with whether it is an import
+        # By the table of the call: its event, its row there, and its row in a second table.
+        self._calls: dict[str, list[tuple[Event, Row, Row | None]]] = defaultdict(list)
+        self._names: dict[str, tuple[str, str]] = {}  # an event's name -> snake case, and table
+        own_tables = {name for name, columns in self.tables.items() if columns}
+        self._event_tables = len(own_tables - {*STANDARD_TABLES, RETRIES})
         self._now = now
 
     def add(self, event: Event) -> None:
         """Takes the next event, in the order of the archive."""
-        own: Row = {
-            "id": f"{event.unix_ms}-{event.shard}-{event.sequence}",
+        try:
+            call, fields = _parse(event.content)
+        except ValueError as error:
+            self._reject(event, str(error))
+            return
+        own = self._own_columns(event, _as_id(fields.get("messageId")))
+        own[FINGERPRINT] = _fingerprint(fields)
+        if call.table == TRACKS and isinstance(name := fields.get("event"), str):
+            if name not in self._names:
+                self._names[name] = snake_case(name), self._table_for(name)
+            own["event"], table = self._names[name]
+            if table:
+                self._add_track(event, table, fields, own)
+                return
+        row, user_row = self._row(call, fields, own), None
+        if call.table == IDENTIFIES and (user := _as_id(fields.get("userId"))):
+            about_user = {key: fields.get(key) for key in ("receivedAt", "context", "traits")}
+            user_row = self._row(_USER, about_user, self._own_columns(event, user))
+            self._user_rows.append((user_row, event.lane == "bulk"))
+        self.rows[call.table].append(row)
+        self._calls[call.table].append((event, row, user_row))
+
+    @property
+    def users(self) -> dict[str, UserChange]:
+        """What the batch changes in `users`, by id. Read it after `drop_repeats`."""
+        changes: dict[str, UserChange] = {}
+        for whole_row, is_import in self._user_rows:
+            row = dict(whole_row)
+            first_call = {name: row.pop(name) for name in ("id", KEY_DIGEST, ACCEPTED_AT)}
+            change = changes.setdefault(first_call["id"], UserChange(first_call, {}))
+            if is_import:  # its traits are probably older than those of live calls
+                change.fills.update(row | change.fills)
+            else:
+                change.replaces.update(row)
+        return changes
+
+    def drop_repeats(
+        self, table: str, stored: set[Identity], dropped_before: Collection[str] = ()
+    ) -> list[Row]:
+        """Removes all rows of each call whose id another event has taken in one of CALL_TABLES.
+
+        A different call moves to `_rejects`. For the retries, it returns rows of `_retries`.
+        `dropped_before` has ids from those two tables. An event that is itself among `stored` keeps
+        its rows, because its second table may lack one.
+        """
+        taken_ids = {identity[0] for identity in stored}
+        known_calls = {identity[:2] for identity in stored}
+        unseen, retries, dropped = set(stored), [], set[int]()
+        for event, row, second_row in self._calls[table]:
+            identity = identity_of(row)
+            if not (dropped_before and _place_of(event) in dropped_before):
+                if identity in unseen or row["id"] not in taken_ids:
+                    unseen.discard(identity)
+                    taken_ids.add(row["id"])
+                    known_calls.add(identity[:2])
+                    continue
+                if identity[:2] in known_calls:
+                    retries.append(self._own_columns(event))
+                else:
+                    self._reject(event, f"a different call in {table} has the same messageId")
+            dropped.update((id(row), id(second_row)))
+        if dropped:
+            for rows in self.rows.values():
+                rows[:] = [row for row in rows if id(row) not in dropped]
+            self._user_rows = [one for one in self._user_rows if id(one[0]) not in dropped]
+            self.rows.get(REJECTS, []).sort(key=lambda row: row[ACCEPTED_AT])
+        return retries
+
+    def _own_columns(self, event: Event, row_id: str = "") -> Row:
+        return {
+            "id": row_id or _place_of(event),
             "uuid_ts": self._now,
             KEY_DIGEST: digest_of(event.tenant.encode(), event.key.encode()).hex(),
             ACCEPTED_AT: datetime.fromisoformat(event.time),
         }
-        content = event.content
-        try:
-            call, fields = _parse(content)
-        except ValueError as error:
-            self.rows[REJECTS].append(own | {"reason": str(error)} | _payload_columns(content))
-            return
-        own["id"] = _as_id(fields.get("messageId")) or own["id"]
-        if call.table == TRACKS and isinstance(name := fields.get("event"), str):
-            own["event"] = snake_case(name)
-            if table := self._table_for(name):
-                self._add_track(table, fields, own)
-                return
-        self.rows[call.table].append(self._row(call, fields, own))
-        if call.table == "identifies" and (user := _as_id(fields.get("userId"))):
-            self._change_user(fields, own | {"id": user}, is_import=event.lane == "bulk")
 
-    def _add_track(self, table: str, fields: Object, own: Row) -> None:
+    def _reject(self, event: Event, reason: str) -> None:
+        row = self._own_columns(event) | {"reason": reason} | _payload_columns(event.content)
+        self.rows[REJECTS].append(row)
+
+    def _add_track(self, event: Event, table: str, fields: Object, own: Row) -> None:
         """Adds a row to `tracks`, and one with the properties to the event's table."""
         properties = {"properties": fields.pop("properties", None)}
         common = self._row(_CALLS["track"], fields, own)
@@ -159,6 +231,7 @@ class Batch:
             call = _Call(table, _CALLS["track"].fields, "properties")
             row = self._row(call, fields | properties, own)
         self.rows[table].append(row)
+        self._calls[TRACKS].append((event, common, row))
 
     def _table_for(self, event: str) -> str:
         name = table_name(event)
@@ -181,15 +254,25 @@ class Batch:
             row[UNMAPPED] = _encode(unmapped).decode()
         return row
 
-    def _change_user(self, fields: Object, own: Row, is_import: bool) -> None:
-        about_user = {key: fields.get(key) for key in ("receivedAt", "context", "traits")}
-        row = self._row(_USER, about_user, own)
-        first_call = {name: row.pop(name) for name in ("id", KEY_DIGEST, ACCEPTED_AT)}
-        change = self.users.setdefault(own["id"], UserChange(first_call, {}))
-        if is_import:  # its traits are probably older than those of live calls
-            change.fills.update(row | change.fills)
-        else:
-            change.replaces.update(row)
+
+def identity_of(row: Row) -> Identity:
+    """Returns what a reload recognizes a row by."""
+    return row["id"], row.get(FINGERPRINT), row[ACCEPTED_AT]
+
+
+def _place_of(event: Event) -> str:
+    return f"{event.unix_ms}-{event.shard}-{event.sequence}"
+
+
+def _fingerprint(fields: Object) -> str:
+    """Hashes a call without the times that change when it is sent again. The result is stored."""
+    lasting = dict(fields)
+    lasting.pop("sentAt", None)
+    received_at = lasting.pop("receivedAt", None)
+    # In any other case, the timestamp is the sender's own.
+    if lasting.get("originalTimestamp") or lasting.get("timestamp") == received_at:
+        lasting.pop("timestamp", None)
+    return xxh3_64_hexdigest(_encode_sorted(lasting))
 
 
 def _parse(content: bytes) -> tuple[_Call, Object]:
@@ -234,6 +317,9 @@ def _flatten(
         )
         if not column or depth > DEPTH_MAX:
             left[key] = value
+        elif type(value) is str and columns.get(column) == TEXT:  # most values; saves a call
+            if "\0" in value or row.setdefault(column, value) != value:
+                left[key] = value
         elif type(value) is dict:
             if inner := _flatten(row, columns, value, in_context, below, depth + 1):
                 left[key] = inner

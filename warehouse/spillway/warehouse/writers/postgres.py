@@ -9,6 +9,7 @@ import ssl
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import UTC
 from tempfile import NamedTemporaryFile
 from typing import Any
 
@@ -16,8 +17,15 @@ import msgspec
 import psycopg
 from spillway.contract.http.addresses import special
 from spillway.warehouse import layout
-from spillway.warehouse.layout import ACCEPTED_AT, KEY_DIGEST, STANDARD_TABLES, USERS, Tables
-from spillway.warehouse.rows import Batch, Row, UserChange
+from spillway.warehouse.layout import (
+    ACCEPTED_AT,
+    IDENTIFIES,
+    KEY_DIGEST,
+    STANDARD_TABLES,
+    USERS,
+    Tables,
+)
+from spillway.warehouse.rows import CALL_TABLES, IDENTITY_COLUMNS, Batch, Identity, Row, UserChange
 from spillway.warehouse.writers.interface import (
     CONNECT_SECONDS,
     STEP_SECONDS,
@@ -197,10 +205,15 @@ class PostgresWriter:
             if statements := list(self._definitions(batch.tables)):
                 self._session.execute("; ".join(statements))
             self.tables = batch.tables
+            for table in CALL_TABLES:
+                rows = batch.rows.get(table)
+                if rows and self._insert(table, rows, "do nothing") < len(rows):
+                    batch.drop_repeats(table, self._identities(table, rows))
             for table, rows in batch.rows.items():
-                self._insert(table, rows, "do nothing")
-            if batch.users:
-                self._change_users(batch.users)
+                if rows and table not in CALL_TABLES:
+                    self._insert(table, rows, "do nothing")
+            if changes := batch.users:
+                self._change_users(changes)
             self._session.execute(
                 f"insert into {self._table(_PROGRESS)} values (1, %s) "
                 "on conflict (id) do update set progress = excluded.progress",
@@ -229,14 +242,23 @@ class PostgresWriter:
             yield f"create table {table} ({', '.join(added)}, {key})"
             yield f"create index {index}_user on {table} ({KEY_DIGEST})"
 
-    def _insert(self, table: str, rows: list[Row], on_conflict: str) -> None:
+    def _insert(self, table: str, rows: list[Row], on_conflict: str) -> int:
+        """Returns how many rows it has written."""
         columns = ", ".join(map(_quoted, set[str]().union(*rows)))
-        self._session.execute(
+        return self._session.execute(
             f"insert into {self._table(table)} as stored ({columns}) select {columns} "
             f"from json_populate_recordset(null::{self._table(table)}, %s) "
             f"on conflict {on_conflict}",
             [msgspec.json.encode(rows).decode()],
+        ).rowcount
+
+    def _identities(self, table: str, rows: list[Row]) -> set[Identity]:
+        found = self._session.execute(
+            f"select {', '.join(IDENTITY_COLUMNS)} from {self._table(table)} where id = any(%s)",
+            [[row["id"] for row in rows]],
+            binary=True,  # as text, times would depend on the server's DateStyle
         )
+        return {(row_id, call, accepted.astimezone(UTC)) for row_id, call, accepted in found}
 
     def _change_users(self, changes: dict[str, UserChange]) -> None:
         """Does in SQL what `UserChange.applied_to` does."""
@@ -252,21 +274,32 @@ class PostgresWriter:
     def erase(self, erasures: Erasures, after: str) -> str:
         """See Writer. `after` is the first table that is not finished."""
         deadline = time.monotonic() + STEP_SECONDS
-        matches = f"digest in ({KEY_DIGEST}, '')" if "" in erasures else f"digest = {KEY_DIGEST}"
         for name in sorted(name for name, own in self.tables.items() if own and name >= after):
             deleted = DELETED_ROWS_MAX
             while deleted >= DELETED_ROWS_MAX:
                 if time.monotonic() > deadline:
                     return name
                 with self._transaction():
-                    deleted = self._session.execute(
-                        f"delete from {self._table(name)} where id in (select distinct id "
-                        f"from (select id, {KEY_DIGEST}, {ACCEPTED_AT} from {self._table(name)}) t "
-                        "join unnest(%s::text[], %s::timestamptz[]) as erased (digest, until) "
-                        f"on {matches} and {ACCEPTED_AT} <= until limit {DELETED_ROWS_MAX})",
-                        [list(erasures), list(erasures.values())],
-                    ).rowcount
+                    deleted = self._erase_in(name, erasures)
         return ""
+
+    def _erase_in(self, name: str, erasures: Erasures) -> int:
+        matches = f"digest in ({KEY_DIGEST}, '')" if "" in erasures else f"digest = {KEY_DIGEST}"
+        statement = (
+            f"delete from {self._table(name)} where id in (select distinct id "
+            f"from (select id, {KEY_DIGEST}, {ACCEPTED_AT} from {self._table(name)}) t "
+            "join unnest(%s::text[], %s::timestamptz[]) as erased (digest, until) "
+            f"on {matches} and {ACCEPTED_AT} <= until limit {DELETED_ROWS_MAX})"
+        )
+        if name == IDENTIFIES and self.tables.get(USERS):
+            # A user's row names only the first of the ordering keys that have written to it.
+            statement = (
+                f"with calls as ({statement} returning user_id, {ACCEPTED_AT}), "
+                f"their_users as (delete from {self._table(USERS)} u using calls "
+                f"where u.id = calls.user_id and u.{ACCEPTED_AT} <= calls.{ACCEPTED_AT}) "
+                "select 1 from calls"
+            )
+        return self._session.execute(statement, [list(erasures), list(erasures.values())]).rowcount
 
     def close(self) -> None:
         """See Writer."""
