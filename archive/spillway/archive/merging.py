@@ -2,13 +2,14 @@
 
 Objects overlap in time, and an event is in several if its archiver was killed before it had
 acknowledged. So objects are read in the order of their oldest events, into a spool. Whatever is
-older than the next object can leave it. The spool is a temporary SQLite database, which goes to
-disk when it outgrows its cache: after a long outage, all objects of an hour overlap.
+older than the next object can leave it. A spool that grows large becomes a temporary SQLite
+database on disk: after a long outage, all objects of an hour overlap.
 """
 
 from __future__ import annotations
 
 import asyncio
+import heapq
 import sqlite3
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import aclosing, closing
@@ -22,6 +23,7 @@ from spillway.system.stores import Cold, Missing, StoreError
 # A node takes a batch in one turn, during which live events wait.
 BATCH_EVENTS, BATCH_BYTES = 200, 512 << 10
 AHEAD_OBJECTS, AHEAD_BYTES = 32, 128 << 20
+MEMORY_EVENTS, MEMORY_BYTES = 1000, 2 << 20  # a spool with more uses the database
 CACHE_KIB = 64 << 10
 START: Place = (-1, 0, 0)
 
@@ -65,7 +67,7 @@ async def merged(
                         try:
                             spool.add(
                                 [
-                                    (ms, event.shard, event.sequence, line)
+                                    ((ms, event.shard, event.sequence), event, line)
                                     for event, ms, line in archive.events(archived, data, count)
                                     if chosen.since_ms <= ms < chosen.until_ms
                                     and (tenants is None or event.tenant in tenants)
@@ -135,30 +137,60 @@ class _Spool:
 
     def __init__(self, after: Place) -> None:
         self._after = after  # the last place that has left
-        self._db = sqlite3.connect("")
-        self._db.executescript(f"""
-            pragma page_size = 16384; pragma cache_size = -{CACHE_KIB}; pragma journal_mode = off; pragma secure_delete = off;
-            create table spool (ms integer, shard integer, sequence integer, line blob, primary key (ms, shard, sequence))""")  # noqa: E501
+        self._db: sqlite3.Connection | None = None
+        # Until there is a database: the events with their lines, and a heap of their places.
+        self._held: dict[Place, tuple[Event, bytes]] = {}
+        self._places: list[Place] = []
+        self._held_bytes = 0
 
-    def add(self, rows: list[tuple[int, int, int, bytes]]) -> None:
-        self._db.executemany(
-            "insert or ignore into spool values (?, ?, ?, ?)",
-            sorted(row for row in rows if row[:3] > self._after),
-        )
+    def add(self, rows: list[tuple[Place, Event, bytes]]) -> None:
+        for place, event, line in rows:
+            if place > self._after and place not in self._held:
+                self._held[place] = event, line
+                self._held_bytes += len(line)
+                heapq.heappush(self._places, place)
+        if self._db or len(self._held) > MEMORY_EVENTS or self._held_bytes > MEMORY_BYTES:
+            self._db = self._db or _new_database()
+            self._db.executemany(
+                "insert or ignore into spool values (?, ?, ?, ?)",
+                [(*place, self._held[place][1]) for place in sorted(self._places)],
+            )
+            self._held, self._places, self._held_bytes = {}, [], 0
 
     def before(self, unix_ms: int) -> Iterator[Batch]:
         batch, size = [], 0
-        for ms, shard, sequence, line in self._db.execute(
-            "select * from spool where ms < ? order by ms, shard, sequence", (unix_ms,)
-        ):
-            self._after = ms, shard, sequence
-            batch.append((self._after, parse(line)))
+        for place, event, line in self._take_before(unix_ms):
+            self._after = place
+            batch.append((place, event))
             if len(batch) == BATCH_EVENTS or (size := size + len(line)) >= BATCH_BYTES:
                 yield batch
                 batch, size = [], 0
         if batch:
             yield batch
-        self._db.execute("delete from spool where ms < ?", (unix_ms,))
+
+    def _take_before(self, unix_ms: int) -> Iterator[tuple[Place, Event, bytes]]:
+        while self._places and self._places[0][0] < unix_ms:
+            event, line = self._held.pop(place := heapq.heappop(self._places))
+            self._held_bytes -= len(line)
+            yield place, event, line
+        if self._db:
+            for ms, shard, sequence, line in self._db.execute(
+                "select * from spool where ms < ? order by ms, shard, sequence", (unix_ms,)
+            ):
+                yield (ms, shard, sequence), parse(line), line
+            self._db.execute("delete from spool where ms < ?", (unix_ms,))
 
     def close(self) -> None:
-        self._db.close()
+        if self._db:
+            self._db.close()
+
+
+def _new_database() -> sqlite3.Connection:
+    database = sqlite3.connect("")
+    database.executescript(f"""
+        pragma page_size = 16384; pragma cache_size = -{CACHE_KIB};
+        pragma journal_mode = off; pragma secure_delete = off;
+        create table spool (
+            ms integer, shard integer, sequence integer, line blob,
+            primary key (ms, shard, sequence))""")
+    return database

@@ -17,9 +17,10 @@ import secrets
 import sys
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache
+from io import BytesIO
 from itertools import accumulate, groupby
 from operator import itemgetter
 from typing import Any, NamedTuple, TypeVar
@@ -289,14 +290,12 @@ class Archive:
     def events(self, one: Object, data: bytes, count: int) -> list[tuple[Event, int, bytes]]:
         """Returns what `fetch` gave as events, each with its time and its line. Raises Damaged."""
         try:
-            *lines, rest = _decompress(data).split(b"\n")
-            if rest or len(lines) != count:
-                raise ValueError(f"it has {len(lines)} lines, but {count} were written")
-            return [
-                (event := parse(line), event.unix_ms, line)
-                for line in lines
-                if self.only_lines_with in line
-            ]
+            text = _decompress(data)
+            found = len(BytesIO(text).readlines())  # ten times as fast as `count`
+            if found != count:
+                raise ValueError(f"it has {found} lines, but {count} were written")
+            lines = _lines_with(self.only_lines_with, text)
+            return [(event := parse(line), event.unix_ms, line) for line in lines]
         except _UNREADABLE as error:
             raise Damaged(
                 f"{self.store.where(one.path)} is truncated or damaged: {error}"
@@ -306,6 +305,15 @@ class Archive:
         data = await self.store.get(path, start, end)
         self.bytes_read += len(data)
         return data
+
+
+def _lines_with(part: bytes, text: bytes) -> Iterator[bytes]:
+    if text and not text.endswith(b"\n"):
+        raise ValueError("its last line is cut off")
+    end = -1
+    while 0 <= (found := text.find(part, end + 1)) < len(text):
+        end = text.index(b"\n", found)
+        yield text[text.rfind(b"\n", 0, found) + 1 : end]
 
 
 def _built(lines: list[Line]) -> tuple[Object, bytes, list[Block]]:

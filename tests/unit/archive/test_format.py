@@ -12,7 +12,7 @@ import duckdb
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
-from spillway.archive import erasures, objects
+from spillway.archive import erasures, merging, objects
 from spillway.archive.erasures import RUNNING, Entry, Erased
 from spillway.archive.errors import ArchiveError, Damaged
 from spillway.archive.events import Event, line_of, parse, time_text
@@ -155,6 +155,7 @@ async def test_overlapping_objects_with_repeats_give_each_event_once_and_in_orde
     archive, seed, monkeypatch
 ):
     monkeypatch.setattr(objects, "BLOCK_BYTES", 600)
+    monkeypatch.setattr(merging, "MEMORY_EVENTS", (0, 20, 1000)[seed % 3])
     rng, ms, events = random.Random(seed), T0, []
     for sequence in range(2, 400):
         ms += rng.choice((0, 0, 1, 1000, 90_000))

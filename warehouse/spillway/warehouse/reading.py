@@ -51,7 +51,7 @@ class _SharedReads:
             began, task = self._tick(), asyncio.ensure_future(read())
             task.add_done_callback(_has_failed)  # its callers may all have left
         self.reads.put(key, (began, task))
-        result: T = await asyncio.shield(task)
+        result: T = task.result() if task.done() else await asyncio.shield(task)
         return result
 
 
