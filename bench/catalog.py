@@ -31,6 +31,7 @@ from bench.workloads import (
     tracing,
     transfer,
     warehouse,
+    warehouse_neighbours,
     web,
 )
 
@@ -69,6 +70,7 @@ WORKLOADS = {
     "mapping": Workload(mapping.measure, limits=False),
     "archive": Workload(archive.measure, limits=False),
     "warehouse": Workload(warehouse.measure, limits=False),
+    "warehouse-neighbours": Workload(warehouse_neighbours.measure, limits=False),
     "console": Workload(console.measure, limits=False),
     "failover": Workload(lambda p: failover.measure(p.directory, p.size(6.0, 4.0))),
     "changes": Workload(lambda p: changes.measure(p.directory, p.size(3_000.0, 500.0))),

@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 import msgspec
 import psycopg
-from spillway.client import Endpoint
+from spillway.archive.archiver import FULL_BYTES, FULL_MESSAGES
+from spillway.archive.events import Event, time_text
+from spillway.archive.objects import Archive
+from spillway.client import Client, DeliveryPolicy, Destination, Endpoint, HttpTarget
+from spillway.system.stores import Directory
 
 from bench.peers.postgres_server import serve
 
@@ -36,6 +42,11 @@ class Postgres(NamedTuple):
             result = session.execute(statement)
             return result.fetchall() if result.description else []
 
+    def count_calls(self, schema: str) -> int:
+        """Returns how many results of `segment_call` a schema has."""
+        tables = ("tracks", "pages", "identifies")
+        return sum(self.query(f"select count(*) from {schema}.{name}")[0][0] for name in tables)
+
 
 @contextmanager
 def running_postgres(directory: Path) -> Iterator[Postgres]:
@@ -45,9 +56,10 @@ def running_postgres(directory: Path) -> Iterator[Postgres]:
         yield Postgres(servers.addresses[0], password, servers.pids[0])
 
 
+@lru_cache(maxsize=4096)
 def segment_call(number: int) -> bytes:
     """Returns an event of about 1 KiB, as analytics.js sends it. Most are track calls."""
-    chance, time = random.Random(number), "2030-01-31T08:00:00.123Z"
+    chance, sent = random.Random(number), "2030-01-31T08:00:00.123Z"
     kind = chance.choice(["track"] * 7 + ["page"] * 2 + ["identify"])
     url = f"https://shop.example/products/{chance.randbytes(8).hex()}"
     call = {
@@ -55,7 +67,7 @@ def segment_call(number: int) -> bytes:
         "messageId": f"m{number}",
         "userId": f"user-{chance.randrange(100)}",
         "anonymousId": chance.randbytes(18).hex(),
-        **dict.fromkeys(("timestamp", "originalTimestamp", "sentAt", "receivedAt"), time),
+        **dict.fromkeys(("timestamp", "originalTimestamp", "sentAt", "receivedAt"), sent),
         "context": {
             "ip": "203.0.113.7",
             "locale": "en-GB",
@@ -75,3 +87,37 @@ def segment_call(number: int) -> bytes:
     if kind == "track":
         call["event"] = chance.choice(["Product Viewed", "Product Added", "Order Completed"])
     return msgspec.json.encode(call)
+
+
+async def set_up_loading(client: Client, directory: Path) -> Archive:
+    """Creates the destinations `archive` and `postgres`, and returns the empty archive."""
+    http = HttpTarget(warehouse="postgres", url_per_tenant=True, allow_private_addresses=True)
+    await client.admin.create_destination(Destination("postgres", http=http))
+    await client.admin.create_destination(Destination("archive", DeliveryPolicy(ordered=False)))
+    archive = Archive(Directory(directory / "archive"))
+    await archive.claim("archive")
+    return archive
+
+
+async def archive_calls(
+    archive: Archive,
+    tenants: list[str],
+    numbers: range,
+    call: Callable[[int], bytes] = segment_call,
+    ahead_seconds: float = 0,
+) -> None:
+    """Writes one event for each number and tenant, in objects as large as an archiver's."""
+    lines, size = [], 0
+    for number in numbers:
+        unix_ms = int((time.time() + ahead_seconds) * 1000)
+        for position, tenant in enumerate(tenants):
+            # Neighbours in an object get different calls. Otherwise it would compress too well.
+            payload = msgspec.Raw(call(number + position % 50 * 50))
+            sequence = number * len(tenants) + position
+            event = Event(time_text(unix_ms), 1, sequence, tenant, f"k{number % 100}", json=payload)
+            lines.append((tenant, unix_ms, msgspec.json.encode(event)))
+            size += len(payload)
+            if len(lines) >= FULL_MESSAGES or size >= FULL_BYTES:
+                await archive.write(lines)
+                lines, size = [], 0
+    await archive.write(lines)

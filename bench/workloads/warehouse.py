@@ -7,12 +7,8 @@ import time
 from pathlib import Path
 from typing import Any
 
-from spillway.archive.archiver import FULL_MESSAGES
-from spillway.archive.events import Event, line_of, time_text
-from spillway.archive.objects import Archive
-from spillway.client import Client, DeliveryPolicy, Destination, HttpTarget, Record, Tenant
+from spillway.client import Client, Record, Tenant
 from spillway.contract.warehouses import SYNC_KEY
-from spillway.system.stores import Directory
 
 from bench.harness.children import command
 from bench.harness.nodes import Nodes, open_nodes
@@ -22,7 +18,13 @@ from bench.harness.usage import (
     peak_rss_bytes,
     tree_cpu_seconds,
 )
-from bench.harness.warehouses import Postgres, running_postgres, segment_call
+from bench.harness.warehouses import (
+    Postgres,
+    archive_calls,
+    running_postgres,
+    segment_call,
+    set_up_loading,
+)
 from bench.plan import Plan
 
 # Of each tenant in one sync: five minutes of a billion events a day from 5,000 tenants.
@@ -51,55 +53,45 @@ def with_tenants(directory: Path, count: int) -> dict[str, Any]:
         return asyncio.run(_run(nodes, postgres, [f"t{number:05}" for number in range(count)]))
 
 
-async def _archive(archive: Archive, tenants: list[str], numbers: range) -> None:
-    """Writes full objects, in each of which all tenants have events."""
-    lines = []
-    for number in numbers:
-        now, call = time.time_ns() // 1_000_000, segment_call(number)
-        for position, tenant in enumerate(tenants):
-            event = Event(time_text(now), 1, number * len(tenants) + position, tenant, f"k{number}")
-            lines.append((tenant, now, line_of(event, call)))
-        if len(lines) >= FULL_MESSAGES or number == numbers[-1]:
-            await archive.write(lines)
-            lines = []
-    await asyncio.sleep(1.5)  # the watermark of an idle shard may be a second behind
+def _every() -> str:
+    """Returns an interval that does not end during the run, which would start more syncs."""
+    seconds = max((hours * 3600 for hours in range(12, 25)), key=lambda span: -time.time() % span)
+    return f"{seconds}s"
 
 
 async def _run(nodes: Nodes, postgres: Postgres, tenants: list[str]) -> dict[str, Any]:
     async def synced(times: int) -> None:
-        while (stats := await client.admin.destination_stats("postgres")).acked_total < times * len(
-            tenants
-        ):
+        expected = times * len(tenants)
+        while (stats := await client.admin.destination_stats("postgres")).acked_total < expected:
             if stats.discarded_total or stats.parked_tenants or not loader.running:
                 raise RuntimeError(f"a sync has failed: {stats.last_failure}\n{loader.tail()}")
             await asyncio.sleep(0.25)
 
-    archive = Archive(Directory(nodes.directory / "archive"))
-    await archive.claim("archive")
-    await _archive(archive, tenants, range(FIRST_EVENTS))
+    async def archive_all(numbers: range) -> None:
+        await archive_calls(archive, tenants, numbers)
+        await asyncio.sleep(1.5)  # the watermark of an idle shard may be a second behind
+
     async with Client(nodes.addresses) as client, client.producer() as producer:
-        http = HttpTarget(warehouse="postgres", url_per_tenant=True, allow_private_addresses=True)
-        await client.admin.create_destination(Destination("postgres", http=http))
-        await client.admin.create_destination(Destination("archive", DeliveryPolicy(ordered=False)))
+        archive = await set_up_loading(client, nodes.directory)
+        await archive_all(range(FIRST_EVENTS))
         await client.admin.update_tenants(
             "postgres", [Tenant(name, postgres.endpoint()) for name in tenants]
         )
         loader = nodes.started.start(
-            command(nodes.directory, nodes.addresses, "load", archive.store.url, "--every", "24h")
+            command(
+                nodes.directory, nodes.addresses, "load", archive.store.url, "--every", _every()
+            )
         )
         await synced(1)
 
-        await _archive(archive, tenants, range(FIRST_EVENTS, FIRST_EVENTS + EVENTS))
+        await archive_all(range(FIRST_EVENTS, FIRST_EVENTS + EVENTS))
         pids = {"loader": loader.pid, "postgres": postgres.pid, **nodes.pids}
         read, read_parent = meter(pids, cpu=lambda pid: tree_cpu_seconds([pid])), meter(pids)
         await producer.send_many([Record("postgres", b"", name, SYNC_KEY) for name in tenants])
         await synced(2)
     used, by_parent = (one()._replace(count=EVENTS * len(tenants)) for one in (read, read_parent))
     for tenant in tenants[:: len(tenants) // 10]:
-        counts = (
-            f"(select count(*) from {tenant}.{name})" for name in ("tracks", "pages", "identifies")
-        )
-        assert postgres.query(f"select {' + '.join(counts)}") == [(FIRST_EVENTS + EVENTS,)]
+        assert postgres.count_calls(tenant) == FIRST_EVENTS + EVENTS
     return {
         "tenants": len(tenants),
         "event_bytes": len(segment_call(1)),
