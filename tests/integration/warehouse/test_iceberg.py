@@ -20,12 +20,13 @@ from spillway.contract.hashing import digest_of
 from spillway.warehouse.rows import Batch
 from spillway.warehouse.worker import Commit, Erase, Open
 from spillway.warehouse.workers import Workers
-from spillway.warehouse.writers import iceberg
+from spillway.warehouse.writers import iceberg, user_tree
 from spillway.warehouse.writers.interface import Busy, Connection, Progress, WarehouseError
 
 from bench.harness.children import Children, wait_listening
 from tests.archive.seaweed import BUCKET, TABLE_BUCKET, WEED, Seaweed
 from tests.integration.dispatcher.aws_server import REGION, aws_server, isolated
+from tests.unit.warehouse.calls import repeated_ids
 
 pytestmark = [
     pytest.mark.skipif(not WEED.exists(), reason="needs `make seaweedfs`"),
@@ -275,6 +276,39 @@ def test_an_erasure_in_steps_survives_compaction_and_spares_later_events(lake, m
     assert lake.ids("tracks") == [1, 3, 5, 6, 7]
     erase(writer, erasure("", DAY_MS) | erasure("bob"))
     assert lake.ids("tracks") == [5, 6, 7]
+
+
+def test_a_retry_gets_no_row_and_another_call_with_its_id_is_kept(lake):
+    events, writer = repeated_ids(), lake.writer()
+    for batch in events[:4], events[4:], events[1:]:
+        load(writer, *batch)
+    assert [len(lake.rows(name)) for name in ("tracks", "paid", "left")] == [1, 1, 0]
+    rejected = [row["payload"].encode() for row in lake.rows("spillway__rejects")]
+    assert rejected == [events[2].content, events[6].content]
+    assert [row["plan"] for row in lake.rows("users")] == ["pro"]
+
+
+def test_deferred_changes_of_users_survive_a_kill_and_are_erased_by_any_key(lake, monkeypatch):
+    monkeypatch.setattr(user_tree, "LEAF_USERS_MAX", 4)
+    monkeypatch.setattr(user_tree, "FLUSHES_PER_BATCH", 0)
+    writer = lake.writer()
+    for turn in range(3):
+        events = [identify(turn * 6 + n, str(n), turn, turn=turn) for n in range(6)]
+        load(writer, replace(events[0], key=f"device{turn}"), *events[1:])
+    assert {row["turn"] for row in lake.rows("users")} == {0}
+    send = writer._catalog.commit_table
+
+    def send_and_die(*request):
+        response = send(*request)
+        if request[0].name()[-1] == "users":
+            raise Killed
+        return response
+
+    with patch.object(writer._catalog, "commit_table", send_and_die), pytest.raises(Killed):
+        writer.merge_users()
+    erase(lake.writer(), erasure("device1", 2))
+    assert [(row["id"], row["turn"]) for row in lake.rows("users")] == [(n, 2) for n in "12345"]
+    assert not lake.rows("spillway__user_changes")
 
 
 def test_tables_of_other_programs_are_left_alone(lake):

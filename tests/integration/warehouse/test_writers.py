@@ -4,18 +4,26 @@ import importlib
 import itertools
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
-from datetime import datetime
+from datetime import UTC, datetime
 
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from spillway.client import Endpoint
 from spillway.contract.hashing import digest_of
-from spillway.warehouse.writers import parquet
-from spillway.warehouse.writers.files import open_files
+from spillway.warehouse.writers import parquet, repeats, user_tree
+from spillway.warehouse.writers.files import Files, open_files
 from spillway.warehouse.writers.interface import Busy, Progress, WarehouseError
 
-from tests.unit.warehouse.calls import CALLS, PAST_MS, archived, batch_of, identify, track
+from tests.unit.warehouse.calls import (
+    CALLS,
+    PAST_MS,
+    archived,
+    batch_of,
+    identify,
+    repeated_ids,
+    track,
+)
 
 pytestmark = pytest.mark.xdist_group("warehouse")
 only_postgres = pytest.mark.parametrize("warehouse", ["postgres"], indirect=True)
@@ -32,6 +40,17 @@ def connect(warehouse):
 def commit(writer, *events, **progress):
     cursor = events[-1].unix_ms, 1, events[-1].sequence
     writer.commit(batch_of(events, writer.tables), Progress("acme", cursor=cursor, **progress))
+
+
+def merge_users(writer):
+    while writer.merge_users() is not None:
+        pass
+
+
+def erase(connect, key):
+    erasures, after = {digest_of(b"acme", key).hex(): datetime.now(UTC)}, ""
+    while after := connect().erase(erasures, after):
+        pass
 
 
 def paid(*numbers):
@@ -83,8 +102,30 @@ def test_a_reload_adds_only_what_is_missing(warehouse, connect):
     assert warehouse.ids() == warehouse.ids("paid") == [f"m{n}" for n in range(1, 6)]
 
 
+@pytest.mark.parametrize("sizes", [(7, 1), (1, 7)])
+def test_a_retry_gets_no_row_and_another_call_with_its_id_is_kept(warehouse, connect, sizes):
+    events, writer = repeated_ids(), connect()
+    for size, until_ms in zip(sizes, (-1, PAST_MS + 7), strict=True):
+        for start in range(0, 7, size):
+            commit(writer, *events[start : start + size], reloading_until_ms=until_ms)
+        assert warehouse.ids() == warehouse.ids("paid") == ["m1"] and not warehouse.ids("left")
+        rejected = [text.encode() for _, text in warehouse.select("id, payload", "_rejects")]
+        assert rejected == [events[2].content, events[6].content]
+        assert warehouse.select("plan", "users") == [("pro",)]
+
+
+def test_a_user_is_erased_by_each_key_that_wrote_to_the_row(warehouse, connect):
+    events = [archived(n, identify("ada", **{key: "MARKED"}), key) for n, key in enumerate("abc")]
+    commit(connect(), *events, archived(3, identify("bob"), "bob"))
+    erase(connect, b"b")
+    assert warehouse.ids("users") == ["bob"]
+    commit(connect(), archived(4, identify("ada"), "d"))
+    erase(connect, b"c")
+    assert warehouse.ids("users") == ["ada", "bob"]
+
+
 def test_users_have_their_latest_traits_and_imports_only_fill(warehouse, connect, monkeypatch):
-    monkeypatch.setattr(parquet, "USERS_IN_FILE_MAX", 2)
+    monkeypatch.setattr(user_tree, "LEAF_USERS_MAX", 2)
     commit(connect(), archived(1, identify("ada", a="1", b="1", c="1")))
     commit(connect(), *(archived(n, identify(f"u{n}")) for n in range(2, 9)))
     commit(
@@ -92,6 +133,7 @@ def test_users_have_their_latest_traits_and_imports_only_fill(warehouse, connect
         archived(9, identify("ada", a="2", b=None)),
         archived(10, identify("ada", a="3", c="3", d="3"), lane="bulk"),
     )
+    merge_users(connect())
     users = warehouse.select("id, a, b, c, d", "users")
     assert users[0] == ("ada", "2", "1", "1", "3") and len(users) == 8
 
@@ -108,6 +150,54 @@ def test_an_erasure_removes_earlier_rows_everywhere(warehouse, connect, monkeypa
     assert warehouse.ids() == warehouse.ids("paid") == left
     assert not any(map(warehouse.ids, ["users", "identifies", "_rejects"]))
     assert not [file for file in warehouse.directory.rglob("*.*") if b"MARKED" in file.read_bytes()]
+
+
+@only_parquet
+def test_a_reload_agrees_with_the_first_load_about_distant_repeats(warehouse, connect, monkeypatch):
+    monkeypatch.setattr(repeats, "NEARBY_FILES_MAX", 0)
+    events = [archived(n, track(1, total=total)) for n, total in enumerate([1, 1, 2, 3])]
+    commit(connect(), *events[:3])
+    commit(connect(), events[3])
+    for batch in *([event] for event in events), events:
+        commit(connect(), *batch, reloading_until_ms=PAST_MS + 3)
+    assert warehouse.select("total", "paid") == [(1,), (3,)]
+    assert len(warehouse.ids("_rejects")) == 1
+
+
+@pytest.fixture
+def tables_read(monkeypatch):
+    """Collects the folder of each file of rows that a writer reads."""
+    folders, read = [], Files.read
+
+    def noting(files, path):
+        if path.endswith(".parquet"):
+            folders.append(path.partition("/")[0])
+        return read(files, path)
+
+    monkeypatch.setattr(Files, "read", noting)
+    return folders
+
+
+@only_parquet
+def test_a_commit_rewrites_few_files_of_users(warehouse, connect, monkeypatch, tables_read):
+    monkeypatch.setattr(user_tree, "LEAF_USERS_MAX", 4)
+    for turn in range(3):
+        calls = [identify(f"u{n}", turn=turn, note="" if n else "MARKED") for n in range(60)]
+        commit(connect(), *(archived(turn * 60 + n, calls[n], f"u{n}") for n in range(60)))
+    assert len(tables_read) <= 2 * user_tree.FLUSHES_PER_BATCH
+    erase(connect, b"u0")
+    assert warehouse.select("turn", "users") == [(2,)] * 59
+    files = [path for path in warehouse.directory.rglob("*") if path.is_file()]
+    assert not [file for file in files if b"MARKED" in file.read_bytes()]
+
+
+@only_parquet
+def test_erasures_and_reloads_read_only_the_files_that_they_change(connect, tables_read):
+    commit(connect(), *paid(1))
+    commit(connect(), archived(2, {"type": "page"}, "bob"))
+    commit(connect(), *paid(1), reloading_until_ms=PAST_MS + 2)
+    erase(connect, b"bob")
+    assert tables_read == ["pages"]
 
 
 class Interrupting:

@@ -174,6 +174,10 @@ class Batch:
                 change.replaces.update(row)
         return changes
 
+    def places(self, table: str) -> set[str]:
+        """Returns the ids that the calls of a table would have in `_rejects` or `_retries`."""
+        return {_place_of(event) for event, _, _ in self._calls[table]}
+
     def drop_repeats(
         self, table: str, stored: set[Identity], dropped_before: Collection[str] = ()
     ) -> list[Row]:

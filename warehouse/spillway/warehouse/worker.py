@@ -51,11 +51,15 @@ class Erase(msgspec.Struct, tag=True):
     after: str
 
 
+class MergeUsers(msgspec.Struct, tag=True):
+    """Takes one step of `Writer.merge_users`."""
+
+
 class Close(msgspec.Struct, tag=True):
     """Disconnects."""
 
 
-Job = Open | Commit | Erase | Close
+Job = Open | Commit | Erase | MergeUsers | Close
 
 
 class Response(msgspec.Struct):
@@ -63,6 +67,7 @@ class Response(msgspec.Struct):
 
     progress: Progress | None = None
     after: str = ""
+    unmerged_since_ms: int | None = None
     busy: bool = False
     warehouse_error: str = ""
     own_error: str = ""  # for which the tenant is not to blame
@@ -105,6 +110,8 @@ class Worker:
         assert self._writer is not None
         if isinstance(job, Erase):
             return Response(after=self._writer.erase(job.erasures, job.after))
+        if isinstance(job, MergeUsers):
+            return Response(unmerged_since_ms=self._writer.merge_users())
         batch = Batch(self._writer.tables, datetime.now(UTC))
         for event in job.events:
             batch.add(event)

@@ -16,7 +16,7 @@ from spillway.warehouse.rows import Batch
 
 FORMAT = 1  # of the tables and of `Progress`
 CONNECT_SECONDS = 10
-STEP_SECONDS = 5.0  # after this long, `Writer.erase` returns as soon as it can
+STEP_SECONDS = 5.0  # after this long, a step of an erasure or a merge ends as soon as it can
 
 # A `_key_digest`, or "" for all, with the latest `_accepted_at` that is erased.
 Erasures = dict[str, datetime]
@@ -85,7 +85,11 @@ class Writer(Protocol):
 
     def commit(self, batch: Batch, progress: Progress) -> None:
         """Creates the missing tables and columns, and stores the rows together with the progress.
-        Up to `reloading_until_ms`, it skips each row whose id is in its table already."""
+        Up to `reloading_until_ms`, it skips each row that is in its table already."""
+
+    def merge_users(self) -> int | None:
+        """Takes one step in applying the changes of `users` that commits have deferred. Returns
+        when the oldest one that still waits was accepted, in ms."""
 
     def erase(self, erasures: Erasures, after: str) -> str:
         """Takes one step in deleting rows from all tables. `after` is "" for the first step.

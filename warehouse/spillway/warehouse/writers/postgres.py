@@ -271,6 +271,9 @@ class PostgresWriter:
                 assignments.append(f"{column} = {choose}({first}.{column}, {second}.{column})")
             self._insert(USERS, rows, f"(id) do update set {', '.join(assignments)}")
 
+    def merge_users(self) -> None:
+        """See Writer. No commit defers anything here."""
+
     def erase(self, erasures: Erasures, after: str) -> str:
         """See Writer. `after` is the first table that is not finished."""
         deadline = time.monotonic() + STEP_SECONDS

@@ -22,18 +22,20 @@ from pyiceberg.partitioning import PartitionField, PartitionSpec
 from pyiceberg.schema import Schema
 from pyiceberg.table import FileScanTask, Table, TableProperties, Transaction
 from pyiceberg.table.update.snapshot import ExpireSnapshots
-from pyiceberg.transforms import DayTransform
+from pyiceberg.transforms import DayTransform, IdentityTransform
 from pyiceberg.typedef import Identifier
 from pyiceberg.types import BooleanType, DoubleType, NestedField, StringType, TimestamptzType
 from spillway.archive.events import EPOCH, ms_of
 from spillway.warehouse import layout
 from spillway.warehouse.layout import ACCEPTED_AT, KEY_DIGEST, USERS, Columns
-from spillway.warehouse.rows import Row, UserChange
+from spillway.warehouse.rows import IDENTITY_COLUMNS, Identity, Row, identity_of
 from spillway.warehouse.writers.iceberg.storage import refuse_named_class
 from spillway.warehouse.writers.interface import Erasures
+from spillway.warehouse.writers.repeats import EventFile
 
 SNAPSHOTS_MAX = 20  # each one makes every later commit slower
 REWRITE_BYTES = 64 << 20  # of rows in memory, before they are written to a file
+BUCKET = "_bucket"  # a column with the node of `user_tree` to which a row belongs
 _NEWEST_ROW_MS = "spillway.newest-row-ms"  # a property: no row has a later `_accepted_at`
 _PROPERTIES = {
     TableProperties.FORMAT_VERSION: "2",
@@ -57,6 +59,8 @@ _Matcher = Callable[[pa.RecordBatch], pa.BooleanArray]
 
 def create(catalog: Catalog, identifier: Identifier, columns: Columns) -> Table:
     """Creates an empty table."""
+    if identifier[-1] == USERS:
+        columns = columns | {BUCKET: layout.TEXT}
     schema = Schema(
         *(
             NestedField(number, name, _ICEBERG_TYPES[kind], required=False)
@@ -64,7 +68,10 @@ def create(catalog: Catalog, identifier: Identifier, columns: Columns) -> Table:
         )
     )
     spec = PartitionSpec()
-    if ACCEPTED_AT in columns and identifier[-1] != USERS:
+    if BUCKET in columns:
+        source = schema.find_field(BUCKET).field_id
+        spec = PartitionSpec(PartitionField(source, 1000, IdentityTransform(), BUCKET))
+    elif ACCEPTED_AT in columns:
         # A sender can choose `received_at`, and could so make one commit write thousands of files.
         source = schema.find_field(ACCEPTED_AT).field_id
         spec = PartitionSpec(PartitionField(source, 1000, DayTransform(), "_accepted_day"))
@@ -81,6 +88,7 @@ def columns_of(table: Table) -> Columns:
     columns = {
         field.name: _TYPES.get(str(field.field_type), layout.OTHER)
         for field in table.schema().fields
+        if field.name != BUCKET
     }
     return columns if KEY_DIGEST in columns else {}
 
@@ -115,55 +123,63 @@ def fence(table: Table, properties: dict[str, str]) -> None:
             transaction.set_properties(properties)
 
 
-def append(table: Table, columns: Columns, rows: list[Row]) -> bool:
-    """Adds the rows that the table lacks, and returns whether it had to commit.
+def newest_row_ms(table: Table) -> int:
+    """Returns a time after which the table has no row. It is beyond the cursor during a reload, and
+    if a writer was killed before it stored the progress."""
+    return int(table.properties.get(_NEWEST_ROW_MS, -1))
 
-    It has some already during a reload, or if a writer was killed before it stored the progress.
-    They are recognized by id, because that batch may have ended within any millisecond.
-    """
-    newest_ms = int(table.properties.get(_NEWEST_ROW_MS, -1))
-    if rows and ms_of(rows[0][ACCEPTED_AT]) <= newest_ms:
-        is_repeated = _has_id(row["id"] for row in rows)
-        stored: set[str] = set()
-        for file in _files(table, ms_of(rows[0][ACCEPTED_AT]), ms_of(rows[-1][ACCEPTED_AT])):
-            for part in _read(table, file, table.schema().select("id")):
-                stored.update(part.filter(is_repeated(part))["id"].to_pylist())
-        rows = [row for row in rows if row["id"] not in stored]
-    if not rows and columns == columns_of(table):
-        return False
+
+def event_files(table: Table, first_ms: int, last_ms: int) -> list[EventFile]:
+    """See EventFiles."""
+    return [
+        EventFile(oldest_ms(table, file), _bound_ms(table, file.file.upper_bounds) or last_ms, file)
+        for file in _files(table, first_ms, last_ms)
+    ]
+
+
+def identities(table: Table, file: FileScanTask, ids: set[str]) -> Iterator[Identity]:
+    """See EventFiles."""
+    wanted = pa.array(list(ids))
+    keys = table.schema().select(*columns_of(table).keys() & IDENTITY_COLUMNS)
+    for part in _read(table, file, keys):
+        yield from map(identity_of, part.filter(pc.is_in(part["id"], wanted)).to_pylist())
+
+
+def rows_in(table: Table, files: list[FileScanTask]) -> list[Row]:
+    """Reads whole files."""
+    parts = (part for file in files for part in _read(table, file, table.schema()))
+    return [row for part in parts for row in part.to_pylist()]
+
+
+def append(table: Table, columns: Columns, rows: list[Row]) -> None:
+    """Adds rows, and the columns that are missing."""
     with _transaction(table, columns) as transaction:
         transaction.append(
             pa.Table.from_pylist(rows, transaction.table_metadata.schema().as_arrow())
         )
         if rows:
-            newest_ms = max(newest_ms, ms_of(rows[-1][ACCEPTED_AT]))
+            newest_ms = max(newest_row_ms(table), ms_of(rows[-1][ACCEPTED_AT]))
             transaction.set_properties({_NEWEST_ROW_MS: str(newest_ms)})
-    return True
 
 
-def change_users(table: Table, columns: Columns, changes: dict[str, UserChange]) -> None:
-    """Replaces or adds one row for each user."""
-    is_changed = _has_id(changes)
-    files = [file for file in table.scan().plan_files() if _matches(table, file, is_changed)]
-
-    def new_parts(schema: Schema) -> Iterator[pa.RecordBatch]:
-        stored: dict[str, Row] = {}
-        for file in files:
-            for part in _read(table, file, schema):
-                changed = is_changed(part)
-                stored.update((row["id"], row) for row in part.filter(changed).to_pylist())
-                yield part.filter(pc.invert(changed))
-        rows = [change.applied_to(stored.get(user, {})) for user, change in changes.items()]
-        yield pa.RecordBatch.from_pylist(rows, schema.as_arrow())
-
-    with _transaction(table, columns) as transaction:
-        _replace(table, transaction, files, new_parts(transaction.table_metadata.schema()))
+def replace_files(table: Table, files: list[FileScanTask], rows: list[Row]) -> None:
+    """Removes files, and adds rows."""
+    part = pa.RecordBatch.from_pylist(rows, table.schema().as_arrow())
+    with _transaction(table, {}) as transaction:
+        _replace(table, transaction, files, [part])
 
 
-def erase(table: Table, erasures: Erasures, from_ms: int, deadline: float) -> int | None:
+def erase(
+    table: Table,
+    erasures: Erasures,
+    from_ms: int,
+    deadline: float,
+    before_deleting: Callable[[list[Row]], None] | None,
+) -> int | None:
     """Deletes erased rows from a time on. Returns the time from which to go on, or None at the end.
 
     A file's name could not say where to go on, because compaction moves rows between two steps.
+    `before_deleting` gets the user and the time of the rows that are about to go.
     """
     is_erased = _is_erased(erasures)
     files = _files(table, from_ms, ms_of(max(erasures.values())))
@@ -172,25 +188,24 @@ def erase(table: Table, erasures: Erasures, from_ms: int, deadline: float) -> in
 
     def kept_parts() -> Iterator[pa.RecordBatch]:
         nonlocal next_ms
-        for number, file in enumerate(sorted(files, key=lambda file: _oldest_ms(table, file))):
-            if number and time.monotonic() > deadline and _oldest_ms(table, file) > from_ms:
-                next_ms = _oldest_ms(table, file)
+        for number, file in enumerate(sorted(files, key=lambda file: oldest_ms(table, file))):
+            if number and time.monotonic() > deadline and oldest_ms(table, file) > from_ms:
+                next_ms = oldest_ms(table, file)
                 return
             if _matches(table, file, is_erased):
                 replaced.append(file)
                 for part in _read(table, file, table.schema()):
-                    yield part.filter(pc.invert(is_erased(part)))
+                    erased = is_erased(part)
+                    if before_deleting and erased.true_count:
+                        users = part.select(["user_id", ACCEPTED_AT])
+                        before_deleting(users.filter(erased).to_pylist())
+                    yield part.filter(pc.invert(erased))
 
     parts = kept_parts()
     if (first := next(parts, None)) is not None:
         with _transaction(table, {}) as transaction:
             _replace(table, transaction, replaced, itertools.chain([first], parts))
     return next_ms
-
-
-def _has_id(ids: Iterable[str]) -> _Matcher:
-    wanted = pa.array(list(ids))
-    return lambda part: pc.is_in(part["id"], wanted)
 
 
 def _is_erased(erasures: Erasures) -> _Matcher:
@@ -213,14 +228,18 @@ def _files(table: Table, first_ms: int, last_ms: int) -> Iterable[FileScanTask]:
     ).plan_files()
 
 
-def _oldest_ms(table: Table, file: FileScanTask) -> int:
+def oldest_ms(table: Table, file: FileScanTask) -> int:
     """Returns 0 for a file without statistics."""
-    bound = (file.file.lower_bounds or {}).get(table.schema().find_field(ACCEPTED_AT).field_id, b"")
+    return _bound_ms(table, file.file.lower_bounds)
+
+
+def _bound_ms(table: Table, bounds: dict[int, bytes] | None) -> int:
+    bound = (bounds or {}).get(table.schema().find_field(ACCEPTED_AT).field_id, b"")
     return int.from_bytes(bound, "little", signed=True) // 1000
 
 
 def _matches(table: Table, file: FileScanTask, matcher: _Matcher) -> bool:
-    keys = table.schema().select("id", KEY_DIGEST, ACCEPTED_AT)
+    keys = table.schema().select(KEY_DIGEST, ACCEPTED_AT)
     return any(matcher(part).true_count for part in _read(table, file, keys))
 
 

@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from typing import TypeVar
 
 import msgspec
@@ -23,17 +24,21 @@ from botocore.exceptions import BotoCoreError, ClientError
 from pydantic import ValidationError
 from pyiceberg import exceptions
 from pyiceberg.table import Table
-from spillway.warehouse.layout import STANDARD_TABLES, TEXT, USERS, Columns, Tables
-from spillway.warehouse.rows import Batch
+from spillway.warehouse.layout import IDENTIFIES, STANDARD_TABLES, TEXT, USERS, Columns, Tables
+from spillway.warehouse.rows import Batch, Identity, Row
+from spillway.warehouse.writers import user_tree
 from spillway.warehouse.writers.iceberg.catalogs import open_catalog
 from spillway.warehouse.writers.iceberg.table import (
     append,
-    change_users,
     columns_of,
     create,
     erase,
+    event_files,
     fence,
+    identities,
+    newest_row_ms,
 )
+from spillway.warehouse.writers.iceberg.users import UserTables
 from spillway.warehouse.writers.interface import (
     STEP_SECONDS,
     Busy,
@@ -42,6 +47,7 @@ from spillway.warehouse.writers.interface import (
     Progress,
     WarehouseError,
 )
+from spillway.warehouse.writers.repeats import EventFile, drop_repeats, missing_rows
 
 THREADS = 8  # one after another, 200 tables of a distant catalog would take too long
 _PROGRESS = "_progress"  # a table without rows
@@ -93,7 +99,7 @@ def _for_each(work: Callable[[str], T], names: Collection[str]) -> dict[str, T]:
 
 
 class IcebergWriter:
-    """A Writer for one namespace."""
+    """A Writer for one namespace. It also implements EventFiles."""
 
     def __init__(self, connection: Connection) -> None:
         self._namespace = _catalog_name(connection.schema)
@@ -147,27 +153,53 @@ class IcebergWriter:
         state = _State(self.progress, self._changing)
         fence(self._state_table, {_STATE: msgspec.json.encode(state).decode()})
 
+    @contextmanager
+    def _noted(self, names: set[str]) -> Iterator[None]:
+        """Surrounds a commit to each of these tables. The next stored state removes the note."""
+        if names:
+            self._changing |= names
+            self._store_state()
+        yield
+        self._changing -= names
+
+    def _users(self) -> UserTables:
+        return UserTables(self._loaded, self._create, self._noted)
+
     def commit(self, batch: Batch, progress: Progress) -> None:
         """See Writer."""
         with _translated_errors():
+            drop_repeats(self, batch, max(map(newest_row_ms, self._loaded.values()), default=-1))
             missing = batch.tables.keys() - self.tables.keys()
             self._loaded |= _for_each(lambda name: self._create(name, batch.tables[name]), missing)
+            batch.rows |= _for_each(lambda name: self._missing_rows(name, batch), batch.rows)
             names = {name for name, own in self.tables.items() if own != batch.tables[name]}
-            names.update(batch.rows, [USERS] if batch.users else [])
-            by_others = self._changing
-            if names:
-                self._changing = by_others | names
-                self._store_state()
-            committed = _for_each(lambda name: self._change(name, batch), names)
-            self._changing = {name for name in by_others if not committed.get(name)}
+            names.update(name for name, rows in batch.rows.items() if rows)
+            with self._noted(names):
+                _for_each(lambda name: self._change(name, batch), names)
+            # This comes last, because an erasure finds users by their rows in `identifies`.
+            if users := batch.users:
+                user_tree.change(self._users(), users)
             self.tables, self.progress = batch.tables, progress
             self._store_state()
 
-    def _change(self, name: str, batch: Batch) -> bool:
-        if name == USERS and batch.users:
-            change_users(self._loaded[name], batch.tables[name], batch.users)
-            return True
-        return append(self._loaded[name], batch.tables[name], batch.rows.get(name, []))
+    def _missing_rows(self, name: str, batch: Batch) -> list[Row]:
+        return missing_rows(self, name, batch.rows[name], newest_row_ms(self._loaded[name]))
+
+    def _change(self, name: str, batch: Batch) -> None:
+        append(self._loaded[name], batch.tables[name], batch.rows.get(name, []))
+
+    def event_files(self, table: str, first_ms: int, last_ms: int) -> list[EventFile]:
+        """See EventFiles."""
+        return event_files(self._loaded[table], first_ms, last_ms) if table in self._loaded else []
+
+    def identities(self, table: str, file: EventFile, ids: set[str]) -> Iterator[Identity]:
+        """See EventFiles."""
+        return identities(self._loaded[table], file.handle, ids)
+
+    def merge_users(self) -> int | None:
+        """See Writer."""
+        with _translated_errors():
+            return user_tree.drain(self._users(), time.monotonic() + STEP_SECONDS)
 
     def erase(self, erasures: Erasures, after: str) -> str:
         """See Writer. `after` is the first unfinished table, and the time from which to go on."""
@@ -183,8 +215,15 @@ class IcebergWriter:
             for name in names:
                 if name != names[0] and time.monotonic() > deadline:
                     return f"{name}/0"
+                # Buffers are not searched, so they must be empty. `identifies` has had its turn.
+                if name == USERS and user_tree.drain(self._users(), deadline) is not None:
+                    return f"{name}/0"
                 from_ms = int(first_ms) if name == first else 0
-                if (next_ms := erase(self._loaded[name], erasures, from_ms, deadline)) is not None:
+                erase_users = (
+                    partial(user_tree.erase, self._users()) if name == IDENTIFIES else None
+                )
+                next_ms = erase(self._loaded[name], erasures, from_ms, deadline, erase_users)
+                if next_ms is not None:
                     return f"{name}/{next_ms}"
         return ""
 

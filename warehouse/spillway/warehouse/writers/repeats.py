@@ -1,0 +1,87 @@
+"""Does the job of a primary key for tables that are made of files.
+
+Searching a whole table for each id would take ever longer, so a sender's repeats are sought only in
+nearby files. A reload ends its batches elsewhere, and might miss a repeat that the first load has
+found. So `_retries` and `_rejects` remember which events were left out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any, NamedTuple, Protocol
+
+from spillway.archive.events import ms_of
+from spillway.warehouse.layout import ACCEPTED_AT, REJECTS, RETRIES, RETRY_COLUMNS
+from spillway.warehouse.rows import CALL_TABLES, Batch, Identity, Row, identity_of
+
+NEARBY_MS = 86_400_000  # Segment, too, removes the repeats of one day
+NEARBY_FILES_MAX = 8  # before a batch, and after it; each commit reads their ids
+
+
+class EventFile(NamedTuple):
+    """Describes a file by the least and the greatest `_accepted_at` in it."""
+
+    first_ms: int
+    last_ms: int
+    handle: Any
+
+
+class EventFiles(Protocol):
+    """Reads the tables of events."""
+
+    def event_files(self, table: str, first_ms: int, last_ms: int) -> list[EventFile]:
+        """Returns the files that overlap a span of time."""
+
+    def identities(self, table: str, file: EventFile, ids: set[str]) -> Iterable[Identity]:
+        """Returns those of a file's rows that have one of these ids."""
+
+
+def drop_repeats(files: EventFiles, batch: Batch, loaded_until_ms: int) -> None:
+    """Removes senders' repeats from a batch. Events after the given time are known to be new."""
+    retries = []
+    for table in CALL_TABLES:
+        if not (rows := batch.rows.get(table)):
+            continue
+        first, last = _span(rows)
+        dropped_before = set[str]()
+        for log in (RETRIES, REJECTS) if first <= loaded_until_ms else ():
+            found = _search(files, log, files.event_files(log, first, last), batch.places(table))
+            dropped_before.update(identity[0] for identity in found)
+        nearby = _nearby_files(files, table, first, last)
+        stored = _search(files, table, nearby, {row["id"] for row in rows})
+        retries += batch.drop_repeats(table, stored, dropped_before)
+    if retries:
+        batch.tables.setdefault(RETRIES, RETRY_COLUMNS)
+        batch.rows[RETRIES] = sorted(retries, key=lambda row: row[ACCEPTED_AT])
+
+
+def missing_rows(files: EventFiles, table: str, rows: list[Row], loaded_until_ms: int) -> list[Row]:
+    """Returns the rows that a table lacks. Those after the given time are known to be new."""
+    if not rows or _span(rows)[0] > loaded_until_ms:
+        return rows
+    overlapping = files.event_files(table, *_span(rows))
+    stored = _search(files, table, overlapping, {row["id"] for row in rows})
+    return [row for row in rows if identity_of(row) not in stored]
+
+
+def _span(rows: list[Row]) -> tuple[int, int]:
+    return ms_of(rows[0][ACCEPTED_AT]), ms_of(rows[-1][ACCEPTED_AT])
+
+
+def _search(
+    files: EventFiles, table: str, among: Iterable[EventFile], ids: set[str]
+) -> set[Identity]:
+    return {identity for file in among for identity in files.identities(table, file, ids)}
+
+
+def _nearby_files(files: EventFiles, table: str, first: int, last: int) -> Iterator[EventFile]:
+    before, after = [], []
+    for file in files.event_files(table, first - NEARBY_MS, last + NEARBY_MS):
+        if file.last_ms < first:
+            before.append(file)
+        elif file.first_ms > last:
+            after.append(file)
+        else:
+            yield file
+    yield from sorted(before, key=lambda file: -file.last_ms)[:NEARBY_FILES_MAX]
+    yield from sorted(after, key=lambda file: file.first_ms)[:NEARBY_FILES_MAX]

@@ -1,0 +1,149 @@
+"""Keeps the table `users` in files, with a bounded amount of work for each commit.
+
+A batch changes users in nearly every file, and a file can only be rewritten whole. So changes wait
+in a buffer tree until many for one file can be applied together. A node of the tree is named by the
+bits with which the hashes of its users begin. Leaves have the rows, and each node but the root can
+have a buffer. Flushing a node applies its buffer to its rows, or passes it on to nodes below.
+Of one user's changes, the older ones are always deeper in the tree, or earlier in the same buffer.
+
+A small table is only the root, so nothing waits there.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections import defaultdict
+from collections.abc import Iterable
+from datetime import datetime
+from typing import NamedTuple, Protocol
+
+import msgspec
+from spillway.warehouse.layout import ACCEPTED_AT
+from spillway.warehouse.rows import Row, UserChange
+
+LEAF_USERS_MAX, LEAF_BYTES_MAX = 20_000, 16 << 20  # a fuller leaf is split in two
+FLUSH_BITS = 4  # a flush writes to at most 16 buffers
+# A change passes this many buffers in a table of 80 million users. With as many flushes for each
+# batch, the fullest buffer stays about as large as a batch.
+FLUSHES_PER_BATCH = 3
+_HASH_BITS = 64
+
+
+class Change(NamedTuple):
+    """Is one entry of a buffer. It is stored as MessagePack."""
+
+    user: str
+    accepted_at: datetime
+    traits: UserChange | None  # None erases the row, unless it was made after `accepted_at`
+
+
+class Buffer(NamedTuple):
+    """Describes the changes that wait at one node."""
+
+    size: int  # in bytes
+    oldest_ms: int  # the least `accepted_at`
+
+
+class Flush(NamedTuple):
+    """Empties the buffer of a node."""
+
+    node: str
+    leaves: dict[str, list[Row]]  # if there are any, they replace the node's rows
+    passed_on: dict[str, list[Change]]  # to the ends of these nodes' buffers
+
+
+class UserFiles(Protocol):
+    """Stores the tree."""
+
+    def leaves(self) -> set[str]:
+        """Returns the nodes that have a file of rows."""
+
+    def buffers(self) -> dict[str, Buffer]:
+        """Returns the nodes at which changes wait."""
+
+    def read_leaf(self, node: str) -> list[Row]:
+        """Returns a node's rows."""
+
+    def read_buffer(self, node: str) -> list[Change]:
+        """Returns a node's changes, the oldest first."""
+
+    def save(self, flush: Flush) -> None:
+        """Commits. If that takes two steps, the leaves go first: changes can be applied twice."""
+
+
+def change(files: UserFiles, users: dict[str, UserChange]) -> None:
+    """Takes the changes of one batch. They are all stored by the first call of `save`."""
+    _add(files, [Change(user, one.fills[ACCEPTED_AT], one) for user, one in users.items()])
+
+
+def erase(files: UserFiles, identifies: Iterable[Row]) -> None:
+    """Like `change`, but removes the users to whose rows these calls have written. A row itself
+    names only the first of their ordering keys."""
+    calls = (row for row in identifies if row["user_id"])
+    _add(files, [Change(row["user_id"], row[ACCEPTED_AT], None) for row in calls])
+
+
+def drain(files: UserFiles, deadline: float) -> int | None:
+    """Applies waiting changes. Returns the time of the oldest one that is left, in ms."""
+    buffers = files.buffers()
+    while buffers:
+        oldest = min(buffers, key=lambda node: buffers[node].oldest_ms)
+        # Starting from above saves rewriting the same leaf again for newer changes.
+        node = min((node for node in buffers if oldest.startswith(node)), key=len)
+        _flush(files, node, files.read_buffer(node), buffers)
+        buffers = files.buffers()
+        if time.monotonic() > deadline:
+            break
+    return min((buffer.oldest_ms for buffer in buffers.values()), default=None)
+
+
+def _add(files: UserFiles, changes: list[Change]) -> None:
+    _flush(files, "", changes, files.buffers())
+    for _ in range(FLUSHES_PER_BATCH):
+        if not (buffers := files.buffers()):
+            return
+        fullest = max(buffers, key=lambda node: buffers[node].size)
+        _flush(files, fullest, files.read_buffer(fullest), buffers)
+
+
+def _flush(files: UserFiles, node: str, changes: list[Change], buffers: dict[str, Buffer]) -> None:
+    leaves = files.leaves()
+    inner = {below[:length] for below in (*leaves, *buffers) for length in range(len(below))}
+    if node not in inner:
+        stored = files.read_leaf(node) if node in leaves else []
+        rows = _applied(changes, stored)
+        files.save(Flush(node, {} if rows == stored else _split(node, rows), {}))
+        return
+    passed_on = defaultdict(list)
+    skipped = inner - buffers.keys()  # a change must not overtake those in a buffer
+    for one in changes:
+        bits, length = _hash_bits(one.user), len(node) + 1
+        while length % FLUSH_BITS and bits[:length] in skipped:
+            length += 1
+        passed_on[bits[:length]].append(one)
+    files.save(Flush(node, {}, passed_on))
+
+
+def _applied(changes: list[Change], stored: list[Row]) -> list[Row]:
+    rows = {row["id"]: row for row in stored}
+    for user, accepted_at, traits in changes:
+        if traits is not None:
+            rows[user] = traits.applied_to(rows.get(user, {}))
+        elif user in rows and rows[user][ACCEPTED_AT] <= accepted_at:
+            del rows[user]
+    return list(rows.values())
+
+
+def _split(node: str, rows: list[Row]) -> dict[str, list[Row]]:
+    fits = len(rows) <= LEAF_USERS_MAX and len(msgspec.msgpack.encode(rows)) <= LEAF_BYTES_MAX
+    if fits or len(rows) == 1 or len(node) == _HASH_BITS:
+        return {node: rows}
+    halves: dict[str, list[Row]] = {"0": [], "1": []}
+    for row in rows:
+        halves[_hash_bits(row["id"])[len(node)]].append(row)
+    return _split(f"{node}0", halves["0"]) | _split(f"{node}1", halves["1"])
+
+
+def _hash_bits(user: str) -> str:
+    return f"{int.from_bytes(hashlib.sha256(user.encode()).digest()):0256b}"[:_HASH_BITS]
