@@ -258,7 +258,13 @@ def test_a_quote_needs_all_words_and_example_values() -> None:
 
 
 @pytest.mark.parametrize(
-    ("file", "least"), [("cluster_status.py", 22), ("explain.py", 6), ("explain_text.py", 27)]
+    ("file", "least"),
+    [
+        ("cluster_status.py", 22),
+        ("explain.py", 6),
+        ("explain_text.py", 27),
+        ("explain_syncs.py", 14),
+    ],
 )
 def test_the_runbook_knows_everything_that_is_said(file: str, least: int) -> None:
     """Each sentence about a problem, and each remedy, that `spillway cluster status` and `spillway

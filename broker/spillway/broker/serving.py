@@ -144,7 +144,14 @@ def explain_of(node: Node, peer: bool = False) -> Explainer:
         node.context.admission,
     )
     return Explainer(
-        meta_leader, shards, causes, progress, node.members, node.status, node.context.now_ms
+        meta_leader,
+        shards,
+        causes,
+        progress,
+        node.members,
+        node.status,
+        node.context.now_ms,
+        AttemptHandlers(meta_leader, shards, node.context.now_ms).ListAttempts,
     )
 
 

@@ -23,6 +23,13 @@ NO_REPLAY = (
     "is a warehouse, which cannot take a replay; to load a tenant's history again, change its "
     "http.values.since"
 )
+# The answer of a successful sync begins with this and a time. Notes may follow, each after "; ".
+# Customers read them, and `explain` recognises them in order to tell operators what to do.
+LOADED_UP_TO = "loaded up to "
+NOTE_DELAYED = "later events wait for a delayed event"
+NOTE_BEHIND = "later events are not archived yet"
+NOTE_DEAD_LETTERS = "some events are missing until we archive them again"
+NOTE_LOST = "some events were lost before they were archived"
 
 _SCHEMES = {
     "postgres": ("postgresql", "postgres"),

@@ -10,17 +10,21 @@ leader's sentence. `explain_text` has the reasons, and `progress` the pace.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any
 
+import grpc
 from spillway.broker.core.diagnosis.last_failures import Failure
 from spillway.broker.core.queue import Queue
 from spillway.broker.core.queue_names import encode_destination, encode_queue, encode_subject
+from spillway.broker.errors import Unavailable
+from spillway.broker.runtime.base.warehouses import warehouse_of
 from spillway.broker.runtime.peers.all_leaders import RequiredShards
 from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.peers.node_status import NodeStatus
 from spillway.broker.runtime.replica.leader import Leader
 from spillway.broker.services.diagnosis.cluster_status import resource_problems
+from spillway.broker.services.diagnosis.explain_syncs import add_syncs
 from spillway.broker.services.diagnosis.explain_text import Cause, Causes, command_words, counted
 from spillway.broker.services.diagnosis.progress import DeliveryProgress
 from spillway.broker.services.rpc.failures import failure_proto, later
@@ -32,9 +36,12 @@ from spillway.broker.services.rpc.subjects import parts_of, subject_of_request
 from spillway.contract.text import printable
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.cluster_service_pb2 import Problem
+from spillway.v1.history_pb2 import ListAttemptsRequest, ListAttemptsResponse
 
 # An unordered queue has a part for each message, so only this many are read.
 PARTS_MAX = 1024
+# The wait for a warehouse's last syncs is short, because an outage must be explained, too.
+SYNCS_SECONDS = 2.0
 # Causes that end by themselves, so that messages go on at their recent pace. A parking or a backoff
 # may well be followed by another.
 _MOVING = (
@@ -83,6 +90,7 @@ class Explainer:
         members: Members,
         status: NodeStatus,
         now_ms: Callable[[], int],
+        list_attempts: Callable[[ListAttemptsRequest, Any], Awaitable[ListAttemptsResponse]],
     ) -> None:
         self._meta_leader = meta_leader
         self._shards = shards
@@ -91,6 +99,7 @@ class Explainer:
         self._members = members
         self._status = status
         self._now_ms = now_ms
+        self._list_attempts = list_attempts
 
     async def Explain(self, request: pb.ExplainRequest, context: Any) -> pb.ExplainResponse:
         """See admin_service.proto."""
@@ -102,6 +111,10 @@ class Explainer:
             response = await (
                 self._queue(request) if request.HasField("key") else self._subject(request)
             )
+            if request.HasField("tenant") and warehouse_of(
+                self._meta_leader.meta.get(request.destination)
+            ):
+                await self._add_syncs(request, response)
             response.problems.extend(await problems)
         finally:
             problems.cancel()
@@ -135,6 +148,14 @@ class Explainer:
         problems of nodes. Raises RequestError, NotFound or Unavailable."""
         await self._meta_leader.check_subject(destination, tenant)
         return await self._subject(pb.ExplainRequest(destination=destination, tenant=tenant))
+
+    async def _add_syncs(self, request: pb.ExplainRequest, response: pb.ExplainResponse) -> None:
+        asked = ListAttemptsRequest(destination=request.destination, tenant=request.tenant)
+        try:
+            async with asyncio.timeout(SYNCS_SECONDS):
+                add_syncs(response, (await self._list_attempts(asked, None)).attempts)
+        except (Unavailable, TimeoutError, grpc.aio.AioRpcError):
+            response.sentence += " The shard that stores its last syncs does not respond."
 
     async def _resource_problems(self) -> list[Problem]:
         """Returns what nodes are short of, so that they refuse messages or clients, or soon

@@ -494,6 +494,10 @@ class Causes:
         waiting = self._scheduler.waiting(subject)
         if waiting.ready:
             return None
+        if waiting.leased and warehouse_of(self._meta.get(destination_of(subject).decode())):
+            return Cause(
+                pb.STALL_CAUSE_LEASED, f"loaders are working on {counted(waiting.leased, 'sync')}"
+            )
         if waiting.leased:
             return Cause(
                 pb.STALL_CAUSE_LEASED,

@@ -8,9 +8,10 @@ from spillway.client import Destination
 from spillway.client.admin.convert import destination_to_pb
 from spillway.client.files.recipes import recipe
 from spillway.client.files.recipes.applying import applied
+from spillway.contract import warehouses
 from spillway.contract.warehouses import SYNC_KEY, location_of, since_ms
 from spillway.v1 import admin_service_pb2 as pb
-from spillway.v1.history_pb2 import ReplayMessagesRequest
+from spillway.v1.history_pb2 import RecordAttemptsRequest, ReplayMessagesRequest
 
 from tests.unit.broker.node_world import Refused, World
 
@@ -139,3 +140,33 @@ async def test_no_events_can_be_led_into_a_warehouse(world):
     for name, kind in (("d", "postgres"), ("postgres", ""), ("postgres", "parquet")):
         with pytest.raises(Refused, match=r"http\.warehouse: "):
             await world.change(name=name, http={"url_per_tenant": True, "warehouse": kind})
+
+
+@pytest.mark.parametrize(
+    ("note", "remedy"),
+    [
+        (warehouses.NOTE_DELAYED, "due"),
+        (warehouses.NOTE_BEHIND, "archiver"),
+        (warehouses.NOTE_DEAD_LETTERS, "redrive"),
+        (warehouses.NOTE_LOST, "counts"),
+    ],
+)
+async def test_explain_says_how_far_a_tenant_is_loaded_and_why_no_further(world, note, remedy):
+    await patch(world, "parquet", {"http": {"url": "dir://t"}})
+    world.clock_runs = True
+    loaded = f"{warehouses.LOADED_UP_TO}2030-01-31T08:00:00.000Z; {note}"
+    for key, outcome, answer in (
+        (SYNC_KEY, "OUTCOME_ACK", loaded),
+        (SYNC_KEY, "OUTCOME_THROTTLED", "disk full"),
+        ("test", "OUTCOME_ACK", "connected"),
+    ):
+        request = RecordAttemptsRequest()
+        request.tenants.add(destination="parquet", tenant="t").attempts.add(
+            start_unix_ms=world.now, key=key, outcome=outcome, answer=answer
+        )
+        await world.admin("RecordAttempts", request)
+        world.tick(5000)
+    explained = await world.admin("Explain", pb.ExplainRequest(destination="parquet", tenant="t"))
+    assert loaded in explained.sentence
+    assert remedy in explained.problems[0].remedy
+    assert "disk full" in explained.problems[1].what
