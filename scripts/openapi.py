@@ -84,7 +84,7 @@ ALWAYS_SET = {
     "Failure": "fail_time",
     "CreateDestinationResponse": "destination",
     "GetDestinationStatsResponse": "stats",
-    "GetWatermarkResponse": "watermark_time",
+    "Watermark": "watermark_time",
     "DeliveryCount": "start_time",
     "GetHistoryResponse": "total",
     "HistoryPoint": "start_time",

@@ -2473,8 +2473,10 @@ type GetWatermarkRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The destination's name.
 	Destination string `protobuf:"bytes,1,opt,name=destination,proto3" json:"destination,omitempty"`
-	// The tenant's name. The empty name is a tenant, too.
-	Tenant        string `protobuf:"bytes,2,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// The names of 1 to 1000 tenants. The empty name is a tenant, too.
+	Tenants []string `protobuf:"bytes,2,rep,name=tenants,proto3" json:"tenants,omitempty"`
+	// Leaves out tenants with a large backlog, so that the others need not wait while it is read.
+	Quick         bool `protobuf:"varint,3,opt,name=quick,proto3" json:"quick,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2516,20 +2518,26 @@ func (x *GetWatermarkRequest) GetDestination() string {
 	return ""
 }
 
-func (x *GetWatermarkRequest) GetTenant() string {
+func (x *GetWatermarkRequest) GetTenants() []string {
 	if x != nil {
-		return x.Tenant
+		return x.Tenants
 	}
-	return ""
+	return nil
+}
+
+func (x *GetWatermarkRequest) GetQuick() bool {
+	if x != nil {
+		return x.Quick
+	}
+	return false
 }
 
 // Response of GetWatermark.
 type GetWatermarkResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// No message of the tenant with an earlier enqueue time is queued, delayed or leased in the
-	// destination, and none can appear there later. Dead letters do not count, as a redrive gives
-	// them a new time. A later call may return an earlier time; both then hold.
-	WatermarkTime *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=watermark_time,json=watermarkTime,proto3" json:"watermark_time,omitempty"`
+	// Sorted by tenant. A tenant is left out if its backlog could not be read in time. The smallest
+	// backlogs are read first.
+	Watermarks    []*Watermark `protobuf:"bytes,1,rep,name=watermarks,proto3" json:"watermarks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2564,9 +2572,94 @@ func (*GetWatermarkResponse) Descriptor() ([]byte, []int) {
 	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{22}
 }
 
-func (x *GetWatermarkResponse) GetWatermarkTime() *timestamppb.Timestamp {
+func (x *GetWatermarkResponse) GetWatermarks() []*Watermark {
+	if x != nil {
+		return x.Watermarks
+	}
+	return nil
+}
+
+// Says how far a tenant's messages have left a destination, and whether all were delivered.
+type Watermark struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The tenant's name.
+	Tenant string `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// No message of the tenant with an earlier enqueue time is queued, delayed or leased in the
+	// destination, and none can appear there later. Dead letters do not count, as a redrive gives
+	// them a new time. A later call may return an earlier time; both then hold.
+	WatermarkTime *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=watermark_time,json=watermarkTime,proto3" json:"watermark_time,omitempty"`
+	// Whether the watermark is held back by a message that its producer has delayed.
+	Delayed bool `protobuf:"varint,3,opt,name=delayed,proto3" json:"delayed,omitempty"`
+	// Whether the tenant has dead letters in the destination.
+	HasDeadLetters bool `protobuf:"varint,4,opt,name=has_dead_letters,json=hasDeadLetters,proto3" json:"has_dead_letters,omitempty"`
+	// The start of the last hour, within 40 days, in which one of the tenant's messages was purged,
+	// expired, given up, or not stored because of a quota or a failing filter. Unset if there is none.
+	LastLossTime  *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=last_loss_time,json=lastLossTime,proto3" json:"last_loss_time,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Watermark) Reset() {
+	*x = Watermark{}
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Watermark) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Watermark) ProtoMessage() {}
+
+func (x *Watermark) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Watermark.ProtoReflect.Descriptor instead.
+func (*Watermark) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *Watermark) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *Watermark) GetWatermarkTime() *timestamppb.Timestamp {
 	if x != nil {
 		return x.WatermarkTime
+	}
+	return nil
+}
+
+func (x *Watermark) GetDelayed() bool {
+	if x != nil {
+		return x.Delayed
+	}
+	return false
+}
+
+func (x *Watermark) GetHasDeadLetters() bool {
+	if x != nil {
+		return x.HasDeadLetters
+	}
+	return false
+}
+
+func (x *Watermark) GetLastLossTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.LastLossTime
 	}
 	return nil
 }
@@ -2586,7 +2679,7 @@ type GetDestinationStatsRequest struct {
 
 func (x *GetDestinationStatsRequest) Reset() {
 	*x = GetDestinationStatsRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[23]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2598,7 +2691,7 @@ func (x *GetDestinationStatsRequest) String() string {
 func (*GetDestinationStatsRequest) ProtoMessage() {}
 
 func (x *GetDestinationStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[23]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2611,7 +2704,7 @@ func (x *GetDestinationStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetDestinationStatsRequest.ProtoReflect.Descriptor instead.
 func (*GetDestinationStatsRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{23}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *GetDestinationStatsRequest) GetName() string {
@@ -2641,7 +2734,7 @@ type GetDestinationStatsResponse struct {
 
 func (x *GetDestinationStatsResponse) Reset() {
 	*x = GetDestinationStatsResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[24]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2653,7 +2746,7 @@ func (x *GetDestinationStatsResponse) String() string {
 func (*GetDestinationStatsResponse) ProtoMessage() {}
 
 func (x *GetDestinationStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[24]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2666,7 +2759,7 @@ func (x *GetDestinationStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetDestinationStatsResponse.ProtoReflect.Descriptor instead.
 func (*GetDestinationStatsResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{24}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *GetDestinationStatsResponse) GetStats() *DestinationStats {
@@ -2748,7 +2841,8 @@ type DestinationStats struct {
 	// When the first of the stuck queues got stuck; unset if there is none.
 	StuckSinceTime *timestamppb.Timestamp `protobuf:"bytes,29,opt,name=stuck_since_time,json=stuckSinceTime,proto3" json:"stuck_since_time,omitempty"`
 	// A lower bound on the enqueue time of all `messages`; unset if there are none. It is earlier
-	// than `oldest_enqueue_time` if that search skipped shards with very many queues.
+	// than `oldest_enqueue_time` if that search skipped shards with very many queues, or with held
+	// messages. It does not cover messages behind redriven dead letters; GetWatermark does.
 	EnqueueFloorTime *timestamppb.Timestamp `protobuf:"bytes,30,opt,name=enqueue_floor_time,json=enqueueFloorTime,proto3" json:"enqueue_floor_time,omitempty"`
 	// When `overflowed_total` last grew; unset if it has not since the nodes started.
 	LastOverflowTime *timestamppb.Timestamp `protobuf:"bytes,31,opt,name=last_overflow_time,json=lastOverflowTime,proto3" json:"last_overflow_time,omitempty"`
@@ -2758,7 +2852,7 @@ type DestinationStats struct {
 
 func (x *DestinationStats) Reset() {
 	*x = DestinationStats{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[25]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2770,7 +2864,7 @@ func (x *DestinationStats) String() string {
 func (*DestinationStats) ProtoMessage() {}
 
 func (x *DestinationStats) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[25]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2783,7 +2877,7 @@ func (x *DestinationStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DestinationStats.ProtoReflect.Descriptor instead.
 func (*DestinationStats) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{25}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *DestinationStats) GetMessages() uint64 {
@@ -3021,7 +3115,7 @@ type Failure struct {
 
 func (x *Failure) Reset() {
 	*x = Failure{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[26]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3033,7 +3127,7 @@ func (x *Failure) String() string {
 func (*Failure) ProtoMessage() {}
 
 func (x *Failure) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[26]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3046,7 +3140,7 @@ func (x *Failure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failure.ProtoReflect.Descriptor instead.
 func (*Failure) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{26}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Failure) GetFailTime() *timestamppb.Timestamp {
@@ -3092,7 +3186,7 @@ type ListDestinationStatsRequest struct {
 
 func (x *ListDestinationStatsRequest) Reset() {
 	*x = ListDestinationStatsRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[27]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3104,7 +3198,7 @@ func (x *ListDestinationStatsRequest) String() string {
 func (*ListDestinationStatsRequest) ProtoMessage() {}
 
 func (x *ListDestinationStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[27]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3117,7 +3211,7 @@ func (x *ListDestinationStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDestinationStatsRequest.ProtoReflect.Descriptor instead.
 func (*ListDestinationStatsRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{27}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ListDestinationStatsRequest) GetPattern() string {
@@ -3179,7 +3273,7 @@ type ListDestinationStatsResponse struct {
 
 func (x *ListDestinationStatsResponse) Reset() {
 	*x = ListDestinationStatsResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[28]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3191,7 +3285,7 @@ func (x *ListDestinationStatsResponse) String() string {
 func (*ListDestinationStatsResponse) ProtoMessage() {}
 
 func (x *ListDestinationStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[28]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3204,7 +3298,7 @@ func (x *ListDestinationStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDestinationStatsResponse.ProtoReflect.Descriptor instead.
 func (*ListDestinationStatsResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{28}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ListDestinationStatsResponse) GetDestinations() []*DestinationReport {
@@ -3255,7 +3349,7 @@ type DestinationReport struct {
 
 func (x *DestinationReport) Reset() {
 	*x = DestinationReport{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[29]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3267,7 +3361,7 @@ func (x *DestinationReport) String() string {
 func (*DestinationReport) ProtoMessage() {}
 
 func (x *DestinationReport) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[29]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3280,7 +3374,7 @@ func (x *DestinationReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DestinationReport.ProtoReflect.Descriptor instead.
 func (*DestinationReport) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{29}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *DestinationReport) GetName() string {
@@ -3339,7 +3433,7 @@ type DestinationTotals struct {
 
 func (x *DestinationTotals) Reset() {
 	*x = DestinationTotals{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[30]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3351,7 +3445,7 @@ func (x *DestinationTotals) String() string {
 func (*DestinationTotals) ProtoMessage() {}
 
 func (x *DestinationTotals) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[30]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3364,7 +3458,7 @@ func (x *DestinationTotals) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DestinationTotals.ProtoReflect.Descriptor instead.
 func (*DestinationTotals) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{30}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *DestinationTotals) GetDestinations() uint64 {
@@ -3426,7 +3520,7 @@ type ListDeadLettersRequest struct {
 
 func (x *ListDeadLettersRequest) Reset() {
 	*x = ListDeadLettersRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[31]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3438,7 +3532,7 @@ func (x *ListDeadLettersRequest) String() string {
 func (*ListDeadLettersRequest) ProtoMessage() {}
 
 func (x *ListDeadLettersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[31]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3451,7 +3545,7 @@ func (x *ListDeadLettersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDeadLettersRequest.ProtoReflect.Descriptor instead.
 func (*ListDeadLettersRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{31}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ListDeadLettersRequest) GetDestination() string {
@@ -3495,7 +3589,7 @@ type ListDeadLettersResponse struct {
 
 func (x *ListDeadLettersResponse) Reset() {
 	*x = ListDeadLettersResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[32]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3507,7 +3601,7 @@ func (x *ListDeadLettersResponse) String() string {
 func (*ListDeadLettersResponse) ProtoMessage() {}
 
 func (x *ListDeadLettersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[32]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3520,7 +3614,7 @@ func (x *ListDeadLettersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDeadLettersResponse.ProtoReflect.Descriptor instead.
 func (*ListDeadLettersResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{32}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ListDeadLettersResponse) GetDeadLetters() []*DeadLetter {
@@ -3566,7 +3660,7 @@ type DeadLetter struct {
 
 func (x *DeadLetter) Reset() {
 	*x = DeadLetter{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[33]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3578,7 +3672,7 @@ func (x *DeadLetter) String() string {
 func (*DeadLetter) ProtoMessage() {}
 
 func (x *DeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[33]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3591,7 +3685,7 @@ func (x *DeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLetter.ProtoReflect.Descriptor instead.
 func (*DeadLetter) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{33}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *DeadLetter) GetShard() uint32 {
@@ -3686,7 +3780,7 @@ type SummarizeDeadLettersRequest struct {
 
 func (x *SummarizeDeadLettersRequest) Reset() {
 	*x = SummarizeDeadLettersRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[34]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3698,7 +3792,7 @@ func (x *SummarizeDeadLettersRequest) String() string {
 func (*SummarizeDeadLettersRequest) ProtoMessage() {}
 
 func (x *SummarizeDeadLettersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[34]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3711,7 +3805,7 @@ func (x *SummarizeDeadLettersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SummarizeDeadLettersRequest.ProtoReflect.Descriptor instead.
 func (*SummarizeDeadLettersRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{34}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *SummarizeDeadLettersRequest) GetDestination() string {
@@ -3781,7 +3875,7 @@ type SummarizeDeadLettersResponse struct {
 
 func (x *SummarizeDeadLettersResponse) Reset() {
 	*x = SummarizeDeadLettersResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[35]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3793,7 +3887,7 @@ func (x *SummarizeDeadLettersResponse) String() string {
 func (*SummarizeDeadLettersResponse) ProtoMessage() {}
 
 func (x *SummarizeDeadLettersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[35]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3806,7 +3900,7 @@ func (x *SummarizeDeadLettersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SummarizeDeadLettersResponse.ProtoReflect.Descriptor instead.
 func (*SummarizeDeadLettersResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{35}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *SummarizeDeadLettersResponse) GetDeadLetters() uint64 {
@@ -3879,7 +3973,7 @@ type DeadLetterGroup struct {
 
 func (x *DeadLetterGroup) Reset() {
 	*x = DeadLetterGroup{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[36]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3891,7 +3985,7 @@ func (x *DeadLetterGroup) String() string {
 func (*DeadLetterGroup) ProtoMessage() {}
 
 func (x *DeadLetterGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[36]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3904,7 +3998,7 @@ func (x *DeadLetterGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLetterGroup.ProtoReflect.Descriptor instead.
 func (*DeadLetterGroup) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{36}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *DeadLetterGroup) GetReason() string {
@@ -3960,7 +4054,7 @@ type PurgeDeadLettersRequest struct {
 
 func (x *PurgeDeadLettersRequest) Reset() {
 	*x = PurgeDeadLettersRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[37]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3972,7 +4066,7 @@ func (x *PurgeDeadLettersRequest) String() string {
 func (*PurgeDeadLettersRequest) ProtoMessage() {}
 
 func (x *PurgeDeadLettersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[37]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3985,7 +4079,7 @@ func (x *PurgeDeadLettersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeDeadLettersRequest.ProtoReflect.Descriptor instead.
 func (*PurgeDeadLettersRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{37}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *PurgeDeadLettersRequest) GetDestination() string {
@@ -4029,7 +4123,7 @@ type DeadLetterId struct {
 
 func (x *DeadLetterId) Reset() {
 	*x = DeadLetterId{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[38]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4041,7 +4135,7 @@ func (x *DeadLetterId) String() string {
 func (*DeadLetterId) ProtoMessage() {}
 
 func (x *DeadLetterId) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[38]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4054,7 +4148,7 @@ func (x *DeadLetterId) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLetterId.ProtoReflect.Descriptor instead.
 func (*DeadLetterId) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{38}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *DeadLetterId) GetShard() uint32 {
@@ -4082,7 +4176,7 @@ type PurgeDeadLettersResponse struct {
 
 func (x *PurgeDeadLettersResponse) Reset() {
 	*x = PurgeDeadLettersResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[39]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4094,7 +4188,7 @@ func (x *PurgeDeadLettersResponse) String() string {
 func (*PurgeDeadLettersResponse) ProtoMessage() {}
 
 func (x *PurgeDeadLettersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[39]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4107,7 +4201,7 @@ func (x *PurgeDeadLettersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeDeadLettersResponse.ProtoReflect.Descriptor instead.
 func (*PurgeDeadLettersResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{39}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *PurgeDeadLettersResponse) GetDeadLetters() uint64 {
@@ -4139,7 +4233,7 @@ type RedriveDeadLettersRequest struct {
 
 func (x *RedriveDeadLettersRequest) Reset() {
 	*x = RedriveDeadLettersRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[40]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4151,7 +4245,7 @@ func (x *RedriveDeadLettersRequest) String() string {
 func (*RedriveDeadLettersRequest) ProtoMessage() {}
 
 func (x *RedriveDeadLettersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[40]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4164,7 +4258,7 @@ func (x *RedriveDeadLettersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveDeadLettersRequest.ProtoReflect.Descriptor instead.
 func (*RedriveDeadLettersRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{40}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *RedriveDeadLettersRequest) GetDestination() string {
@@ -4222,7 +4316,7 @@ type RedriveDeadLettersResponse struct {
 
 func (x *RedriveDeadLettersResponse) Reset() {
 	*x = RedriveDeadLettersResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[41]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4234,7 +4328,7 @@ func (x *RedriveDeadLettersResponse) String() string {
 func (*RedriveDeadLettersResponse) ProtoMessage() {}
 
 func (x *RedriveDeadLettersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[41]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4247,7 +4341,7 @@ func (x *RedriveDeadLettersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveDeadLettersResponse.ProtoReflect.Descriptor instead.
 func (*RedriveDeadLettersResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{41}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *RedriveDeadLettersResponse) GetRedriven() uint64 {
@@ -4284,7 +4378,7 @@ type ListQueuesRequest struct {
 
 func (x *ListQueuesRequest) Reset() {
 	*x = ListQueuesRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[42]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4296,7 +4390,7 @@ func (x *ListQueuesRequest) String() string {
 func (*ListQueuesRequest) ProtoMessage() {}
 
 func (x *ListQueuesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[42]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4309,7 +4403,7 @@ func (x *ListQueuesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQueuesRequest.ProtoReflect.Descriptor instead.
 func (*ListQueuesRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{42}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ListQueuesRequest) GetDestination() string {
@@ -4362,7 +4456,7 @@ type ListQueuesResponse struct {
 
 func (x *ListQueuesResponse) Reset() {
 	*x = ListQueuesResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[43]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4374,7 +4468,7 @@ func (x *ListQueuesResponse) String() string {
 func (*ListQueuesResponse) ProtoMessage() {}
 
 func (x *ListQueuesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[43]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4387,7 +4481,7 @@ func (x *ListQueuesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQueuesResponse.ProtoReflect.Descriptor instead.
 func (*ListQueuesResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{43}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ListQueuesResponse) GetQueues() []*WaitingQueue {
@@ -4430,7 +4524,7 @@ type WaitingQueue struct {
 
 func (x *WaitingQueue) Reset() {
 	*x = WaitingQueue{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[44]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4442,7 +4536,7 @@ func (x *WaitingQueue) String() string {
 func (*WaitingQueue) ProtoMessage() {}
 
 func (x *WaitingQueue) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[44]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4455,7 +4549,7 @@ func (x *WaitingQueue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WaitingQueue.ProtoReflect.Descriptor instead.
 func (*WaitingQueue) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{44}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *WaitingQueue) GetTenant() string {
@@ -4510,7 +4604,7 @@ type ListStuckQueuesRequest struct {
 
 func (x *ListStuckQueuesRequest) Reset() {
 	*x = ListStuckQueuesRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[45]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4522,7 +4616,7 @@ func (x *ListStuckQueuesRequest) String() string {
 func (*ListStuckQueuesRequest) ProtoMessage() {}
 
 func (x *ListStuckQueuesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[45]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4535,7 +4629,7 @@ func (x *ListStuckQueuesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListStuckQueuesRequest.ProtoReflect.Descriptor instead.
 func (*ListStuckQueuesRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{45}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ListStuckQueuesRequest) GetDestination() string {
@@ -4581,7 +4675,7 @@ type ListStuckQueuesResponse struct {
 
 func (x *ListStuckQueuesResponse) Reset() {
 	*x = ListStuckQueuesResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[46]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4593,7 +4687,7 @@ func (x *ListStuckQueuesResponse) String() string {
 func (*ListStuckQueuesResponse) ProtoMessage() {}
 
 func (x *ListStuckQueuesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[46]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4606,7 +4700,7 @@ func (x *ListStuckQueuesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListStuckQueuesResponse.ProtoReflect.Descriptor instead.
 func (*ListStuckQueuesResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{46}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ListStuckQueuesResponse) GetQueues() []*StuckQueue {
@@ -4657,7 +4751,7 @@ type StuckQueue struct {
 
 func (x *StuckQueue) Reset() {
 	*x = StuckQueue{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[47]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4669,7 +4763,7 @@ func (x *StuckQueue) String() string {
 func (*StuckQueue) ProtoMessage() {}
 
 func (x *StuckQueue) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[47]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4682,7 +4776,7 @@ func (x *StuckQueue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StuckQueue.ProtoReflect.Descriptor instead.
 func (*StuckQueue) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{47}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *StuckQueue) GetTenant() string {
@@ -4763,7 +4857,7 @@ type RetryStuckQueuesRequest struct {
 
 func (x *RetryStuckQueuesRequest) Reset() {
 	*x = RetryStuckQueuesRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[48]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4775,7 +4869,7 @@ func (x *RetryStuckQueuesRequest) String() string {
 func (*RetryStuckQueuesRequest) ProtoMessage() {}
 
 func (x *RetryStuckQueuesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[48]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4788,7 +4882,7 @@ func (x *RetryStuckQueuesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryStuckQueuesRequest.ProtoReflect.Descriptor instead.
 func (*RetryStuckQueuesRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{48}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *RetryStuckQueuesRequest) GetDestination() string {
@@ -4826,7 +4920,7 @@ type RetryStuckQueuesResponse struct {
 
 func (x *RetryStuckQueuesResponse) Reset() {
 	*x = RetryStuckQueuesResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[49]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4838,7 +4932,7 @@ func (x *RetryStuckQueuesResponse) String() string {
 func (*RetryStuckQueuesResponse) ProtoMessage() {}
 
 func (x *RetryStuckQueuesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[49]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4851,7 +4945,7 @@ func (x *RetryStuckQueuesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryStuckQueuesResponse.ProtoReflect.Descriptor instead.
 func (*RetryStuckQueuesResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{49}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *RetryStuckQueuesResponse) GetQueues() uint64 {
@@ -4894,7 +4988,7 @@ type DeadLetterStuckQueuesRequest struct {
 
 func (x *DeadLetterStuckQueuesRequest) Reset() {
 	*x = DeadLetterStuckQueuesRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[50]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4906,7 +5000,7 @@ func (x *DeadLetterStuckQueuesRequest) String() string {
 func (*DeadLetterStuckQueuesRequest) ProtoMessage() {}
 
 func (x *DeadLetterStuckQueuesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[50]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4919,7 +5013,7 @@ func (x *DeadLetterStuckQueuesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLetterStuckQueuesRequest.ProtoReflect.Descriptor instead.
 func (*DeadLetterStuckQueuesRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{50}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *DeadLetterStuckQueuesRequest) GetDestination() string {
@@ -4991,7 +5085,7 @@ type DeadLetterStuckQueuesResponse struct {
 
 func (x *DeadLetterStuckQueuesResponse) Reset() {
 	*x = DeadLetterStuckQueuesResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[51]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5003,7 +5097,7 @@ func (x *DeadLetterStuckQueuesResponse) String() string {
 func (*DeadLetterStuckQueuesResponse) ProtoMessage() {}
 
 func (x *DeadLetterStuckQueuesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[51]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5016,7 +5110,7 @@ func (x *DeadLetterStuckQueuesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLetterStuckQueuesResponse.ProtoReflect.Descriptor instead.
 func (*DeadLetterStuckQueuesResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{51}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *DeadLetterStuckQueuesResponse) GetDeadLetters() uint64 {
@@ -5050,7 +5144,7 @@ type PeekMessagesRequest struct {
 
 func (x *PeekMessagesRequest) Reset() {
 	*x = PeekMessagesRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[52]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5062,7 +5156,7 @@ func (x *PeekMessagesRequest) String() string {
 func (*PeekMessagesRequest) ProtoMessage() {}
 
 func (x *PeekMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[52]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5075,7 +5169,7 @@ func (x *PeekMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeekMessagesRequest.ProtoReflect.Descriptor instead.
 func (*PeekMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{52}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *PeekMessagesRequest) GetDestination() string {
@@ -5119,7 +5213,7 @@ type PeekMessagesResponse struct {
 
 func (x *PeekMessagesResponse) Reset() {
 	*x = PeekMessagesResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[53]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5131,7 +5225,7 @@ func (x *PeekMessagesResponse) String() string {
 func (*PeekMessagesResponse) ProtoMessage() {}
 
 func (x *PeekMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[53]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5144,7 +5238,7 @@ func (x *PeekMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeekMessagesResponse.ProtoReflect.Descriptor instead.
 func (*PeekMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{53}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *PeekMessagesResponse) GetMessages() []*PeekedMessage {
@@ -5186,7 +5280,7 @@ type PeekedMessage struct {
 
 func (x *PeekedMessage) Reset() {
 	*x = PeekedMessage{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[54]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5198,7 +5292,7 @@ func (x *PeekedMessage) String() string {
 func (*PeekedMessage) ProtoMessage() {}
 
 func (x *PeekedMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[54]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5211,7 +5305,7 @@ func (x *PeekedMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeekedMessage.ProtoReflect.Descriptor instead.
 func (*PeekedMessage) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{54}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *PeekedMessage) GetSequence() uint64 {
@@ -5292,7 +5386,7 @@ type FindMessageRequest struct {
 
 func (x *FindMessageRequest) Reset() {
 	*x = FindMessageRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[55]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5304,7 +5398,7 @@ func (x *FindMessageRequest) String() string {
 func (*FindMessageRequest) ProtoMessage() {}
 
 func (x *FindMessageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[55]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5317,7 +5411,7 @@ func (x *FindMessageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindMessageRequest.ProtoReflect.Descriptor instead.
 func (*FindMessageRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{55}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *FindMessageRequest) GetDestination() string {
@@ -5416,7 +5510,7 @@ type FindMessageResponse struct {
 
 func (x *FindMessageResponse) Reset() {
 	*x = FindMessageResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[56]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5428,7 +5522,7 @@ func (x *FindMessageResponse) String() string {
 func (*FindMessageResponse) ProtoMessage() {}
 
 func (x *FindMessageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[56]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5441,7 +5535,7 @@ func (x *FindMessageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindMessageResponse.ProtoReflect.Descriptor instead.
 func (*FindMessageResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{56}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *FindMessageResponse) GetSentence() string {
@@ -5607,7 +5701,7 @@ type SearchMessagesRequest struct {
 
 func (x *SearchMessagesRequest) Reset() {
 	*x = SearchMessagesRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[57]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5619,7 +5713,7 @@ func (x *SearchMessagesRequest) String() string {
 func (*SearchMessagesRequest) ProtoMessage() {}
 
 func (x *SearchMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[57]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5632,7 +5726,7 @@ func (x *SearchMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SearchMessagesRequest.ProtoReflect.Descriptor instead.
 func (*SearchMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{57}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *SearchMessagesRequest) GetMessageId() string {
@@ -5702,7 +5796,7 @@ type SearchMessagesResponse struct {
 
 func (x *SearchMessagesResponse) Reset() {
 	*x = SearchMessagesResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[58]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5714,7 +5808,7 @@ func (x *SearchMessagesResponse) String() string {
 func (*SearchMessagesResponse) ProtoMessage() {}
 
 func (x *SearchMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[58]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5727,7 +5821,7 @@ func (x *SearchMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SearchMessagesResponse.ProtoReflect.Descriptor instead.
 func (*SearchMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{58}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *SearchMessagesResponse) GetMessages() []*FoundMessage {
@@ -5792,7 +5886,7 @@ type MissedTarget struct {
 
 func (x *MissedTarget) Reset() {
 	*x = MissedTarget{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[59]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5804,7 +5898,7 @@ func (x *MissedTarget) String() string {
 func (*MissedTarget) ProtoMessage() {}
 
 func (x *MissedTarget) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[59]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5817,7 +5911,7 @@ func (x *MissedTarget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MissedTarget.ProtoReflect.Descriptor instead.
 func (*MissedTarget) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{59}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *MissedTarget) GetDestination() string {
@@ -5914,7 +6008,7 @@ type FoundMessage struct {
 
 func (x *FoundMessage) Reset() {
 	*x = FoundMessage{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[60]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5926,7 +6020,7 @@ func (x *FoundMessage) String() string {
 func (*FoundMessage) ProtoMessage() {}
 
 func (x *FoundMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[60]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5939,7 +6033,7 @@ func (x *FoundMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FoundMessage.ProtoReflect.Descriptor instead.
 func (*FoundMessage) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{60}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *FoundMessage) GetDestination() string {
@@ -6109,7 +6203,7 @@ type WayOut struct {
 
 func (x *WayOut) Reset() {
 	*x = WayOut{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[61]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6121,7 +6215,7 @@ func (x *WayOut) String() string {
 func (*WayOut) ProtoMessage() {}
 
 func (x *WayOut) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[61]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6134,7 +6228,7 @@ func (x *WayOut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WayOut.ProtoReflect.Descriptor instead.
 func (*WayOut) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{61}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *WayOut) GetKind() WayOutKind {
@@ -6168,7 +6262,7 @@ type PurgeMessagesRequest struct {
 
 func (x *PurgeMessagesRequest) Reset() {
 	*x = PurgeMessagesRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[62]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6180,7 +6274,7 @@ func (x *PurgeMessagesRequest) String() string {
 func (*PurgeMessagesRequest) ProtoMessage() {}
 
 func (x *PurgeMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[62]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6193,7 +6287,7 @@ func (x *PurgeMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeMessagesRequest.ProtoReflect.Descriptor instead.
 func (*PurgeMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{62}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *PurgeMessagesRequest) GetDestination() string {
@@ -6237,7 +6331,7 @@ type PurgeMessagesResponse struct {
 
 func (x *PurgeMessagesResponse) Reset() {
 	*x = PurgeMessagesResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[63]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6249,7 +6343,7 @@ func (x *PurgeMessagesResponse) String() string {
 func (*PurgeMessagesResponse) ProtoMessage() {}
 
 func (x *PurgeMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[63]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6262,7 +6356,7 @@ func (x *PurgeMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeMessagesResponse.ProtoReflect.Descriptor instead.
 func (*PurgeMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{63}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *PurgeMessagesResponse) GetMessages() uint64 {
@@ -6294,7 +6388,7 @@ type PauseDeliveryRequest struct {
 
 func (x *PauseDeliveryRequest) Reset() {
 	*x = PauseDeliveryRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[64]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6306,7 +6400,7 @@ func (x *PauseDeliveryRequest) String() string {
 func (*PauseDeliveryRequest) ProtoMessage() {}
 
 func (x *PauseDeliveryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[64]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6319,7 +6413,7 @@ func (x *PauseDeliveryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseDeliveryRequest.ProtoReflect.Descriptor instead.
 func (*PauseDeliveryRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{64}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *PauseDeliveryRequest) GetDestination() string {
@@ -6352,7 +6446,7 @@ type PauseDeliveryResponse struct {
 
 func (x *PauseDeliveryResponse) Reset() {
 	*x = PauseDeliveryResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[65]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6364,7 +6458,7 @@ func (x *PauseDeliveryResponse) String() string {
 func (*PauseDeliveryResponse) ProtoMessage() {}
 
 func (x *PauseDeliveryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[65]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6377,7 +6471,7 @@ func (x *PauseDeliveryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseDeliveryResponse.ProtoReflect.Descriptor instead.
 func (*PauseDeliveryResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{65}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{66}
 }
 
 // Request of ResumeDelivery.
@@ -6393,7 +6487,7 @@ type ResumeDeliveryRequest struct {
 
 func (x *ResumeDeliveryRequest) Reset() {
 	*x = ResumeDeliveryRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[66]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6405,7 +6499,7 @@ func (x *ResumeDeliveryRequest) String() string {
 func (*ResumeDeliveryRequest) ProtoMessage() {}
 
 func (x *ResumeDeliveryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[66]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6418,7 +6512,7 @@ func (x *ResumeDeliveryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumeDeliveryRequest.ProtoReflect.Descriptor instead.
 func (*ResumeDeliveryRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{66}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *ResumeDeliveryRequest) GetDestination() string {
@@ -6444,7 +6538,7 @@ type ResumeDeliveryResponse struct {
 
 func (x *ResumeDeliveryResponse) Reset() {
 	*x = ResumeDeliveryResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[67]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6456,7 +6550,7 @@ func (x *ResumeDeliveryResponse) String() string {
 func (*ResumeDeliveryResponse) ProtoMessage() {}
 
 func (x *ResumeDeliveryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[67]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6469,7 +6563,7 @@ func (x *ResumeDeliveryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumeDeliveryResponse.ProtoReflect.Descriptor instead.
 func (*ResumeDeliveryResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{67}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{68}
 }
 
 // Request of ParkDelivery.
@@ -6489,7 +6583,7 @@ type ParkDeliveryRequest struct {
 
 func (x *ParkDeliveryRequest) Reset() {
 	*x = ParkDeliveryRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[68]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6501,7 +6595,7 @@ func (x *ParkDeliveryRequest) String() string {
 func (*ParkDeliveryRequest) ProtoMessage() {}
 
 func (x *ParkDeliveryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[68]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6514,7 +6608,7 @@ func (x *ParkDeliveryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ParkDeliveryRequest.ProtoReflect.Descriptor instead.
 func (*ParkDeliveryRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{68}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *ParkDeliveryRequest) GetDestination() string {
@@ -6554,7 +6648,7 @@ type ParkDeliveryResponse struct {
 
 func (x *ParkDeliveryResponse) Reset() {
 	*x = ParkDeliveryResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[69]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6566,7 +6660,7 @@ func (x *ParkDeliveryResponse) String() string {
 func (*ParkDeliveryResponse) ProtoMessage() {}
 
 func (x *ParkDeliveryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[69]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6579,7 +6673,7 @@ func (x *ParkDeliveryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ParkDeliveryResponse.ProtoReflect.Descriptor instead.
 func (*ParkDeliveryResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{69}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{70}
 }
 
 // Request of UnparkDelivery.
@@ -6595,7 +6689,7 @@ type UnparkDeliveryRequest struct {
 
 func (x *UnparkDeliveryRequest) Reset() {
 	*x = UnparkDeliveryRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[70]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6607,7 +6701,7 @@ func (x *UnparkDeliveryRequest) String() string {
 func (*UnparkDeliveryRequest) ProtoMessage() {}
 
 func (x *UnparkDeliveryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[70]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6620,7 +6714,7 @@ func (x *UnparkDeliveryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnparkDeliveryRequest.ProtoReflect.Descriptor instead.
 func (*UnparkDeliveryRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{70}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *UnparkDeliveryRequest) GetDestination() string {
@@ -6646,7 +6740,7 @@ type UnparkDeliveryResponse struct {
 
 func (x *UnparkDeliveryResponse) Reset() {
 	*x = UnparkDeliveryResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[71]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6658,7 +6752,7 @@ func (x *UnparkDeliveryResponse) String() string {
 func (*UnparkDeliveryResponse) ProtoMessage() {}
 
 func (x *UnparkDeliveryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[71]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6671,7 +6765,7 @@ func (x *UnparkDeliveryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnparkDeliveryResponse.ProtoReflect.Descriptor instead.
 func (*UnparkDeliveryResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{71}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{72}
 }
 
 // Request of ListGates.
@@ -6689,7 +6783,7 @@ type ListGatesRequest struct {
 
 func (x *ListGatesRequest) Reset() {
 	*x = ListGatesRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[72]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6701,7 +6795,7 @@ func (x *ListGatesRequest) String() string {
 func (*ListGatesRequest) ProtoMessage() {}
 
 func (x *ListGatesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[72]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6714,7 +6808,7 @@ func (x *ListGatesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGatesRequest.ProtoReflect.Descriptor instead.
 func (*ListGatesRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{72}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *ListGatesRequest) GetDestination() string {
@@ -6751,7 +6845,7 @@ type ListGatesResponse struct {
 
 func (x *ListGatesResponse) Reset() {
 	*x = ListGatesResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[73]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6763,7 +6857,7 @@ func (x *ListGatesResponse) String() string {
 func (*ListGatesResponse) ProtoMessage() {}
 
 func (x *ListGatesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[73]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6776,7 +6870,7 @@ func (x *ListGatesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGatesResponse.ProtoReflect.Descriptor instead.
 func (*ListGatesResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{73}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *ListGatesResponse) GetGates() []*Gate {
@@ -6815,7 +6909,7 @@ type Gate struct {
 
 func (x *Gate) Reset() {
 	*x = Gate{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[74]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6827,7 +6921,7 @@ func (x *Gate) String() string {
 func (*Gate) ProtoMessage() {}
 
 func (x *Gate) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[74]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6840,7 +6934,7 @@ func (x *Gate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Gate.ProtoReflect.Descriptor instead.
 func (*Gate) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{74}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *Gate) GetTenant() string {
@@ -6900,7 +6994,7 @@ type ExplainRequest struct {
 
 func (x *ExplainRequest) Reset() {
 	*x = ExplainRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[75]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6912,7 +7006,7 @@ func (x *ExplainRequest) String() string {
 func (*ExplainRequest) ProtoMessage() {}
 
 func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[75]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6925,7 +7019,7 @@ func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainRequest.ProtoReflect.Descriptor instead.
 func (*ExplainRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{75}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *ExplainRequest) GetDestination() string {
@@ -6983,7 +7077,7 @@ type ExplainResponse struct {
 
 func (x *ExplainResponse) Reset() {
 	*x = ExplainResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[76]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6995,7 +7089,7 @@ func (x *ExplainResponse) String() string {
 func (*ExplainResponse) ProtoMessage() {}
 
 func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[76]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7008,7 +7102,7 @@ func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainResponse.ProtoReflect.Descriptor instead.
 func (*ExplainResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{76}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *ExplainResponse) GetSentence() string {
@@ -7106,7 +7200,7 @@ type DescribeTenantRequest struct {
 
 func (x *DescribeTenantRequest) Reset() {
 	*x = DescribeTenantRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[77]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7118,7 +7212,7 @@ func (x *DescribeTenantRequest) String() string {
 func (*DescribeTenantRequest) ProtoMessage() {}
 
 func (x *DescribeTenantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[77]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7131,7 +7225,7 @@ func (x *DescribeTenantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeTenantRequest.ProtoReflect.Descriptor instead.
 func (*DescribeTenantRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{77}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *DescribeTenantRequest) GetTenant() string {
@@ -7178,7 +7272,7 @@ type DescribeTenantResponse struct {
 
 func (x *DescribeTenantResponse) Reset() {
 	*x = DescribeTenantResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[78]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7190,7 +7284,7 @@ func (x *DescribeTenantResponse) String() string {
 func (*DescribeTenantResponse) ProtoMessage() {}
 
 func (x *DescribeTenantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[78]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7203,7 +7297,7 @@ func (x *DescribeTenantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeTenantResponse.ProtoReflect.Descriptor instead.
 func (*DescribeTenantResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{78}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *DescribeTenantResponse) GetDestinations() []*TenantDestination {
@@ -7309,7 +7403,7 @@ type TenantDestination struct {
 
 func (x *TenantDestination) Reset() {
 	*x = TenantDestination{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[79]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7321,7 +7415,7 @@ func (x *TenantDestination) String() string {
 func (*TenantDestination) ProtoMessage() {}
 
 func (x *TenantDestination) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[79]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7334,7 +7428,7 @@ func (x *TenantDestination) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TenantDestination.ProtoReflect.Descriptor instead.
 func (*TenantDestination) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{79}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *TenantDestination) GetDestination() string {
@@ -7541,7 +7635,7 @@ type ListTopTenantsRequest struct {
 
 func (x *ListTopTenantsRequest) Reset() {
 	*x = ListTopTenantsRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[80]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7553,7 +7647,7 @@ func (x *ListTopTenantsRequest) String() string {
 func (*ListTopTenantsRequest) ProtoMessage() {}
 
 func (x *ListTopTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[80]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7566,7 +7660,7 @@ func (x *ListTopTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopTenantsRequest.ProtoReflect.Descriptor instead.
 func (*ListTopTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{80}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *ListTopTenantsRequest) GetDestination() string {
@@ -7603,7 +7697,7 @@ type ListTopTenantsResponse struct {
 
 func (x *ListTopTenantsResponse) Reset() {
 	*x = ListTopTenantsResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[81]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7615,7 +7709,7 @@ func (x *ListTopTenantsResponse) String() string {
 func (*ListTopTenantsResponse) ProtoMessage() {}
 
 func (x *ListTopTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[81]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7628,7 +7722,7 @@ func (x *ListTopTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopTenantsResponse.ProtoReflect.Descriptor instead.
 func (*ListTopTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{81}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *ListTopTenantsResponse) GetTenants() []*TenantStats {
@@ -7660,7 +7754,7 @@ type TenantStats struct {
 
 func (x *TenantStats) Reset() {
 	*x = TenantStats{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[82]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7672,7 +7766,7 @@ func (x *TenantStats) String() string {
 func (*TenantStats) ProtoMessage() {}
 
 func (x *TenantStats) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[82]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7685,7 +7779,7 @@ func (x *TenantStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TenantStats.ProtoReflect.Descriptor instead.
 func (*TenantStats) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{82}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *TenantStats) GetTenant() string {
@@ -7754,7 +7848,7 @@ type Tenant struct {
 
 func (x *Tenant) Reset() {
 	*x = Tenant{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[83]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7766,7 +7860,7 @@ func (x *Tenant) String() string {
 func (*Tenant) ProtoMessage() {}
 
 func (x *Tenant) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[83]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7779,7 +7873,7 @@ func (x *Tenant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Tenant.ProtoReflect.Descriptor instead.
 func (*Tenant) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{83}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *Tenant) GetName() string {
@@ -7890,7 +7984,7 @@ type Subscription struct {
 
 func (x *Subscription) Reset() {
 	*x = Subscription{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[84]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7902,7 +7996,7 @@ func (x *Subscription) String() string {
 func (*Subscription) ProtoMessage() {}
 
 func (x *Subscription) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[84]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7915,7 +8009,7 @@ func (x *Subscription) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Subscription.ProtoReflect.Descriptor instead.
 func (*Subscription) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{84}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *Subscription) GetFilter() string {
@@ -7992,7 +8086,7 @@ type PatchTenantsRequest struct {
 
 func (x *PatchTenantsRequest) Reset() {
 	*x = PatchTenantsRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[85]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8004,7 +8098,7 @@ func (x *PatchTenantsRequest) String() string {
 func (*PatchTenantsRequest) ProtoMessage() {}
 
 func (x *PatchTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[85]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8017,7 +8111,7 @@ func (x *PatchTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PatchTenantsRequest.ProtoReflect.Descriptor instead.
 func (*PatchTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{85}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *PatchTenantsRequest) GetDestination() string {
@@ -8103,7 +8197,7 @@ type TenantPlace struct {
 
 func (x *TenantPlace) Reset() {
 	*x = TenantPlace{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[86]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8115,7 +8209,7 @@ func (x *TenantPlace) String() string {
 func (*TenantPlace) ProtoMessage() {}
 
 func (x *TenantPlace) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[86]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8128,7 +8222,7 @@ func (x *TenantPlace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TenantPlace.ProtoReflect.Descriptor instead.
 func (*TenantPlace) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{86}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *TenantPlace) GetDestination() string {
@@ -8177,7 +8271,7 @@ type PatchTenantsResponse struct {
 
 func (x *PatchTenantsResponse) Reset() {
 	*x = PatchTenantsResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[87]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8189,7 +8283,7 @@ func (x *PatchTenantsResponse) String() string {
 func (*PatchTenantsResponse) ProtoMessage() {}
 
 func (x *PatchTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[87]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8202,7 +8296,7 @@ func (x *PatchTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PatchTenantsResponse.ProtoReflect.Descriptor instead.
 func (*PatchTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{87}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *PatchTenantsResponse) GetChanges() []*TenantChange {
@@ -8229,7 +8323,7 @@ type UpdateTenantsRequest struct {
 
 func (x *UpdateTenantsRequest) Reset() {
 	*x = UpdateTenantsRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[88]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8241,7 +8335,7 @@ func (x *UpdateTenantsRequest) String() string {
 func (*UpdateTenantsRequest) ProtoMessage() {}
 
 func (x *UpdateTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[88]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8254,7 +8348,7 @@ func (x *UpdateTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTenantsRequest.ProtoReflect.Descriptor instead.
 func (*UpdateTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{88}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *UpdateTenantsRequest) GetDestination() string {
@@ -8296,7 +8390,7 @@ type UpdateTenantsResponse struct {
 
 func (x *UpdateTenantsResponse) Reset() {
 	*x = UpdateTenantsResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[89]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8308,7 +8402,7 @@ func (x *UpdateTenantsResponse) String() string {
 func (*UpdateTenantsResponse) ProtoMessage() {}
 
 func (x *UpdateTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[89]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8321,7 +8415,7 @@ func (x *UpdateTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTenantsResponse.ProtoReflect.Descriptor instead.
 func (*UpdateTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{89}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *UpdateTenantsResponse) GetChanges() []*TenantChange {
@@ -8359,7 +8453,7 @@ type TenantChange struct {
 
 func (x *TenantChange) Reset() {
 	*x = TenantChange{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[90]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8371,7 +8465,7 @@ func (x *TenantChange) String() string {
 func (*TenantChange) ProtoMessage() {}
 
 func (x *TenantChange) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[90]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8384,7 +8478,7 @@ func (x *TenantChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TenantChange.ProtoReflect.Descriptor instead.
 func (*TenantChange) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{90}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *TenantChange) GetCreated() bool {
@@ -8457,7 +8551,7 @@ type BacklogChange struct {
 
 func (x *BacklogChange) Reset() {
 	*x = BacklogChange{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[91]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8469,7 +8563,7 @@ func (x *BacklogChange) String() string {
 func (*BacklogChange) ProtoMessage() {}
 
 func (x *BacklogChange) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[91]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8482,7 +8576,7 @@ func (x *BacklogChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BacklogChange.ProtoReflect.Descriptor instead.
 func (*BacklogChange) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{91}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *BacklogChange) GetWaiting() uint64 {
@@ -8533,7 +8627,7 @@ type DeleteTenantsRequest struct {
 
 func (x *DeleteTenantsRequest) Reset() {
 	*x = DeleteTenantsRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[92]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8545,7 +8639,7 @@ func (x *DeleteTenantsRequest) String() string {
 func (*DeleteTenantsRequest) ProtoMessage() {}
 
 func (x *DeleteTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[92]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8558,7 +8652,7 @@ func (x *DeleteTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTenantsRequest.ProtoReflect.Descriptor instead.
 func (*DeleteTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{92}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *DeleteTenantsRequest) GetDestination() string {
@@ -8586,7 +8680,7 @@ type DeleteTenantsResponse struct {
 
 func (x *DeleteTenantsResponse) Reset() {
 	*x = DeleteTenantsResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[93]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8598,7 +8692,7 @@ func (x *DeleteTenantsResponse) String() string {
 func (*DeleteTenantsResponse) ProtoMessage() {}
 
 func (x *DeleteTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[93]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8611,7 +8705,7 @@ func (x *DeleteTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTenantsResponse.ProtoReflect.Descriptor instead.
 func (*DeleteTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{93}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *DeleteTenantsResponse) GetTenants() uint32 {
@@ -8634,7 +8728,7 @@ type GetTenantRequest struct {
 
 func (x *GetTenantRequest) Reset() {
 	*x = GetTenantRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[94]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8646,7 +8740,7 @@ func (x *GetTenantRequest) String() string {
 func (*GetTenantRequest) ProtoMessage() {}
 
 func (x *GetTenantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[94]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8659,7 +8753,7 @@ func (x *GetTenantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTenantRequest.ProtoReflect.Descriptor instead.
 func (*GetTenantRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{94}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *GetTenantRequest) GetDestination() string {
@@ -8687,7 +8781,7 @@ type GetTenantResponse struct {
 
 func (x *GetTenantResponse) Reset() {
 	*x = GetTenantResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[95]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8699,7 +8793,7 @@ func (x *GetTenantResponse) String() string {
 func (*GetTenantResponse) ProtoMessage() {}
 
 func (x *GetTenantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[95]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8712,7 +8806,7 @@ func (x *GetTenantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTenantResponse.ProtoReflect.Descriptor instead.
 func (*GetTenantResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{95}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *GetTenantResponse) GetTenant() *Tenant {
@@ -8739,7 +8833,7 @@ type ListTenantsRequest struct {
 
 func (x *ListTenantsRequest) Reset() {
 	*x = ListTenantsRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[96]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8751,7 +8845,7 @@ func (x *ListTenantsRequest) String() string {
 func (*ListTenantsRequest) ProtoMessage() {}
 
 func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[96]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8764,7 +8858,7 @@ func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsRequest.ProtoReflect.Descriptor instead.
 func (*ListTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{96}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *ListTenantsRequest) GetDestination() string {
@@ -8808,7 +8902,7 @@ type ListTenantsResponse struct {
 
 func (x *ListTenantsResponse) Reset() {
 	*x = ListTenantsResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[97]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8820,7 +8914,7 @@ func (x *ListTenantsResponse) String() string {
 func (*ListTenantsResponse) ProtoMessage() {}
 
 func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[97]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8833,7 +8927,7 @@ func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsResponse.ProtoReflect.Descriptor instead.
 func (*ListTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{97}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *ListTenantsResponse) GetTenants() []*Tenant {
@@ -8870,7 +8964,7 @@ type Route struct {
 
 func (x *Route) Reset() {
 	*x = Route{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[98]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8882,7 +8976,7 @@ func (x *Route) String() string {
 func (*Route) ProtoMessage() {}
 
 func (x *Route) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[98]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8895,7 +8989,7 @@ func (x *Route) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Route.ProtoReflect.Descriptor instead.
 func (*Route) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{98}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *Route) GetSource() string {
@@ -8949,7 +9043,7 @@ type RouteTarget struct {
 
 func (x *RouteTarget) Reset() {
 	*x = RouteTarget{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[99]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8961,7 +9055,7 @@ func (x *RouteTarget) String() string {
 func (*RouteTarget) ProtoMessage() {}
 
 func (x *RouteTarget) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[99]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8974,7 +9068,7 @@ func (x *RouteTarget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RouteTarget.ProtoReflect.Descriptor instead.
 func (*RouteTarget) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{99}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *RouteTarget) GetDestination() string {
@@ -9016,7 +9110,7 @@ type CreateRouteRequest struct {
 
 func (x *CreateRouteRequest) Reset() {
 	*x = CreateRouteRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[100]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9028,7 +9122,7 @@ func (x *CreateRouteRequest) String() string {
 func (*CreateRouteRequest) ProtoMessage() {}
 
 func (x *CreateRouteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[100]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9041,7 +9135,7 @@ func (x *CreateRouteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateRouteRequest.ProtoReflect.Descriptor instead.
 func (*CreateRouteRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{100}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *CreateRouteRequest) GetRoute() *Route {
@@ -9062,7 +9156,7 @@ type CreateRouteResponse struct {
 
 func (x *CreateRouteResponse) Reset() {
 	*x = CreateRouteResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[101]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9074,7 +9168,7 @@ func (x *CreateRouteResponse) String() string {
 func (*CreateRouteResponse) ProtoMessage() {}
 
 func (x *CreateRouteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[101]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9087,7 +9181,7 @@ func (x *CreateRouteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateRouteResponse.ProtoReflect.Descriptor instead.
 func (*CreateRouteResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{101}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *CreateRouteResponse) GetRoute() *Route {
@@ -9110,7 +9204,7 @@ type UpdateRouteRequest struct {
 
 func (x *UpdateRouteRequest) Reset() {
 	*x = UpdateRouteRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[102]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9122,7 +9216,7 @@ func (x *UpdateRouteRequest) String() string {
 func (*UpdateRouteRequest) ProtoMessage() {}
 
 func (x *UpdateRouteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[102]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9135,7 +9229,7 @@ func (x *UpdateRouteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateRouteRequest.ProtoReflect.Descriptor instead.
 func (*UpdateRouteRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{102}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *UpdateRouteRequest) GetRoute() *Route {
@@ -9163,7 +9257,7 @@ type UpdateRouteResponse struct {
 
 func (x *UpdateRouteResponse) Reset() {
 	*x = UpdateRouteResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[103]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9175,7 +9269,7 @@ func (x *UpdateRouteResponse) String() string {
 func (*UpdateRouteResponse) ProtoMessage() {}
 
 func (x *UpdateRouteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[103]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9188,7 +9282,7 @@ func (x *UpdateRouteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateRouteResponse.ProtoReflect.Descriptor instead.
 func (*UpdateRouteResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{103}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{104}
 }
 
 func (x *UpdateRouteResponse) GetRoute() *Route {
@@ -9211,7 +9305,7 @@ type ValidateDefinitionsRequest struct {
 
 func (x *ValidateDefinitionsRequest) Reset() {
 	*x = ValidateDefinitionsRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[104]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[105]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9223,7 +9317,7 @@ func (x *ValidateDefinitionsRequest) String() string {
 func (*ValidateDefinitionsRequest) ProtoMessage() {}
 
 func (x *ValidateDefinitionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[104]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[105]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9236,7 +9330,7 @@ func (x *ValidateDefinitionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ValidateDefinitionsRequest.ProtoReflect.Descriptor instead.
 func (*ValidateDefinitionsRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{104}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{105}
 }
 
 func (x *ValidateDefinitionsRequest) GetDestinations() []*Destination {
@@ -9264,7 +9358,7 @@ type ValidateDefinitionsResponse struct {
 
 func (x *ValidateDefinitionsResponse) Reset() {
 	*x = ValidateDefinitionsResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[105]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[106]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9276,7 +9370,7 @@ func (x *ValidateDefinitionsResponse) String() string {
 func (*ValidateDefinitionsResponse) ProtoMessage() {}
 
 func (x *ValidateDefinitionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[105]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[106]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9289,7 +9383,7 @@ func (x *ValidateDefinitionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ValidateDefinitionsResponse.ProtoReflect.Descriptor instead.
 func (*ValidateDefinitionsResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{105}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{106}
 }
 
 func (x *ValidateDefinitionsResponse) GetVerdicts() []*DefinitionVerdict {
@@ -9317,7 +9411,7 @@ type DefinitionVerdict struct {
 
 func (x *DefinitionVerdict) Reset() {
 	*x = DefinitionVerdict{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[106]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[107]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9329,7 +9423,7 @@ func (x *DefinitionVerdict) String() string {
 func (*DefinitionVerdict) ProtoMessage() {}
 
 func (x *DefinitionVerdict) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[106]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[107]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9342,7 +9436,7 @@ func (x *DefinitionVerdict) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DefinitionVerdict.ProtoReflect.Descriptor instead.
 func (*DefinitionVerdict) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{106}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{107}
 }
 
 func (x *DefinitionVerdict) GetCode() int32 {
@@ -9384,7 +9478,7 @@ type GetRouteRequest struct {
 
 func (x *GetRouteRequest) Reset() {
 	*x = GetRouteRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[107]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[108]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9396,7 +9490,7 @@ func (x *GetRouteRequest) String() string {
 func (*GetRouteRequest) ProtoMessage() {}
 
 func (x *GetRouteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[107]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[108]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9409,7 +9503,7 @@ func (x *GetRouteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRouteRequest.ProtoReflect.Descriptor instead.
 func (*GetRouteRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{107}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{108}
 }
 
 func (x *GetRouteRequest) GetSource() string {
@@ -9430,7 +9524,7 @@ type GetRouteResponse struct {
 
 func (x *GetRouteResponse) Reset() {
 	*x = GetRouteResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[108]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[109]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9442,7 +9536,7 @@ func (x *GetRouteResponse) String() string {
 func (*GetRouteResponse) ProtoMessage() {}
 
 func (x *GetRouteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[108]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[109]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9455,7 +9549,7 @@ func (x *GetRouteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRouteResponse.ProtoReflect.Descriptor instead.
 func (*GetRouteResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{108}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{109}
 }
 
 func (x *GetRouteResponse) GetRoute() *Route {
@@ -9478,7 +9572,7 @@ type ListRoutesRequest struct {
 
 func (x *ListRoutesRequest) Reset() {
 	*x = ListRoutesRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[109]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[110]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9490,7 +9584,7 @@ func (x *ListRoutesRequest) String() string {
 func (*ListRoutesRequest) ProtoMessage() {}
 
 func (x *ListRoutesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[109]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[110]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9503,7 +9597,7 @@ func (x *ListRoutesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRoutesRequest.ProtoReflect.Descriptor instead.
 func (*ListRoutesRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{109}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{110}
 }
 
 func (x *ListRoutesRequest) GetPageSize() int32 {
@@ -9533,7 +9627,7 @@ type ListRoutesResponse struct {
 
 func (x *ListRoutesResponse) Reset() {
 	*x = ListRoutesResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[110]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[111]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9545,7 +9639,7 @@ func (x *ListRoutesResponse) String() string {
 func (*ListRoutesResponse) ProtoMessage() {}
 
 func (x *ListRoutesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[110]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[111]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9558,7 +9652,7 @@ func (x *ListRoutesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRoutesResponse.ProtoReflect.Descriptor instead.
 func (*ListRoutesResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{110}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{111}
 }
 
 func (x *ListRoutesResponse) GetRoutes() []*Route {
@@ -9588,7 +9682,7 @@ type DeleteRouteRequest struct {
 
 func (x *DeleteRouteRequest) Reset() {
 	*x = DeleteRouteRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[111]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[112]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9600,7 +9694,7 @@ func (x *DeleteRouteRequest) String() string {
 func (*DeleteRouteRequest) ProtoMessage() {}
 
 func (x *DeleteRouteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[111]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[112]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9613,7 +9707,7 @@ func (x *DeleteRouteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRouteRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRouteRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{111}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{112}
 }
 
 func (x *DeleteRouteRequest) GetSource() string {
@@ -9639,7 +9733,7 @@ type DeleteRouteResponse struct {
 
 func (x *DeleteRouteResponse) Reset() {
 	*x = DeleteRouteResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[112]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[113]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9651,7 +9745,7 @@ func (x *DeleteRouteResponse) String() string {
 func (*DeleteRouteResponse) ProtoMessage() {}
 
 func (x *DeleteRouteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[112]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[113]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9664,7 +9758,7 @@ func (x *DeleteRouteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRouteResponse.ProtoReflect.Descriptor instead.
 func (*DeleteRouteResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{112}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{113}
 }
 
 // Request of ColocateRoute.
@@ -9685,7 +9779,7 @@ type ColocateRouteRequest struct {
 
 func (x *ColocateRouteRequest) Reset() {
 	*x = ColocateRouteRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[113]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[114]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9697,7 +9791,7 @@ func (x *ColocateRouteRequest) String() string {
 func (*ColocateRouteRequest) ProtoMessage() {}
 
 func (x *ColocateRouteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[113]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[114]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9710,7 +9804,7 @@ func (x *ColocateRouteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ColocateRouteRequest.ProtoReflect.Descriptor instead.
 func (*ColocateRouteRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{113}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{114}
 }
 
 func (x *ColocateRouteRequest) GetSource() string {
@@ -9752,7 +9846,7 @@ type ColocateRouteResponse struct {
 
 func (x *ColocateRouteResponse) Reset() {
 	*x = ColocateRouteResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[114]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[115]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9764,7 +9858,7 @@ func (x *ColocateRouteResponse) String() string {
 func (*ColocateRouteResponse) ProtoMessage() {}
 
 func (x *ColocateRouteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[114]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[115]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9777,7 +9871,7 @@ func (x *ColocateRouteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ColocateRouteResponse.ProtoReflect.Descriptor instead.
 func (*ColocateRouteResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{114}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{115}
 }
 
 func (x *ColocateRouteResponse) GetColocations() []*Colocation {
@@ -9802,7 +9896,7 @@ type Colocation struct {
 
 func (x *Colocation) Reset() {
 	*x = Colocation{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[115]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[116]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9814,7 +9908,7 @@ func (x *Colocation) String() string {
 func (*Colocation) ProtoMessage() {}
 
 func (x *Colocation) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[115]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[116]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9827,7 +9921,7 @@ func (x *Colocation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Colocation.ProtoReflect.Descriptor instead.
 func (*Colocation) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{115}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{116}
 }
 
 func (x *Colocation) GetDestination() string {
@@ -10010,12 +10104,21 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"page_token\x18\x02 \x01(\tR\tpageToken\"\x80\x01\n" +
 	"\x18ListDestinationsResponse\x12<\n" +
 	"\fdestinations\x18\x01 \x03(\v2\x18.spillway.v1.DestinationR\fdestinations\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"O\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"g\n" +
 	"\x13GetWatermarkRequest\x12 \n" +
-	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x16\n" +
-	"\x06tenant\x18\x02 \x01(\tR\x06tenant\"Y\n" +
-	"\x14GetWatermarkResponse\x12A\n" +
-	"\x0ewatermark_time\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\rwatermarkTime\"F\n" +
+	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x18\n" +
+	"\atenants\x18\x02 \x03(\tR\atenants\x12\x14\n" +
+	"\x05quick\x18\x03 \x01(\bR\x05quick\"N\n" +
+	"\x14GetWatermarkResponse\x126\n" +
+	"\n" +
+	"watermarks\x18\x01 \x03(\v2\x16.spillway.v1.WatermarkR\n" +
+	"watermarks\"\xec\x01\n" +
+	"\tWatermark\x12\x16\n" +
+	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12A\n" +
+	"\x0ewatermark_time\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\rwatermarkTime\x12\x18\n" +
+	"\adelayed\x18\x03 \x01(\bR\adelayed\x12(\n" +
+	"\x10has_dead_letters\x18\x04 \x01(\bR\x0ehasDeadLetters\x12@\n" +
+	"\x0elast_loss_time\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\flastLossTime\"F\n" +
 	"\x1aGetDestinationStatsRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05quick\x18\x02 \x01(\bR\x05quick\"y\n" +
@@ -10771,7 +10874,7 @@ func file_spillway_v1_admin_service_proto_rawDescGZIP() []byte {
 }
 
 var file_spillway_v1_admin_service_proto_enumTypes = make([]protoimpl.EnumInfo, 10)
-var file_spillway_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 126)
+var file_spillway_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 127)
 var file_spillway_v1_admin_service_proto_goTypes = []any{
 	(Ordering)(0),                         // 0: spillway.v1.Ordering
 	(DeadLetterPolicy)(0),                 // 1: spillway.v1.DeadLetterPolicy
@@ -10806,217 +10909,218 @@ var file_spillway_v1_admin_service_proto_goTypes = []any{
 	(*ListDestinationsResponse)(nil),      // 30: spillway.v1.ListDestinationsResponse
 	(*GetWatermarkRequest)(nil),           // 31: spillway.v1.GetWatermarkRequest
 	(*GetWatermarkResponse)(nil),          // 32: spillway.v1.GetWatermarkResponse
-	(*GetDestinationStatsRequest)(nil),    // 33: spillway.v1.GetDestinationStatsRequest
-	(*GetDestinationStatsResponse)(nil),   // 34: spillway.v1.GetDestinationStatsResponse
-	(*DestinationStats)(nil),              // 35: spillway.v1.DestinationStats
-	(*Failure)(nil),                       // 36: spillway.v1.Failure
-	(*ListDestinationStatsRequest)(nil),   // 37: spillway.v1.ListDestinationStatsRequest
-	(*ListDestinationStatsResponse)(nil),  // 38: spillway.v1.ListDestinationStatsResponse
-	(*DestinationReport)(nil),             // 39: spillway.v1.DestinationReport
-	(*DestinationTotals)(nil),             // 40: spillway.v1.DestinationTotals
-	(*ListDeadLettersRequest)(nil),        // 41: spillway.v1.ListDeadLettersRequest
-	(*ListDeadLettersResponse)(nil),       // 42: spillway.v1.ListDeadLettersResponse
-	(*DeadLetter)(nil),                    // 43: spillway.v1.DeadLetter
-	(*SummarizeDeadLettersRequest)(nil),   // 44: spillway.v1.SummarizeDeadLettersRequest
-	(*SummarizeDeadLettersResponse)(nil),  // 45: spillway.v1.SummarizeDeadLettersResponse
-	(*DeadLetterGroup)(nil),               // 46: spillway.v1.DeadLetterGroup
-	(*PurgeDeadLettersRequest)(nil),       // 47: spillway.v1.PurgeDeadLettersRequest
-	(*DeadLetterId)(nil),                  // 48: spillway.v1.DeadLetterId
-	(*PurgeDeadLettersResponse)(nil),      // 49: spillway.v1.PurgeDeadLettersResponse
-	(*RedriveDeadLettersRequest)(nil),     // 50: spillway.v1.RedriveDeadLettersRequest
-	(*RedriveDeadLettersResponse)(nil),    // 51: spillway.v1.RedriveDeadLettersResponse
-	(*ListQueuesRequest)(nil),             // 52: spillway.v1.ListQueuesRequest
-	(*ListQueuesResponse)(nil),            // 53: spillway.v1.ListQueuesResponse
-	(*WaitingQueue)(nil),                  // 54: spillway.v1.WaitingQueue
-	(*ListStuckQueuesRequest)(nil),        // 55: spillway.v1.ListStuckQueuesRequest
-	(*ListStuckQueuesResponse)(nil),       // 56: spillway.v1.ListStuckQueuesResponse
-	(*StuckQueue)(nil),                    // 57: spillway.v1.StuckQueue
-	(*RetryStuckQueuesRequest)(nil),       // 58: spillway.v1.RetryStuckQueuesRequest
-	(*RetryStuckQueuesResponse)(nil),      // 59: spillway.v1.RetryStuckQueuesResponse
-	(*DeadLetterStuckQueuesRequest)(nil),  // 60: spillway.v1.DeadLetterStuckQueuesRequest
-	(*DeadLetterStuckQueuesResponse)(nil), // 61: spillway.v1.DeadLetterStuckQueuesResponse
-	(*PeekMessagesRequest)(nil),           // 62: spillway.v1.PeekMessagesRequest
-	(*PeekMessagesResponse)(nil),          // 63: spillway.v1.PeekMessagesResponse
-	(*PeekedMessage)(nil),                 // 64: spillway.v1.PeekedMessage
-	(*FindMessageRequest)(nil),            // 65: spillway.v1.FindMessageRequest
-	(*FindMessageResponse)(nil),           // 66: spillway.v1.FindMessageResponse
-	(*SearchMessagesRequest)(nil),         // 67: spillway.v1.SearchMessagesRequest
-	(*SearchMessagesResponse)(nil),        // 68: spillway.v1.SearchMessagesResponse
-	(*MissedTarget)(nil),                  // 69: spillway.v1.MissedTarget
-	(*FoundMessage)(nil),                  // 70: spillway.v1.FoundMessage
-	(*WayOut)(nil),                        // 71: spillway.v1.WayOut
-	(*PurgeMessagesRequest)(nil),          // 72: spillway.v1.PurgeMessagesRequest
-	(*PurgeMessagesResponse)(nil),         // 73: spillway.v1.PurgeMessagesResponse
-	(*PauseDeliveryRequest)(nil),          // 74: spillway.v1.PauseDeliveryRequest
-	(*PauseDeliveryResponse)(nil),         // 75: spillway.v1.PauseDeliveryResponse
-	(*ResumeDeliveryRequest)(nil),         // 76: spillway.v1.ResumeDeliveryRequest
-	(*ResumeDeliveryResponse)(nil),        // 77: spillway.v1.ResumeDeliveryResponse
-	(*ParkDeliveryRequest)(nil),           // 78: spillway.v1.ParkDeliveryRequest
-	(*ParkDeliveryResponse)(nil),          // 79: spillway.v1.ParkDeliveryResponse
-	(*UnparkDeliveryRequest)(nil),         // 80: spillway.v1.UnparkDeliveryRequest
-	(*UnparkDeliveryResponse)(nil),        // 81: spillway.v1.UnparkDeliveryResponse
-	(*ListGatesRequest)(nil),              // 82: spillway.v1.ListGatesRequest
-	(*ListGatesResponse)(nil),             // 83: spillway.v1.ListGatesResponse
-	(*Gate)(nil),                          // 84: spillway.v1.Gate
-	(*ExplainRequest)(nil),                // 85: spillway.v1.ExplainRequest
-	(*ExplainResponse)(nil),               // 86: spillway.v1.ExplainResponse
-	(*DescribeTenantRequest)(nil),         // 87: spillway.v1.DescribeTenantRequest
-	(*DescribeTenantResponse)(nil),        // 88: spillway.v1.DescribeTenantResponse
-	(*TenantDestination)(nil),             // 89: spillway.v1.TenantDestination
-	(*ListTopTenantsRequest)(nil),         // 90: spillway.v1.ListTopTenantsRequest
-	(*ListTopTenantsResponse)(nil),        // 91: spillway.v1.ListTopTenantsResponse
-	(*TenantStats)(nil),                   // 92: spillway.v1.TenantStats
-	(*Tenant)(nil),                        // 93: spillway.v1.Tenant
-	(*Subscription)(nil),                  // 94: spillway.v1.Subscription
-	(*PatchTenantsRequest)(nil),           // 95: spillway.v1.PatchTenantsRequest
-	(*TenantPlace)(nil),                   // 96: spillway.v1.TenantPlace
-	(*PatchTenantsResponse)(nil),          // 97: spillway.v1.PatchTenantsResponse
-	(*UpdateTenantsRequest)(nil),          // 98: spillway.v1.UpdateTenantsRequest
-	(*UpdateTenantsResponse)(nil),         // 99: spillway.v1.UpdateTenantsResponse
-	(*TenantChange)(nil),                  // 100: spillway.v1.TenantChange
-	(*BacklogChange)(nil),                 // 101: spillway.v1.BacklogChange
-	(*DeleteTenantsRequest)(nil),          // 102: spillway.v1.DeleteTenantsRequest
-	(*DeleteTenantsResponse)(nil),         // 103: spillway.v1.DeleteTenantsResponse
-	(*GetTenantRequest)(nil),              // 104: spillway.v1.GetTenantRequest
-	(*GetTenantResponse)(nil),             // 105: spillway.v1.GetTenantResponse
-	(*ListTenantsRequest)(nil),            // 106: spillway.v1.ListTenantsRequest
-	(*ListTenantsResponse)(nil),           // 107: spillway.v1.ListTenantsResponse
-	(*Route)(nil),                         // 108: spillway.v1.Route
-	(*RouteTarget)(nil),                   // 109: spillway.v1.RouteTarget
-	(*CreateRouteRequest)(nil),            // 110: spillway.v1.CreateRouteRequest
-	(*CreateRouteResponse)(nil),           // 111: spillway.v1.CreateRouteResponse
-	(*UpdateRouteRequest)(nil),            // 112: spillway.v1.UpdateRouteRequest
-	(*UpdateRouteResponse)(nil),           // 113: spillway.v1.UpdateRouteResponse
-	(*ValidateDefinitionsRequest)(nil),    // 114: spillway.v1.ValidateDefinitionsRequest
-	(*ValidateDefinitionsResponse)(nil),   // 115: spillway.v1.ValidateDefinitionsResponse
-	(*DefinitionVerdict)(nil),             // 116: spillway.v1.DefinitionVerdict
-	(*GetRouteRequest)(nil),               // 117: spillway.v1.GetRouteRequest
-	(*GetRouteResponse)(nil),              // 118: spillway.v1.GetRouteResponse
-	(*ListRoutesRequest)(nil),             // 119: spillway.v1.ListRoutesRequest
-	(*ListRoutesResponse)(nil),            // 120: spillway.v1.ListRoutesResponse
-	(*DeleteRouteRequest)(nil),            // 121: spillway.v1.DeleteRouteRequest
-	(*DeleteRouteResponse)(nil),           // 122: spillway.v1.DeleteRouteResponse
-	(*ColocateRouteRequest)(nil),          // 123: spillway.v1.ColocateRouteRequest
-	(*ColocateRouteResponse)(nil),         // 124: spillway.v1.ColocateRouteResponse
-	(*Colocation)(nil),                    // 125: spillway.v1.Colocation
-	nil,                                   // 126: spillway.v1.DeliveryPolicy.TenantsEntry
-	nil,                                   // 127: spillway.v1.DeliveryPolicy.NeedsEntry
-	nil,                                   // 128: spillway.v1.HttpTarget.HeadersEntry
-	nil,                                   // 129: spillway.v1.HttpTarget.StatusesEntry
-	nil,                                   // 130: spillway.v1.HttpTarget.SecretsEntry
-	nil,                                   // 131: spillway.v1.HttpTarget.SigningSecretEndsEntry
-	nil,                                   // 132: spillway.v1.HttpTarget.ValuesEntry
-	nil,                                   // 133: spillway.v1.Tenant.SubscriptionsEntry
-	nil,                                   // 134: spillway.v1.TenantPlace.RefusedEntry
-	nil,                                   // 135: spillway.v1.TenantChange.SigningSecretsEntry
-	(*durationpb.Duration)(nil),           // 136: google.protobuf.Duration
-	(*OAuth2)(nil),                        // 137: spillway.v1.OAuth2
-	(*Certificates)(nil),                  // 138: spillway.v1.Certificates
-	(*Batch)(nil),                         // 139: spillway.v1.Batch
-	(*HttpMapping)(nil),                   // 140: spillway.v1.HttpMapping
-	(*AwsLogin)(nil),                      // 141: spillway.v1.AwsLogin
-	(*Signature)(nil),                     // 142: spillway.v1.Signature
-	(*timestamppb.Timestamp)(nil),         // 143: google.protobuf.Timestamp
-	(Outcome)(0),                          // 144: spillway.v1.Outcome
-	(*Message)(nil),                       // 145: spillway.v1.Message
-	(DropReason)(0),                       // 146: spillway.v1.DropReason
-	(*Attempt)(nil),                       // 147: spillway.v1.Attempt
-	(*Delivery)(nil),                      // 148: spillway.v1.Delivery
-	(*Problem)(nil),                       // 149: spillway.v1.Problem
-	(*Setup)(nil),                         // 150: spillway.v1.Setup
-	(LoginStatus)(0),                      // 151: spillway.v1.LoginStatus
-	(*LoginGrant)(nil),                    // 152: spillway.v1.LoginGrant
-	(*Endpoint)(nil),                      // 153: spillway.v1.Endpoint
-	(*SettingWarning)(nil),                // 154: spillway.v1.SettingWarning
-	(*Need)(nil),                          // 155: spillway.v1.Need
-	(*SearchTenantsRequest)(nil),          // 156: spillway.v1.SearchTenantsRequest
-	(*ListEventNamesRequest)(nil),         // 157: spillway.v1.ListEventNamesRequest
-	(*ListSettingWarningsRequest)(nil),    // 158: spillway.v1.ListSettingWarningsRequest
-	(*RecordAttemptsRequest)(nil),         // 159: spillway.v1.RecordAttemptsRequest
-	(*SwapLoginStateRequest)(nil),         // 160: spillway.v1.SwapLoginStateRequest
-	(*BeginLoginRequest)(nil),             // 161: spillway.v1.BeginLoginRequest
-	(*FinishLoginRequest)(nil),            // 162: spillway.v1.FinishLoginRequest
-	(*ExchangeLoginCodesRequest)(nil),     // 163: spillway.v1.ExchangeLoginCodesRequest
-	(*ListAttemptsRequest)(nil),           // 164: spillway.v1.ListAttemptsRequest
-	(*ListDeliveriesRequest)(nil),         // 165: spillway.v1.ListDeliveriesRequest
-	(*ListDeliveryCountsRequest)(nil),     // 166: spillway.v1.ListDeliveryCountsRequest
-	(*GetHistoryRequest)(nil),             // 167: spillway.v1.GetHistoryRequest
-	(*ReplayMessagesRequest)(nil),         // 168: spillway.v1.ReplayMessagesRequest
-	(*SendTestEventRequest)(nil),          // 169: spillway.v1.SendTestEventRequest
-	(*EraseRequest)(nil),                  // 170: spillway.v1.EraseRequest
-	(*GetErasuresRequest)(nil),            // 171: spillway.v1.GetErasuresRequest
-	(*ListErasuresRequest)(nil),           // 172: spillway.v1.ListErasuresRequest
-	(*LiftSuppressionsRequest)(nil),       // 173: spillway.v1.LiftSuppressionsRequest
-	(*RotateSigningSecretRequest)(nil),    // 174: spillway.v1.RotateSigningSecretRequest
-	(*CreateTokenRequest)(nil),            // 175: spillway.v1.CreateTokenRequest
-	(*CreatePortalLinkRequest)(nil),       // 176: spillway.v1.CreatePortalLinkRequest
-	(*ListTokensRequest)(nil),             // 177: spillway.v1.ListTokensRequest
-	(*RevokeTokenRequest)(nil),            // 178: spillway.v1.RevokeTokenRequest
-	(*GetCallerRequest)(nil),              // 179: spillway.v1.GetCallerRequest
-	(*SearchTenantsResponse)(nil),         // 180: spillway.v1.SearchTenantsResponse
-	(*ListEventNamesResponse)(nil),        // 181: spillway.v1.ListEventNamesResponse
-	(*ListSettingWarningsResponse)(nil),   // 182: spillway.v1.ListSettingWarningsResponse
-	(*RecordAttemptsResponse)(nil),        // 183: spillway.v1.RecordAttemptsResponse
-	(*SwapLoginStateResponse)(nil),        // 184: spillway.v1.SwapLoginStateResponse
-	(*BeginLoginResponse)(nil),            // 185: spillway.v1.BeginLoginResponse
-	(*FinishLoginResponse)(nil),           // 186: spillway.v1.FinishLoginResponse
-	(*ExchangeLoginCodesResponse)(nil),    // 187: spillway.v1.ExchangeLoginCodesResponse
-	(*ListAttemptsResponse)(nil),          // 188: spillway.v1.ListAttemptsResponse
-	(*ListDeliveriesResponse)(nil),        // 189: spillway.v1.ListDeliveriesResponse
-	(*ListDeliveryCountsResponse)(nil),    // 190: spillway.v1.ListDeliveryCountsResponse
-	(*GetHistoryResponse)(nil),            // 191: spillway.v1.GetHistoryResponse
-	(*ReplayMessagesResponse)(nil),        // 192: spillway.v1.ReplayMessagesResponse
-	(*SendTestEventResponse)(nil),         // 193: spillway.v1.SendTestEventResponse
-	(*EraseResponse)(nil),                 // 194: spillway.v1.EraseResponse
-	(*GetErasuresResponse)(nil),           // 195: spillway.v1.GetErasuresResponse
-	(*ListErasuresResponse)(nil),          // 196: spillway.v1.ListErasuresResponse
-	(*LiftSuppressionsResponse)(nil),      // 197: spillway.v1.LiftSuppressionsResponse
-	(*RotateSigningSecretResponse)(nil),   // 198: spillway.v1.RotateSigningSecretResponse
-	(*CreateTokenResponse)(nil),           // 199: spillway.v1.CreateTokenResponse
-	(*CreatePortalLinkResponse)(nil),      // 200: spillway.v1.CreatePortalLinkResponse
-	(*ListTokensResponse)(nil),            // 201: spillway.v1.ListTokensResponse
-	(*RevokeTokenResponse)(nil),           // 202: spillway.v1.RevokeTokenResponse
-	(*GetCallerResponse)(nil),             // 203: spillway.v1.GetCallerResponse
+	(*Watermark)(nil),                     // 33: spillway.v1.Watermark
+	(*GetDestinationStatsRequest)(nil),    // 34: spillway.v1.GetDestinationStatsRequest
+	(*GetDestinationStatsResponse)(nil),   // 35: spillway.v1.GetDestinationStatsResponse
+	(*DestinationStats)(nil),              // 36: spillway.v1.DestinationStats
+	(*Failure)(nil),                       // 37: spillway.v1.Failure
+	(*ListDestinationStatsRequest)(nil),   // 38: spillway.v1.ListDestinationStatsRequest
+	(*ListDestinationStatsResponse)(nil),  // 39: spillway.v1.ListDestinationStatsResponse
+	(*DestinationReport)(nil),             // 40: spillway.v1.DestinationReport
+	(*DestinationTotals)(nil),             // 41: spillway.v1.DestinationTotals
+	(*ListDeadLettersRequest)(nil),        // 42: spillway.v1.ListDeadLettersRequest
+	(*ListDeadLettersResponse)(nil),       // 43: spillway.v1.ListDeadLettersResponse
+	(*DeadLetter)(nil),                    // 44: spillway.v1.DeadLetter
+	(*SummarizeDeadLettersRequest)(nil),   // 45: spillway.v1.SummarizeDeadLettersRequest
+	(*SummarizeDeadLettersResponse)(nil),  // 46: spillway.v1.SummarizeDeadLettersResponse
+	(*DeadLetterGroup)(nil),               // 47: spillway.v1.DeadLetterGroup
+	(*PurgeDeadLettersRequest)(nil),       // 48: spillway.v1.PurgeDeadLettersRequest
+	(*DeadLetterId)(nil),                  // 49: spillway.v1.DeadLetterId
+	(*PurgeDeadLettersResponse)(nil),      // 50: spillway.v1.PurgeDeadLettersResponse
+	(*RedriveDeadLettersRequest)(nil),     // 51: spillway.v1.RedriveDeadLettersRequest
+	(*RedriveDeadLettersResponse)(nil),    // 52: spillway.v1.RedriveDeadLettersResponse
+	(*ListQueuesRequest)(nil),             // 53: spillway.v1.ListQueuesRequest
+	(*ListQueuesResponse)(nil),            // 54: spillway.v1.ListQueuesResponse
+	(*WaitingQueue)(nil),                  // 55: spillway.v1.WaitingQueue
+	(*ListStuckQueuesRequest)(nil),        // 56: spillway.v1.ListStuckQueuesRequest
+	(*ListStuckQueuesResponse)(nil),       // 57: spillway.v1.ListStuckQueuesResponse
+	(*StuckQueue)(nil),                    // 58: spillway.v1.StuckQueue
+	(*RetryStuckQueuesRequest)(nil),       // 59: spillway.v1.RetryStuckQueuesRequest
+	(*RetryStuckQueuesResponse)(nil),      // 60: spillway.v1.RetryStuckQueuesResponse
+	(*DeadLetterStuckQueuesRequest)(nil),  // 61: spillway.v1.DeadLetterStuckQueuesRequest
+	(*DeadLetterStuckQueuesResponse)(nil), // 62: spillway.v1.DeadLetterStuckQueuesResponse
+	(*PeekMessagesRequest)(nil),           // 63: spillway.v1.PeekMessagesRequest
+	(*PeekMessagesResponse)(nil),          // 64: spillway.v1.PeekMessagesResponse
+	(*PeekedMessage)(nil),                 // 65: spillway.v1.PeekedMessage
+	(*FindMessageRequest)(nil),            // 66: spillway.v1.FindMessageRequest
+	(*FindMessageResponse)(nil),           // 67: spillway.v1.FindMessageResponse
+	(*SearchMessagesRequest)(nil),         // 68: spillway.v1.SearchMessagesRequest
+	(*SearchMessagesResponse)(nil),        // 69: spillway.v1.SearchMessagesResponse
+	(*MissedTarget)(nil),                  // 70: spillway.v1.MissedTarget
+	(*FoundMessage)(nil),                  // 71: spillway.v1.FoundMessage
+	(*WayOut)(nil),                        // 72: spillway.v1.WayOut
+	(*PurgeMessagesRequest)(nil),          // 73: spillway.v1.PurgeMessagesRequest
+	(*PurgeMessagesResponse)(nil),         // 74: spillway.v1.PurgeMessagesResponse
+	(*PauseDeliveryRequest)(nil),          // 75: spillway.v1.PauseDeliveryRequest
+	(*PauseDeliveryResponse)(nil),         // 76: spillway.v1.PauseDeliveryResponse
+	(*ResumeDeliveryRequest)(nil),         // 77: spillway.v1.ResumeDeliveryRequest
+	(*ResumeDeliveryResponse)(nil),        // 78: spillway.v1.ResumeDeliveryResponse
+	(*ParkDeliveryRequest)(nil),           // 79: spillway.v1.ParkDeliveryRequest
+	(*ParkDeliveryResponse)(nil),          // 80: spillway.v1.ParkDeliveryResponse
+	(*UnparkDeliveryRequest)(nil),         // 81: spillway.v1.UnparkDeliveryRequest
+	(*UnparkDeliveryResponse)(nil),        // 82: spillway.v1.UnparkDeliveryResponse
+	(*ListGatesRequest)(nil),              // 83: spillway.v1.ListGatesRequest
+	(*ListGatesResponse)(nil),             // 84: spillway.v1.ListGatesResponse
+	(*Gate)(nil),                          // 85: spillway.v1.Gate
+	(*ExplainRequest)(nil),                // 86: spillway.v1.ExplainRequest
+	(*ExplainResponse)(nil),               // 87: spillway.v1.ExplainResponse
+	(*DescribeTenantRequest)(nil),         // 88: spillway.v1.DescribeTenantRequest
+	(*DescribeTenantResponse)(nil),        // 89: spillway.v1.DescribeTenantResponse
+	(*TenantDestination)(nil),             // 90: spillway.v1.TenantDestination
+	(*ListTopTenantsRequest)(nil),         // 91: spillway.v1.ListTopTenantsRequest
+	(*ListTopTenantsResponse)(nil),        // 92: spillway.v1.ListTopTenantsResponse
+	(*TenantStats)(nil),                   // 93: spillway.v1.TenantStats
+	(*Tenant)(nil),                        // 94: spillway.v1.Tenant
+	(*Subscription)(nil),                  // 95: spillway.v1.Subscription
+	(*PatchTenantsRequest)(nil),           // 96: spillway.v1.PatchTenantsRequest
+	(*TenantPlace)(nil),                   // 97: spillway.v1.TenantPlace
+	(*PatchTenantsResponse)(nil),          // 98: spillway.v1.PatchTenantsResponse
+	(*UpdateTenantsRequest)(nil),          // 99: spillway.v1.UpdateTenantsRequest
+	(*UpdateTenantsResponse)(nil),         // 100: spillway.v1.UpdateTenantsResponse
+	(*TenantChange)(nil),                  // 101: spillway.v1.TenantChange
+	(*BacklogChange)(nil),                 // 102: spillway.v1.BacklogChange
+	(*DeleteTenantsRequest)(nil),          // 103: spillway.v1.DeleteTenantsRequest
+	(*DeleteTenantsResponse)(nil),         // 104: spillway.v1.DeleteTenantsResponse
+	(*GetTenantRequest)(nil),              // 105: spillway.v1.GetTenantRequest
+	(*GetTenantResponse)(nil),             // 106: spillway.v1.GetTenantResponse
+	(*ListTenantsRequest)(nil),            // 107: spillway.v1.ListTenantsRequest
+	(*ListTenantsResponse)(nil),           // 108: spillway.v1.ListTenantsResponse
+	(*Route)(nil),                         // 109: spillway.v1.Route
+	(*RouteTarget)(nil),                   // 110: spillway.v1.RouteTarget
+	(*CreateRouteRequest)(nil),            // 111: spillway.v1.CreateRouteRequest
+	(*CreateRouteResponse)(nil),           // 112: spillway.v1.CreateRouteResponse
+	(*UpdateRouteRequest)(nil),            // 113: spillway.v1.UpdateRouteRequest
+	(*UpdateRouteResponse)(nil),           // 114: spillway.v1.UpdateRouteResponse
+	(*ValidateDefinitionsRequest)(nil),    // 115: spillway.v1.ValidateDefinitionsRequest
+	(*ValidateDefinitionsResponse)(nil),   // 116: spillway.v1.ValidateDefinitionsResponse
+	(*DefinitionVerdict)(nil),             // 117: spillway.v1.DefinitionVerdict
+	(*GetRouteRequest)(nil),               // 118: spillway.v1.GetRouteRequest
+	(*GetRouteResponse)(nil),              // 119: spillway.v1.GetRouteResponse
+	(*ListRoutesRequest)(nil),             // 120: spillway.v1.ListRoutesRequest
+	(*ListRoutesResponse)(nil),            // 121: spillway.v1.ListRoutesResponse
+	(*DeleteRouteRequest)(nil),            // 122: spillway.v1.DeleteRouteRequest
+	(*DeleteRouteResponse)(nil),           // 123: spillway.v1.DeleteRouteResponse
+	(*ColocateRouteRequest)(nil),          // 124: spillway.v1.ColocateRouteRequest
+	(*ColocateRouteResponse)(nil),         // 125: spillway.v1.ColocateRouteResponse
+	(*Colocation)(nil),                    // 126: spillway.v1.Colocation
+	nil,                                   // 127: spillway.v1.DeliveryPolicy.TenantsEntry
+	nil,                                   // 128: spillway.v1.DeliveryPolicy.NeedsEntry
+	nil,                                   // 129: spillway.v1.HttpTarget.HeadersEntry
+	nil,                                   // 130: spillway.v1.HttpTarget.StatusesEntry
+	nil,                                   // 131: spillway.v1.HttpTarget.SecretsEntry
+	nil,                                   // 132: spillway.v1.HttpTarget.SigningSecretEndsEntry
+	nil,                                   // 133: spillway.v1.HttpTarget.ValuesEntry
+	nil,                                   // 134: spillway.v1.Tenant.SubscriptionsEntry
+	nil,                                   // 135: spillway.v1.TenantPlace.RefusedEntry
+	nil,                                   // 136: spillway.v1.TenantChange.SigningSecretsEntry
+	(*durationpb.Duration)(nil),           // 137: google.protobuf.Duration
+	(*OAuth2)(nil),                        // 138: spillway.v1.OAuth2
+	(*Certificates)(nil),                  // 139: spillway.v1.Certificates
+	(*Batch)(nil),                         // 140: spillway.v1.Batch
+	(*HttpMapping)(nil),                   // 141: spillway.v1.HttpMapping
+	(*AwsLogin)(nil),                      // 142: spillway.v1.AwsLogin
+	(*Signature)(nil),                     // 143: spillway.v1.Signature
+	(*timestamppb.Timestamp)(nil),         // 144: google.protobuf.Timestamp
+	(Outcome)(0),                          // 145: spillway.v1.Outcome
+	(*Message)(nil),                       // 146: spillway.v1.Message
+	(DropReason)(0),                       // 147: spillway.v1.DropReason
+	(*Attempt)(nil),                       // 148: spillway.v1.Attempt
+	(*Delivery)(nil),                      // 149: spillway.v1.Delivery
+	(*Problem)(nil),                       // 150: spillway.v1.Problem
+	(*Setup)(nil),                         // 151: spillway.v1.Setup
+	(LoginStatus)(0),                      // 152: spillway.v1.LoginStatus
+	(*LoginGrant)(nil),                    // 153: spillway.v1.LoginGrant
+	(*Endpoint)(nil),                      // 154: spillway.v1.Endpoint
+	(*SettingWarning)(nil),                // 155: spillway.v1.SettingWarning
+	(*Need)(nil),                          // 156: spillway.v1.Need
+	(*SearchTenantsRequest)(nil),          // 157: spillway.v1.SearchTenantsRequest
+	(*ListEventNamesRequest)(nil),         // 158: spillway.v1.ListEventNamesRequest
+	(*ListSettingWarningsRequest)(nil),    // 159: spillway.v1.ListSettingWarningsRequest
+	(*RecordAttemptsRequest)(nil),         // 160: spillway.v1.RecordAttemptsRequest
+	(*SwapLoginStateRequest)(nil),         // 161: spillway.v1.SwapLoginStateRequest
+	(*BeginLoginRequest)(nil),             // 162: spillway.v1.BeginLoginRequest
+	(*FinishLoginRequest)(nil),            // 163: spillway.v1.FinishLoginRequest
+	(*ExchangeLoginCodesRequest)(nil),     // 164: spillway.v1.ExchangeLoginCodesRequest
+	(*ListAttemptsRequest)(nil),           // 165: spillway.v1.ListAttemptsRequest
+	(*ListDeliveriesRequest)(nil),         // 166: spillway.v1.ListDeliveriesRequest
+	(*ListDeliveryCountsRequest)(nil),     // 167: spillway.v1.ListDeliveryCountsRequest
+	(*GetHistoryRequest)(nil),             // 168: spillway.v1.GetHistoryRequest
+	(*ReplayMessagesRequest)(nil),         // 169: spillway.v1.ReplayMessagesRequest
+	(*SendTestEventRequest)(nil),          // 170: spillway.v1.SendTestEventRequest
+	(*EraseRequest)(nil),                  // 171: spillway.v1.EraseRequest
+	(*GetErasuresRequest)(nil),            // 172: spillway.v1.GetErasuresRequest
+	(*ListErasuresRequest)(nil),           // 173: spillway.v1.ListErasuresRequest
+	(*LiftSuppressionsRequest)(nil),       // 174: spillway.v1.LiftSuppressionsRequest
+	(*RotateSigningSecretRequest)(nil),    // 175: spillway.v1.RotateSigningSecretRequest
+	(*CreateTokenRequest)(nil),            // 176: spillway.v1.CreateTokenRequest
+	(*CreatePortalLinkRequest)(nil),       // 177: spillway.v1.CreatePortalLinkRequest
+	(*ListTokensRequest)(nil),             // 178: spillway.v1.ListTokensRequest
+	(*RevokeTokenRequest)(nil),            // 179: spillway.v1.RevokeTokenRequest
+	(*GetCallerRequest)(nil),              // 180: spillway.v1.GetCallerRequest
+	(*SearchTenantsResponse)(nil),         // 181: spillway.v1.SearchTenantsResponse
+	(*ListEventNamesResponse)(nil),        // 182: spillway.v1.ListEventNamesResponse
+	(*ListSettingWarningsResponse)(nil),   // 183: spillway.v1.ListSettingWarningsResponse
+	(*RecordAttemptsResponse)(nil),        // 184: spillway.v1.RecordAttemptsResponse
+	(*SwapLoginStateResponse)(nil),        // 185: spillway.v1.SwapLoginStateResponse
+	(*BeginLoginResponse)(nil),            // 186: spillway.v1.BeginLoginResponse
+	(*FinishLoginResponse)(nil),           // 187: spillway.v1.FinishLoginResponse
+	(*ExchangeLoginCodesResponse)(nil),    // 188: spillway.v1.ExchangeLoginCodesResponse
+	(*ListAttemptsResponse)(nil),          // 189: spillway.v1.ListAttemptsResponse
+	(*ListDeliveriesResponse)(nil),        // 190: spillway.v1.ListDeliveriesResponse
+	(*ListDeliveryCountsResponse)(nil),    // 191: spillway.v1.ListDeliveryCountsResponse
+	(*GetHistoryResponse)(nil),            // 192: spillway.v1.GetHistoryResponse
+	(*ReplayMessagesResponse)(nil),        // 193: spillway.v1.ReplayMessagesResponse
+	(*SendTestEventResponse)(nil),         // 194: spillway.v1.SendTestEventResponse
+	(*EraseResponse)(nil),                 // 195: spillway.v1.EraseResponse
+	(*GetErasuresResponse)(nil),           // 196: spillway.v1.GetErasuresResponse
+	(*ListErasuresResponse)(nil),          // 197: spillway.v1.ListErasuresResponse
+	(*LiftSuppressionsResponse)(nil),      // 198: spillway.v1.LiftSuppressionsResponse
+	(*RotateSigningSecretResponse)(nil),   // 199: spillway.v1.RotateSigningSecretResponse
+	(*CreateTokenResponse)(nil),           // 200: spillway.v1.CreateTokenResponse
+	(*CreatePortalLinkResponse)(nil),      // 201: spillway.v1.CreatePortalLinkResponse
+	(*ListTokensResponse)(nil),            // 202: spillway.v1.ListTokensResponse
+	(*RevokeTokenResponse)(nil),           // 203: spillway.v1.RevokeTokenResponse
+	(*GetCallerResponse)(nil),             // 204: spillway.v1.GetCallerResponse
 }
 var file_spillway_v1_admin_service_proto_depIdxs = []int32{
 	11,  // 0: spillway.v1.Destination.policy:type_name -> spillway.v1.DeliveryPolicy
 	17,  // 1: spillway.v1.Destination.http:type_name -> spillway.v1.HttpTarget
-	136, // 2: spillway.v1.DeliveryPolicy.lease_duration:type_name -> google.protobuf.Duration
+	137, // 2: spillway.v1.DeliveryPolicy.lease_duration:type_name -> google.protobuf.Duration
 	16,  // 3: spillway.v1.DeliveryPolicy.backoff:type_name -> spillway.v1.Backoff
 	2,   // 4: spillway.v1.DeliveryPolicy.nack_policy:type_name -> spillway.v1.NackPolicy
-	136, // 5: spillway.v1.DeliveryPolicy.age_max:type_name -> google.protobuf.Duration
+	137, // 5: spillway.v1.DeliveryPolicy.age_max:type_name -> google.protobuf.Duration
 	0,   // 6: spillway.v1.DeliveryPolicy.ordering:type_name -> spillway.v1.Ordering
-	136, // 7: spillway.v1.DeliveryPolicy.lease_duration_max:type_name -> google.protobuf.Duration
+	137, // 7: spillway.v1.DeliveryPolicy.lease_duration_max:type_name -> google.protobuf.Duration
 	1,   // 8: spillway.v1.DeliveryPolicy.dead_letter_policy:type_name -> spillway.v1.DeadLetterPolicy
-	136, // 9: spillway.v1.DeliveryPolicy.ttl:type_name -> google.protobuf.Duration
+	137, // 9: spillway.v1.DeliveryPolicy.ttl:type_name -> google.protobuf.Duration
 	12,  // 10: spillway.v1.DeliveryPolicy.limit:type_name -> spillway.v1.Limit
 	12,  // 11: spillway.v1.DeliveryPolicy.tenant_limit:type_name -> spillway.v1.Limit
 	13,  // 12: spillway.v1.DeliveryPolicy.retention:type_name -> spillway.v1.Retention
 	13,  // 13: spillway.v1.DeliveryPolicy.tenant_retention:type_name -> spillway.v1.Retention
-	126, // 14: spillway.v1.DeliveryPolicy.tenants:type_name -> spillway.v1.DeliveryPolicy.TenantsEntry
+	127, // 14: spillway.v1.DeliveryPolicy.tenants:type_name -> spillway.v1.DeliveryPolicy.TenantsEntry
 	15,  // 15: spillway.v1.DeliveryPolicy.adaptive_limit:type_name -> spillway.v1.AdaptiveLimit
-	136, // 16: spillway.v1.DeliveryPolicy.dedup_window:type_name -> google.protobuf.Duration
-	136, // 17: spillway.v1.DeliveryPolicy.keep_delivered:type_name -> google.protobuf.Duration
-	136, // 18: spillway.v1.DeliveryPolicy.disable_after:type_name -> google.protobuf.Duration
-	136, // 19: spillway.v1.DeliveryPolicy.delivery_log_age:type_name -> google.protobuf.Duration
-	127, // 20: spillway.v1.DeliveryPolicy.needs:type_name -> spillway.v1.DeliveryPolicy.NeedsEntry
-	136, // 21: spillway.v1.Retention.age_max:type_name -> google.protobuf.Duration
+	137, // 16: spillway.v1.DeliveryPolicy.dedup_window:type_name -> google.protobuf.Duration
+	137, // 17: spillway.v1.DeliveryPolicy.keep_delivered:type_name -> google.protobuf.Duration
+	137, // 18: spillway.v1.DeliveryPolicy.disable_after:type_name -> google.protobuf.Duration
+	137, // 19: spillway.v1.DeliveryPolicy.delivery_log_age:type_name -> google.protobuf.Duration
+	128, // 20: spillway.v1.DeliveryPolicy.needs:type_name -> spillway.v1.DeliveryPolicy.NeedsEntry
+	137, // 21: spillway.v1.Retention.age_max:type_name -> google.protobuf.Duration
 	12,  // 22: spillway.v1.TenantPolicy.limit:type_name -> spillway.v1.Limit
 	13,  // 23: spillway.v1.TenantPolicy.retention:type_name -> spillway.v1.Retention
-	136, // 24: spillway.v1.Backoff.base:type_name -> google.protobuf.Duration
-	136, // 25: spillway.v1.Backoff.cap:type_name -> google.protobuf.Duration
-	136, // 26: spillway.v1.HttpTarget.timeout:type_name -> google.protobuf.Duration
-	128, // 27: spillway.v1.HttpTarget.headers:type_name -> spillway.v1.HttpTarget.HeadersEntry
-	129, // 28: spillway.v1.HttpTarget.statuses:type_name -> spillway.v1.HttpTarget.StatusesEntry
-	137, // 29: spillway.v1.HttpTarget.oauth2:type_name -> spillway.v1.OAuth2
-	138, // 30: spillway.v1.HttpTarget.tls:type_name -> spillway.v1.Certificates
-	130, // 31: spillway.v1.HttpTarget.secrets:type_name -> spillway.v1.HttpTarget.SecretsEntry
-	139, // 32: spillway.v1.HttpTarget.batch:type_name -> spillway.v1.Batch
-	131, // 33: spillway.v1.HttpTarget.signing_secret_ends:type_name -> spillway.v1.HttpTarget.SigningSecretEndsEntry
-	140, // 34: spillway.v1.HttpTarget.mapping:type_name -> spillway.v1.HttpMapping
-	132, // 35: spillway.v1.HttpTarget.values:type_name -> spillway.v1.HttpTarget.ValuesEntry
-	141, // 36: spillway.v1.HttpTarget.aws:type_name -> spillway.v1.AwsLogin
-	142, // 37: spillway.v1.HttpTarget.signature:type_name -> spillway.v1.Signature
+	137, // 24: spillway.v1.Backoff.base:type_name -> google.protobuf.Duration
+	137, // 25: spillway.v1.Backoff.cap:type_name -> google.protobuf.Duration
+	137, // 26: spillway.v1.HttpTarget.timeout:type_name -> google.protobuf.Duration
+	129, // 27: spillway.v1.HttpTarget.headers:type_name -> spillway.v1.HttpTarget.HeadersEntry
+	130, // 28: spillway.v1.HttpTarget.statuses:type_name -> spillway.v1.HttpTarget.StatusesEntry
+	138, // 29: spillway.v1.HttpTarget.oauth2:type_name -> spillway.v1.OAuth2
+	139, // 30: spillway.v1.HttpTarget.tls:type_name -> spillway.v1.Certificates
+	131, // 31: spillway.v1.HttpTarget.secrets:type_name -> spillway.v1.HttpTarget.SecretsEntry
+	140, // 32: spillway.v1.HttpTarget.batch:type_name -> spillway.v1.Batch
+	132, // 33: spillway.v1.HttpTarget.signing_secret_ends:type_name -> spillway.v1.HttpTarget.SigningSecretEndsEntry
+	141, // 34: spillway.v1.HttpTarget.mapping:type_name -> spillway.v1.HttpMapping
+	133, // 35: spillway.v1.HttpTarget.values:type_name -> spillway.v1.HttpTarget.ValuesEntry
+	142, // 36: spillway.v1.HttpTarget.aws:type_name -> spillway.v1.AwsLogin
+	143, // 37: spillway.v1.HttpTarget.signature:type_name -> spillway.v1.Signature
 	10,  // 38: spillway.v1.CreateDestinationRequest.destination:type_name -> spillway.v1.Destination
 	10,  // 39: spillway.v1.CreateDestinationResponse.destination:type_name -> spillway.v1.Destination
 	10,  // 40: spillway.v1.UpdateDestinationRequest.destination:type_name -> spillway.v1.Destination
@@ -11027,247 +11131,249 @@ var file_spillway_v1_admin_service_proto_depIdxs = []int32{
 	10,  // 45: spillway.v1.GetDestinationResponse.destination:type_name -> spillway.v1.Destination
 	10,  // 46: spillway.v1.GetDestinationResponse.others:type_name -> spillway.v1.Destination
 	10,  // 47: spillway.v1.ListDestinationsResponse.destinations:type_name -> spillway.v1.Destination
-	143, // 48: spillway.v1.GetWatermarkResponse.watermark_time:type_name -> google.protobuf.Timestamp
-	35,  // 49: spillway.v1.GetDestinationStatsResponse.stats:type_name -> spillway.v1.DestinationStats
-	143, // 50: spillway.v1.DestinationStats.oldest_enqueue_time:type_name -> google.protobuf.Timestamp
-	143, // 51: spillway.v1.DestinationStats.parked_until_time:type_name -> google.protobuf.Timestamp
-	36,  // 52: spillway.v1.DestinationStats.last_failure:type_name -> spillway.v1.Failure
-	143, // 53: spillway.v1.DestinationStats.stuck_since_time:type_name -> google.protobuf.Timestamp
-	143, // 54: spillway.v1.DestinationStats.enqueue_floor_time:type_name -> google.protobuf.Timestamp
-	143, // 55: spillway.v1.DestinationStats.last_overflow_time:type_name -> google.protobuf.Timestamp
-	143, // 56: spillway.v1.Failure.fail_time:type_name -> google.protobuf.Timestamp
-	144, // 57: spillway.v1.Failure.outcome:type_name -> spillway.v1.Outcome
-	4,   // 58: spillway.v1.ListDestinationStatsRequest.order:type_name -> spillway.v1.DestinationOrder
-	39,  // 59: spillway.v1.ListDestinationStatsResponse.destinations:type_name -> spillway.v1.DestinationReport
-	40,  // 60: spillway.v1.ListDestinationStatsResponse.totals:type_name -> spillway.v1.DestinationTotals
-	35,  // 61: spillway.v1.DestinationReport.stats:type_name -> spillway.v1.DestinationStats
-	43,  // 62: spillway.v1.ListDeadLettersResponse.dead_letters:type_name -> spillway.v1.DeadLetter
-	143, // 63: spillway.v1.DeadLetter.enqueue_time:type_name -> google.protobuf.Timestamp
-	143, // 64: spillway.v1.DeadLetter.dead_time:type_name -> google.protobuf.Timestamp
-	145, // 65: spillway.v1.DeadLetter.message:type_name -> spillway.v1.Message
-	46,  // 66: spillway.v1.SummarizeDeadLettersResponse.groups:type_name -> spillway.v1.DeadLetterGroup
-	43,  // 67: spillway.v1.SummarizeDeadLettersResponse.newest:type_name -> spillway.v1.DeadLetter
-	143, // 68: spillway.v1.DeadLetterGroup.first_time:type_name -> google.protobuf.Timestamp
-	143, // 69: spillway.v1.DeadLetterGroup.last_time:type_name -> google.protobuf.Timestamp
-	48,  // 70: spillway.v1.PurgeDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
-	48,  // 71: spillway.v1.RedriveDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
-	54,  // 72: spillway.v1.ListQueuesResponse.queues:type_name -> spillway.v1.WaitingQueue
-	143, // 73: spillway.v1.WaitingQueue.enqueue_time:type_name -> google.protobuf.Timestamp
-	57,  // 74: spillway.v1.ListStuckQueuesResponse.queues:type_name -> spillway.v1.StuckQueue
-	143, // 75: spillway.v1.StuckQueue.since_time:type_name -> google.protobuf.Timestamp
-	143, // 76: spillway.v1.StuckQueue.retry_time:type_name -> google.protobuf.Timestamp
-	36,  // 77: spillway.v1.StuckQueue.last_failure:type_name -> spillway.v1.Failure
-	136, // 78: spillway.v1.DeadLetterStuckQueuesRequest.stuck_min:type_name -> google.protobuf.Duration
-	64,  // 79: spillway.v1.PeekMessagesResponse.messages:type_name -> spillway.v1.PeekedMessage
-	143, // 80: spillway.v1.PeekedMessage.enqueue_time:type_name -> google.protobuf.Timestamp
-	143, // 81: spillway.v1.PeekedMessage.deliver_time:type_name -> google.protobuf.Timestamp
-	143, // 82: spillway.v1.PeekedMessage.expire_time:type_name -> google.protobuf.Timestamp
-	145, // 83: spillway.v1.PeekedMessage.message:type_name -> spillway.v1.Message
-	36,  // 84: spillway.v1.PeekedMessage.last_failure:type_name -> spillway.v1.Failure
-	5,   // 85: spillway.v1.FindMessageResponse.fate:type_name -> spillway.v1.MessageFate
-	143, // 86: spillway.v1.FindMessageResponse.enqueue_time:type_name -> google.protobuf.Timestamp
-	86,  // 87: spillway.v1.FindMessageResponse.explanation:type_name -> spillway.v1.ExplainResponse
-	143, // 88: spillway.v1.FindMessageResponse.lease_end_time:type_name -> google.protobuf.Timestamp
-	143, // 89: spillway.v1.FindMessageResponse.dead_time:type_name -> google.protobuf.Timestamp
-	71,  // 90: spillway.v1.FindMessageResponse.ways_out:type_name -> spillway.v1.WayOut
-	143, // 91: spillway.v1.FindMessageResponse.deliver_time:type_name -> google.protobuf.Timestamp
-	70,  // 92: spillway.v1.SearchMessagesResponse.messages:type_name -> spillway.v1.FoundMessage
-	69,  // 93: spillway.v1.SearchMessagesResponse.missed:type_name -> spillway.v1.MissedTarget
-	146, // 94: spillway.v1.MissedTarget.reason:type_name -> spillway.v1.DropReason
-	5,   // 95: spillway.v1.FoundMessage.fate:type_name -> spillway.v1.MessageFate
-	86,  // 96: spillway.v1.FoundMessage.explanation:type_name -> spillway.v1.ExplainResponse
-	143, // 97: spillway.v1.FoundMessage.enqueue_time:type_name -> google.protobuf.Timestamp
-	143, // 98: spillway.v1.FoundMessage.dead_time:type_name -> google.protobuf.Timestamp
-	145, // 99: spillway.v1.FoundMessage.message:type_name -> spillway.v1.Message
-	147, // 100: spillway.v1.FoundMessage.attempts:type_name -> spillway.v1.Attempt
-	148, // 101: spillway.v1.FoundMessage.delivery:type_name -> spillway.v1.Delivery
-	6,   // 102: spillway.v1.WayOut.kind:type_name -> spillway.v1.WayOutKind
-	136, // 103: spillway.v1.ParkDeliveryRequest.duration:type_name -> google.protobuf.Duration
-	84,  // 104: spillway.v1.ListGatesResponse.gates:type_name -> spillway.v1.Gate
-	7,   // 105: spillway.v1.Gate.cause:type_name -> spillway.v1.GateCause
-	143, // 106: spillway.v1.Gate.until_time:type_name -> google.protobuf.Timestamp
-	36,  // 107: spillway.v1.Gate.last_failure:type_name -> spillway.v1.Failure
-	8,   // 108: spillway.v1.ExplainResponse.cause:type_name -> spillway.v1.StallCause
-	143, // 109: spillway.v1.ExplainResponse.until_time:type_name -> google.protobuf.Timestamp
-	143, // 110: spillway.v1.ExplainResponse.drain_time:type_name -> google.protobuf.Timestamp
-	36,  // 111: spillway.v1.ExplainResponse.last_failure:type_name -> spillway.v1.Failure
-	149, // 112: spillway.v1.ExplainResponse.problems:type_name -> spillway.v1.Problem
-	89,  // 113: spillway.v1.DescribeTenantResponse.destinations:type_name -> spillway.v1.TenantDestination
-	86,  // 114: spillway.v1.TenantDestination.explanation:type_name -> spillway.v1.ExplainResponse
-	147, // 115: spillway.v1.TenantDestination.last_attempt:type_name -> spillway.v1.Attempt
-	150, // 116: spillway.v1.TenantDestination.setup:type_name -> spillway.v1.Setup
-	151, // 117: spillway.v1.TenantDestination.login:type_name -> spillway.v1.LoginStatus
-	152, // 118: spillway.v1.TenantDestination.grant:type_name -> spillway.v1.LoginGrant
-	92,  // 119: spillway.v1.ListTopTenantsResponse.tenants:type_name -> spillway.v1.TenantStats
-	153, // 120: spillway.v1.Tenant.http:type_name -> spillway.v1.Endpoint
-	14,  // 121: spillway.v1.Tenant.policy:type_name -> spillway.v1.TenantPolicy
-	133, // 122: spillway.v1.Tenant.subscriptions:type_name -> spillway.v1.Tenant.SubscriptionsEntry
-	143, // 123: spillway.v1.Tenant.disabled_time:type_name -> google.protobuf.Timestamp
-	153, // 124: spillway.v1.Subscription.http:type_name -> spillway.v1.Endpoint
-	93,  // 125: spillway.v1.PatchTenantsRequest.tenants:type_name -> spillway.v1.Tenant
-	96,  // 126: spillway.v1.PatchTenantsRequest.places:type_name -> spillway.v1.TenantPlace
-	134, // 127: spillway.v1.TenantPlace.refused:type_name -> spillway.v1.TenantPlace.RefusedEntry
-	100, // 128: spillway.v1.PatchTenantsResponse.changes:type_name -> spillway.v1.TenantChange
-	93,  // 129: spillway.v1.UpdateTenantsRequest.tenants:type_name -> spillway.v1.Tenant
-	100, // 130: spillway.v1.UpdateTenantsResponse.changes:type_name -> spillway.v1.TenantChange
-	135, // 131: spillway.v1.TenantChange.signing_secrets:type_name -> spillway.v1.TenantChange.SigningSecretsEntry
-	101, // 132: spillway.v1.TenantChange.backlog:type_name -> spillway.v1.BacklogChange
-	154, // 133: spillway.v1.TenantChange.setting_warnings:type_name -> spillway.v1.SettingWarning
-	93,  // 134: spillway.v1.GetTenantResponse.tenant:type_name -> spillway.v1.Tenant
-	93,  // 135: spillway.v1.ListTenantsResponse.tenants:type_name -> spillway.v1.Tenant
-	109, // 136: spillway.v1.Route.targets:type_name -> spillway.v1.RouteTarget
-	136, // 137: spillway.v1.Route.dedup_window:type_name -> google.protobuf.Duration
-	9,   // 138: spillway.v1.RouteTarget.over_budget:type_name -> spillway.v1.OverBudget
-	108, // 139: spillway.v1.CreateRouteRequest.route:type_name -> spillway.v1.Route
-	108, // 140: spillway.v1.CreateRouteResponse.route:type_name -> spillway.v1.Route
-	108, // 141: spillway.v1.UpdateRouteRequest.route:type_name -> spillway.v1.Route
-	108, // 142: spillway.v1.UpdateRouteResponse.route:type_name -> spillway.v1.Route
-	10,  // 143: spillway.v1.ValidateDefinitionsRequest.destinations:type_name -> spillway.v1.Destination
-	108, // 144: spillway.v1.ValidateDefinitionsRequest.routes:type_name -> spillway.v1.Route
-	116, // 145: spillway.v1.ValidateDefinitionsResponse.verdicts:type_name -> spillway.v1.DefinitionVerdict
-	17,  // 146: spillway.v1.DefinitionVerdict.http:type_name -> spillway.v1.HttpTarget
-	108, // 147: spillway.v1.GetRouteResponse.route:type_name -> spillway.v1.Route
-	108, // 148: spillway.v1.ListRoutesResponse.routes:type_name -> spillway.v1.Route
-	125, // 149: spillway.v1.ColocateRouteResponse.colocations:type_name -> spillway.v1.Colocation
-	14,  // 150: spillway.v1.DeliveryPolicy.TenantsEntry.value:type_name -> spillway.v1.TenantPolicy
-	155, // 151: spillway.v1.DeliveryPolicy.NeedsEntry.value:type_name -> spillway.v1.Need
-	3,   // 152: spillway.v1.HttpTarget.StatusesEntry.value:type_name -> spillway.v1.StatusOutcome
-	94,  // 153: spillway.v1.Tenant.SubscriptionsEntry.value:type_name -> spillway.v1.Subscription
-	18,  // 154: spillway.v1.AdminService.CreateDestination:input_type -> spillway.v1.CreateDestinationRequest
-	20,  // 155: spillway.v1.AdminService.UpdateDestination:input_type -> spillway.v1.UpdateDestinationRequest
-	22,  // 156: spillway.v1.AdminService.UpdateDestinations:input_type -> spillway.v1.UpdateDestinationsRequest
-	25,  // 157: spillway.v1.AdminService.DeleteDestination:input_type -> spillway.v1.DeleteDestinationRequest
-	27,  // 158: spillway.v1.AdminService.GetDestination:input_type -> spillway.v1.GetDestinationRequest
-	29,  // 159: spillway.v1.AdminService.ListDestinations:input_type -> spillway.v1.ListDestinationsRequest
-	33,  // 160: spillway.v1.AdminService.GetDestinationStats:input_type -> spillway.v1.GetDestinationStatsRequest
-	31,  // 161: spillway.v1.AdminService.GetWatermark:input_type -> spillway.v1.GetWatermarkRequest
-	37,  // 162: spillway.v1.AdminService.ListDestinationStats:input_type -> spillway.v1.ListDestinationStatsRequest
-	41,  // 163: spillway.v1.AdminService.ListDeadLetters:input_type -> spillway.v1.ListDeadLettersRequest
-	44,  // 164: spillway.v1.AdminService.SummarizeDeadLetters:input_type -> spillway.v1.SummarizeDeadLettersRequest
-	47,  // 165: spillway.v1.AdminService.PurgeDeadLetters:input_type -> spillway.v1.PurgeDeadLettersRequest
-	50,  // 166: spillway.v1.AdminService.RedriveDeadLetters:input_type -> spillway.v1.RedriveDeadLettersRequest
-	52,  // 167: spillway.v1.AdminService.ListQueues:input_type -> spillway.v1.ListQueuesRequest
-	55,  // 168: spillway.v1.AdminService.ListStuckQueues:input_type -> spillway.v1.ListStuckQueuesRequest
-	58,  // 169: spillway.v1.AdminService.RetryStuckQueues:input_type -> spillway.v1.RetryStuckQueuesRequest
-	60,  // 170: spillway.v1.AdminService.DeadLetterStuckQueues:input_type -> spillway.v1.DeadLetterStuckQueuesRequest
-	62,  // 171: spillway.v1.AdminService.PeekMessages:input_type -> spillway.v1.PeekMessagesRequest
-	65,  // 172: spillway.v1.AdminService.FindMessage:input_type -> spillway.v1.FindMessageRequest
-	67,  // 173: spillway.v1.AdminService.SearchMessages:input_type -> spillway.v1.SearchMessagesRequest
-	72,  // 174: spillway.v1.AdminService.PurgeMessages:input_type -> spillway.v1.PurgeMessagesRequest
-	74,  // 175: spillway.v1.AdminService.PauseDelivery:input_type -> spillway.v1.PauseDeliveryRequest
-	76,  // 176: spillway.v1.AdminService.ResumeDelivery:input_type -> spillway.v1.ResumeDeliveryRequest
-	78,  // 177: spillway.v1.AdminService.ParkDelivery:input_type -> spillway.v1.ParkDeliveryRequest
-	80,  // 178: spillway.v1.AdminService.UnparkDelivery:input_type -> spillway.v1.UnparkDeliveryRequest
-	82,  // 179: spillway.v1.AdminService.ListGates:input_type -> spillway.v1.ListGatesRequest
-	85,  // 180: spillway.v1.AdminService.Explain:input_type -> spillway.v1.ExplainRequest
-	90,  // 181: spillway.v1.AdminService.ListTopTenants:input_type -> spillway.v1.ListTopTenantsRequest
-	87,  // 182: spillway.v1.AdminService.DescribeTenant:input_type -> spillway.v1.DescribeTenantRequest
-	156, // 183: spillway.v1.AdminService.SearchTenants:input_type -> spillway.v1.SearchTenantsRequest
-	157, // 184: spillway.v1.AdminService.ListEventNames:input_type -> spillway.v1.ListEventNamesRequest
-	158, // 185: spillway.v1.AdminService.ListSettingWarnings:input_type -> spillway.v1.ListSettingWarningsRequest
-	95,  // 186: spillway.v1.AdminService.PatchTenants:input_type -> spillway.v1.PatchTenantsRequest
-	98,  // 187: spillway.v1.AdminService.UpdateTenants:input_type -> spillway.v1.UpdateTenantsRequest
-	102, // 188: spillway.v1.AdminService.DeleteTenants:input_type -> spillway.v1.DeleteTenantsRequest
-	104, // 189: spillway.v1.AdminService.GetTenant:input_type -> spillway.v1.GetTenantRequest
-	106, // 190: spillway.v1.AdminService.ListTenants:input_type -> spillway.v1.ListTenantsRequest
-	159, // 191: spillway.v1.AdminService.RecordAttempts:input_type -> spillway.v1.RecordAttemptsRequest
-	160, // 192: spillway.v1.AdminService.SwapLoginState:input_type -> spillway.v1.SwapLoginStateRequest
-	161, // 193: spillway.v1.AdminService.BeginLogin:input_type -> spillway.v1.BeginLoginRequest
-	162, // 194: spillway.v1.AdminService.FinishLogin:input_type -> spillway.v1.FinishLoginRequest
-	163, // 195: spillway.v1.AdminService.ExchangeLoginCodes:input_type -> spillway.v1.ExchangeLoginCodesRequest
-	164, // 196: spillway.v1.AdminService.ListAttempts:input_type -> spillway.v1.ListAttemptsRequest
-	165, // 197: spillway.v1.AdminService.ListDeliveries:input_type -> spillway.v1.ListDeliveriesRequest
-	166, // 198: spillway.v1.AdminService.ListDeliveryCounts:input_type -> spillway.v1.ListDeliveryCountsRequest
-	167, // 199: spillway.v1.AdminService.GetHistory:input_type -> spillway.v1.GetHistoryRequest
-	168, // 200: spillway.v1.AdminService.ReplayMessages:input_type -> spillway.v1.ReplayMessagesRequest
-	169, // 201: spillway.v1.AdminService.SendTestEvent:input_type -> spillway.v1.SendTestEventRequest
-	170, // 202: spillway.v1.AdminService.Erase:input_type -> spillway.v1.EraseRequest
-	171, // 203: spillway.v1.AdminService.GetErasures:input_type -> spillway.v1.GetErasuresRequest
-	172, // 204: spillway.v1.AdminService.ListErasures:input_type -> spillway.v1.ListErasuresRequest
-	173, // 205: spillway.v1.AdminService.LiftSuppressions:input_type -> spillway.v1.LiftSuppressionsRequest
-	110, // 206: spillway.v1.AdminService.CreateRoute:input_type -> spillway.v1.CreateRouteRequest
-	112, // 207: spillway.v1.AdminService.UpdateRoute:input_type -> spillway.v1.UpdateRouteRequest
-	117, // 208: spillway.v1.AdminService.GetRoute:input_type -> spillway.v1.GetRouteRequest
-	119, // 209: spillway.v1.AdminService.ListRoutes:input_type -> spillway.v1.ListRoutesRequest
-	121, // 210: spillway.v1.AdminService.DeleteRoute:input_type -> spillway.v1.DeleteRouteRequest
-	123, // 211: spillway.v1.AdminService.ColocateRoute:input_type -> spillway.v1.ColocateRouteRequest
-	114, // 212: spillway.v1.AdminService.ValidateDefinitions:input_type -> spillway.v1.ValidateDefinitionsRequest
-	174, // 213: spillway.v1.AdminService.RotateSigningSecret:input_type -> spillway.v1.RotateSigningSecretRequest
-	175, // 214: spillway.v1.AdminService.CreateToken:input_type -> spillway.v1.CreateTokenRequest
-	176, // 215: spillway.v1.AdminService.CreatePortalLink:input_type -> spillway.v1.CreatePortalLinkRequest
-	177, // 216: spillway.v1.AdminService.ListTokens:input_type -> spillway.v1.ListTokensRequest
-	178, // 217: spillway.v1.AdminService.RevokeToken:input_type -> spillway.v1.RevokeTokenRequest
-	179, // 218: spillway.v1.AdminService.GetCaller:input_type -> spillway.v1.GetCallerRequest
-	19,  // 219: spillway.v1.AdminService.CreateDestination:output_type -> spillway.v1.CreateDestinationResponse
-	21,  // 220: spillway.v1.AdminService.UpdateDestination:output_type -> spillway.v1.UpdateDestinationResponse
-	23,  // 221: spillway.v1.AdminService.UpdateDestinations:output_type -> spillway.v1.UpdateDestinationsResponse
-	26,  // 222: spillway.v1.AdminService.DeleteDestination:output_type -> spillway.v1.DeleteDestinationResponse
-	28,  // 223: spillway.v1.AdminService.GetDestination:output_type -> spillway.v1.GetDestinationResponse
-	30,  // 224: spillway.v1.AdminService.ListDestinations:output_type -> spillway.v1.ListDestinationsResponse
-	34,  // 225: spillway.v1.AdminService.GetDestinationStats:output_type -> spillway.v1.GetDestinationStatsResponse
-	32,  // 226: spillway.v1.AdminService.GetWatermark:output_type -> spillway.v1.GetWatermarkResponse
-	38,  // 227: spillway.v1.AdminService.ListDestinationStats:output_type -> spillway.v1.ListDestinationStatsResponse
-	42,  // 228: spillway.v1.AdminService.ListDeadLetters:output_type -> spillway.v1.ListDeadLettersResponse
-	45,  // 229: spillway.v1.AdminService.SummarizeDeadLetters:output_type -> spillway.v1.SummarizeDeadLettersResponse
-	49,  // 230: spillway.v1.AdminService.PurgeDeadLetters:output_type -> spillway.v1.PurgeDeadLettersResponse
-	51,  // 231: spillway.v1.AdminService.RedriveDeadLetters:output_type -> spillway.v1.RedriveDeadLettersResponse
-	53,  // 232: spillway.v1.AdminService.ListQueues:output_type -> spillway.v1.ListQueuesResponse
-	56,  // 233: spillway.v1.AdminService.ListStuckQueues:output_type -> spillway.v1.ListStuckQueuesResponse
-	59,  // 234: spillway.v1.AdminService.RetryStuckQueues:output_type -> spillway.v1.RetryStuckQueuesResponse
-	61,  // 235: spillway.v1.AdminService.DeadLetterStuckQueues:output_type -> spillway.v1.DeadLetterStuckQueuesResponse
-	63,  // 236: spillway.v1.AdminService.PeekMessages:output_type -> spillway.v1.PeekMessagesResponse
-	66,  // 237: spillway.v1.AdminService.FindMessage:output_type -> spillway.v1.FindMessageResponse
-	68,  // 238: spillway.v1.AdminService.SearchMessages:output_type -> spillway.v1.SearchMessagesResponse
-	73,  // 239: spillway.v1.AdminService.PurgeMessages:output_type -> spillway.v1.PurgeMessagesResponse
-	75,  // 240: spillway.v1.AdminService.PauseDelivery:output_type -> spillway.v1.PauseDeliveryResponse
-	77,  // 241: spillway.v1.AdminService.ResumeDelivery:output_type -> spillway.v1.ResumeDeliveryResponse
-	79,  // 242: spillway.v1.AdminService.ParkDelivery:output_type -> spillway.v1.ParkDeliveryResponse
-	81,  // 243: spillway.v1.AdminService.UnparkDelivery:output_type -> spillway.v1.UnparkDeliveryResponse
-	83,  // 244: spillway.v1.AdminService.ListGates:output_type -> spillway.v1.ListGatesResponse
-	86,  // 245: spillway.v1.AdminService.Explain:output_type -> spillway.v1.ExplainResponse
-	91,  // 246: spillway.v1.AdminService.ListTopTenants:output_type -> spillway.v1.ListTopTenantsResponse
-	88,  // 247: spillway.v1.AdminService.DescribeTenant:output_type -> spillway.v1.DescribeTenantResponse
-	180, // 248: spillway.v1.AdminService.SearchTenants:output_type -> spillway.v1.SearchTenantsResponse
-	181, // 249: spillway.v1.AdminService.ListEventNames:output_type -> spillway.v1.ListEventNamesResponse
-	182, // 250: spillway.v1.AdminService.ListSettingWarnings:output_type -> spillway.v1.ListSettingWarningsResponse
-	97,  // 251: spillway.v1.AdminService.PatchTenants:output_type -> spillway.v1.PatchTenantsResponse
-	99,  // 252: spillway.v1.AdminService.UpdateTenants:output_type -> spillway.v1.UpdateTenantsResponse
-	103, // 253: spillway.v1.AdminService.DeleteTenants:output_type -> spillway.v1.DeleteTenantsResponse
-	105, // 254: spillway.v1.AdminService.GetTenant:output_type -> spillway.v1.GetTenantResponse
-	107, // 255: spillway.v1.AdminService.ListTenants:output_type -> spillway.v1.ListTenantsResponse
-	183, // 256: spillway.v1.AdminService.RecordAttempts:output_type -> spillway.v1.RecordAttemptsResponse
-	184, // 257: spillway.v1.AdminService.SwapLoginState:output_type -> spillway.v1.SwapLoginStateResponse
-	185, // 258: spillway.v1.AdminService.BeginLogin:output_type -> spillway.v1.BeginLoginResponse
-	186, // 259: spillway.v1.AdminService.FinishLogin:output_type -> spillway.v1.FinishLoginResponse
-	187, // 260: spillway.v1.AdminService.ExchangeLoginCodes:output_type -> spillway.v1.ExchangeLoginCodesResponse
-	188, // 261: spillway.v1.AdminService.ListAttempts:output_type -> spillway.v1.ListAttemptsResponse
-	189, // 262: spillway.v1.AdminService.ListDeliveries:output_type -> spillway.v1.ListDeliveriesResponse
-	190, // 263: spillway.v1.AdminService.ListDeliveryCounts:output_type -> spillway.v1.ListDeliveryCountsResponse
-	191, // 264: spillway.v1.AdminService.GetHistory:output_type -> spillway.v1.GetHistoryResponse
-	192, // 265: spillway.v1.AdminService.ReplayMessages:output_type -> spillway.v1.ReplayMessagesResponse
-	193, // 266: spillway.v1.AdminService.SendTestEvent:output_type -> spillway.v1.SendTestEventResponse
-	194, // 267: spillway.v1.AdminService.Erase:output_type -> spillway.v1.EraseResponse
-	195, // 268: spillway.v1.AdminService.GetErasures:output_type -> spillway.v1.GetErasuresResponse
-	196, // 269: spillway.v1.AdminService.ListErasures:output_type -> spillway.v1.ListErasuresResponse
-	197, // 270: spillway.v1.AdminService.LiftSuppressions:output_type -> spillway.v1.LiftSuppressionsResponse
-	111, // 271: spillway.v1.AdminService.CreateRoute:output_type -> spillway.v1.CreateRouteResponse
-	113, // 272: spillway.v1.AdminService.UpdateRoute:output_type -> spillway.v1.UpdateRouteResponse
-	118, // 273: spillway.v1.AdminService.GetRoute:output_type -> spillway.v1.GetRouteResponse
-	120, // 274: spillway.v1.AdminService.ListRoutes:output_type -> spillway.v1.ListRoutesResponse
-	122, // 275: spillway.v1.AdminService.DeleteRoute:output_type -> spillway.v1.DeleteRouteResponse
-	124, // 276: spillway.v1.AdminService.ColocateRoute:output_type -> spillway.v1.ColocateRouteResponse
-	115, // 277: spillway.v1.AdminService.ValidateDefinitions:output_type -> spillway.v1.ValidateDefinitionsResponse
-	198, // 278: spillway.v1.AdminService.RotateSigningSecret:output_type -> spillway.v1.RotateSigningSecretResponse
-	199, // 279: spillway.v1.AdminService.CreateToken:output_type -> spillway.v1.CreateTokenResponse
-	200, // 280: spillway.v1.AdminService.CreatePortalLink:output_type -> spillway.v1.CreatePortalLinkResponse
-	201, // 281: spillway.v1.AdminService.ListTokens:output_type -> spillway.v1.ListTokensResponse
-	202, // 282: spillway.v1.AdminService.RevokeToken:output_type -> spillway.v1.RevokeTokenResponse
-	203, // 283: spillway.v1.AdminService.GetCaller:output_type -> spillway.v1.GetCallerResponse
-	219, // [219:284] is the sub-list for method output_type
-	154, // [154:219] is the sub-list for method input_type
-	154, // [154:154] is the sub-list for extension type_name
-	154, // [154:154] is the sub-list for extension extendee
-	0,   // [0:154] is the sub-list for field type_name
+	33,  // 48: spillway.v1.GetWatermarkResponse.watermarks:type_name -> spillway.v1.Watermark
+	144, // 49: spillway.v1.Watermark.watermark_time:type_name -> google.protobuf.Timestamp
+	144, // 50: spillway.v1.Watermark.last_loss_time:type_name -> google.protobuf.Timestamp
+	36,  // 51: spillway.v1.GetDestinationStatsResponse.stats:type_name -> spillway.v1.DestinationStats
+	144, // 52: spillway.v1.DestinationStats.oldest_enqueue_time:type_name -> google.protobuf.Timestamp
+	144, // 53: spillway.v1.DestinationStats.parked_until_time:type_name -> google.protobuf.Timestamp
+	37,  // 54: spillway.v1.DestinationStats.last_failure:type_name -> spillway.v1.Failure
+	144, // 55: spillway.v1.DestinationStats.stuck_since_time:type_name -> google.protobuf.Timestamp
+	144, // 56: spillway.v1.DestinationStats.enqueue_floor_time:type_name -> google.protobuf.Timestamp
+	144, // 57: spillway.v1.DestinationStats.last_overflow_time:type_name -> google.protobuf.Timestamp
+	144, // 58: spillway.v1.Failure.fail_time:type_name -> google.protobuf.Timestamp
+	145, // 59: spillway.v1.Failure.outcome:type_name -> spillway.v1.Outcome
+	4,   // 60: spillway.v1.ListDestinationStatsRequest.order:type_name -> spillway.v1.DestinationOrder
+	40,  // 61: spillway.v1.ListDestinationStatsResponse.destinations:type_name -> spillway.v1.DestinationReport
+	41,  // 62: spillway.v1.ListDestinationStatsResponse.totals:type_name -> spillway.v1.DestinationTotals
+	36,  // 63: spillway.v1.DestinationReport.stats:type_name -> spillway.v1.DestinationStats
+	44,  // 64: spillway.v1.ListDeadLettersResponse.dead_letters:type_name -> spillway.v1.DeadLetter
+	144, // 65: spillway.v1.DeadLetter.enqueue_time:type_name -> google.protobuf.Timestamp
+	144, // 66: spillway.v1.DeadLetter.dead_time:type_name -> google.protobuf.Timestamp
+	146, // 67: spillway.v1.DeadLetter.message:type_name -> spillway.v1.Message
+	47,  // 68: spillway.v1.SummarizeDeadLettersResponse.groups:type_name -> spillway.v1.DeadLetterGroup
+	44,  // 69: spillway.v1.SummarizeDeadLettersResponse.newest:type_name -> spillway.v1.DeadLetter
+	144, // 70: spillway.v1.DeadLetterGroup.first_time:type_name -> google.protobuf.Timestamp
+	144, // 71: spillway.v1.DeadLetterGroup.last_time:type_name -> google.protobuf.Timestamp
+	49,  // 72: spillway.v1.PurgeDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
+	49,  // 73: spillway.v1.RedriveDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
+	55,  // 74: spillway.v1.ListQueuesResponse.queues:type_name -> spillway.v1.WaitingQueue
+	144, // 75: spillway.v1.WaitingQueue.enqueue_time:type_name -> google.protobuf.Timestamp
+	58,  // 76: spillway.v1.ListStuckQueuesResponse.queues:type_name -> spillway.v1.StuckQueue
+	144, // 77: spillway.v1.StuckQueue.since_time:type_name -> google.protobuf.Timestamp
+	144, // 78: spillway.v1.StuckQueue.retry_time:type_name -> google.protobuf.Timestamp
+	37,  // 79: spillway.v1.StuckQueue.last_failure:type_name -> spillway.v1.Failure
+	137, // 80: spillway.v1.DeadLetterStuckQueuesRequest.stuck_min:type_name -> google.protobuf.Duration
+	65,  // 81: spillway.v1.PeekMessagesResponse.messages:type_name -> spillway.v1.PeekedMessage
+	144, // 82: spillway.v1.PeekedMessage.enqueue_time:type_name -> google.protobuf.Timestamp
+	144, // 83: spillway.v1.PeekedMessage.deliver_time:type_name -> google.protobuf.Timestamp
+	144, // 84: spillway.v1.PeekedMessage.expire_time:type_name -> google.protobuf.Timestamp
+	146, // 85: spillway.v1.PeekedMessage.message:type_name -> spillway.v1.Message
+	37,  // 86: spillway.v1.PeekedMessage.last_failure:type_name -> spillway.v1.Failure
+	5,   // 87: spillway.v1.FindMessageResponse.fate:type_name -> spillway.v1.MessageFate
+	144, // 88: spillway.v1.FindMessageResponse.enqueue_time:type_name -> google.protobuf.Timestamp
+	87,  // 89: spillway.v1.FindMessageResponse.explanation:type_name -> spillway.v1.ExplainResponse
+	144, // 90: spillway.v1.FindMessageResponse.lease_end_time:type_name -> google.protobuf.Timestamp
+	144, // 91: spillway.v1.FindMessageResponse.dead_time:type_name -> google.protobuf.Timestamp
+	72,  // 92: spillway.v1.FindMessageResponse.ways_out:type_name -> spillway.v1.WayOut
+	144, // 93: spillway.v1.FindMessageResponse.deliver_time:type_name -> google.protobuf.Timestamp
+	71,  // 94: spillway.v1.SearchMessagesResponse.messages:type_name -> spillway.v1.FoundMessage
+	70,  // 95: spillway.v1.SearchMessagesResponse.missed:type_name -> spillway.v1.MissedTarget
+	147, // 96: spillway.v1.MissedTarget.reason:type_name -> spillway.v1.DropReason
+	5,   // 97: spillway.v1.FoundMessage.fate:type_name -> spillway.v1.MessageFate
+	87,  // 98: spillway.v1.FoundMessage.explanation:type_name -> spillway.v1.ExplainResponse
+	144, // 99: spillway.v1.FoundMessage.enqueue_time:type_name -> google.protobuf.Timestamp
+	144, // 100: spillway.v1.FoundMessage.dead_time:type_name -> google.protobuf.Timestamp
+	146, // 101: spillway.v1.FoundMessage.message:type_name -> spillway.v1.Message
+	148, // 102: spillway.v1.FoundMessage.attempts:type_name -> spillway.v1.Attempt
+	149, // 103: spillway.v1.FoundMessage.delivery:type_name -> spillway.v1.Delivery
+	6,   // 104: spillway.v1.WayOut.kind:type_name -> spillway.v1.WayOutKind
+	137, // 105: spillway.v1.ParkDeliveryRequest.duration:type_name -> google.protobuf.Duration
+	85,  // 106: spillway.v1.ListGatesResponse.gates:type_name -> spillway.v1.Gate
+	7,   // 107: spillway.v1.Gate.cause:type_name -> spillway.v1.GateCause
+	144, // 108: spillway.v1.Gate.until_time:type_name -> google.protobuf.Timestamp
+	37,  // 109: spillway.v1.Gate.last_failure:type_name -> spillway.v1.Failure
+	8,   // 110: spillway.v1.ExplainResponse.cause:type_name -> spillway.v1.StallCause
+	144, // 111: spillway.v1.ExplainResponse.until_time:type_name -> google.protobuf.Timestamp
+	144, // 112: spillway.v1.ExplainResponse.drain_time:type_name -> google.protobuf.Timestamp
+	37,  // 113: spillway.v1.ExplainResponse.last_failure:type_name -> spillway.v1.Failure
+	150, // 114: spillway.v1.ExplainResponse.problems:type_name -> spillway.v1.Problem
+	90,  // 115: spillway.v1.DescribeTenantResponse.destinations:type_name -> spillway.v1.TenantDestination
+	87,  // 116: spillway.v1.TenantDestination.explanation:type_name -> spillway.v1.ExplainResponse
+	148, // 117: spillway.v1.TenantDestination.last_attempt:type_name -> spillway.v1.Attempt
+	151, // 118: spillway.v1.TenantDestination.setup:type_name -> spillway.v1.Setup
+	152, // 119: spillway.v1.TenantDestination.login:type_name -> spillway.v1.LoginStatus
+	153, // 120: spillway.v1.TenantDestination.grant:type_name -> spillway.v1.LoginGrant
+	93,  // 121: spillway.v1.ListTopTenantsResponse.tenants:type_name -> spillway.v1.TenantStats
+	154, // 122: spillway.v1.Tenant.http:type_name -> spillway.v1.Endpoint
+	14,  // 123: spillway.v1.Tenant.policy:type_name -> spillway.v1.TenantPolicy
+	134, // 124: spillway.v1.Tenant.subscriptions:type_name -> spillway.v1.Tenant.SubscriptionsEntry
+	144, // 125: spillway.v1.Tenant.disabled_time:type_name -> google.protobuf.Timestamp
+	154, // 126: spillway.v1.Subscription.http:type_name -> spillway.v1.Endpoint
+	94,  // 127: spillway.v1.PatchTenantsRequest.tenants:type_name -> spillway.v1.Tenant
+	97,  // 128: spillway.v1.PatchTenantsRequest.places:type_name -> spillway.v1.TenantPlace
+	135, // 129: spillway.v1.TenantPlace.refused:type_name -> spillway.v1.TenantPlace.RefusedEntry
+	101, // 130: spillway.v1.PatchTenantsResponse.changes:type_name -> spillway.v1.TenantChange
+	94,  // 131: spillway.v1.UpdateTenantsRequest.tenants:type_name -> spillway.v1.Tenant
+	101, // 132: spillway.v1.UpdateTenantsResponse.changes:type_name -> spillway.v1.TenantChange
+	136, // 133: spillway.v1.TenantChange.signing_secrets:type_name -> spillway.v1.TenantChange.SigningSecretsEntry
+	102, // 134: spillway.v1.TenantChange.backlog:type_name -> spillway.v1.BacklogChange
+	155, // 135: spillway.v1.TenantChange.setting_warnings:type_name -> spillway.v1.SettingWarning
+	94,  // 136: spillway.v1.GetTenantResponse.tenant:type_name -> spillway.v1.Tenant
+	94,  // 137: spillway.v1.ListTenantsResponse.tenants:type_name -> spillway.v1.Tenant
+	110, // 138: spillway.v1.Route.targets:type_name -> spillway.v1.RouteTarget
+	137, // 139: spillway.v1.Route.dedup_window:type_name -> google.protobuf.Duration
+	9,   // 140: spillway.v1.RouteTarget.over_budget:type_name -> spillway.v1.OverBudget
+	109, // 141: spillway.v1.CreateRouteRequest.route:type_name -> spillway.v1.Route
+	109, // 142: spillway.v1.CreateRouteResponse.route:type_name -> spillway.v1.Route
+	109, // 143: spillway.v1.UpdateRouteRequest.route:type_name -> spillway.v1.Route
+	109, // 144: spillway.v1.UpdateRouteResponse.route:type_name -> spillway.v1.Route
+	10,  // 145: spillway.v1.ValidateDefinitionsRequest.destinations:type_name -> spillway.v1.Destination
+	109, // 146: spillway.v1.ValidateDefinitionsRequest.routes:type_name -> spillway.v1.Route
+	117, // 147: spillway.v1.ValidateDefinitionsResponse.verdicts:type_name -> spillway.v1.DefinitionVerdict
+	17,  // 148: spillway.v1.DefinitionVerdict.http:type_name -> spillway.v1.HttpTarget
+	109, // 149: spillway.v1.GetRouteResponse.route:type_name -> spillway.v1.Route
+	109, // 150: spillway.v1.ListRoutesResponse.routes:type_name -> spillway.v1.Route
+	126, // 151: spillway.v1.ColocateRouteResponse.colocations:type_name -> spillway.v1.Colocation
+	14,  // 152: spillway.v1.DeliveryPolicy.TenantsEntry.value:type_name -> spillway.v1.TenantPolicy
+	156, // 153: spillway.v1.DeliveryPolicy.NeedsEntry.value:type_name -> spillway.v1.Need
+	3,   // 154: spillway.v1.HttpTarget.StatusesEntry.value:type_name -> spillway.v1.StatusOutcome
+	95,  // 155: spillway.v1.Tenant.SubscriptionsEntry.value:type_name -> spillway.v1.Subscription
+	18,  // 156: spillway.v1.AdminService.CreateDestination:input_type -> spillway.v1.CreateDestinationRequest
+	20,  // 157: spillway.v1.AdminService.UpdateDestination:input_type -> spillway.v1.UpdateDestinationRequest
+	22,  // 158: spillway.v1.AdminService.UpdateDestinations:input_type -> spillway.v1.UpdateDestinationsRequest
+	25,  // 159: spillway.v1.AdminService.DeleteDestination:input_type -> spillway.v1.DeleteDestinationRequest
+	27,  // 160: spillway.v1.AdminService.GetDestination:input_type -> spillway.v1.GetDestinationRequest
+	29,  // 161: spillway.v1.AdminService.ListDestinations:input_type -> spillway.v1.ListDestinationsRequest
+	34,  // 162: spillway.v1.AdminService.GetDestinationStats:input_type -> spillway.v1.GetDestinationStatsRequest
+	31,  // 163: spillway.v1.AdminService.GetWatermark:input_type -> spillway.v1.GetWatermarkRequest
+	38,  // 164: spillway.v1.AdminService.ListDestinationStats:input_type -> spillway.v1.ListDestinationStatsRequest
+	42,  // 165: spillway.v1.AdminService.ListDeadLetters:input_type -> spillway.v1.ListDeadLettersRequest
+	45,  // 166: spillway.v1.AdminService.SummarizeDeadLetters:input_type -> spillway.v1.SummarizeDeadLettersRequest
+	48,  // 167: spillway.v1.AdminService.PurgeDeadLetters:input_type -> spillway.v1.PurgeDeadLettersRequest
+	51,  // 168: spillway.v1.AdminService.RedriveDeadLetters:input_type -> spillway.v1.RedriveDeadLettersRequest
+	53,  // 169: spillway.v1.AdminService.ListQueues:input_type -> spillway.v1.ListQueuesRequest
+	56,  // 170: spillway.v1.AdminService.ListStuckQueues:input_type -> spillway.v1.ListStuckQueuesRequest
+	59,  // 171: spillway.v1.AdminService.RetryStuckQueues:input_type -> spillway.v1.RetryStuckQueuesRequest
+	61,  // 172: spillway.v1.AdminService.DeadLetterStuckQueues:input_type -> spillway.v1.DeadLetterStuckQueuesRequest
+	63,  // 173: spillway.v1.AdminService.PeekMessages:input_type -> spillway.v1.PeekMessagesRequest
+	66,  // 174: spillway.v1.AdminService.FindMessage:input_type -> spillway.v1.FindMessageRequest
+	68,  // 175: spillway.v1.AdminService.SearchMessages:input_type -> spillway.v1.SearchMessagesRequest
+	73,  // 176: spillway.v1.AdminService.PurgeMessages:input_type -> spillway.v1.PurgeMessagesRequest
+	75,  // 177: spillway.v1.AdminService.PauseDelivery:input_type -> spillway.v1.PauseDeliveryRequest
+	77,  // 178: spillway.v1.AdminService.ResumeDelivery:input_type -> spillway.v1.ResumeDeliveryRequest
+	79,  // 179: spillway.v1.AdminService.ParkDelivery:input_type -> spillway.v1.ParkDeliveryRequest
+	81,  // 180: spillway.v1.AdminService.UnparkDelivery:input_type -> spillway.v1.UnparkDeliveryRequest
+	83,  // 181: spillway.v1.AdminService.ListGates:input_type -> spillway.v1.ListGatesRequest
+	86,  // 182: spillway.v1.AdminService.Explain:input_type -> spillway.v1.ExplainRequest
+	91,  // 183: spillway.v1.AdminService.ListTopTenants:input_type -> spillway.v1.ListTopTenantsRequest
+	88,  // 184: spillway.v1.AdminService.DescribeTenant:input_type -> spillway.v1.DescribeTenantRequest
+	157, // 185: spillway.v1.AdminService.SearchTenants:input_type -> spillway.v1.SearchTenantsRequest
+	158, // 186: spillway.v1.AdminService.ListEventNames:input_type -> spillway.v1.ListEventNamesRequest
+	159, // 187: spillway.v1.AdminService.ListSettingWarnings:input_type -> spillway.v1.ListSettingWarningsRequest
+	96,  // 188: spillway.v1.AdminService.PatchTenants:input_type -> spillway.v1.PatchTenantsRequest
+	99,  // 189: spillway.v1.AdminService.UpdateTenants:input_type -> spillway.v1.UpdateTenantsRequest
+	103, // 190: spillway.v1.AdminService.DeleteTenants:input_type -> spillway.v1.DeleteTenantsRequest
+	105, // 191: spillway.v1.AdminService.GetTenant:input_type -> spillway.v1.GetTenantRequest
+	107, // 192: spillway.v1.AdminService.ListTenants:input_type -> spillway.v1.ListTenantsRequest
+	160, // 193: spillway.v1.AdminService.RecordAttempts:input_type -> spillway.v1.RecordAttemptsRequest
+	161, // 194: spillway.v1.AdminService.SwapLoginState:input_type -> spillway.v1.SwapLoginStateRequest
+	162, // 195: spillway.v1.AdminService.BeginLogin:input_type -> spillway.v1.BeginLoginRequest
+	163, // 196: spillway.v1.AdminService.FinishLogin:input_type -> spillway.v1.FinishLoginRequest
+	164, // 197: spillway.v1.AdminService.ExchangeLoginCodes:input_type -> spillway.v1.ExchangeLoginCodesRequest
+	165, // 198: spillway.v1.AdminService.ListAttempts:input_type -> spillway.v1.ListAttemptsRequest
+	166, // 199: spillway.v1.AdminService.ListDeliveries:input_type -> spillway.v1.ListDeliveriesRequest
+	167, // 200: spillway.v1.AdminService.ListDeliveryCounts:input_type -> spillway.v1.ListDeliveryCountsRequest
+	168, // 201: spillway.v1.AdminService.GetHistory:input_type -> spillway.v1.GetHistoryRequest
+	169, // 202: spillway.v1.AdminService.ReplayMessages:input_type -> spillway.v1.ReplayMessagesRequest
+	170, // 203: spillway.v1.AdminService.SendTestEvent:input_type -> spillway.v1.SendTestEventRequest
+	171, // 204: spillway.v1.AdminService.Erase:input_type -> spillway.v1.EraseRequest
+	172, // 205: spillway.v1.AdminService.GetErasures:input_type -> spillway.v1.GetErasuresRequest
+	173, // 206: spillway.v1.AdminService.ListErasures:input_type -> spillway.v1.ListErasuresRequest
+	174, // 207: spillway.v1.AdminService.LiftSuppressions:input_type -> spillway.v1.LiftSuppressionsRequest
+	111, // 208: spillway.v1.AdminService.CreateRoute:input_type -> spillway.v1.CreateRouteRequest
+	113, // 209: spillway.v1.AdminService.UpdateRoute:input_type -> spillway.v1.UpdateRouteRequest
+	118, // 210: spillway.v1.AdminService.GetRoute:input_type -> spillway.v1.GetRouteRequest
+	120, // 211: spillway.v1.AdminService.ListRoutes:input_type -> spillway.v1.ListRoutesRequest
+	122, // 212: spillway.v1.AdminService.DeleteRoute:input_type -> spillway.v1.DeleteRouteRequest
+	124, // 213: spillway.v1.AdminService.ColocateRoute:input_type -> spillway.v1.ColocateRouteRequest
+	115, // 214: spillway.v1.AdminService.ValidateDefinitions:input_type -> spillway.v1.ValidateDefinitionsRequest
+	175, // 215: spillway.v1.AdminService.RotateSigningSecret:input_type -> spillway.v1.RotateSigningSecretRequest
+	176, // 216: spillway.v1.AdminService.CreateToken:input_type -> spillway.v1.CreateTokenRequest
+	177, // 217: spillway.v1.AdminService.CreatePortalLink:input_type -> spillway.v1.CreatePortalLinkRequest
+	178, // 218: spillway.v1.AdminService.ListTokens:input_type -> spillway.v1.ListTokensRequest
+	179, // 219: spillway.v1.AdminService.RevokeToken:input_type -> spillway.v1.RevokeTokenRequest
+	180, // 220: spillway.v1.AdminService.GetCaller:input_type -> spillway.v1.GetCallerRequest
+	19,  // 221: spillway.v1.AdminService.CreateDestination:output_type -> spillway.v1.CreateDestinationResponse
+	21,  // 222: spillway.v1.AdminService.UpdateDestination:output_type -> spillway.v1.UpdateDestinationResponse
+	23,  // 223: spillway.v1.AdminService.UpdateDestinations:output_type -> spillway.v1.UpdateDestinationsResponse
+	26,  // 224: spillway.v1.AdminService.DeleteDestination:output_type -> spillway.v1.DeleteDestinationResponse
+	28,  // 225: spillway.v1.AdminService.GetDestination:output_type -> spillway.v1.GetDestinationResponse
+	30,  // 226: spillway.v1.AdminService.ListDestinations:output_type -> spillway.v1.ListDestinationsResponse
+	35,  // 227: spillway.v1.AdminService.GetDestinationStats:output_type -> spillway.v1.GetDestinationStatsResponse
+	32,  // 228: spillway.v1.AdminService.GetWatermark:output_type -> spillway.v1.GetWatermarkResponse
+	39,  // 229: spillway.v1.AdminService.ListDestinationStats:output_type -> spillway.v1.ListDestinationStatsResponse
+	43,  // 230: spillway.v1.AdminService.ListDeadLetters:output_type -> spillway.v1.ListDeadLettersResponse
+	46,  // 231: spillway.v1.AdminService.SummarizeDeadLetters:output_type -> spillway.v1.SummarizeDeadLettersResponse
+	50,  // 232: spillway.v1.AdminService.PurgeDeadLetters:output_type -> spillway.v1.PurgeDeadLettersResponse
+	52,  // 233: spillway.v1.AdminService.RedriveDeadLetters:output_type -> spillway.v1.RedriveDeadLettersResponse
+	54,  // 234: spillway.v1.AdminService.ListQueues:output_type -> spillway.v1.ListQueuesResponse
+	57,  // 235: spillway.v1.AdminService.ListStuckQueues:output_type -> spillway.v1.ListStuckQueuesResponse
+	60,  // 236: spillway.v1.AdminService.RetryStuckQueues:output_type -> spillway.v1.RetryStuckQueuesResponse
+	62,  // 237: spillway.v1.AdminService.DeadLetterStuckQueues:output_type -> spillway.v1.DeadLetterStuckQueuesResponse
+	64,  // 238: spillway.v1.AdminService.PeekMessages:output_type -> spillway.v1.PeekMessagesResponse
+	67,  // 239: spillway.v1.AdminService.FindMessage:output_type -> spillway.v1.FindMessageResponse
+	69,  // 240: spillway.v1.AdminService.SearchMessages:output_type -> spillway.v1.SearchMessagesResponse
+	74,  // 241: spillway.v1.AdminService.PurgeMessages:output_type -> spillway.v1.PurgeMessagesResponse
+	76,  // 242: spillway.v1.AdminService.PauseDelivery:output_type -> spillway.v1.PauseDeliveryResponse
+	78,  // 243: spillway.v1.AdminService.ResumeDelivery:output_type -> spillway.v1.ResumeDeliveryResponse
+	80,  // 244: spillway.v1.AdminService.ParkDelivery:output_type -> spillway.v1.ParkDeliveryResponse
+	82,  // 245: spillway.v1.AdminService.UnparkDelivery:output_type -> spillway.v1.UnparkDeliveryResponse
+	84,  // 246: spillway.v1.AdminService.ListGates:output_type -> spillway.v1.ListGatesResponse
+	87,  // 247: spillway.v1.AdminService.Explain:output_type -> spillway.v1.ExplainResponse
+	92,  // 248: spillway.v1.AdminService.ListTopTenants:output_type -> spillway.v1.ListTopTenantsResponse
+	89,  // 249: spillway.v1.AdminService.DescribeTenant:output_type -> spillway.v1.DescribeTenantResponse
+	181, // 250: spillway.v1.AdminService.SearchTenants:output_type -> spillway.v1.SearchTenantsResponse
+	182, // 251: spillway.v1.AdminService.ListEventNames:output_type -> spillway.v1.ListEventNamesResponse
+	183, // 252: spillway.v1.AdminService.ListSettingWarnings:output_type -> spillway.v1.ListSettingWarningsResponse
+	98,  // 253: spillway.v1.AdminService.PatchTenants:output_type -> spillway.v1.PatchTenantsResponse
+	100, // 254: spillway.v1.AdminService.UpdateTenants:output_type -> spillway.v1.UpdateTenantsResponse
+	104, // 255: spillway.v1.AdminService.DeleteTenants:output_type -> spillway.v1.DeleteTenantsResponse
+	106, // 256: spillway.v1.AdminService.GetTenant:output_type -> spillway.v1.GetTenantResponse
+	108, // 257: spillway.v1.AdminService.ListTenants:output_type -> spillway.v1.ListTenantsResponse
+	184, // 258: spillway.v1.AdminService.RecordAttempts:output_type -> spillway.v1.RecordAttemptsResponse
+	185, // 259: spillway.v1.AdminService.SwapLoginState:output_type -> spillway.v1.SwapLoginStateResponse
+	186, // 260: spillway.v1.AdminService.BeginLogin:output_type -> spillway.v1.BeginLoginResponse
+	187, // 261: spillway.v1.AdminService.FinishLogin:output_type -> spillway.v1.FinishLoginResponse
+	188, // 262: spillway.v1.AdminService.ExchangeLoginCodes:output_type -> spillway.v1.ExchangeLoginCodesResponse
+	189, // 263: spillway.v1.AdminService.ListAttempts:output_type -> spillway.v1.ListAttemptsResponse
+	190, // 264: spillway.v1.AdminService.ListDeliveries:output_type -> spillway.v1.ListDeliveriesResponse
+	191, // 265: spillway.v1.AdminService.ListDeliveryCounts:output_type -> spillway.v1.ListDeliveryCountsResponse
+	192, // 266: spillway.v1.AdminService.GetHistory:output_type -> spillway.v1.GetHistoryResponse
+	193, // 267: spillway.v1.AdminService.ReplayMessages:output_type -> spillway.v1.ReplayMessagesResponse
+	194, // 268: spillway.v1.AdminService.SendTestEvent:output_type -> spillway.v1.SendTestEventResponse
+	195, // 269: spillway.v1.AdminService.Erase:output_type -> spillway.v1.EraseResponse
+	196, // 270: spillway.v1.AdminService.GetErasures:output_type -> spillway.v1.GetErasuresResponse
+	197, // 271: spillway.v1.AdminService.ListErasures:output_type -> spillway.v1.ListErasuresResponse
+	198, // 272: spillway.v1.AdminService.LiftSuppressions:output_type -> spillway.v1.LiftSuppressionsResponse
+	112, // 273: spillway.v1.AdminService.CreateRoute:output_type -> spillway.v1.CreateRouteResponse
+	114, // 274: spillway.v1.AdminService.UpdateRoute:output_type -> spillway.v1.UpdateRouteResponse
+	119, // 275: spillway.v1.AdminService.GetRoute:output_type -> spillway.v1.GetRouteResponse
+	121, // 276: spillway.v1.AdminService.ListRoutes:output_type -> spillway.v1.ListRoutesResponse
+	123, // 277: spillway.v1.AdminService.DeleteRoute:output_type -> spillway.v1.DeleteRouteResponse
+	125, // 278: spillway.v1.AdminService.ColocateRoute:output_type -> spillway.v1.ColocateRouteResponse
+	116, // 279: spillway.v1.AdminService.ValidateDefinitions:output_type -> spillway.v1.ValidateDefinitionsResponse
+	199, // 280: spillway.v1.AdminService.RotateSigningSecret:output_type -> spillway.v1.RotateSigningSecretResponse
+	200, // 281: spillway.v1.AdminService.CreateToken:output_type -> spillway.v1.CreateTokenResponse
+	201, // 282: spillway.v1.AdminService.CreatePortalLink:output_type -> spillway.v1.CreatePortalLinkResponse
+	202, // 283: spillway.v1.AdminService.ListTokens:output_type -> spillway.v1.ListTokensResponse
+	203, // 284: spillway.v1.AdminService.RevokeToken:output_type -> spillway.v1.RevokeTokenResponse
+	204, // 285: spillway.v1.AdminService.GetCaller:output_type -> spillway.v1.GetCallerResponse
+	221, // [221:286] is the sub-list for method output_type
+	156, // [156:221] is the sub-list for method input_type
+	156, // [156:156] is the sub-list for extension type_name
+	156, // [156:156] is the sub-list for extension extendee
+	0,   // [0:156] is the sub-list for field type_name
 }
 
 func init() { file_spillway_v1_admin_service_proto_init() }
@@ -11291,32 +11397,32 @@ func file_spillway_v1_admin_service_proto_init() {
 	file_spillway_v1_token_proto_init()
 	file_spillway_v1_warnings_proto_init()
 	file_spillway_v1_admin_service_proto_msgTypes[6].OneofWrappers = []any{}
-	file_spillway_v1_admin_service_proto_msgTypes[31].OneofWrappers = []any{}
-	file_spillway_v1_admin_service_proto_msgTypes[34].OneofWrappers = []any{}
-	file_spillway_v1_admin_service_proto_msgTypes[37].OneofWrappers = []any{}
-	file_spillway_v1_admin_service_proto_msgTypes[40].OneofWrappers = []any{}
-	file_spillway_v1_admin_service_proto_msgTypes[42].OneofWrappers = []any{}
-	file_spillway_v1_admin_service_proto_msgTypes[45].OneofWrappers = []any{}
-	file_spillway_v1_admin_service_proto_msgTypes[48].OneofWrappers = []any{}
-	file_spillway_v1_admin_service_proto_msgTypes[50].OneofWrappers = []any{}
-	file_spillway_v1_admin_service_proto_msgTypes[55].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[32].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[35].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[38].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[41].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[43].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[46].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[49].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[51].OneofWrappers = []any{}
 	file_spillway_v1_admin_service_proto_msgTypes[56].OneofWrappers = []any{}
 	file_spillway_v1_admin_service_proto_msgTypes[57].OneofWrappers = []any{}
-	file_spillway_v1_admin_service_proto_msgTypes[62].OneofWrappers = []any{}
-	file_spillway_v1_admin_service_proto_msgTypes[64].OneofWrappers = []any{}
-	file_spillway_v1_admin_service_proto_msgTypes[66].OneofWrappers = []any{}
-	file_spillway_v1_admin_service_proto_msgTypes[68].OneofWrappers = []any{}
-	file_spillway_v1_admin_service_proto_msgTypes[70].OneofWrappers = []any{}
-	file_spillway_v1_admin_service_proto_msgTypes[74].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[58].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[63].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[65].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[67].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[69].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[71].OneofWrappers = []any{}
 	file_spillway_v1_admin_service_proto_msgTypes[75].OneofWrappers = []any{}
-	file_spillway_v1_admin_service_proto_msgTypes[80].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[76].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[81].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_spillway_v1_admin_service_proto_rawDesc), len(file_spillway_v1_admin_service_proto_rawDesc)),
 			NumEnums:      10,
-			NumMessages:   126,
+			NumMessages:   127,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

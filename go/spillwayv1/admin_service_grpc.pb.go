@@ -116,8 +116,8 @@ type AdminServiceClient interface {
 	ListDestinations(ctx context.Context, in *ListDestinationsRequest, opts ...grpc.CallOption) (*ListDestinationsResponse, error)
 	// Returns the counts of one destination over all shards, without scanning messages.
 	GetDestinationStats(ctx context.Context, in *GetDestinationStatsRequest, opts ...grpc.CallOption) (*GetDestinationStatsResponse, error)
-	// Returns the time up to which a tenant's messages have left a destination. Returns UNAVAILABLE
-	// unless all shards respond in time. Since 0.7.0.
+	// Returns for some tenants the time up to which their messages have left a destination. Returns
+	// UNAVAILABLE unless all shards respond. Since 0.7.0.
 	GetWatermark(ctx context.Context, in *GetWatermarkRequest, opts ...grpc.CallOption) (*GetWatermarkResponse, error)
 	// Returns statistics for many destinations. Sorting by name returns all of them, in pages. Any
 	// other order returns only the top entries.
@@ -1005,8 +1005,8 @@ type AdminServiceServer interface {
 	ListDestinations(context.Context, *ListDestinationsRequest) (*ListDestinationsResponse, error)
 	// Returns the counts of one destination over all shards, without scanning messages.
 	GetDestinationStats(context.Context, *GetDestinationStatsRequest) (*GetDestinationStatsResponse, error)
-	// Returns the time up to which a tenant's messages have left a destination. Returns UNAVAILABLE
-	// unless all shards respond in time. Since 0.7.0.
+	// Returns for some tenants the time up to which their messages have left a destination. Returns
+	// UNAVAILABLE unless all shards respond. Since 0.7.0.
 	GetWatermark(context.Context, *GetWatermarkRequest) (*GetWatermarkResponse, error)
 	// Returns statistics for many destinations. Sorting by name returns all of them, in pages. Any
 	// other order returns only the top entries.

@@ -157,6 +157,7 @@ if TYPE_CHECKING:
         TopTenants,
         Verdict,
         WaitingQueue,
+        Watermark,
         WayOut,
         WayOutKind,
     )
@@ -330,6 +331,7 @@ __all__ = [
     "Unavailable",
     "Verdict",
     "WaitingQueue",
+    "Watermark",
     "WayOut",
     "WayOutKind",
     "verify_backup",

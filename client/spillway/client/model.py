@@ -267,6 +267,19 @@ class DeliveryCount:
     dropped: tuple[DroppedCount, ...] = ()
 
 
+@dataclass(frozen=True, slots=True)
+class Watermark:
+    """Says how far a tenant's messages have left a destination, and whether all were delivered."""
+
+    # No message with an earlier enqueue time waits there, or can appear later.
+    watermark_time: datetime
+    delayed: bool = False  # Whether a delayed message holds that time back.
+    has_dead_letters: bool = False
+    # The start of the last hour, within 40 days, in which a message was dropped for another reason
+    # than a filter, consent or an erasure.
+    last_loss_time: datetime | None = None
+
+
 class DeliveryOutcome(enum.Enum):
     """The outcome in a delivery log record."""
 

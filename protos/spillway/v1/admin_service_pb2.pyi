@@ -1603,20 +1603,26 @@ class GetWatermarkRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     DESTINATION_FIELD_NUMBER: _builtins.int
-    TENANT_FIELD_NUMBER: _builtins.int
+    TENANTS_FIELD_NUMBER: _builtins.int
+    QUICK_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The destination's name."""
-    tenant: _builtins.str
-    """The tenant's name. The empty name is a tenant, too."""
+    quick: _builtins.bool
+    """Leaves out tenants with a large backlog, so that the others need not wait while it is read."""
+    @_builtins.property
+    def tenants(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of 1 to 1000 tenants. The empty name is a tenant, too."""
+
     def __init__(
         self,
         *,
         destination: _builtins.str = ...,
-        tenant: _builtins.str = ...,
+        tenants: _abc.Iterable[_builtins.str] | None = ...,
+        quick: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "quick", b"quick", "tenants", b"tenants"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1628,7 +1634,43 @@ class GetWatermarkResponse(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    WATERMARKS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def watermarks(self) -> _containers.RepeatedCompositeFieldContainer[Global___Watermark]:
+        """Sorted by tenant. A tenant is left out if its backlog could not be read in time. The smallest
+        backlogs are read first.
+        """
+
+    def __init__(
+        self,
+        *,
+        watermarks: _abc.Iterable[Global___Watermark] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["watermarks", b"watermarks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetWatermarkResponse: _TypeAlias = GetWatermarkResponse  # noqa: Y015
+
+@_typing.final
+class Watermark(_message.Message):
+    """Says how far a tenant's messages have left a destination, and whether all were delivered."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TENANT_FIELD_NUMBER: _builtins.int
     WATERMARK_TIME_FIELD_NUMBER: _builtins.int
+    DELAYED_FIELD_NUMBER: _builtins.int
+    HAS_DEAD_LETTERS_FIELD_NUMBER: _builtins.int
+    LAST_LOSS_TIME_FIELD_NUMBER: _builtins.int
+    tenant: _builtins.str
+    """The tenant's name."""
+    delayed: _builtins.bool
+    """Whether the watermark is held back by a message that its producer has delayed."""
+    has_dead_letters: _builtins.bool
+    """Whether the tenant has dead letters in the destination."""
     @_builtins.property
     def watermark_time(self) -> _timestamp_pb2.Timestamp:
         """No message of the tenant with an earlier enqueue time is queued, delayed or leased in the
@@ -1636,18 +1678,28 @@ class GetWatermarkResponse(_message.Message):
         them a new time. A later call may return an earlier time; both then hold.
         """
 
+    @_builtins.property
+    def last_loss_time(self) -> _timestamp_pb2.Timestamp:
+        """The start of the last hour, within 40 days, in which one of the tenant's messages was purged,
+        expired, given up, or not stored because of a quota or a failing filter. Unset if there is none.
+        """
+
     def __init__(
         self,
         *,
+        tenant: _builtins.str = ...,
         watermark_time: _timestamp_pb2.Timestamp | None = ...,
+        delayed: _builtins.bool = ...,
+        has_dead_letters: _builtins.bool = ...,
+        last_loss_time: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["watermark_time", b"watermark_time"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["last_loss_time", b"last_loss_time", "watermark_time", b"watermark_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["watermark_time", b"watermark_time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delayed", b"delayed", "has_dead_letters", b"has_dead_letters", "last_loss_time", b"last_loss_time", "tenant", b"tenant", "watermark_time", b"watermark_time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetWatermarkResponse: _TypeAlias = GetWatermarkResponse  # noqa: Y015
+Global___Watermark: _TypeAlias = Watermark  # noqa: Y015
 
 @_typing.final
 class GetDestinationStatsRequest(_message.Message):
@@ -1820,7 +1872,8 @@ class DestinationStats(_message.Message):
     @_builtins.property
     def enqueue_floor_time(self) -> _timestamp_pb2.Timestamp:
         """A lower bound on the enqueue time of all `messages`; unset if there are none. It is earlier
-        than `oldest_enqueue_time` if that search skipped shards with very many queues.
+        than `oldest_enqueue_time` if that search skipped shards with very many queues, or with held
+        messages. It does not cover messages behind redriven dead letters; GetWatermark does.
         """
 
     @_builtins.property

@@ -438,8 +438,8 @@ class AdminServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetWatermark(self, request, context):
-        """Returns the time up to which a tenant's messages have left a destination. Returns UNAVAILABLE
-        unless all shards respond in time. Since 0.7.0.
+        """Returns for some tenants the time up to which their messages have left a destination. Returns
+        UNAVAILABLE unless all shards respond. Since 0.7.0.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

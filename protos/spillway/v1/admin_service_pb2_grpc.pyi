@@ -73,8 +73,8 @@ class AdminServiceStub:
     GetDestinationStats: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.GetDestinationStatsRequest, _admin_service_pb2.GetDestinationStatsResponse]
     """Returns the counts of one destination over all shards, without scanning messages."""
     GetWatermark: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.GetWatermarkRequest, _admin_service_pb2.GetWatermarkResponse]
-    """Returns the time up to which a tenant's messages have left a destination. Returns UNAVAILABLE
-    unless all shards respond in time. Since 0.7.0.
+    """Returns for some tenants the time up to which their messages have left a destination. Returns
+    UNAVAILABLE unless all shards respond. Since 0.7.0.
     """
     ListDestinationStats: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.ListDestinationStatsRequest, _admin_service_pb2.ListDestinationStatsResponse]
     """Returns statistics for many destinations. Sorting by name returns all of them, in pages. Any
@@ -339,8 +339,8 @@ class AdminServiceAsyncStub(AdminServiceStub):
     GetDestinationStats: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.GetDestinationStatsRequest, _admin_service_pb2.GetDestinationStatsResponse]  # type: ignore[assignment]
     """Returns the counts of one destination over all shards, without scanning messages."""
     GetWatermark: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.GetWatermarkRequest, _admin_service_pb2.GetWatermarkResponse]  # type: ignore[assignment]
-    """Returns the time up to which a tenant's messages have left a destination. Returns UNAVAILABLE
-    unless all shards respond in time. Since 0.7.0.
+    """Returns for some tenants the time up to which their messages have left a destination. Returns
+    UNAVAILABLE unless all shards respond. Since 0.7.0.
     """
     ListDestinationStats: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.ListDestinationStatsRequest, _admin_service_pb2.ListDestinationStatsResponse]  # type: ignore[assignment]
     """Returns statistics for many destinations. Sorting by name returns all of them, in pages. Any
@@ -650,8 +650,8 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_service_pb2.GetWatermarkRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_service_pb2.GetWatermarkResponse, _abc.Awaitable[_admin_service_pb2.GetWatermarkResponse]]:
-        """Returns the time up to which a tenant's messages have left a destination. Returns UNAVAILABLE
-        unless all shards respond in time. Since 0.7.0.
+        """Returns for some tenants the time up to which their messages have left a destination. Returns
+        UNAVAILABLE unless all shards respond. Since 0.7.0.
         """
 
     @_abc_1.abstractmethod

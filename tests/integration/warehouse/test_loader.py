@@ -14,6 +14,7 @@ from spillway.archive.events import line_of, time_text
 from spillway.archive.objects import HOUR_MS, Archive
 from spillway.client import Client, DeliveryPolicy, Destination, Record, Tenant
 from spillway.contract.http.seal_keys import new_key
+from spillway.contract.warehouses import NOTE_DELAYED, NOTE_LOST
 from spillway.system.stores import open_store
 from spillway.warehouse import sync
 from spillway.warehouse.loader import Loader, Settings
@@ -187,3 +188,13 @@ async def test_the_program_loads_and_ends_on_a_signal(hub, address, tmp_path):
         finally:
             program.terminate()
     assert program.returncode == 0
+
+
+@pytest.mark.parametrize("warehouse", ["parquet"], indirect=True)
+async def test_a_sync_and_explain_say_what_the_archive_lacks(hub):
+    await hub.send(track(1), delay=3600)
+    await hub.connect()
+    await hub.answered(lambda answer: NOTE_DELAYED in answer)
+    await hub.admin.purge(hub.source, hub.name)
+    await hub.answered(lambda answer: NOTE_LOST in answer)
+    assert NOTE_LOST in (await hub.admin.explain(hub.name, hub.name)).sentence

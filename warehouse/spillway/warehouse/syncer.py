@@ -22,7 +22,7 @@ from spillway.client import (
 from spillway.contract.event_names import filter_of
 from spillway.contract.limits import ENDPOINT_SUFFIXES
 from spillway.contract.trial import TEST_HEADER
-from spillway.contract.warehouses import SYNC_KEY
+from spillway.contract.warehouses import LOADED_UP_TO, SYNC_KEY
 from spillway.system.keyring import Keyring
 from spillway.system.stores import Store, StoreError
 from spillway.v1.history_pb2 import RecordAttemptsRequest
@@ -31,13 +31,13 @@ from spillway.warehouse.connections import connection_of
 from spillway.warehouse.reading import SharedArchive, TenantArchive
 from spillway.warehouse.sync import Sync
 from spillway.warehouse.turns import NoTurn, Turn, Turns
+from spillway.warehouse.watermarks import Watermarks, notes_on
 from spillway.warehouse.worker import ERROR_LENGTH_MAX
-from spillway.warehouse.workers import LoaderError, Workers
+from spillway.warehouse.workers import Workers
 from spillway.warehouse.writers.interface import Busy, WarehouseError
 
 log = logging.getLogger("spillway.warehouse")
 
-LOOKUPS_MAX = 2  # at a time; a node runs only a few for each token
 RECORD_SECONDS = 5.0
 OUR_FAULT = "the sync failed on our side, and the next one will load these events"
 
@@ -72,9 +72,8 @@ class Syncer:
         self._directory = directory
         self._keyring = Keyring(seal_keys, time.monotonic)
         self._workers = Workers()
-        self._source = ""
         self._turns = Turns(syncs_max)
-        self._lookups = asyncio.Semaphore(LOOKUPS_MAX)
+        self._watermarks = Watermarks(admin, self.archive.uncached)
 
     def start_counting(self, destination: str) -> None:
         """Sets the counters to zero, without which an alert would miss their first increase."""
@@ -84,6 +83,7 @@ class Syncer:
     def close(self) -> None:
         """Ends the idle workers, and drops the cached events."""
         self._workers.close()
+        self._watermarks.close()
         self.archive.forget_events()
 
     async def handle(self, run: LeasedRun, seconds: float) -> None:
@@ -157,7 +157,8 @@ class Syncer:
         until_ms, no_watermark = 0, None
         try:
             if not is_test:
-                until_ms = await self._archived_until(owner)
+                watermark = await self._watermarks.of(owner)
+                until_ms = ms_of(watermark.watermark_time)
         except SpillwayError as error:
             no_watermark = error  # erasures do not wait for one
         archive = TenantArchive(self.archive, owner)
@@ -173,23 +174,14 @@ class Syncer:
             raise no_watermark
         if is_test:
             return _Result(LOADED, "connected")
-        answer = f"loaded up to {time_text(until_ms if finished else sync.progress.cursor[0])}"
+        answer = LOADED_UP_TO + time_text(until_ms if finished else sync.progress.cursor[0])
+        for note in notes_on(watermark, sync.progress.since_ms, int(time.time() * 1000)):
+            answer += f"; {note}"
         if sync.gap:
             self.gaps[run.destination] += 1
             log.warning("tenant %r of %r: %s", run.tenant, run.destination, sync.gap)
             answer += f"; {sync.gap}"
         return _Result(LOADED, answer, sync.loaded, finished)
-
-    async def _archived_until(self, tenant: str) -> int:
-        """Returns a time before which all of a tenant's events are in the archive."""
-        if not self._source:
-            source = (await self.archive.uncached.label()).destination
-            # The watermark sees only the head of each queue, which may hide an older held event.
-            if (await self._admin.get_destination(source)).policy.ordered:
-                raise LoaderError(f"the archive's destination {source!r} must be --unordered")
-            self._source = source
-        async with self._lookups:
-            return ms_of(await self._admin.watermark(self._source, tenant))
 
     async def _record(self, run: LeasedRun, message_id: str, began: float, result: _Result) -> None:
         request = RecordAttemptsRequest()

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
-from datetime import datetime
 from typing import Any, TypeVar, cast
 
 import grpc
@@ -26,12 +25,12 @@ from spillway.client.admin.convert import (
     duration,
     from_pb,
     ignored,
-    moment,
     peeked_from_pb,
     reports_from_pb,
     route_from_pb,
     route_to_pb,
     scope_to_pb,
+    texts,
     token_from_pb,
     verdict_from_pb,
 )
@@ -74,6 +73,7 @@ from spillway.client.model import (
     TopTenants,
     Verdict,
     WaitingQueue,
+    Watermark,
 )
 from spillway.client.net.connection import Channels, answers
 from spillway.client.net.retry import Backoff
@@ -213,16 +213,24 @@ class Admin(
             DestinationStats, response.stats, shards_missing=tuple(response.shards_missing)
         )
 
-    async def watermark(
-        self, destination: str, tenant: str, *, timeout: float = TIMEOUT_SECONDS
-    ) -> datetime:
-        """Returns the time up to which a tenant's messages have left a destination.
+    async def watermarks(
+        self,
+        destination: str,
+        tenants: Sequence[str],
+        *,
+        quick: bool = False,
+        timeout: float = TIMEOUT_SECONDS,
+    ) -> dict[str, Watermark]:
+        """Returns for up to 1000 tenants how far their messages have left a destination.
 
-        No message of the tenant with an earlier enqueue time waits there, or can appear later. Dead
-        letters do not count. Raises DestinationNotFound, or Unavailable unless all shards respond.
+        A tenant is left out if its backlog cannot be read in time, and with `quick` if it is large.
+        Raises DestinationNotFound, or Unavailable unless all shards respond.
         """
-        request = pb.GetWatermarkRequest(destination=destination, tenant=tenant)
-        return moment((await self._call(request, timeout)).watermark_time)
+        request = pb.GetWatermarkRequest(
+            destination=destination, tenants=texts("tenants", tenants), quick=quick
+        )
+        response = await self._call(request, timeout)
+        return {found.tenant: from_pb(Watermark, found) for found in response.watermarks}
 
     async def report_destinations(
         self,

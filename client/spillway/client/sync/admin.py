@@ -64,6 +64,7 @@ from spillway.client.model import (
     TopTenants,
     Verdict,
     WaitingQueue,
+    Watermark,
 )
 from spillway.client.sync.loop_thread import LoopThread
 from spillway.system.backup import Manifest
@@ -155,15 +156,21 @@ class Admin:
         """Returns the counts of a destination in all shards. Raises DestinationNotFound."""
         return self._loop.run(self._admin.destination_stats(name, timeout=timeout))
 
-    def watermark(
-        self, destination: str, tenant: str, *, timeout: float = TIMEOUT_SECONDS
-    ) -> datetime:
-        """Returns the time up to which a tenant's messages have left a destination.
+    def watermarks(
+        self,
+        destination: str,
+        tenants: Sequence[str],
+        *,
+        quick: bool = False,
+        timeout: float = TIMEOUT_SECONDS,
+    ) -> dict[str, Watermark]:
+        """Returns for up to 1000 tenants how far their messages have left a destination.
 
-        No message of the tenant with an earlier enqueue time waits there, or can appear later. Dead
-        letters do not count. Raises DestinationNotFound, or Unavailable unless all shards
-        respond."""
-        return self._loop.run(self._admin.watermark(destination, tenant, timeout=timeout))
+        A tenant is left out if its backlog cannot be read in time, and with `quick` if it is large.
+        Raises DestinationNotFound, or Unavailable unless all shards respond."""
+        return self._loop.run(
+            self._admin.watermarks(destination, tenants, quick=quick, timeout=timeout)
+        )
 
     def report_destinations(
         self,

@@ -118,7 +118,7 @@ READS = [
     ),
     *(
         Read(
-            "GetWatermark", "watermark_time", "the tenant's queues", destination=name, tenant="acme"
+            "GetWatermark", "watermarks", "the tenant's queues", destination=name, tenants=["acme"]
         )
         for name in ("keys", "held")
     ),

@@ -153,11 +153,14 @@ class DestinationStatsHandler:
         # `oldest` covers only the shards whose search ended in time, and no message came before
         # `floor`. Each is 0 if it is not known.
         oldest, floor = await facts.ages.oldest(destination, (leader.ages for leader in waiting))
+        # The search does not see held messages. 1 is the earliest time that counts as set.
+        if any(counters.held for _, counters in counted):
+            floor = 1
 
         if oldest:
             stats.oldest_enqueue_time.FromMilliseconds(oldest)
-        # A replay from an archive takes all events before the floor to be archived. Without one it
-        # uses `oldest`, which may be too late, and so it could miss events.
+        # Replays before 0.7.0 take all events before the floor to be archived. Without one they
+        # use `oldest`, which may be too late, and so they could miss events.
         if floor:
             stats.enqueue_floor_time.FromMilliseconds(floor)
         # `spillway check` reports skipped copies and long-stuck queues only if it gets these two

@@ -166,7 +166,7 @@ _SERVICES = {
         "ListStuckQueues": _TENANT_LIST,
         "ListTopTenants": _TENANT_LIST,
         "Explain": Rule(_tenant, READ, reads=True, scans=True),
-        "GetWatermark": Rule(_tenant, READ, reads=True, scans=True, links=False),
+        "GetWatermark": Rule(_destination, READ, reads=True, scans=True, links=False),
         "FindMessage": Rule(_tenant, READ, reads=True, scans=True, links=False),
         # The handler checks the permission for each copy, and for its payload.
         "SearchMessages": Rule(None, READ, reads=True, secrets=True, scans=True, wide=True),

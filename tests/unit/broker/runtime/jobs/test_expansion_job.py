@@ -126,12 +126,23 @@ async def test_they_hold_back_their_tenants_watermark(hub, receipts):
         "PurgeMessages", pb.PurgeMessagesRequest(destination="a", tenant="t", key="other")
     )
     hub.now += 1500
-    own, other = [
-        await hub.ask("GetWatermark", pb.GetWatermarkRequest(destination="a", tenant=tenant))
-        for tenant in ("t", "u")
-    ]
+    request = pb.GetWatermarkRequest(destination="a", tenants=["t", "u"])
+    own, other = (await hub.ask("GetWatermark", request)).watermarks
     assert hub.totals("a").held == hub.totals("a").messages == 3
     assert own.watermark_time.ToMilliseconds() <= held_ms < other.watermark_time.ToMilliseconds()
+
+
+async def test_the_floor_of_enqueue_times_does_not_pass_them(hub, receipts):
+    """A replay before 0.7.0 takes all events before the floor for archived."""
+    held_ms = hub.now
+    await hub.ask("PauseDelivery", pb.PauseDeliveryRequest(destination="a"))
+    await hub.ask(
+        "PurgeMessages", pb.PurgeMessagesRequest(destination="a", tenant="t", key="other")
+    )
+    hub.now += 1500
+    found = await hub.ask("GetDestinationStats", pb.GetDestinationStatsRequest(name="a"))
+    assert hub.totals("a").held == 3
+    assert 0 < found.stats.enqueue_floor_time.ToMilliseconds() <= held_ms
 
 
 async def test_budgets_count_them(hub, receipts):

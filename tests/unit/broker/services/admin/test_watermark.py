@@ -18,6 +18,7 @@ from tests.unit.broker.several_nodes import Peer, finish, service
 async def world(tmp_path: Path) -> AsyncIterator[World]:
     """Provides a node that leads everything."""
     made = World(tmp_path)
+    made.node.meta.directory.level = 7
     made.know("d")
     made.host.lead()
     yield made
@@ -25,11 +26,13 @@ async def world(tmp_path: Path) -> AsyncIterator[World]:
     made.store.close()
 
 
+async def watermarks(world: World, *tenants: str, quick: bool = False) -> dict[str, pb.Watermark]:
+    request = pb.GetWatermarkRequest(destination="d", tenants=tenants, quick=quick)
+    return {one.tenant: one for one in (await world.admin("GetWatermark", request)).watermarks}
+
+
 async def watermark_ms(world: World, tenant: str = "t") -> int:
-    response = await world.admin(
-        "GetWatermark", pb.GetWatermarkRequest(destination="d", tenant=tenant)
-    )
-    return response.watermark_time.ToMilliseconds()
+    return (await watermarks(world, tenant))[tenant].watermark_time.ToMilliseconds()
 
 
 async def test_an_idle_shard_advances_its_clock(world: World) -> None:
@@ -51,9 +54,15 @@ async def test_a_delayed_message_holds_back_only_its_tenant(
     world.tick(5000)
     assert await watermark_ms(world, "acme") == sent_ms
     assert await watermark_ms(world, "acm") == await watermark_ms(world, "") == world.now
+    assert [one.delayed for one in (await watermarks(world, "acm", "acme")).values()] == [
+        False,
+        True,
+    ]
 
 
-async def test_a_redriven_letter_hides_no_older_message(world: World) -> None:
+async def test_a_redriven_letter_hides_no_older_message(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A redriven letter is at the head of its queue, with a later time than those behind it."""
     sent_ms = world.now
     await world.put("d", b"dies", tenant="t", key="k", ttl=Duration(seconds=1))
@@ -63,12 +72,46 @@ async def test_a_redriven_letter_hides_no_older_message(world: World) -> None:
     await world.admin("RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination="d"))
     assert world.totals("d").redriven == 1
     assert await watermark_ms(world) == sent_ms
+    monkeypatch.setattr(watermark, "REDRIVEN_MESSAGES_MAX", 1)
+    assert list(await watermarks(world, "t", "u")) == ["u"]
+
+
+@pytest.mark.parametrize("limit", ["QUICK_TENANT_MESSAGES_MAX", "QUICK_MESSAGES_MAX"])
+async def test_a_quick_call_leaves_out_only_the_large_backlog(
+    world: World, monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    """The small one is read first, although its name comes last."""
+    monkeypatch.setattr(watermark, limit, 2)
+    for tenant in ("large", "large", "large", "small"):
+        await world.put("d", b"x", tenant=tenant)
+    assert list(await watermarks(world, "large", "small", "small", quick=True)) == ["small"]
+    assert list(await watermarks(world, "large", "small")) == ["large", "small"]
+
+
+async def test_dead_letters_and_losses_are_reported_for_their_tenant(world: World) -> None:
+    """The watermark passes both, so nothing else would show that messages are missing."""
+    await world.put("d", b"x", tenant="dead", ttl=Duration(seconds=1))
+    await world.put("d", b"x", tenant="purged")
+    world.tick(5000)
+    world.clock_runs = True
+    await world.admin("PurgeMessages", pb.PurgeMessagesRequest(destination="d", tenant="purged"))
+    found = (await watermarks(world, "dead", "purged", "well")).values()
+    assert [one.tenant for one in found if one.has_dead_letters] == ["dead"]
+    assert [one.tenant for one in found if one.HasField("last_loss_time")] == ["purged"]
+
+
+@pytest.mark.parametrize("tenants", [[], ["a\0b"], ["t"] * 1001])
+async def test_wrong_tenants_are_refused(world: World, tenants: list[str]) -> None:
+    """The error names the field."""
+    with pytest.raises(Refused, match="tenants"):
+        await watermarks(world, *tenants)
 
 
 async def test_every_shard_must_respond(world: World) -> None:
-    """Another node's earlier time wins, and a shard that its leader has lost fails the call."""
-    request = pb.GetWatermarkRequest(destination="d", tenant="t")
-    theirs = pb.GetWatermarkResponse(watermark_time={"seconds": 5})
+    """Another node's earlier time wins, a tenant that it leaves out gets no watermark, and a shard
+    that its leader has lost fails the call."""
+    request = pb.GetWatermarkRequest(destination="d", tenants=["t", "u"])
+    theirs = pb.GetWatermarkResponse(watermarks=[{"tenant": "t", "watermark_time": {"seconds": 5}}])
     peers = {"n2": Peer({"GetWatermark": theirs})}
     for first in ("n2", "n1"):
         asked = service(world, {1: first, 2: "n2"}, peers)

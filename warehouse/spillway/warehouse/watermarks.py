@@ -1,0 +1,100 @@
+"""Finds out how far tenants are archived, in calls that many syncs share.
+
+Each call reaches all processes of the cluster. So calls are spaced out, and each asks for all
+waiting tenants. Those with a large backlog are asked for separately, so that they delay no others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from spillway.archive.events import ms_of
+from spillway.archive.objects import HOUR_MS, Archive
+from spillway.client import Admin, Unavailable, Watermark
+from spillway.contract import warehouses
+from spillway.contract.limits import TENANTS_PER_REQUEST_MAX
+from spillway.warehouse.workers import LoaderError
+
+# Leases come one by one as other syncs end. Without this wait, each would get a call of its own.
+LINGER_SECONDS = 0.25
+BEHIND_MS = 20 * 60_000  # more than a working archiver holds an event
+
+Found = dict[str, Watermark]
+
+
+class Watermarks:
+    """Has at most two calls under way, because a node runs only a few for each token."""
+
+    def __init__(self, admin: Admin, archive: Archive) -> None:
+        self._admin = admin
+        self._archive = archive
+        self._source = ""
+        self._quick = _Batches(partial(self._ask, quick=True))
+        self._thorough = _Batches(partial(self._ask, quick=False))
+
+    async def of(self, tenant: str) -> Watermark:
+        """Returns a watermark that was read after this call began. Raises SpillwayError and
+        StoreError."""
+        watermark = await self._quick.get(tenant) or await self._thorough.get(tenant)
+        if watermark is None:
+            raise Unavailable(
+                f"the tenant's backlog in {self._source!r} could not be read in time; check that "
+                "an archiver runs"
+            )
+        return watermark
+
+    def close(self) -> None:
+        """Cancels the calls under way."""
+        for call in (*self._quick.calls, *self._thorough.calls):
+            call.cancel()
+
+    async def _ask(self, tenants: list[str], quick: bool) -> Found:
+        if not self._source:
+            source = (await self._archive.label()).destination
+            # The watermark sees only the head of each queue, which may hide an older held event.
+            if (await self._admin.get_destination(source)).policy.ordered:
+                raise LoaderError(f"the archive's destination {source!r} must be --unordered")
+            self._source = source
+        return await self._admin.watermarks(self._source, tenants, quick=quick)
+
+
+class _Batches:
+    """Makes one call at a time, and collects the tenants for the next one meanwhile."""
+
+    def __init__(self, ask: Callable[[list[str]], Awaitable[Found]]) -> None:
+        self.calls: list[asyncio.Task[Found]] = []
+        self._ask = ask
+        self._lock = asyncio.Lock()
+        self._waiting: list[str] = []  # for the last of the calls, until it begins
+
+    async def get(self, tenant: str) -> Watermark | None:
+        """Returns None if the response leaves the tenant out."""
+        if not 0 < len(self._waiting) < TENANTS_PER_REQUEST_MAX:
+            self._waiting = []
+            self.calls.append(asyncio.create_task(self._call(self._waiting)))
+            self.calls[-1].add_done_callback(self.calls.remove)
+        self._waiting.append(tenant)
+        return (await asyncio.shield(self.calls[-1])).get(tenant)
+
+    async def _call(self, tenants: list[str]) -> Found:
+        await asyncio.sleep(LINGER_SECONDS)
+        async with self._lock:
+            if self._waiting is tenants:
+                self._waiting = []
+            return await self._ask(tenants)
+
+
+def notes_on(watermark: Watermark, since_ms: int, now_ms: int) -> list[str]:
+    """Tells a customer, whose tables begin at `since_ms`, which events the archive lacks."""
+    notes = []
+    if (loss := watermark.last_loss_time) and ms_of(loss) + HOUR_MS > since_ms:
+        notes.append(f"{warehouses.NOTE_LOST}, last on {loss:%Y-%m-%d}")
+    if watermark.has_dead_letters:
+        notes.append(warehouses.NOTE_DEAD_LETTERS)
+    if watermark.delayed:
+        notes.append(warehouses.NOTE_DELAYED)
+    elif now_ms - ms_of(watermark.watermark_time) > BEHIND_MS:
+        notes.append(warehouses.NOTE_BEHIND)
+    return notes
