@@ -42,6 +42,7 @@ from spillway.contract.ids import replay_name
 from spillway.contract.limits import ENDPOINT_SUFFIXES, HEADERS_BYTES_MAX
 from spillway.contract.uids import uid
 from spillway.contract.warehouses import NO_REPLAY
+from spillway.primitives.chunks import chunks
 from spillway.system.stores import StoreError
 
 log = logging.getLogger("spillway.archive")
@@ -52,6 +53,8 @@ SAVE_SECONDS = 1.0
 LOOK_SECONDS = 0.2
 ROUND_SECONDS = 0.5, 5.0  # between attempts to catch up: after progress, and at most
 STOP_SECONDS = 3.0  # for the batch on its way, after a signal
+LISTED_MESSAGES_MAX = 10_000  # ListQueues reads no more of a key in an unordered destination
+WATERMARKS_LEVEL = 7  # the feature level from which all nodes know GetWatermark
 REPLAYED = {"spillway-replay": "true"}  # as nodes mark the copies of kept messages
 
 Handle = Callable[[Batch], Awaitable[set[str]]]  # returns the tenants whose budget is full
@@ -234,9 +237,8 @@ class Replay:
 
     async def _all(self, send: Handle) -> None:
         mark = self.mark
-        # History need not wait for the archiver to write the last minute.
-        await self._advance(await self._archived_until(), send)
         late = await self._unarchived()
+        # History need not wait for the archiver to write the last minute.
         await self._advance(min(late.values(), default=mark.until_ms), send)
         for tenant in late:
             mark.behind.setdefault(tenant, Behind(mark.place))
@@ -526,44 +528,39 @@ class Replay:
             if report.tenant in stopped
         )
 
-    async def _archived_until(self) -> int:
-        """Returns a time before which all events of the span are in the archive."""
-        try:
-            while self._wait:
-                stats = await self._patiently(lambda: self._admin.destination_stats(self._source))
-                if not stats.shards_missing:
-                    # Nodes before 0.5.0 have no floor.
-                    floor = stats.enqueue_floor_time or stats.oldest_enqueue_time
-                    return (
-                        min(self.mark.until_ms, ms_of(floor) if floor else 0)
-                        if stats.messages
-                        else self.mark.until_ms
-                    )
-                self.waiting = "some shards do not respond"
-                await asyncio.sleep(1)
-        except DestinationNotFound:  # the archive is of another cluster
-            pass
-        return self.mark.until_ms
-
     async def _unarchived(self) -> dict[str, int]:
         """Returns the tenants with chosen events that are not in the archive yet, each with a time
         before which all are."""
+        try:
+            return await self._patiently(self._find_unarchived) if self._wait else {}
+        except DestinationNotFound:  # the archive is of another cluster
+            return {}
 
-        async def listed() -> dict[str, int]:
-            late: dict[str, int] = {}
-            for tenant in self._selection(0, 0).tenants or (None,):
-                async for queue in self._admin.list_queues(self._source, tenant):
-                    ms = ms_of(queue.enqueue_time)
-                    if (
-                        ms < mark.until_ms
-                        and self._key in (None, queue.key)
-                        and (ms >= mark.since_ms or queue.messages > 1)
-                    ):
-                        late[queue.tenant] = min(ms, late.get(queue.tenant, ms))
-            return late
+    async def _find_unarchived(self) -> dict[str, int]:
+        # The times in these statistics are no shortcut, because they can miss held messages.
+        stats = await self._admin.destination_stats(self._source)
+        if stats.shards_missing:
+            raise Unavailable("some shards do not respond")
+        if not stats.messages:
+            return {}
+        # Redriven dead letters have a new time, and stand before older messages.
+        certain_messages_max = 1 if stats.redriven_total else LISTED_MESSAGES_MAX - 1
+        mark, oldest, uncertain = self.mark, dict[str, int](), set[str]()
+        for tenant in self._selection(0, 0).tenants or (None,):
+            async for queue in self._admin.list_queues(self._source, tenant):
+                ms = ms_of(queue.enqueue_time)
+                if self._key in (None, queue.key) and (ms >= mark.since_ms or queue.messages > 1):
+                    oldest[queue.tenant] = min(ms, oldest.get(queue.tenant, ms))
+                    if queue.messages > certain_messages_max:
+                        uncertain.add(queue.tenant)
 
-        mark = self.mark
-        return await self._patiently(listed) if await self._archived_until() < mark.until_ms else {}
+        # A watermark covers all keys and times, so it is used only where the list may be wrong.
+        if uncertain and await self._client.cluster.feature_level() >= WATERMARKS_LEVEL:
+            for tenants in chunks(sorted(uncertain)):
+                found = await self._admin.watermarks(self._source, tenants)
+                for name in tenants:
+                    oldest[name] = ms_of(found[name].watermark_time) if name in found else 0
+        return {tenant: ms for tenant, ms in oldest.items() if ms < mark.until_ms}
 
     async def _patiently(self, call: Callable[[], Awaitable[T]]) -> T:
         while True:

@@ -8,9 +8,11 @@ from collections.abc import Callable
 
 from spillway.client import Record
 from spillway.system.stores import StoreError
+from spillway.v1 import admin_service_pb2 as admin
 
 from tests.simulation.archive.erasures import PipelineEraser
 from tests.simulation.archive.programs import (
+    ARCHIVED,
     LIVE,
     OVERFLOW,
     REPLAYS,
@@ -180,7 +182,35 @@ async def _overtaken_batch(stage: ArchiveStage) -> None:
     stage.loop.resume(stage.replay.process)
 
 
+async def _redriven_head(stage: ArchiveStage) -> None:
+    """The archive's destination is ordered and paused. Dead letters are redriven after the end of
+    the replay's span, and so stand with a later time before events of that span."""
+    call = stage.operator._call
+
+    async def apply(**policy: object) -> None:
+        destination = {"name": ARCHIVED, "policy": {"ordering": admin.ORDERING_ORDERED, **policy}}
+        assert await call(
+            "UpdateDestination", admin.UpdateDestinationRequest(destination=destination)
+        )
+
+    await apply(ttl={"seconds": 3})
+    assert await call("PauseDelivery", admin.PauseDeliveryRequest(destination=ARCHIVED))
+    await stage.archive(ANN)  # they expire
+    await apply()
+    since_ms = int(wall(stage) * 1000)
+    await stage.ingest(ANN)
+    await asyncio.sleep(1.0)
+    asked = Asked(None, None, since_ms, int(wall(stage) * 1000), stage.loop.now)
+    await asyncio.sleep(1.0)
+    assert await call("RedriveDeadLetters", admin.RedriveDeadLettersRequest(destination=ARCHIVED))
+    for replay in stage.replays:  # the checkers do not know the new times of redriven events
+        replay.asked = asked
+    await asyncio.sleep(5.0)
+    await stage.operator._act("resume", ARCHIVED)
+
+
 SCENES = {
+    "redriven head": _redriven_head,
     "plain": _plain,
     "ingest dies": _ingest_dies,
     "replay dies": _replay_dies,

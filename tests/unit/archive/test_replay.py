@@ -13,7 +13,7 @@ from spillway.archive.errors import Damaged
 from spillway.archive.events import EPOCH, Event, time_text
 from spillway.archive.objects import Archive
 from spillway.archive.replay import Replay
-from spillway.client import Destination, HttpTarget, InvalidArgument
+from spillway.client import Destination, HttpTarget, InvalidArgument, Watermark
 from spillway.contract.hashing import digest_of
 from spillway.system.stores import open_store
 
@@ -30,7 +30,14 @@ def archive(tmp_path):
 
 @pytest.fixture
 def replay(admin, archive):
-    return Replay(SimpleNamespace(admin=admin), archive, "tool", None, None, bookmark.new(0, 9000))
+    return Replay(
+        SimpleNamespace(admin=admin, cluster=admin),
+        archive,
+        "tool",
+        None,
+        None,
+        bookmark.new(0, 9000),
+    )
 
 
 async def test_an_old_erasure_of_the_tenant_that_is_listed_again_is_not_repeated(replay, admin):
@@ -44,28 +51,35 @@ async def test_an_old_erasure_of_the_tenant_that_is_listed_again_is_not_repeated
     assert admin.mock_calls == [call.erase_users("acme", ["ada"], wait=False)]
 
 
-# Nodes before 0.5.0.
 @pytest.mark.parametrize(
-    ("messages", "oldest", "floor", "until"),
+    ("head_ms", "messages", "redriven", "level", "watermark_ms", "late"),
     [
-        (0, None, None, 9000),
-        (5, 20, 20, 9000),
-        (5, 3, 3, 3000),
-        # The search for the oldest message has not ended in some shards, or in any.
-        (5, 20, 3, 3000),
-        (5, None, 3, 3000),
-        (5, 3, None, 3000),
-        (5, None, None, 0),
+        (3000, 5, 0, 6, None, {"acme": 3000}),
+        (20_000, 5, 0, 7, 3000, {}),
+        (20_000, 1, 1, 7, 3000, {}),
+        (20_000, 5, 1, 7, 3000, {"acme": 3000}),
+        (20_000, 10_000, 0, 7, 3000, {"acme": 3000}),
+        (20_000, 5, 1, 7, 20_000, {}),
+        (20_000, 5, 1, 7, None, {"acme": 0}),  # a backlog of unknown age is not archived
+        (3000, 5, 1, 6, None, {"acme": 3000}),  # older nodes are not asked for a watermark
     ],
 )
-async def test_a_backlog_of_unknown_age_does_not_count_as_archived(
-    replay, admin, messages, oldest, floor, until
+async def test_the_watermark_decides_where_a_queue_may_hide_older_events(
+    replay, admin, head_ms, messages, redriven, level, watermark_ms, late
 ):
-    oldest, floor = (seconds and EPOCH + timedelta(seconds=seconds) for seconds in (oldest, floor))
+    async def list_queues(destination, tenant):
+        head_time = EPOCH + timedelta(milliseconds=head_ms)
+        yield SimpleNamespace(tenant="acme", key="ada", messages=messages, enqueue_time=head_time)
+
+    admin.list_queues = list_queues
+    admin.feature_level.return_value = level
     admin.destination_stats.return_value = SimpleNamespace(
-        messages=messages, oldest_enqueue_time=oldest, enqueue_floor_time=floor, shards_missing=()
+        messages=messages, redriven_total=redriven, shards_missing=()
     )
-    assert await replay._archived_until() == until
+    admin.watermarks.return_value = (
+        {"acme": Watermark(EPOCH + timedelta(milliseconds=watermark_ms))} if watermark_ms else {}
+    )
+    assert await replay._unarchived() == late
 
 
 async def test_a_warehouse_takes_no_replay(replay, admin, archive):
