@@ -104,7 +104,7 @@ class Hub(Server):
         )
 
     def start(self, program, *options, env=None, prefix=()):
-        """Starts "node", "dispatcher", "web" or "archiver". `options` stand for $OPTIONS, and `env`
+        """Starts a program, such as "node" or "loader". `options` stand for $OPTIONS, and `env`
         is the whole environment."""
         command = shlex.split(
             self.unit(f"spillway-{program}.service")["ExecStart"].replace(

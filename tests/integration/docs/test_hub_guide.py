@@ -45,17 +45,25 @@ STEPS = [
 OPTIONS = {
     "node": ("--processes", "2", "--shards", "2", "--disk-free-bytes-min", "0"),
     "archiver": ("--every", "200ms"),
+    "loader": ("--every", "1s"),
 }
 OF_THE_MACHINE = ("compiled", "clock", "swap", "open-files", "file-system", "memory", "user")
 
 
 def as_user(hub, program):
     """Returns the start of a command line that runs as the user of a program's unit."""
-    user = hub.unit(f"spillway-{program}.service")["User"]
-    uid, gid = re.search(
-        rf"^{user}:x:(\d+):(\d+):", (hub.directory / "etc/passwd").read_text(), re.MULTILINE
-    ).groups()
-    return ["setpriv", f"--reuid={uid}", f"--regid={gid}", "--clear-groups", "--no-new-privs"]
+    unit, users = (
+        hub.unit(f"spillway-{program}.service"),
+        (hub.directory / "etc/passwd").read_text(),
+    )
+
+    def ids_of(user):
+        return re.search(rf"^{user}:x:(\d+):(\d+):", users, re.MULTILINE).groups()
+
+    uid, gid = ids_of(unit["User"])
+    other = unit.get("SupplementaryGroups")
+    groups = f"--groups={ids_of(other)[1]}" if other else "--clear-groups"
+    return ["setpriv", f"--reuid={uid}", f"--regid={gid}", groups, "--no-new-privs"]
 
 
 def start_target(hub, target):
@@ -125,7 +133,7 @@ def test_the_guide_has_at_most_ten_commands_and_systemd_accepts_its_units(hub):
     done = subprocess.run(
         ["systemd-analyze", "verify", *units], capture_output=True, text=True, check=False
     )
-    assert len(STEPS) <= 10 and len(units) == 5
+    assert len(STEPS) <= 10 and len(units) == 6
     assert done.returncode == 0 and "spillway" not in done.stdout + done.stderr, done.stderr
 
 
@@ -133,7 +141,8 @@ def test_the_guide_has_at_most_ten_commands_and_systemd_accepts_its_units(hub):
     ("program", "secrets"),
     [
         ("web", {"web.key"}),
-        ("archiver", {"archiver.token"}),
+        ("archiver", {"archiver.token", "loader.token"}),
+        ("loader", {"archiver.token", "loader.token", "seal-keys.pem"}),
         ("dispatcher", {"dispatcher.token", "seal-keys.pem"}),
         (
             "node",
@@ -147,6 +156,7 @@ def test_the_guide_has_at_most_ten_commands_and_systemd_accepts_its_units(hub):
                         "operator",
                         "dispatcher",
                         "archiver",
+                        "loader",
                         "sender",
                         "links",
                         "monitor",
@@ -180,6 +190,7 @@ def test_a_token_allows_only_its_job(hub):
         "links": ["read", "link"],
         "monitor": ["read"],
         "archiver": ["read"],
+        "loader": ["read"],
     }.items():
         assert [
             call
@@ -262,30 +273,40 @@ def test_the_hub_violates_the_checklist_only_by_being_one_machine(hub):
     ][0].get("checklist")
 
 
-def test_the_loader_works_with_the_token_and_command_of_the_guide(hub):
-    """It loads a warehouse whose settings are sealed. Parquet takes the place of PostgreSQL."""
-    guide = (ROOT / "docs/operate/hub.md").read_text().replace("\\\n", "")
-    guide = guide.replace("postgres", "parquet").replace("127.0.0.1:7070", hub.node_address)
-    guide = guide.replace("/opt/spillway/", "/usr/local/")
-    guide = re.sub(r"/(etc|var|usr)/", rf"{hub.directory}/\1/", guide)
-    with chdir(hub.config):
-        shell(hub, re.search(r"spillway token create loader .*", guide)[0])
+def wait_until_loaded(hub, tenant):
+    """Connects a warehouse with a sealed setting, and follows an event into its table."""
     hub.run("destination", "apply", "--recipe", "parquet")
-    hub.run(*shlex.split("tenant apply parquet hooli --url dir://hooli --value schema=sealed"))
+    hub.run("tenant", "apply", "parquet", tenant, f"--url=dir://{tenant}", "--value=schema=sealed")
     batch = {"batch": [track("ada.loaded", "Signed Up")]}
-    assert hub.request("/segment/events/hooli/v1/batch", batch)[0] == 200
-
-    unit = hub.directory / "etc/systemd/system/spillway-loader.service"
-    unit.write_text(re.search(r"ExecStart=\S+ load .*", guide)[0] + " $OPTIONS")
-    hub.start("loader", "--every", "1s")
-    tables = hub.directory / "var/lib/spillway-warehouse/hooli"
+    assert hub.request(f"/segment/events/{tenant}/v1/batch", batch)[0] == 200
+    tables = hub.directory / "var/lib/spillway-warehouse" / tenant
     block_until(
         lambda: any(tables.glob("**/signed_up/[0-9]*.parquet")), lambda: hub.log_of("loader")
     )
-    block_until(lambda: hub.call("ListAttempts", destination="parquet", tenant="hooli")["attempts"])
+    block_until(lambda: hub.call("ListAttempts", destination="parquet", tenant=tenant)["attempts"])
+
+
+def test_the_loader_works_as_init_sets_it_up_and_as_an_older_hub_adds_it(hub):
+    """In between, `check` misses it. Parquet takes the place of PostgreSQL."""
+    wait_until_loaded(hub, "initech")
     hub.stop("loader")
-    unit.unlink()
-    (hub.config / "tokens/loader.token").unlink()
+    block_until(lambda: not hub.stats("parquet")["consumers"])
+    assert " load" in hub.run("check", code=1)
+
+    guide = (ROOT / "docs/operate/hub.md").read_text().replace("\\\n", "")
+    guide = guide.replace("postgres", "parquet").replace("127.0.0.1:7070", hub.node_address)
+    guide = guide.replace("/opt/spillway/", "/usr/local/").replace("loader", "added")
+    guide = re.sub(r"/(etc|var|usr)/", rf"{hub.directory}/\1/", guide)
+    with chdir(hub.config):
+        shell(hub, re.search(r"spillway token create added .*", guide)[0])
+    unit = hub.directory / "etc/systemd/system/spillway-loader.service"
+    original = unit.read_text()
+    unit.write_text(re.search(r"ExecStart=\S+ load .*", guide)[0] + " $OPTIONS")
+    hub.start("loader", *OPTIONS["loader"])
+    unit.write_text(original)
+    wait_until_loaded(hub, "hooli")
+    hub.stop("loader")
+    (hub.config / "tokens/added.token").unlink()
 
 
 async def test_a_missing_ca_is_named_as_the_likely_cause(hub, caplog):

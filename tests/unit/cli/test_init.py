@@ -61,7 +61,8 @@ def test_a_run_that_fails_can_be_repeated(init, root, command_line):
 def test_a_bucket_and_a_privileged_port_reach_the_units(init, root):
     assert init(URL, "--bucket", "s3://events/a%20b", "--web-listen", "127.0.0.1:443")[0] == 0
     units = root / "etc/systemd/system"
-    assert " s3://events/a%%20b " in (units / "spillway-archiver.service").read_text()
+    for program in ("archiver", "loader"):
+        assert " s3://events/a%%20b " in (units / f"spillway-{program}.service").read_text()
     assert [
         path.name for path in units.iterdir() if "CAP_NET_BIND_SERVICE" in path.read_text()
     ] == ["spillway-web.service"]

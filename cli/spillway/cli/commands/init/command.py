@@ -104,8 +104,8 @@ def init(
     """Sets up a production hub on this machine.
 
     Writes certificates, a seal key, tokens, settings and systemd units. Creates one system user
-    each for the node, the dispatcher, the web server and the archiver, and adds a context so that
-    later commands connect to the hub.
+    each for the node, the dispatcher, the web server and the archiver; the loader shares the
+    archiver's. Adds a context so that later commands connect to the hub.
 
     The command does not start the services, and never overwrites a file. See
     docs/operate/hub.md."""

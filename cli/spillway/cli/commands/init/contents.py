@@ -15,6 +15,7 @@ from spillway.cli.commands.init.plan import (
     NODE,
     ROUTE,
     SERVICES,
+    WAREHOUSES,
     WEB,
     Plan,
 )
@@ -40,7 +41,7 @@ class _Token(NamedTuple):
     """Describes a token that a new hub needs: its purpose, and what it allows."""
 
     purpose: str
-    scopes: dict[str, str]  # action -> destinations
+    scopes: dict[str, str]  # action -> patterns of destinations, separated by spaces
     owner: str = ""
 
 
@@ -56,6 +57,11 @@ _TOKENS = {
     ),
     "archiver": _Token(
         "An archiver needs `read` to learn of erasures.", {"lease": ARCHIVE, "read": "*"}, ARCHIVER
+    ),
+    "loader": _Token(
+        "A loader queues and leases its own syncs, and needs `admin` to read credentials.",
+        {"read": "*"} | dict.fromkeys(("produce", "lease", "admin"), " ".join(WAREHOUSES)),
+        ARCHIVER,
     ),
     "sender": _Token("For your backend, to send the events of any tenant.", {"produce": ROUTE}),
     "links": _Token("For your backend, to create portal links.", {"manage": "*", "resend": "*"}),
@@ -144,13 +150,14 @@ def _tokens(plan: Plan) -> Iterator[File]:
     tables = []
     for name, token in _TOKENS.items():
         yield File(plan.token(name), secrets.token_hex(32) + "\n", FOR_GROUP, NODE, token.owner)
-        scopes = ", ".join(
-            f'{{action = "{action}", destinations = "{pattern}"}}'
-            for action, pattern in token.scopes.items()
+        scopes = "".join(
+            f'  {{action = "{action}", destinations = "{pattern}"}},\n'
+            for action, patterns in token.scopes.items()
+            for pattern in patterns.split()
         )
         tables.append(
             f'# {token.purpose}\n[[token]]\nname = "{name}"\nfiles = ["tokens/{name}.token", '
             f'"tokens/{name}.spare"]\n'
-            f"scopes = [{scopes}]\n"
+            f"scopes = [\n{scopes}]\n"
         )
     yield File(plan.config / "tokens.toml", "\n".join(tables), PUBLIC)

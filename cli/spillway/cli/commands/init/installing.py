@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from spillway.cli.commands.init.contents import PRIVATE, File, files
-from spillway.cli.commands.init.plan import ARCHIVER, NODE, SERVICES, Plan
+from spillway.cli.commands.init.plan import ARCHIVER, NODE, USERS, Plan
 from spillway.system.durable import sync_folder
 
 _Ids = dict[str, tuple[int, int]]  # user name -> user id and group id
@@ -29,7 +29,9 @@ def installing(plan: Plan) -> Iterator[list[Path]]:
 
     Raises InstallError and OSError."""
     wanted = list(files(plan))
-    directories = {plan.data: NODE} | ({} if plan.bucket else {plan.archive: ARCHIVER})
+    directories = {plan.data: NODE, plan.tables: ARCHIVER}
+    if not plan.bucket:
+        directories[plan.archive] = ARCHIVER
     taken = [planned.path for planned in wanted if os.path.lexists(planned.path)]
     taken += [
         path
@@ -69,7 +71,7 @@ def _create_users(root: Path) -> _Ids:
         )
     elsewhere = [] if root == Path("/") else [f"--root={root}"]
     done = subprocess.run(  # noqa: S603
-        [tool, *elsewhere, "--inline", *(f"u {name} - Spillway" for name in SERVICES)],
+        [tool, *elsewhere, "--inline", *(f"u {name} - Spillway" for name in USERS)],
         capture_output=True,
         text=True,
         check=False,
@@ -82,8 +84,8 @@ def _create_users(root: Path) -> _Ids:
     entries = (
         line.split(":") for line in (root / "etc/passwd").read_text(errors="replace").splitlines()
     )
-    ids = {entry[0]: (int(entry[2]), int(entry[3])) for entry in entries if entry[0] in SERVICES}
-    if missing := [name for name in SERVICES if name not in ids]:
+    ids = {entry[0]: (int(entry[2]), int(entry[3])) for entry in entries if entry[0] in USERS}
+    if missing := [name for name in USERS if name not in ids]:
         raise InstallError(
             f"the user {missing[0]} is not in {root / 'etc/passwd'}; make it a local user, or "
             "pass --no-users"

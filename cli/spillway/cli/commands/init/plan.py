@@ -8,14 +8,19 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 # Each of these is the name of a systemd service, and of the system user and group that it runs as.
-NODE, DISPATCHER, WEB, ARCHIVER = SERVICES = (
+NODE, DISPATCHER, WEB, ARCHIVER = USERS = (
     "spillway-node",
     "spillway-dispatcher",
     "spillway-web",
     "spillway-archiver",
 )
+# This service runs as the archiver's user, because an archive's files are private to their owner.
+LOADER = "spillway-loader"
+SERVICES = (*USERS, LOADER)
 TARGET = "spillway.target"
 ROUTE, ARCHIVE = "events", "archive"  # The tokens are limited to this route and this destination.
+# The loader's token can read the credentials of these destinations, so it covers no others.
+WAREHOUSES = ("postgres", "parquet", "iceberg")
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +58,11 @@ class Plan:
     def archive(self) -> Path:
         """The archive's directory, unless it is in a bucket."""
         return self.root / "var/lib/spillway-archive"
+
+    @property
+    def tables(self) -> Path:
+        """The directory of the Parquet warehouses with dir:// URLs."""
+        return self.root / "var/lib/spillway-warehouse"
 
     @property
     def ca(self) -> Path:

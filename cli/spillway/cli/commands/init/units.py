@@ -8,9 +8,11 @@ from spillway.cli.commands.init.plan import (
     ARCHIVE,
     ARCHIVER,
     DISPATCHER,
+    LOADER,
     NODE,
     SERVICES,
     TARGET,
+    WAREHOUSES,
     WEB,
     Plan,
 )
@@ -124,13 +126,33 @@ def units(plan: Plan) -> dict[str, str]:
         ],
         [] if plan.bucket else [f"ReadWritePaths={plan.archive}"],
     )
-    return {TARGET: _TARGET, **node, **dispatcher, **web, **archiver}
+    return {TARGET: _TARGET, **node, **dispatcher, **web, **archiver, **_loader(plan, connection)}
+
+
+def _loader(plan: Plan, connection: list[str | Path]) -> dict[str, str]:
+    arguments: list[str | Path] = [
+        "load",
+        plan.bucket or plan.archive,
+        *(f"--destination={name}" for name in WAREHOUSES),
+        *connection,
+        *("--token-file", plan.token("loader")),
+        *("--seal-keys", plan.seal_keys),
+        *("--directory", plan.tables),
+    ]
+    settings = [
+        f"ReadWritePaths={plan.tables}",
+        "# The loader caches up to 4 GiB of the archive, and /tmp is often kept in memory.",
+        "Environment=TMPDIR=/var/tmp",
+    ]
+    if plan.has_users:
+        settings += ["# This group can read the seal keys.", f"SupplementaryGroups={DISPATCHER}"]
+    return _service(plan, LOADER, "loader", arguments, settings)
 
 
 def _service(
     plan: Plan, name: str, description: str, arguments: list[str | Path], settings: list[str]
 ) -> dict[str, str]:
-    user = [f"User={name}"] if plan.has_users else []
+    user = [f"User={ARCHIVER if name == LOADER else name}"] if plan.has_users else []
     # systemd stops units in the reverse order, so the other programs can settle their leases before
     # the node goes.
     after = "network-online.target" if name == NODE else f"network-online.target {NODE}.service"
