@@ -134,8 +134,9 @@ def test_what_is_not_delivered_is_a_warning_with_the_reason(
 
 def test_a_warehouse_needs_a_loader() -> None:
     """A dispatcher would not help, although the destination has an HTTP target."""
-    (found,) = judge(FINE, {"w": DestinationReport("w", STATS, True, "postgres")}, NEVER, NOW)
-    assert found.what.endswith(" load")
+    for stats in (STATS, dataclasses.replace(STATS, messages=0)):
+        (found,) = judge(FINE, {"w": DestinationReport("w", stats, True, "postgres")}, NEVER, NOW)
+        assert found.what.endswith(" load")
 
 
 def test_lines_for_monitors_stay_whole_whatever_names_are() -> None:

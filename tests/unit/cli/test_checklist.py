@@ -48,6 +48,7 @@ POLICY = {
     "dedup_window": "24h",
     "http": HTTP | {"concurrency_max": "auto"},
 }
+WAREHOUSE = {"name": "postgres", "http": {"url_per_tenant": True, "warehouse": "postgres"}}
 WRONG = {
     "tls": {"settings": {"tls_cert": ""}},
     "peer-tls": {"settings": {"peer_tls_cert": ""}},
@@ -136,6 +137,19 @@ def test_a_shared_redirect_uri_is_reported_if_there_are_several_providers():
     assert (found.item, found.subjects) == ("oauth-mix-up", ("a",))
 
 
+def test_a_warehouse_needs_an_unordered_archive():
+    def reported(*others):
+        warehouse, *rest = (filled(parse_destination(one)) for one in (WAREHOUSE, *others))
+        found = violations(SimpleNamespace(nodes=[]), {}, [warehouse], [], {}, rest)
+        return [one.text for one in found if one.item == "warehouse-archive"]
+
+    unordered = {"name": "history", "ordered": False}
+    assert not check(others=[WAREHOUSE]) and not reported(unordered)
+    (missing,) = reported({"name": "jobs"}, POLICY | {"ordered": False})
+    (ordered,) = reported({"name": "archive"}, unordered)
+    assert golden(missing) and golden(ordered)
+
+
 def test_every_item_is_tested_and_documented():
     first_cells = re.findall(
         r"^\| (`.*?) \|", (ROOT / "docs/operate/production.md").read_text(), re.MULTILINE
@@ -143,7 +157,7 @@ def test_every_item_is_tested_and_documented():
     assert (
         set(re.findall(r"`(.*?)`", "".join(first_cells)))
         == set(ITEMS)
-        == {*WRONG, "certificates", "oauth-mix-up"}
+        == {*WRONG, "certificates", "oauth-mix-up", "warehouse-archive"}
     )
 
 

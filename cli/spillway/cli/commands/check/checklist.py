@@ -38,6 +38,7 @@ ITEMS = (
     "concurrency",
     "dedup-window",
     "oauth-mix-up",
+    "warehouse-archive",
     "consumers",
     "unchecked",
 )
@@ -46,6 +47,7 @@ DEDUP_SECONDS_MIN = 86_400  # Apps send an event again for up to a day.
 NAMED_MAX = 5  # subjects in one line
 # The nodes fill this destination themselves, and using it is optional.
 NOTIFICATIONS = "spillway.events"
+ARCHIVE = "archive"
 
 _Found = Iterator[tuple[str, str, str]]  # item, subject, sentence
 
@@ -79,8 +81,10 @@ def violations(
     destinations: Sequence[Destination],
     routes: Iterable[Route],
     reports: Mapping[str, DestinationReport],
+    others: Sequence[Destination] = (),
 ) -> list[Violation]:
-    """Returns all violations. `nodes` is the result of `Cluster.checklist`."""
+    """Returns all violations. `nodes` is the result of `Cluster.checklist`. `others` are the
+    destinations that are not to be checked, among which the archive may be."""
     subjects: dict[tuple[str, str], list[str]] = {}
     for item, subject, what in (
         *_of_nodes(nodes),
@@ -88,6 +92,7 @@ def violations(
         *_of_destinations(destinations),
         *_of_routes(routes, destinations),
         *_of_logins(destinations),
+        *_of_warehouses(destinations, others),
         *_of_consumers(reports),
     ):
         subjects.setdefault((item, what), []).append(subject)
@@ -230,6 +235,28 @@ def _of_logins(destinations: Iterable[Destination]) -> _Found:
                         "for the destination, and set http.oauth2.own_redirect_uri"
                     ),
                 )
+
+
+def warehouses_among(destinations: Iterable[Destination]) -> list[str]:
+    """Returns the names of the destinations that loaders serve."""
+    return [one.name for one in destinations if one.http is not None and one.http.warehouse]
+
+
+def _of_warehouses(destinations: Sequence[Destination], others: Sequence[Destination]) -> _Found:
+    # Nodes do not know which destination an archiver consumes. It has no URL, and the guides call
+    # it `archive`. Without that name, any unordered destination may be the one.
+    queues = [one for one in (*destinations, *others) if one.http is None]
+    named = [one for one in queues if one.name == ARCHIVE]
+    if any(one.policy.ordered is False for one in named or queues):
+        return
+    what = (
+        f"nothing is loaded while the destination {ARCHIVE!r} is ordered; set ordered = false"
+        if named
+        else "there is no unordered archive to load from; add a destination with ordered = false "
+        "to your route, and run spillway archive on it"
+    )
+    for name in warehouses_among(destinations):
+        yield "warehouse-archive", name, what
 
 
 def _of_consumers(reports: Mapping[str, DestinationReport]) -> _Found:

@@ -193,7 +193,7 @@ async def _checklist(
 ) -> list[Violation]:
     """Returns the violations of the production checklist. If they cannot be read, that does not
     hide what else is known."""
-    from spillway.cli.commands.check.checklist import Violation, violations
+    from spillway.cli.commands.check.checklist import Violation, violations, warehouses_among
     from spillway.client import SpillwayError
     from spillway.contract.patterns import fits
 
@@ -201,13 +201,15 @@ async def _checklist(
         return fits(tuple(pattern.split("*")), name) if "*" in pattern else pattern in (name, "")
 
     try:
-        destinations = [
-            destination
-            async for destination in client.admin.list_destinations()
-            if matches(destination.name)
-        ]
+        listed = [destination async for destination in client.admin.list_destinations()]
+        destinations = [one for one in listed if matches(one.name)]
+        others = [one for one in listed if not matches(one.name)]
         routes = [route async for route in client.admin.list_routes() if matches(route.source)]
-        return violations(status, await client.cluster.checklist(), destinations, routes, reports)
+        # A warehouse without a loader has no backlog, so it is not among the worst destinations.
+        if set(warehouses_among(destinations)) - reports.keys():
+            reports = {one.name: one async for one in client.admin.list_destination_stats(pattern)}
+        nodes = await client.cluster.checklist()
+        return violations(status, nodes, destinations, routes, reports, others)
     except SpillwayError as error:
         return [Violation("unchecked", (), f"the settings could not be read: {error}")]
 

@@ -179,6 +179,9 @@ def troubles(report: DestinationReport, today: datetime) -> list[str]:
             f"{span(max(ago, 0.0))} ago, because a storage quota was full or a filter failed; see "
             f"which tenants are affected: {program()} counts {name}"
         )
+    # Loaders queue the syncs themselves, so no backlog shows that they are gone.
+    if report.warehouse and not (stats.consumers or stats.paused):
+        found.append(f"no loader is syncing this warehouse; start one: {program()} load")
     if not stats.messages or stats.paused:
         return found
 
@@ -193,12 +196,7 @@ def troubles(report: DestinationReport, today: datetime) -> list[str]:
             f"deliveries are parked for another {left}, with {plural(stats.messages, 'message')} "
             f"queued{failure}; see {program()} explain {name}"
         )
-    elif report.warehouse and not stats.consumers:
-        found.append(
-            f"{plural(stats.messages, 'sync')} queued, but no loader is syncing this warehouse; "
-            f"start one: {program()} load"
-        )
-    elif report.http and not stats.consumers:
+    elif report.http and not report.warehouse and not stats.consumers:
         found.append(
             f"{plural(stats.messages, 'message')} queued, but no dispatcher is delivering to its "
             f"URL; start one: {program()} dispatch"
