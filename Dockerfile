@@ -7,6 +7,8 @@ FROM ${PYTHON} AS build
 # 0 leaves the modules interpreted, and saves minutes of the build.
 ARG SPILLWAY_NATIVE=1
 RUN [ "$SPILLWAY_NATIVE" = 0 ] || command -v gcc || (apt-get update -q && apt-get install -q -y --no-install-recommends gcc libc6-dev)
+# 1 adds the packages with which `spillway load` writes Apache Iceberg tables. They are large, so they are left out by default.
+ARG ICEBERG=0
 WORKDIR /src
 COPY . .
 RUN scripts/image.sh /opt/spillway

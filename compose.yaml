@@ -1,4 +1,4 @@
-# Three nodes, a dispatcher, an archiver and the console, for trying things out: no TLS, no tokens. See docs/operate/cluster.md.
+# Three nodes, a dispatcher, an archiver, a loader and the console, for trying things out: no TLS, no tokens. See docs/operate/cluster.md.
 name: spillway
 
 x-program: &program
@@ -57,6 +57,15 @@ services:
     healthcheck:
       <<: *check
       test: [CMD, python, -c, *ready, "127.0.0.1:7080"]
+  loader:
+    <<: *program
+    command: load /mnt/spillway-archive --every 1m --probe-listen 127.0.0.1:7080
+    volumes: ["archive:/mnt:ro", "warehouse:/var/lib/spillway"]
+    # The archiver's container must mount the new volume first, which makes its user the owner.
+    depends_on: [archiver]
+    healthcheck:
+      <<: *check
+      test: [CMD, python, -c, *ready, "127.0.0.1:7080"]
   web:
     <<: *program
     command: web --listen 0.0.0.0:8070 --allow-insecure
@@ -70,3 +79,4 @@ volumes:
   n2:
   n3:
   archive:
+  warehouse:

@@ -641,6 +641,61 @@ DISPATCHER: list[tuple[str, list[Panel]]] = [
     ),
 ]
 
+
+def hourly(metric: str, by: str, more: str = "") -> Query:
+    """Returns a query for a counter's growth in the last hour, as syncs may be an hour apart."""
+    return f"sum by ({by}) (increase({metric}{{{OF}{more}}}[1h]))", f"{{{{{by}}}}}"
+
+
+LOADER: list[tuple[str, list[Panel]]] = [
+    (
+        "Syncs",
+        [
+            (
+                "Syncs in the last hour",
+                "Do syncs succeed? `failed` is caused by a tenant's warehouse, and `error` by us.",
+                "short",
+                [hourly("spillway_load_syncs_total", "outcome")],
+            ),
+            (
+                "Events in the last hour",
+                "How many events reach the warehouses?",
+                "short",
+                [hourly("spillway_load_events_total", "destination")],
+            ),
+            (
+                "Gaps in the last hour",
+                "Have events expired from the archive before they were loaded?",
+                "short",
+                [hourly("spillway_load_gaps_total", "destination")],
+            ),
+        ],
+    ),
+    (
+        "Troubles",
+        [
+            (
+                "Failed syncs in the last hour",
+                "Which destinations have warehouses that refuse or do not respond?",
+                "short",
+                [hourly("spillway_load_syncs_total", "destination", ', outcome="failed"')],
+            ),
+            (
+                "Errors in the last hour",
+                "Which loader's log explains the errors on our side?",
+                "short",
+                [hourly("spillway_load_syncs_total", "instance", ', outcome="error"')],
+            ),
+            (
+                "Cluster reachable",
+                "Which loaders have lost the cluster?",
+                "none",
+                [('spillway_load_broker_reachable{job=~"$job"}', "{{instance}}")],
+            ),
+        ],
+    ),
+]
+
 BOARDS = {  # file: title, rows, the variable beside the job, a metric that has its labels
     "cluster": ("Spillway: cluster", CLUSTER, "instance", "spillway_node_info"),
     "destinations": (
@@ -649,6 +704,7 @@ BOARDS = {  # file: title, rows, the variable beside the job, a metric that has 
         "destination",
         "spillway_messages_enqueued_total",
     ),
+    "loader": ("Spillway: loaders", LOADER, "destination", "spillway_load_syncs_total"),
     "dispatcher": (
         "Spillway: dispatchers",
         DISPATCHER,

@@ -19,12 +19,13 @@ compile() {
 compile pyproject.toml --extra dev --output-file requirements/dev.txt
 compile pyproject.toml --extra broker --extra jwt --extra dispatch --extra web --extra archive --extra kafka --extra cli \
   --extra postgres --extra parquet --constraint requirements/dev.txt --output-file requirements/run.txt
+compile pyproject.toml --extra iceberg --constraint requirements/dev.txt --output-file requirements/iceberg.txt
 compile pyproject.toml --extra peers --constraint requirements/dev.txt --output-file requirements/peers.txt
 printf 'hatchling\npip\nsetuptools\nwheel\n' | compile - --constraint requirements/dev.txt --output-file requirements/build.txt
 printf 'mypy\ntypes-grpcio\ntypes-protobuf\n' | compile - --constraint requirements/dev.txt --output-file requirements/native.txt
 printf 'griffelib\ngrpcio-tools\nzensical\n' | compile - --constraint requirements/dev.txt --output-file requirements/docs.txt
 
-for lock in build run dev peers native docs; do
+for lock in build run iceberg dev peers native docs; do
   for python in "${pythons[@]}"; do
     for processor in "${processors[@]}"; do
       "$tools/bin/uv" pip install --quiet --dry-run --target "$tools/none" --no-deps --require-hashes --only-binary :all: \

@@ -46,6 +46,10 @@ def test_from_a_bucket(tmp_path: Path) -> None:
     # Workers do not inherit TMPDIR, and write a tenant's CA certificate to a temporary file.
     temporary = volume_at(pod, "/tmp")
     assert "emptyDir" in temporary and not temporary.get("readOnly")
+    (cache,) = (one["value"] for one in container["env"] if one["name"] == "TMPDIR")
+    requested = container["resources"]["requests"]["ephemeral-storage"]
+    assert volume_at(pod, cache)["emptyDir"] == {"sizeLimit": requested}
+    assert int(requested.removesuffix("Gi")) > 4
 
     policy = find(objects, "NetworkPolicy", NAME)["spec"]
     for selector in policy["podSelector"], find(objects, "PodMonitor", NAME)["spec"]["selector"]:

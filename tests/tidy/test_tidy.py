@@ -467,10 +467,12 @@ def test_the_locks_are_what_the_project_asks_for() -> None:
         )
         return {canonicalize_name(name): version for name, version in found}
 
-    run, dev = pinned("run.txt"), pinned("dev.txt")
-    assert run.items() | pinned("native.txt").items() <= dev.items(), "run: make lock"
+    run, iceberg, dev = pinned("run.txt"), pinned("iceberg.txt"), pinned("dev.txt")
+    assert run.items() | iceberg.items() | pinned("native.txt").items() <= dev.items(), (
+        "run: make lock"
+    )
     in_image = "broker", "jwt", "dispatch", "web", "archive", "postgres", "parquet", "kafka", "cli"
-    for lock, names in (run, in_image), (dev, ("dev", "iceberg")):
+    for lock, names in (run, in_image), (iceberg, ("iceberg",)), (dev, ("dev",)):
         for asked in map(
             Requirement,
             [*project["dependencies"], *(one for name in names for one in extras[name])],

@@ -9,7 +9,7 @@
 {{- $given := deepCopy (default dict .Values.loader) }}
 {{- $defaults := dict "replicas" 1 "syncs" 8 "serviceAccount" (dict "create" true) "egress" (list (dict "ports" (list (dict "port" 443) (dict "port" 5432)))) }}
 {{- if not (hasKey $given "resources") }}
-{{- $_ := set $given "resources" (dict "requests" (dict "cpu" "500m" "memory" "1536Mi") "limits" (dict "memory" "1536Mi")) }}
+{{- $_ := set $given "resources" (dict "requests" (dict "cpu" "500m" "memory" "1536Mi" "ephemeral-storage" "5Gi") "limits" (dict "memory" "1536Mi")) }}
 {{- end }}
 {{- toJson (mergeOverwrite $defaults $given) }}
 {{- end }}
@@ -35,8 +35,11 @@ args:
   - --seal-keys=/etc/spillway/seal/keys.pem
   {{- end }}
   {{- include "spillway.monitorArgs" . | nindent 2 }}
-{{ include "spillway.monitoredProgram" . }}
+{{- $monitored := include "spillway.monitoredProgram" . | fromYaml }}
+{{ set $monitored "env" (append $monitored.env (dict "name" "TMPDIR" "value" "/var/tmp")) | toYaml }}
 volumeMounts:
+  - name: cache
+    mountPath: /var/tmp
   {{- if $a.existingClaim }}
   - name: archive
     mountPath: /var/lib/spillway
@@ -52,6 +55,10 @@ volumeMounts:
     readOnly: true
   {{- end }}
 volumes:
+  # The loader caches up to 4 GiB of the archive in TMPDIR, which would not fit into the volume at /tmp.
+  - name: cache
+    emptyDir:
+      sizeLimit: 5Gi
   {{- with $a.existingClaim }}
   - name: archive
     persistentVolumeClaim:

@@ -31,7 +31,7 @@ def test_the_services_form_a_cluster_and_deliver_an_event(tmp_path):
                 r"\w+:\d{4}",
                 lambda found: addresses[found[0]],
                 re.sub(r"0\.0\.0\.0|127\.0\.0\.1", name, text),
-            )
+            ).replace("/mnt", str(tmp_path / "archiver"))
 
         (tmp_path / name).mkdir(exist_ok=True)
         return subprocess.Popen(
@@ -48,11 +48,15 @@ def test_the_services_form_a_cluster_and_deliver_an_event(tmp_path):
     assert not any(healthy("dispatcher", "archiver", "web"))
     with ExitStack() as stack:
         for name, service in SERVICES.items():
-            stack.callback(
-                stack.enter_context(start(name, "spillway", *service["command"].split())).kill
-            )
+            words = re.sub(r"--every \w+", "--every 1s", service["command"]).split()
+            stack.callback(stack.enter_context(start(name, "spillway", *words)).kill)
         block_until(lambda: server.answers("/readyz") and is_settled(server))
         block_until(lambda: all(healthy(*SERVICES)))
+        assert not start("web", "spillway", "destination", "apply", "archive", "--unordered").wait()
+        http = {"url_per_tenant": True, "warehouse": "parquet"}
+        server.call("CreateDestination", destination={"name": "parquet", "http": http})
+        tenant = {"name": "acme", "http": {"url": "dir://acme"}}
+        server.call("PatchTenants", destination="parquet", tenants=[tenant])
         server.call(
             "CreateDestination",
             destination={
@@ -65,12 +69,14 @@ def test_the_services_form_a_cluster_and_deliver_an_event(tmp_path):
         )
         assert server.request("/v1/send/out", b"around")[0] == 200
         assert server.take("in", 1)[0]["message"]["text"] == "around"
-        assert server.request("/v1/send/archive", b"kept")[0] == 200
+        event = {"type": "track", "event": "Paid", "userId": "ada"}
+        assert server.request("/segment/archive/acme/v1/track", event)[0] == 200
         block_until(
             lambda: list(
                 (tmp_path / "archiver" / "spillway-archive" / "events").rglob("*.jsonl.gz")
             )
         )
+        block_until(lambda: any((tmp_path / "loader").glob("*/acme/paid/[0-9]*.parquet")))
 
 
 def test_the_lines_of_the_page_start_the_same_and_ports_stay_on_loopback():
