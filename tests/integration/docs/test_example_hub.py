@@ -181,3 +181,11 @@ async def test_a_node_with_a_destination_of_the_same_name_is_not_changed(cluster
         with pytest.raises(Failed, match=r"'slack'.*--data-dir"):
             await set_up(client.admin, "http://127.0.0.1:1")
         assert [one.name async for one in client.admin.list_destinations()] == ["slack"]
+
+
+async def test_a_destination_named_warehouse_is_left_alone(cluster):
+    async with Client(cluster().addresses) as client:
+        own = await client.admin.create_destination("warehouse")
+        name = await set_up(client.admin, "http://127.0.0.1:1")
+        assert await client.admin.get_destination("warehouse") == own
+        assert {one.name async for one in client.admin.list_tenants(name)} == set(TENANTS)

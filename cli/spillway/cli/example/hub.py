@@ -21,18 +21,22 @@ TENANTS = {
 UNLUCKY = "globex"  # whose receiver of webhooks fails
 
 
-async def set_up(admin: Admin, stand_ins: str) -> None:
+async def set_up(admin: Admin, stand_ins: str) -> str:
     """Creates the destinations, the route and the subscriptions. `stand_ins` is the URL of the
     receivers. Raises Failed if the node has one of their names: it may be a real destination, which
-    must not get made-up events."""
+    must not get made-up events. Returns the name that the warehouse got."""
     names = {destination.name async for destination in admin.list_destinations()} | {
         route.source async for route in admin.list_routes()
     }
-    if taken := names & {SOURCE, ARCHIVE, WAREHOUSE, *OFFERED}:
+    if taken := names & {SOURCE, ARCHIVE, *OFFERED}:
         raise Failed(
             f"the node already has {min(taken)!r}; omit --data-dir, or use an empty directory"
         )
-    for destination in _destinations(stand_ins):
+    # Many users have a destination with this name, and nothing in the example depends on it.
+    warehouse = WAREHOUSE
+    while warehouse in names:
+        warehouse = f"example-{warehouse}"
+    for destination in _destinations(stand_ins, warehouse):
         await admin.create_destination(destination)
     await admin.create_route(
         Route(
@@ -53,15 +57,16 @@ async def set_up(admin: Admin, stand_ins: str) -> None:
         ],
     )
     await admin.patch_tenants(
-        WAREHOUSE, [Tenant(tenant, http=Endpoint(f"dir://{tenant}")) for tenant in TENANTS]
+        warehouse, [Tenant(tenant, http=Endpoint(f"dir://{tenant}")) for tenant in TENANTS]
     )
+    return warehouse
 
 
-def _destinations(stand_ins: str) -> list[Destination]:
+def _destinations(stand_ins: str, warehouse: str) -> list[Destination]:
     tables = [
         {"name": ARCHIVE, "ordered": False},
         {
-            "name": WAREHOUSE,
+            "name": warehouse,
             "title": "Warehouse",
             "description": "Loads your events into tables of Parquet files.",
             "http": {"url_per_tenant": True, "warehouse": "parquet"},

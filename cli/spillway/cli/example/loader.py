@@ -14,11 +14,12 @@ EVERY = "15s"  # each sync leaves a file in each table, and the example may run 
 NICENESS = 10  # the console and the reader's commands come first
 
 
-async def run_loader(address: str, store: Path, directory: Path) -> None:
-    """Loads all warehouses until it is cancelled. If the loader ends before, it has said why."""
+async def run_loader(address: str, warehouse: str, store: Path, directory: Path) -> None:
+    """Loads one warehouse until it is cancelled. If the loader ends before, it has said why."""
     loader = await asyncio.create_subprocess_exec(
         *(sys.executable, "-P", "-m", __name__, str(os.getpid()), store),
         f"--address={address}",
+        f"--destination={warehouse}",  # any other is real, and must not get made-up events
         f"--directory={directory}",
         f"--every={EVERY}",
         "--syncs=2",

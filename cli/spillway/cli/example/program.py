@@ -108,14 +108,14 @@ async def _live(node: asyncio.subprocess.Process, stand_ins: str) -> None:
         Client(greeting.address) as client,
         aiohttp.ClientSession(greeting.console) as session,
     ):
-        await set_up(client.admin, stand_ins)
+        warehouse = await set_up(client.admin, stand_ins)
         portal = await client.admin.create_portal_link(UNLUCKY, base_url=greeting.console)
         await wait_for_console(session)
 
         archiver = Archiver(client, ARCHIVE, Archive(open_store(str(STORE))), ARCHIVE_SECONDS)
         archiving = asyncio.create_task(archiver.run())
         sending = asyncio.create_task(send_events(session))
-        loading = asyncio.create_task(_load(archiver, greeting.address))
+        loading = asyncio.create_task(_load(archiver, greeting.address, warehouse))
         try:
             _greet(greeting, portal.url, stand_ins)
             await asyncio.gather(asyncio.shield(archiving), sending, asyncio.shield(loading))
@@ -127,11 +127,11 @@ async def _live(node: asyncio.subprocess.Process, stand_ins: str) -> None:
                 await asyncio.wait_for(archiving, STOP_SECONDS)
 
 
-async def _load(archiver: Archiver, address: str) -> None:
+async def _load(archiver: Archiver, address: str, warehouse: str) -> None:
     """Starts the loader only once its first sync will find events, so the hub starts no slower."""
     while not archiver.events:  # noqa: ASYNC110  # the archiver has no event to wait for
         await asyncio.sleep(ARCHIVE_SECONDS / 3)
-    await run_loader(address, STORE, TABLES)
+    await run_loader(address, warehouse, STORE, TABLES)
 
 
 def _greet(greeting: Greeting, portal: str, stand_ins: str) -> None:
