@@ -14,9 +14,10 @@ from spillway.contract.text import arguments
 from spillway.system.program import program
 
 
-def greet(config: NodeConfig, processes: int, companions: Plan | None) -> None:
+def greet(config: NodeConfig, processes: int, companions: Plan | None, hints: bool = True) -> None:
     """Prints where the node serves, and commands to try. The node goes on even if standard output
-    is closed. `companions` says what `spillway dev` runs beside it."""
+    is closed. `companions` says what `spillway dev` runs beside it. Without `hints`, it suggests
+    no commands."""
     several = f" with {processes} processes" if processes > 1 else ""
     head = (
         f"spillway: node {config.node_id} of cluster {config.cluster!r} serves "
@@ -27,7 +28,7 @@ def greet(config: NodeConfig, processes: int, companions: Plan | None) -> None:
             head,
             *(
                 f"  {word + ':' if word else '':<9} {text}"
-                for word, text in _hints(config, companions)
+                for word, text in (_hints(config, companions) if hints else ())
             ),
             sep="\n",
             flush=True,

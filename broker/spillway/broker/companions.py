@@ -8,6 +8,7 @@ it. They are commands of the client, which the broker does not import.
 from __future__ import annotations
 
 import argparse
+import asyncio
 import os
 import select
 import signal
@@ -34,7 +35,9 @@ HELLO = "hello"
 # STOP_SECONDS.
 GRACE_SECONDS, STOP_SECONDS = 3, 8.0
 POLL_SECONDS = 0.05
-# What the node writes to the keeper's pipe.
+# After this time, the node greets even if the console does not listen yet.
+CONSOLE_SECONDS = 60.0
+# What the node and the keeper write to each other.
 _SERVES, _STOPS = b"+", b"-"
 
 
@@ -184,17 +187,29 @@ class Companions:
         self.code = 0
         """After `stop`: the exit code for the node, if the setup or the keeper has failed."""
         from_node, self._to_keeper = os.pipe()
+        self._from_keeper, to_node = os.pipe()
         self._keeper = os.fork()
         if not self._keeper:
             os.close(self._to_keeper)
-            _keep(wanted, from_node)
+            _keep(wanted, from_node, to_node)
         os.close(from_node)
+        os.close(to_node)
 
-    def start(self) -> None:
+    async def start(self) -> bool:
         """Lets the keeper run the plan. Any process of the node may call it, once the node serves.
-        Before that, the port might belong to another node, which the companions would then use."""
+        Before that, the port might belong to another node, which the companions would then use.
+
+        Waits until the setup is done, and the console listens or has failed. Returns False if the
+        keeper ends before that."""
         with suppress(OSError):
             os.write(self._to_keeper, _SERVES)
+        loop, readable = asyncio.get_running_loop(), asyncio.Event()
+        loop.add_reader(self._from_keeper, readable.set)
+        try:
+            await readable.wait()
+        finally:
+            loop.remove_reader(self._from_keeper)
+        return os.read(self._from_keeper, 1) == _SERVES
 
     def stop(self) -> None:
         """Asks the keeper to stop, and blocks until it and the companions have ended."""
@@ -205,7 +220,7 @@ class Companions:
             self.code = max(0, os.waitstatus_to_exitcode(os.waitpid(keeper, 0)[1]))
 
 
-def _keep(wanted: Plan, from_node: int) -> NoReturn:
+def _keep(wanted: Plan, from_node: int, to_node: int) -> NoReturn:
     """Runs in the keeper's process: waits until the node serves, runs the plan, and ends all that
     it has started."""
     node_pid, code = os.getppid(), 0
@@ -255,8 +270,14 @@ def _keep(wanted: Plan, from_node: int) -> NoReturn:
                 code = EXIT_CONFIG
                 os.kill(node_pid, signal.SIGTERM)
                 raise InterruptedError
-        for command in wanted.servers:
-            start(command)
+        console = {command[0]: start(command) for command in wanted.servers}.get("web")
+        deadline = time.monotonic() + CONSOLE_SECONDS
+        while console and console.poll() is None and time.monotonic() < deadline:
+            if _listens(wanted.web):
+                break
+            if stops(POLL_SECONDS):
+                raise InterruptedError
+        os.write(to_node, _SERVES)
         while not stops(None):
             pass
     except InterruptedError:
@@ -270,6 +291,14 @@ def _keep(wanted: Plan, from_node: int) -> NoReturn:
     finally:
         _end(children)
         os._exit(code)
+
+
+def _listens(address: str) -> bool:
+    try:
+        socket.create_connection(split_address("--web-listen", local_address(address)), 1).close()
+    except OSError:
+        return False
+    return True
 
 
 def _end(children: list[subprocess.Popen[bytes]]) -> None:

@@ -256,9 +256,9 @@ async def _serve(
 
     async def serving() -> None:
         if process.first and greets():
-            greet(config, process.of, None if companions is None else companions.plan)
-            if companions is not None:
-                companions.start()
+            # People and scripts use the greeting's addresses as soon as they see them.
+            usable = companions is None or await companions.start()
+            greet(config, process.of, None if companions is None else companions.plan, usable)
         if process.first:
             systemd.notify_ready()
         await asyncio.Event().wait()

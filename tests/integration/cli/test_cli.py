@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from urllib.request import urlopen
 
 import pytest
 from spillway.client import Client, sync
@@ -712,6 +713,20 @@ def test_a_node_serves_until_it_is_ended(command: str, tmp_path: Path) -> None:
             assert ended(kept, signal.SIGINT)[0] == 0
         assert (tmp_path / "mine").exists()
         assert run_alone("dev", "--shards", "0")[0] == 2
+
+
+def test_the_console_listens_when_dev_greets() -> None:
+    """A script may send its first request as soon as it has read the first line."""
+    node, peers, web = (f"127.0.0.1:{port}" for port in free_ports(3))
+    kept = started(
+        "dev", "--listen", node, "--peer-listen", peers, "--web-listen", web, "--no-dispatch"
+    )
+    try:
+        assert kept.stdout is not None and node in kept.stdout.readline()
+        with urlopen(f"http://{web}/v1/send/jobs", b"first", SECONDS_MAX) as response:
+            assert response.status == 200
+    finally:
+        ended(kept)
 
 
 def run_alone(*arguments: str) -> tuple[int, str, str]:

@@ -67,6 +67,6 @@ def test_the_keeper_reports_an_unexpected_error(
     monkeypatch.setattr("os.setsid", fail)
     monkeypatch.setattr("os._exit", sys.exit)
     with pytest.raises(SystemExit) as ended:
-        _keep(Plan([], [], {}), -1)
+        _keep(Plan([], [], {}), -1, -1)
     assert ended.value.code == 1
     assert "ValueError: surprise" in golden(capsys.readouterr().err, "spillway: .*")
