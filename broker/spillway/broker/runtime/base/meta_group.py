@@ -32,6 +32,7 @@ from spillway.broker.core.queue_names import DestinationName, Subject, encode_de
 from spillway.broker.core.redaction import named
 from spillway.broker.core.tenant_settings import UNIFORM, URLS, Tenancy
 from spillway.broker.errors import AlreadyExists, EtagMismatch, NotFound, RequestError, Unavailable
+from spillway.broker.runtime.base.warehouses import warehouse_of
 from spillway.cluster.machine import Role
 from spillway.cluster.state_store import GroupRows
 from spillway.contract.filters import level_in_batch, level_of_filter
@@ -183,10 +184,9 @@ class MetaRuntime:
         RequestError, or Unavailable (the outcome may be unknown)."""
         self.check_level(destination)
         # This turns the delivery log on by default for a new HTTP target, and keeps that default
-        # across later changes.
-        destination = with_default_log(
-            destination, self.get(destination.name), self.feature(features.DELIVERY_LOG)
-        )
+        # across later changes. A warehouse's messages are syncs, which are no deliveries.
+        logs = self.feature(features.DELIVERY_LOG) and not warehouse_of(destination)
+        destination = with_default_log(destination, self.get(destination.name), logs)
         change = await self._change(
             lambda number: directory.PutDestination(
                 self.node_id, number, destination, create, replace, etag

@@ -17,6 +17,7 @@ from difflib import get_close_matches
 from itertools import islice
 
 from spillway.broker.core.directory import Destination
+from spillway.broker.runtime.base.warehouses import needs_of
 from spillway.broker.services.rpc.wrapper_notes import values_of_wrapper
 from spillway.contract.http.authentication import AUTHORIZATION, logins_of
 from spillway.contract.http.customers import URL
@@ -38,7 +39,7 @@ class Needs:
     """Knows what one tenant has to supply to a destination, and what it has."""
 
     def __init__(self, destination: Destination, own: Endpoint) -> None:
-        self._declared, self._own = destination.policy.needs, own
+        self._declared, self._own = needs_of(destination), own
         self._lacks_url = (
             destination.http is not None and destination.http.url_per_tenant and not own.url
         )
@@ -161,7 +162,7 @@ def add_needs(entry: TenantDestination, destination: Destination, endpoint: byte
     if policy.needs or (destination.http is not None and destination.http.url_per_tenant):
         needs = Needs(destination, Endpoint.FromString(endpoint))
         entry.missing[:] = needs.missing
-        if policy.needs:
+        if needs_of(destination):
             # The portal tests whether `setup` is present, so it is set even if nothing is left to
             # ask for.
             entry.setup.SetInParent()

@@ -31,6 +31,7 @@ from spillway.client.programs.exit_codes import EXIT_FAILED
 from spillway.contract.http.seal_keys import KeyMissing, PrivateKeys, PublicKey
 from spillway.contract.http.sealed import Owner, is_sealed, public_values, with_secrets
 from spillway.contract.http.secrets import SEALED
+from spillway.contract.warehouse_needs import with_warehouse_needs
 
 H = TypeVar("H", HttpTarget, Endpoint)
 PASSES_MAX = 5
@@ -137,7 +138,8 @@ class _Pass:
     async def _destination(self, name: str) -> None:
         for attempt in range(CONFLICTS_MAX):
             found = await self._admin.get_destination(name)
-            self._public = public_values(found.policy.needs)
+            kind = (found.http and found.http.warehouse) or ""
+            self._public = public_values(with_warehouse_needs(kind, found.policy.needs))
             if (
                 found.http is None
                 or (http := self._sealed(found.http, Owner(name), not attempt)) is found.http

@@ -170,3 +170,18 @@ async def test_explain_says_how_far_a_tenant_is_loaded_and_why_no_further(world,
     assert loaded in explained.sentence
     assert remedy in explained.problems[0].remedy
     assert "disk full" in explained.problems[1].what
+
+
+async def test_a_warehouse_without_a_recipe_has_needs_and_no_delivery_log(world):
+    """Its policy may add to what the kind needs."""
+    destination = {
+        "name": "bare",
+        "http": {"url_per_tenant": True, "warehouse": "postgres"},
+        "policy": {"needs": {"values.schema": {"required": True}}},
+    }
+    await world.admin("CreateDestination", pb.CreateDestinationRequest(destination=destination))
+    change = await patch(world, "bare", {"http": {"url": DATABASE}}, as_customer=True)
+    assert [text.partition(":")[0] for text in change.warnings] == [
+        f"http.values.{name}" for name in ("user", "password", "schema")
+    ]
+    assert world.node.meta.get("d").policy.logs and not world.node.meta.get("bare").policy.logs

@@ -19,7 +19,7 @@ from spillway.broker.core.queue_names import Subject, encode_subject
 from spillway.broker.core.rows import decode_settings
 from spillway.broker.core.tenant_settings import UNSET, TenantSettings
 from spillway.broker.errors import EtagMismatch, NotFound, PermissionDenied, RequestError
-from spillway.broker.runtime.base.warehouses import warehouse_of
+from spillway.broker.runtime.base.warehouses import needs_of, warehouse_of
 from spillway.broker.services.admin.convert.aws_roles import AwsRoles
 from spillway.broker.services.admin.convert.customer_parts import (
     check_and_mark,
@@ -104,7 +104,7 @@ def stored_settings(
     # unchanged, or that part would become the operator's.
     if old is not None and not request.as_customer:
         item = item._replace(given=sealer.recognized(owner, item.given, old))
-    public = public_values(item.place.policy.needs) if isinstance(item.place, Destination) else []
+    public = public_values(needs_of(item.place)) if isinstance(item.place, Destination) else []
     return sealer.tenant(item.field, owner, new_settings(item, request, paths, old), old, public)
 
 
@@ -333,6 +333,6 @@ def described(
                 "http: this endpoint has no URL or credentials of its own, so the destination's "
                 "URL gets its messages"
             )
-        if item.place.policy.needs:
+        if needs_of(item.place):
             change.warnings.extend(Needs(item.place, tenant.http).warnings())
     return change
