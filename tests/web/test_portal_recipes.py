@@ -139,7 +139,14 @@ def world(tmp_path_factory):
                 "targets": [{"destination": one, "by_subscription": True} for one in tools],
             },
         )
-        server.run("destination", "apply", "--recipe", "postgres")
+        server.run(
+            "destination",
+            "apply",
+            "postgres",
+            "--warehouse=postgres",
+            "--url-per-tenant",
+            "--with=title=PostgreSQL",
+        )
         server.start("dispatcher", "--aws-access", "roles", env=aws.environment)
         stack.callback(server.stop, "dispatcher")
         yield SimpleNamespace(
@@ -529,16 +536,32 @@ def test_a_customer_connects_a_warehouse_and_follows_its_syncs(page, world):
     expect(dialog).to_contain_text("Connected")
     button(dialog, "Close").click()
 
-    record("ACK", "loaded up to 2030-01-31T08:00:00.000Z", messages=123)
+    record("ACK", "loaded up to 2030-01-31T08:00:00.000Z; some had expired", messages=123)
     record("THROTTLED", "permission denied", failed=1)
     page.reload()
     expect(page.locator(".notice.bad")).to_contain_text(
         re.compile("permission denied.*Loaded up to.*17:00", re.DOTALL)
     )
-    expect(page.get_by_role("row").filter(has_text="synced")).to_contain_text("123")
+    expect(page.get_by_role("row").filter(has_text="synced")).to_contain_text(
+        re.compile("123.*expired")
+    )
     expect(page.locator("main")).not_to_contain_text(re.compile("HTTP|request|secret|s3cret"))
     inspect(page, "portal-warehouse")
     change(
         page, "Edit", "history again", "saved", verb="Save", **{"Load history from": "2019-01-31"}
     )
     shows(page, "2019-01-31")
+
+    # An operator sees the same syncs in the console, and no control for HTTP requests.
+    for scope in ("", "&tenant=analyst"):
+        page.goto(f"{server.url}/#/show?destination=postgres{scope}&token={server.token}")
+        expect(page.get_by_role("row").filter(has_text="synced")).to_contain_text("123")
+        expect(
+            page.get_by_role("button", name=re.compile("mapping|secret|test event"))
+        ).to_have_count(0)
+        if scope:
+            expect(page.locator(".notice").first).to_contain_text(re.compile("Loaded up to.*2030"))
+        button(page, "Edit").click()
+        expect(dialog).to_contain_text("Certificates")
+        expect(dialog).not_to_contain_text("OAuth 2")
+        button(dialog, "Cancel").click()

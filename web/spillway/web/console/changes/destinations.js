@@ -9,7 +9,7 @@ import { html } from "../ui.js";
 import { name, sentence } from "../words.js";
 import { command, pairs } from "./command.js";
 import { dryRun } from "./dialog.js";
-import { differences, formOf } from "./settings.js";
+import { differences, fieldsFor, formOf } from "./settings.js";
 
 const FIRST = ["http.url", "http.url_per_tenant", "http.allow_private_addresses", "keep_delivered"];
 const SAMPLE =
@@ -106,7 +106,7 @@ export const edit = ({ destination }) => ({
   ...editing(destination),
   label: "Edit",
   check: dryRun,
-  fields: (_, known) => formOf(FIELDS, known.fields, FIRST),
+  fields: (_, known) => formOf(fieldsFor(known.fields["http.warehouse"]), known.fields, FIRST),
   command: (form) => applying(destination, form),
   ready: (_, answer) => answer.differences.length > 0,
   says: (_, answer) =>

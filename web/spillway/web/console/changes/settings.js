@@ -39,6 +39,12 @@ function withParts(fields, values) {
   });
 }
 
+const ONLY_FOR_REQUESTS = /^http\.(?!(url|values|allow_private_addresses|tls\.ca)$)/;
+
+/** Returns the fields of the table, for a warehouse without those that only HTTP requests use. */
+export const fieldsFor = (warehouse) =>
+  warehouse ? FIELDS.filter((one) => !ONLY_FOR_REQUESTS.test(one.key)) : FIELDS;
+
 /** Returns fields of the table with their `values`. Those with the keys in `first` come first, and the others are folded. */
 export function formOf(fields, values, first) {
   const all = withParts(

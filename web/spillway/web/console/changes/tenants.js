@@ -1,7 +1,6 @@
 // Describes the changes of a tenant's settings and secrets; see dialog.js. The portal has its own words for them.
 import { ownerOf, viewer } from "../access.js";
 import { call } from "../api.js";
-import { FIELDS } from "../fields.js";
 import { nameLabel } from "../labels.js";
 import { Copyable } from "../parts.js";
 import { html } from "../ui.js";
@@ -10,7 +9,7 @@ import { backlogNotice, keepField, keeps, otherWarnings, saving } from "./backlo
 import { command, wordsOf } from "./command.js";
 import { dryRun } from "./dialog.js";
 import { listsEvents, maskedPairs, missingIn, needFields, needsOf } from "./needs.js";
-import { differences, formOf, outcome, tenantOf, textsOf } from "./settings.js";
+import { differences, fieldsFor, formOf, outcome, tenantOf, textsOf } from "./settings.js";
 import { eventOption, sentNames, tickFields, ticked } from "./ticks.js";
 
 const FIRST = ["http.url", "http.headers", "http.values"];
@@ -42,7 +41,7 @@ async function described({ destination, tenant }, options) {
 export function endpointFields(subject, given, values) {
   const use = viewer.customer ? { ...given, setup: undefined } : given; // the portal words the declaration in its own way
   const whole = viewer.access.may("admin", { destination: subject.destination });
-  const offered = FIELDS.filter(
+  const offered = fieldsFor(use.warehouse).filter(
     (one) => use.http && one.tenant && (whole || !OPERATORS_ONLY.test(one.key)),
   );
   const read = undeclared(use).map((one) => ({
@@ -111,7 +110,9 @@ export const edit = (subject) => ({
     ...endpointFields(subject, use, values),
     ...(sent ? tickFields(sent, events) : []),
     ...formOf([FILTER, CONSENT], values, []),
-    ...(["events", "other_names", "filter"].some((key) => key in typed) ? [keepField()] : []),
+    ...(!use.warehouse && ["events", "other_names", "filter"].some((key) => key in typed)
+      ? [keepField()]
+      : []),
   ],
   request: (form, tried) => ({
     destination: subject.destination,

@@ -18,12 +18,13 @@ import {
   table,
 } from "../parts.js";
 import { idOf, statusOf } from "../requests.js";
+import { resultOf } from "../syncs.js";
 import { html } from "../ui.js";
 import { useCustomer } from "../uses.js";
 import { age, name, number, visible } from "../words.js";
 import { Log } from "./log.js";
 import { Standing } from "./standing.js";
-import { lettersLink } from "./states.js";
+import { lettersLink, state } from "./states.js";
 
 const searching = ({ skipped }) =>
   html`<p class="muted searching">Looking in ${number(skipped)} other destinations …</p>`;
@@ -36,6 +37,7 @@ export function Tools({ tenant, answer, switches }) {
     html`
     ${statusOf(one)} ${visible(one.answer)} <span class="muted">(${eventLink(idOf(one), { tenant, key: one.key })},${" "}
     <time>${age(Number(one.start_unix_ms), answer.at)} ago</time>)</span>`;
+  const lastSync = ({ last_attempt: one }) => one && state(resultOf(one));
   const action = (use) =>
     use.subscribed
       ? html`<div class="row">${[chooseEvents(use), unsubscribe(tenant, use)].map(changeButton)}</div>`
@@ -45,7 +47,7 @@ export function Tools({ tenant, answer, switches }) {
       Destination: (use) =>
         html`<a href=${href("show", subjectOf(use))}>${name(use.destination + use.tenant.slice(tenant.length))}</a>`,
       State: (use) => html`<${Standing} use=${use} />`,
-      "Last request": last,
+      "Last request": (use) => (use.warehouse ? lastSync(use) : last(use)),
       "Waiting#": (use) => number(use.messages),
       "Dead letters#": (use) =>
         lettersLink(
@@ -97,6 +99,8 @@ function WithoutTools({ tenant, answer }) {
 const SentNames = ({ tenant }) => loaded(useSentNames(tenant), namesTable);
 
 function Known({ tenant, answer }) {
+  // A warehouse's messages are syncs, which its own page lists.
+  const delivered = answer.destinations.filter((use) => !use.warehouse);
   const sum = (field) =>
     number(answer.destinations.reduce((total, use) => total + Number(use[field]), 0));
   return html`
@@ -106,8 +110,8 @@ function Known({ tenant, answer }) {
       ${ownerOf(tenant) !== tenant && html`<p class="muted">This may be an additional endpoint of ${customerLink(ownerOf(tenant))}.</p>`}
       <${Ask} label="Event id" button="Find" then=${(id) => id && (location.hash = href("event", { id: id.trim(), tenant }))} />
     <//>
-    <${History} request=${historyOf(tenant, answer.destinations)} />
-    <${Log} tenant=${tenant} tools=${answer.destinations.map((use) => use.destination)} />
+    ${delivered.length > 0 && html`<${History} request=${historyOf(tenant, delivered)} />`}
+    <${Log} tenant=${tenant} tools=${delivered.map((use) => use.destination)} />
     <${Folded} title="Recent event names"><${SentNames} tenant=${tenant} /><//>`;
 }
 

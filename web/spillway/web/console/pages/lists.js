@@ -17,6 +17,7 @@ import {
   table,
 } from "../parts.js";
 import { attemptsTable, idOf } from "../requests.js";
+import { syncsTable } from "../syncs.js";
 import { html, useState } from "../ui.js";
 import { age, bytes, number, time, visible } from "../words.js";
 
@@ -116,11 +117,13 @@ export function Queues({ subject }) {
 }
 
 /** While `hidden`, it already fetches its answer, but shows nothing. */
-export function Attempts({ subject, replays, hidden }) {
+export function Attempts({ subject, replays, hidden, warehouse }) {
   const answer = useCall("ListAttempts", {
     ...subject,
     all_tenants: subject.tenant === undefined || undefined,
   });
+  if (warehouse)
+    return html`<${Section} title="Last syncs">${loaded(answer, ({ attempts }) => syncsTable(attempts, subject))}<//>`;
   const again = (one) =>
     !one.failed &&
     one.messages === 1 &&

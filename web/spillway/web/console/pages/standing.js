@@ -42,7 +42,8 @@ async function lastDay(_, subject, options) {
  * Returns the nodes' `warnings` about an entry of DescribeTenant, and what was `dropped` in the last day. `skipped` says why a tool that
  * seems up to date gets none of the customer's events. It is "" if the tool does get some, and undefined while that is not known.
  */
-export function useLastDay(use) {
+export function useLastDay(entry) {
+  const use = entry?.warehouse ? undefined : entry; // a warehouse's counts are of syncs, not of events
   const { data, error } = useCall(
     "last day",
     { destination: use?.destination, tenant: use?.tenant },
@@ -83,7 +84,7 @@ export function useStuckUsers({ destination, tenant }, waits) {
 /** Shows the state of an entry of DescribeTenant. */
 export function Standing({ use }) {
   const { skipped, warnings, dropped } = useLastDay(use);
-  const stuck = useStuckUsers(use, use.messages > 0);
+  const stuck = useStuckUsers(use, use.messages > 0 && !use.warehouse);
   if (skipped === undefined) return state(["", "no backlog"]);
   const drops = dropped
     .map((one) => `${number(one.count)} (${reasonWords(one.reason).toLowerCase()})`)

@@ -94,6 +94,7 @@ export function stateOfUse(use) {
   if (use.disabled) return ["warn", "disabled", use.disabled_reason];
   if (off) return ["", "not subscribed"];
   if (use.url_per_tenant && !use.has_own_url) return ["warn", "no URL"]; // nodes before 0.6 do not list it as missing
-  if (use.last_attempt?.failed) return ["warn", "last request failed"];
+  if (use.last_attempt?.failed)
+    return ["warn", use.warehouse ? "last sync failed" : "last request failed"];
   return use.dead_letters > 0 ? ["warn", "has dead letters"] : ["good", "up to date"];
 }

@@ -1,5 +1,6 @@
 // Shows one destination, tenant or queue: why it stands still, what has happened, and what can be done about it.
 import { useCall } from "../api.js";
+import { testConnection } from "../changes/connection_test.js";
 import * as changes from "../changes/deliveries.js";
 import * as destinations from "../changes/destinations.js";
 import { changeButton } from "../changes/dialog.js";
@@ -11,6 +12,7 @@ import { sendTest } from "../changes/trial.js";
 import { Drops } from "../drops.js";
 import { History } from "../history.js";
 import { Heading, badge, customerLink, facts, href, link, loaded } from "../parts.js";
+import { loadedUpTo, useAttempts } from "../syncs.js";
 import { html } from "../ui.js";
 import { age, bytes, name, number, plural, sentence, time, visible } from "../words.js";
 import { Attempts, Configured, Failing, Gates, Head, Queues, Tenants } from "./lists.js";
@@ -87,29 +89,33 @@ function Destination({ subject, access }) {
   const known = useCall(...destinations.reading(destination), { live: false }).data;
   const values = settingsIn(known);
   const http = Boolean(values["http.url"] || values["http.url_per_tenant"]);
+  const warehouse = values["http.warehouse"];
   const more = {
+    Warehouse: warehouse,
     "Customers see": values.title && visible(values.title),
     Size: counts.messages > 0 && bytes(counts.message_bytes),
     Oldest: counts.messages > 0 && oldestOf(counts, stats.at),
     URL: http && (visible(values["http.url"] ?? "") || "each tenant has its own"),
     Consumers: stats && !http && number(counts.consumers),
     "After delivery":
-      known && (values.keep_delivered ? `Retained for ${values.keep_delivered}` : NOT_KEPT),
+      known &&
+      !warehouse &&
+      (values.keep_delivered ? `Retained for ${values.keep_delivered}` : NOT_KEPT),
   };
   return html`
     <${Heading} kind="Destination" title=${name(destination)}>
       ${[
         destinations.edit,
-        offer,
-        ...(http
+        ...(warehouse ? [] : [offer]),
+        ...(http && !warehouse
           ? [sendTest, destinations.tryMapping, destinations.applyRecipe, tenants.rotate]
           : []),
       ].map((one) => changeButton(one(subject)))}
     <//>
     <${State} subject=${subject} access=${access} letters=${counts.dead_letters} more=${more}>
-      ${values.keep_delivered && changeButton(changes.replay(subject))}
+      ${values.keep_delivered && !warehouse && changeButton(changes.replay(subject))}
     <//>
-    <${History} request=${{ destinations: [destination] }} />
+    ${!warehouse && html`<${History} request=${{ destinations: [destination] }} />`}
     ${[
       stopped && Gates,
       counts.queues_stuck > 0 && Failing,
@@ -119,7 +125,7 @@ function Destination({ subject, access }) {
     ].map(
       (Part) =>
         Part &&
-        html`<${Part} subject=${subject} access=${access} queues=${counts.queues} hidden=${!known} />`,
+        html`<${Part} subject=${subject} access=${access} queues=${counts.queues} hidden=${!known} warehouse=${warehouse} />`,
     )}
     ${known && html`<${Settings} values=${values} otherwise="All settings have their default values." />`}`;
 }
@@ -129,6 +135,24 @@ const PartOfDestination = ({ subject, access }) => html`
   <${Heading} kind="Destination" title=${name(subject.destination)} />
   <${Failing} subject=${subject} />
   <${Tenants} subject=${subject} access=${access} />`;
+
+const LoadedUpTo = ({ subject }) =>
+  loaded(
+    useAttempts(subject),
+    ({ attempts }) => loadedUpTo(attempts) ?? "No recent sync has succeeded.",
+  );
+
+/** A warehouse's messages are syncs, so the plots, queues and log of events say nothing about it. */
+const TenantsWarehouse = ({ subject, access, use, values, more, warning }) => html`
+  <${Heading} kind="Tenant" title=${name(subject.tenant)} above=${[link({ destination: subject.destination })]}>
+    ${[tenants.edit(subject), !use.missing.length && testConnection(use)].map(changeButton)}
+  <//>
+  <${State} subject=${subject} access=${access} letters=${use.dead_letters} warning=${warning}
+    more=${{ "Loaded up to": html`<${LoadedUpTo} subject=${subject} />`, ...more, Stuck: undefined }}>
+    ${use.disabled && changeButton(tenants.enable(subject))}
+  <//>
+  <${Attempts} subject=${subject} warehouse />
+  <${Settings} values=${values} otherwise="This tenant has not connected a warehouse." />`;
 
 function Tenant({ subject, access }) {
   const { destination, tenant } = subject;
@@ -170,6 +194,8 @@ function Tenant({ subject, access }) {
       unknown &&
       "This tenant has no settings, requests or subscription here. If you expected some, check how its name is spelled.",
   };
+  if (use?.warehouse)
+    return html`<${TenantsWarehouse} ...${{ subject, access, use, values, more, warning }} />`;
   return html`
     <${Heading} kind="Tenant" title=${name(tenant)} above=${[link({ destination })]}>
       ${[tenants.edit, ...(use?.http ? [sendTest, destinations.tryMapping, tenants.rotate] : [])].map((one) => changeButton(one(subject)))}

@@ -1,5 +1,6 @@
 // Shows a customer one of its integrations: its state, its settings, what went wrong, and its deliveries.
 import { useCall } from "../api.js";
+import { testConnection } from "../changes/connection_test.js";
 import { changeButton } from "../changes/dialog.js";
 import { listsEvents, needLabel } from "../changes/needs.js";
 import { textsOf } from "../changes/settings.js";
@@ -19,7 +20,7 @@ import { lacksLogin, logsIn, needsOf, shownNeed } from "./forms.js";
 import { grantNotices, removeLogin, whichLogin } from "./grants.js";
 import { isTest, useLately } from "./tools.js";
 import { Warehouse } from "./warehouse.js";
-import { editConnection, testConnection } from "./warehouse_changes.js";
+import { editConnection } from "./warehouse_changes.js";
 import { warningNotices } from "./warnings.js";
 import { stateOf, titleOf, untold } from "./words.js";
 

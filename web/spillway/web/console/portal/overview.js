@@ -59,6 +59,7 @@ export function Overview({ customer }) {
     // A warehouse's messages are syncs, which its own page lists.
     const delivered = uses.filter((one) => !one.warehouse);
     const unused = tools.filter((one) => !uses.some((use) => use.destination === one.name));
+    const logged = tools.filter((one) => delivered.some((use) => use.destination === one.name));
     return html`
       <h2 class=${uses.length > 0 ? "unseen" : "muted"}>${uses.length > 0 ? "In use" : "You have no integrations yet."}</h2>
       ${uses.length > 0 && html`<ul class="cards">${[...uses].sort(byTitle).map(usedCard)}</ul>`}
@@ -66,7 +67,7 @@ export function Overview({ customer }) {
       ${
         delivered.length > 0 &&
         html`
-        <${Log} tenant=${customer} uses=${uses} titles=${titlesOf(tools.filter((one) => !unused.includes(one)))}>
+        <${Log} tenant=${customer} uses=${uses} titles=${titlesOf(logged)}>
           <${Ask} label="Event id" button="Find" then=${(id) => id.trim() && (location.hash = href("event", { id: id.trim() }))} />
         <//>
         <${History} request=${historyOf(customer, delivered)} />`

@@ -3,11 +3,11 @@ import { useCall } from "../api.js";
 import { changeButton } from "../changes/dialog.js";
 import { needLabel } from "../changes/needs.js";
 import { textsOf } from "../changes/settings.js";
-import { Section, badge, facts, loaded, table } from "../parts.js";
+import { Section, facts, loaded } from "../parts.js";
+import { loadedUpTo, syncsTable, useAttempts, warehouseState } from "../syncs.js";
 import { html } from "../ui.js";
-import { number, sentence, time, visible } from "../words.js";
+import { sentence, visible } from "../words.js";
 import { needsOf, shownNeed } from "./forms.js";
-import { isSync, loadedUpTo, resultOf, useAttempts, warehouseState } from "./syncs.js";
 import { chooseEvents, editConnection, retry, turn } from "./warehouse_changes.js";
 
 function Settings({ use }) {
@@ -23,14 +23,6 @@ function Settings({ use }) {
     ["Filter", filter && html`<code>${visible(filter)}</code>`],
   ]);
 }
-
-const syncsTable = ({ attempts }) =>
-  table(attempts, (one) => `${one.start_unix_ms} ${one.message_id}`, "No syncs yet.", {
-    Time: (one) => html`<time>${time(Number(one.start_unix_ms))}</time>`,
-    Result: (one) => badge(...resultOf(one).slice(0, 2)),
-    "Events#": (one) => (isSync(one) ? number(one.messages) : ""),
-    Details: (one) => (isSync(one) ? "" : "Connection test: ") + resultOf(one)[2],
-  });
 
 export function Warehouse({ customer, use }) {
   const listed = useAttempts(use);
@@ -53,6 +45,6 @@ export function Warehouse({ customer, use }) {
           ${[connected && editConnection(use), chooseEvents(customer, use), turn(use)].map(changeButton)}
         </div>
       <//>
-      <${Section} title="Last syncs">${loaded(listed, syncsTable)}<//>`
+      <${Section} title="Last syncs">${loaded(listed, ({ attempts }) => syncsTable(attempts, use))}<//>`
     }`;
 }

@@ -3,7 +3,7 @@ import { listsEvents } from "../changes/needs.js";
 import { missingSentence, reasonOf } from "../customer_text.js";
 import { lastWord, name, time, visible } from "../words.js";
 import { endWords } from "./grants.js";
-import { warehouseState } from "./syncs.js";
+import { warehouseState } from "../syncs.js";
 import { isTest } from "./tools.js";
 import { warningWords } from "./warnings.js";
 
