@@ -12,7 +12,9 @@ from typing import Any
 import aiohttp
 import pytest
 from spillway.broker.core.features import LEVEL_MAX
-from spillway.client import Client, DeliveryOutcome
+from spillway.client import Client, DeliveryOutcome, Endpoint, Tenant
+from spillway.client.files.policy_file import parse_destination
+from spillway.contract.warehouses import SYNC_KEY
 
 from testkit.ports import free_ports
 from tests.integration.cluster_process import ClusterProcesses
@@ -68,6 +70,28 @@ async def held(metrics: str) -> int:
         )
 
 
+async def check_that_no_sync_is_leased(
+    client: Client, address: str, previous: Release, receiver: Receiver
+) -> None:
+    """To the release's dispatcher, a warehouse looks like a webhook with a URL for each tenant."""
+    http = {"url_per_tenant": True, "allow_private_addresses": True}
+    endpoint = Endpoint(str(receiver.server.make_url("/")))
+    # Only a catalog has a URL that a dispatcher could post to.
+    for name, more in (("new-tables", {"warehouse": "iceberg"}), ("new-webhook", {})):
+        await client.admin.create_destination(
+            parse_destination({"name": name, "http": http | more})
+        )
+        await client.admin.patch_tenants(name, [Tenant(name, http=endpoint)])
+        async with client.producer() as producer:
+            await producer.send(name, b"{}", tenant=name, key=SYNC_KEY)
+
+    async with tools(address, previous.env):
+        await until(lambda: receiver.bodies("new-webhook"), "the later message is delivered")
+        stats = await client.admin.destination_stats("new-tables")
+    assert (stats.messages, stats.leased, stats.consumers, stats.last_failure) == (1, 0, 0, None)
+    assert not receiver.bodies("new-tables")
+
+
 # The first one that has all three.
 @pytest.mark.parametrize("previous", PARAMETERS[4:], indirect=True)
 async def test_held_events_the_log_and_a_grant_of_a_release_are_used(
@@ -75,7 +99,8 @@ async def test_held_events_the_log_and_a_grant_of_a_release_are_used(
 ) -> None:
     """The release's node, web server and dispatcher connect a customer, deliver some events, and
     hold more for two paused tools. After a crash, this version lists the same log, refreshes the
-    grant, and delivers the held events before later ones."""
+    grant, and delivers the held events before later ones. The release's dispatcher then leaves a
+    new warehouse alone."""
     receiver, metrics = Receiver(), f"127.0.0.1:{free_ports(1)[0]}"
     processes = ClusterProcesses(tmp_path, 1, ["--shards", "2", "--metrics-listen", metrics])
     node = processes.nodes["n1"]
@@ -164,6 +189,8 @@ async def test_held_events_the_log_and_a_grant_of_a_release_are_used(
                     await client.admin.resume(name)
                 assert (await logged(client, LATER.stop))[-len(log) :] == log
                 assert await held(metrics) == 0
+            async with Client(node.address) as client:
+                await check_that_no_sync_is_leased(client, node.address, previous, receiver)
 
         assert crm.grants == ["authorization_code", "refresh_token"]
         for bodies in (crm.events, receiver.bodies("acme")):
