@@ -134,3 +134,25 @@ def test_pages_has_the_columns_of_segments_dbt_package_from_the_start():
         f"context_campaign_{part}" for part in ("source", "medium", "name", "term", "content")
     }
     assert needed <= batch_of([]).tables["pages"].keys()
+
+
+@pytest.mark.parametrize(
+    ("usual", "other"),
+    [("{", "\ufeff{"), ("page", " Page"), ("T08", " 08"), ("Z", "+00"), ("Z", ".000Z")],
+)
+def test_other_spellings_of_a_call_give_the_same_row(usual, other):
+    call = '{"type": "page", "timestamp": "2030-01-31T08:00:00Z"}'
+    first, second = rows_of(call.encode(), call.replace(usual, other).encode())["pages"]
+    assert first["timestamp"] == second["timestamp"] and "_unmapped" not in second
+
+
+@settings(max_examples=50, deadline=None, suppress_health_check=list(HealthCheck))
+@given(st.lists(CALLS, min_size=1, max_size=3))
+def test_what_a_batch_remembers_of_earlier_calls_changes_no_row(calls):
+    events = [archived(number, call) for number, call in enumerate(calls * 2)]
+    together, tables = batch_of(events).rows, {}
+    for event in events:
+        batch = batch_of([event], tables)
+        tables = batch.tables
+        for table, (row,) in batch.rows.items():
+            assert together[table].pop(0) | {"uuid_ts": 0} == row | {"uuid_ts": 0}

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from base64 import b64encode
+from codecs import BOM_UTF8
 from collections import defaultdict
 from collections.abc import Collection
 from datetime import UTC, datetime
@@ -80,10 +81,11 @@ _CALLS = {
     "group": _Call("groups", _COMMON_FIELDS | {"groupId": "group_id"}, "traits"),
     "alias": _Call("aliases", _COMMON_FIELDS | {"previousId": "previous_id"}),
 }
+_TRACK_FIELDS = frozenset((*_CALLS["track"].fields, "context"))
 CALL_TABLES = tuple(call.table for call in _CALLS.values())
 _USER = _Call(USERS, {"receivedAt": "received_at"}, "traits")
 _TIME = re.compile(
-    r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d{1,6}(\d*))?(?:Z|[+-]\d\d:?\d\d)", re.ASCII
+    r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(?:\.\d{1,6}(\d*))?(?:Z|[+-]\d\d(?::?\d\d)?)", re.ASCII
 )
 _EXACT_INTEGER_MAX = 1 << 53  # in a double
 
@@ -132,6 +134,9 @@ class Batch:
         # By the table of the call: its event, its row there, and its row in a second table.
         self._calls: dict[str, list[tuple[Event, Row, Row | None]]] = defaultdict(list)
         self._names: dict[str, tuple[str, str]] = {}  # an event's name -> snake case, and table
+        # By an event's table: columns that are known to have the same type there as in `tracks`.
+        self._shared_columns: dict[str, set[str]] = defaultdict(set)
+        self._flatteners: dict[tuple[str, str], _Flattener] = {}
         own_tables = {name for name, columns in self.tables.items() if columns}
         self._event_tables = len(own_tables - {*STANDARD_TABLES, RETRIES})
         self._now = now
@@ -139,7 +144,7 @@ class Batch:
     def add(self, event: Event) -> None:
         """Takes the next event, in the order of the archive."""
         try:
-            call, fields = _parse(event.content)
+            call, fields = _parse(event)
         except ValueError as error:
             self._reject(event, str(error))
             return
@@ -224,18 +229,29 @@ class Batch:
 
     def _add_track(self, event: Event, table: str, fields: Object, own: Row) -> None:
         """Adds a row to `tracks`, and one with the properties to the event's table."""
-        properties = {"properties": fields.pop("properties", None)}
-        common = self._row(_CALLS["track"], fields, own)
-        self.rows[TRACKS].append(common)
-        types, own_types = self.tables[TRACKS], self.tables[table]
+        properties = fields.pop("properties", None)
+        common, unmapped = self._mapped(_CALLS["track"], fields, own)
+        self.rows[TRACKS].append(_with_unmapped(common, unmapped))
         # Nearly always the two tables agree, which saves flattening the context again.
-        if UNMAPPED not in common and [*map(types.get, common)] == [*map(own_types.get, common)]:
-            row = self._row(_Call(table, {}, "properties"), properties, common)
+        if _TRACK_FIELDS.isdisjoint(unmapped) and self._has_columns_of_tracks(table, common):
+            row = dict(common)
+            if type(properties) is dict:
+                properties = self._flatten(table, "properties", row, properties) or None
+            if properties is not None:
+                _with_unmapped(row, unmapped | {"properties": properties})
         else:
             call = _Call(table, _CALLS["track"].fields, "properties")
-            row = self._row(call, fields | properties, own)
+            row = self._row(call, fields | {"properties": properties}, own)
         self.rows[table].append(row)
         self._calls[TRACKS].append((event, common, row))
+
+    def _has_columns_of_tracks(self, table: str, row: Row) -> bool:
+        shared = self._shared_columns[table]
+        if shared.issuperset(row):
+            return True
+        types, own_types = self.tables[TRACKS], self.tables[table]
+        shared.update(name for name in row if types.get(name) == own_types.get(name))
+        return shared.issuperset(row)
 
     def _table_for(self, event: str) -> str:
         name = table_name(event)
@@ -245,18 +261,35 @@ class Batch:
         return name if self.tables.get(name) else ""
 
     def _row(self, call: _Call, fields: Object, own: Row) -> Row:
+        return _with_unmapped(*self._mapped(call, fields, own))
+
+    def _mapped(self, call: _Call, fields: Object, own: Row) -> tuple[Row, Object]:
+        """Returns a row, and the part of the call that fits none of its columns."""
         columns, row, unmapped = self.tables[call.table], dict(own), dict(fields)
         for key, column in call.fields.items():
             value = unmapped.pop(key, None)
             if type(value) is dict or not (value is None or _put(row, columns, column, value)):
                 unmapped[key] = value
         for key in ("context", call.flattened):
-            if key and type(unmapped.get(key)) is dict:
-                unmapped[key] = _flatten(row, columns, unmapped[key], key == "context")
+            is_object = key and type(unmapped.get(key)) is dict
+            if is_object and (left := self._flatten(call.table, key, row, unmapped.pop(key))):
+                unmapped[key] = left
         row.setdefault("received_at", row[ACCEPTED_AT])
-        if unmapped := {key: value for key, value in unmapped.items() if value not in (None, {})}:
-            row[UNMAPPED] = _encode(unmapped).decode()
-        return row
+        if unmapped:
+            unmapped = {key: value for key, value in unmapped.items() if value not in (None, {})}
+        return row, unmapped
+
+    def _flatten(self, table: str, field: str, row: Row, values: Object) -> Object:
+        if (flattener := self._flatteners.get((table, field))) is None:
+            flattener = _Flattener(self.tables[table], in_context=field == "context")
+            self._flatteners[table, field] = flattener
+        return flattener.put(row, values)
+
+
+def _with_unmapped(row: Row, unmapped: Object) -> Row:
+    if unmapped:
+        row[UNMAPPED] = _encode(unmapped).decode()
+    return row
 
 
 def identity_of(row: Row) -> Identity:
@@ -279,20 +312,21 @@ def _fingerprint(fields: Object) -> str:
     return xxh3_64_hexdigest(_encode_sorted(lasting))
 
 
-def _parse(content: bytes) -> tuple[_Call, Object]:
+def _parse(event: Event) -> tuple[_Call, Object]:
     """Raises ValueError with the reason for `_rejects`."""
+    content = event.content
     try:
-        fields = _decode(content)
+        fields = _decode(content.removeprefix(BOM_UTF8))
     except (ValueError, RecursionError):
         raise ValueError("the payload is not valid JSON") from None
     if not isinstance(fields, dict):
         raise ValueError("the payload is not a JSON object")
-    if events.is_too_deep(content):
+    if not event.json and events.is_too_deep(content):  # the archiver has checked `json`
         raise ValueError(f"the payload is nested more than {events.DEPTH_MAX} levels deep")
     kind = fields.pop("type", None)
-    if not isinstance(kind, str) or kind not in _CALLS:
+    if not isinstance(kind, str) or not (call := _CALLS.get(kind.strip().lower())):
         raise ValueError(f"the field type is not one of {', '.join(_CALLS)}")
-    return _CALLS[kind], fields
+    return call, fields
 
 
 def _payload_columns(content: bytes) -> Row:
@@ -308,28 +342,54 @@ def _as_id(value: Any) -> str:
     return text if is_name(text) else ""
 
 
-def _flatten(
-    row: Row, columns: Columns, values: Object, in_context: bool, parent: str = "", depth: int = 1
-) -> Object:
-    """Puts the values of an object into a row, and returns those that do not fit."""
-    left: Object = {}
-    for key, value in values.items():
-        if value is None:
-            continue
-        column, below = (
-            column_name(parent, key, in_context) if len(key) <= KEY_LENGTH_MAX else ("", "")
-        )
-        if not column or depth > DEPTH_MAX:
-            left[key] = value
-        elif type(value) is str and columns.get(column) == TEXT:  # most values; saves a call
-            if "\0" in value or row.setdefault(column, value) != value:
-                left[key] = value
-        elif type(value) is dict:
-            if inner := _flatten(row, columns, value, in_context, below, depth + 1):
-                left[key] = inner
-        elif not _put(row, columns, column, value):
-            left[key] = value
-    return left
+class _Flattener:
+    """Puts the objects at one path of a table's calls into rows. It remembers what it has found out
+    about their keys, because most calls have the same ones."""
+
+    __slots__ = ("_below", "_columns", "_depth", "_in_context", "_parent", "_text_columns")
+
+    def __init__(
+        self, columns: Columns, in_context: bool, parent: str = "", depth: int = 1
+    ) -> None:
+        self._columns, self._in_context = columns, in_context
+        self._parent, self._depth = parent, depth
+        self._text_columns: dict[str, str] = {}
+        self._below: dict[str, _Flattener] = {}
+
+    def put(self, row: Row, values: Object) -> Object:
+        """Returns the values that do not fit."""
+        left: Object = {}
+        text_columns = self._text_columns
+        for key, value in values.items():
+            if type(value) is str and key in text_columns:
+                if "\0" in value or row.setdefault(text_columns[key], value) != value:
+                    left[key] = value
+            elif type(value) is dict:
+                below = self._below.get(key)
+                if inner := below.put(row, value) if below else self._put_below(row, key, value):
+                    left[key] = inner
+            elif value is not None:
+                column = self._names_of(key)[0]
+                if not (column and _put(row, self._columns, column, value)):
+                    left[key] = value
+                elif self._columns[column] == TEXT:
+                    text_columns[key] = column
+        return left
+
+    def _names_of(self, key: str) -> tuple[str, str]:
+        if len(key) > KEY_LENGTH_MAX or self._depth > DEPTH_MAX:
+            return "", ""
+        return column_name(self._parent, key, self._in_context)
+
+    def _put_below(self, row: Row, key: str, values: Object) -> Object:
+        if not (parent := self._names_of(key)[1]):
+            return values
+        below = _Flattener(self._columns, self._in_context, parent, self._depth + 1)
+        filled_before = len(row)
+        left = below.put(row, values)
+        if len(row) > filled_before:  # keys that are ids would otherwise fill the memory
+            self._below[key] = below
+        return left
 
 
 def _put(row: Row, columns: Columns, column: str, value: Any) -> bool:
@@ -362,9 +422,19 @@ def _type_of(value: Any) -> str:
 
 def _time_in(value: Any) -> tuple[datetime | None, bool]:
     """Returns the time in a value, and whether microseconds are fine enough for it."""
-    if type(value) is not str or not (found := _TIME.fullmatch(value)):
+    if type(value) is not str:
         return None, False
     try:
+        # Most times look like 2030-01-31T08:00:00.123Z, which is quicker to see without a regex.
+        if (
+            len(value) == 24
+            and value[4:20:3] == "--T::."
+            and value[23] == "Z"
+            and value[20:23].isdigit()
+        ):
+            return datetime.fromisoformat(value), True
+        if not (found := _TIME.fullmatch(value)):
+            return None, False
         return datetime.fromisoformat(value).astimezone(UTC), not (found[1] or "").strip("0")
     except (ValueError, OverflowError):
         return None, False
