@@ -26,6 +26,7 @@ from tests.simulation.cluster.gray import has_gray_failure
 from tests.simulation.cluster.lease_limits import has_lease_limits
 from tests.simulation.cluster.notices import has_notices
 from tests.simulation.dispatcher.world import DispatcherWorld, has_dispatcher, is_paired, world_of
+from tests.simulation.warehouse.world import has_warehouse
 
 PIECE = 10  # seeds that a process takes at a time
 FIRST_MAX = 1_000_000_000  # so two runs hardly ever share a seed
@@ -35,6 +36,7 @@ ONLY = {
     "paired": is_paired,
     "notices": has_notices,
     "archive": has_archive,
+    "warehouse": has_warehouse,
     "limits": has_lease_limits,
     "gray": has_gray_failure,
 }

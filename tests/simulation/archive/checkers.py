@@ -45,7 +45,7 @@ def archived(world: ArchiveWorld) -> None:
         (one["shard"], one["sequence"]): ((one["tenant"], one["key"]), one["json"])
         for one in world.store.events()
     }
-    for copy in _kept(world):
+    for copy in kept(world):
         if (line := found.get((copy.shard, copy.sequence))) != (
             copy.user,
             json.loads(copy.payload),
@@ -80,24 +80,24 @@ def replayed(world: ArchiveWorld, replay: Replaying) -> None:
             raise Violation("replayed", f"{copy} is not of {asked}")
     _in_order("replayed in order", copies, {payload: place for place, payload in enumerate(chosen)})
 
-    delivered = {copy.payload for copy in _acknowledged(world, copies)}
-    for one in _kept(world):
+    delivered = {copy.payload for copy in acknowledged(world, copies)}
+    for one in kept(world):
         if one.payload in chosen and one.at < asked.began and one.payload not in delivered:
             raise Violation("replayed", f"{one} is not delivered for {asked}")
     world.counts["events replayed"] += len(copies)
 
 
-def _acknowledged(world: ArchiveWorld, copies: list[Copy]) -> list[Copy]:
+def acknowledged(world: ArchiveWorld, copies: list[Copy]) -> list[Copy]:
     return [
         copy for copy in copies if world.observers[copy.shard].gone.get(copy.sequence) == "acked"
     ]
 
 
-def _kept(world: ArchiveWorld) -> list[Copy]:
+def kept(world: ArchiveWorld) -> list[Copy]:
     """Returns the events that an archiver has acknowledged, and no erasure covers."""
     return [
         copy
-        for copy in _acknowledged(world, world.copies[ARCHIVED])
+        for copy in acknowledged(world, world.copies[ARCHIVED])
         if not world.eraser.may_leave_out(copy)
     ]
 

@@ -71,7 +71,8 @@ class PipelineEraser(Eraser):
         return {
             payload
             for payload in super()._stored_of(tenant, key)
-            if not self.world.kafka.may_come(payload)
+            # A loader's requests for syncs have no payload.
+            if payload and not self.world.kafka.may_come(payload)
         }
 
     def for_model(self, observer: Observer, index: int, entry: Entry) -> Entry:

@@ -70,9 +70,7 @@ class Kafka(Client):
     def _write(self, user: User) -> None:
         partition = USERS.index(user) % PARTITIONS
         records = self.partitions[partition]
-        payload = (
-            f'{{"record":{len(self.written)},"pad":"{"." * self.rnd.choice((0, 100))}"}}'.encode()
-        )
+        payload = self.world.payload(len(self.written), "." * self.rnd.choice((0, 100)))
         self.written[payload] = Written(user, partition, len(records))
         records.append(
             kafka_record(

@@ -230,7 +230,7 @@ def wall(world: ArchiveWorld) -> float:
 
 @contextmanager
 def underneath(world: ArchiveWorld) -> Iterator[None]:
-    """Replaces clocks, chance and Kafka in both packages, and shrinks constants so that a few
+    """Replaces clocks, chance and Kafka in the programs, and shrinks constants so that a few
     events make many blocks and batches."""
     clock = SimpleNamespace(
         time=partial(wall, world), time_ns=lambda: int(wall(world) * 1e9), monotonic=world.loop.time
@@ -250,7 +250,7 @@ def underneath(world: ArchiveWorld) -> Iterator[None]:
         for module in [
             module
             for name, module in sys.modules.items()
-            if name.startswith(("spillway.archive.", "spillway.ingest."))
+            if name.startswith(("spillway.archive.", "spillway.ingest.", "spillway.warehouse."))
         ]:
             for name, (real, twin) in twins.items():
                 if getattr(module, name, None) is real:

@@ -30,7 +30,7 @@ class SimStore(Store):
         self.ever: set[tuple[int, int]] = set()
         self._world = world
         self._rnd = random.Random(f"store {world.seed}")
-        self._failing = self._rnd.choice((0.0, 0.02, 0.1))  # share of the requests
+        self.failing = self._rnd.choice((0.0, 0.02, 0.1))  # share of the requests
         self._away_until = 0.0
 
     def events(self) -> builtins.list[dict[str, Any]]:
@@ -76,10 +76,10 @@ class SimStore(Store):
     async def _request(self, effect: Callable[[], T]) -> T:
         rnd, world = self._rnd, self._world
         seconds = rnd.uniform(0.002, 0.02) * (30 if not world.calm and rnd.random() < 0.1 else 1)
-        if not world.calm and rnd.random() < self._failing / 10:
+        if not world.calm and rnd.random() < self.failing / 10:
             self._away_until = world.loop.now + rnd.uniform(0.5, 3.0)
         fails = not world.calm and (
-            world.loop.now < self._away_until or rnd.random() < self._failing
+            world.loop.now < self._away_until or rnd.random() < self.failing
         )
 
         results: builtins.list[T] = []

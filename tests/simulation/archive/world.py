@@ -130,6 +130,10 @@ class ArchiveWorld(World):
             Consumer(self, "c1", list(REPLAYS), True),
         ]
 
+    def payload(self, number: int, padding: str) -> bytes:
+        """Returns the payload of one of Kafka's records."""
+        return f'{{"record":{number},"pad":"{padding}"}}'.encode()
+
     def stored(self, destination: str, copy: Copy) -> None:
         """Notes a message that a shard has stored."""
         self.copies[destination].append(copy)

@@ -62,6 +62,7 @@ from tests.simulation.deliveries import checkers as log_checkers
 from tests.simulation.dispatcher import aws, checkers, mappings, scenes, secrets, versions
 from tests.simulation.dispatcher.receivers import Receivers, Request
 from tests.simulation.dispatcher.scenes import Scene, Site
+from tests.simulation.warehouse.world import WarehouseWorld, has_warehouse
 
 EVERY, SEALED_EVERY, PAIRED_EVERY = 3, 9, 30  # seeds that leave 1 when divided by these
 CULPRITS_EVERY = 7  # of the paired seeds
@@ -98,6 +99,8 @@ def world_of(seed: int, show: Callable[[str], None] | None = None, nodes: int = 
         return LimitsWorld(seed, show=show)
     if has_gray_failure(seed) and not nodes:
         return GrayWorld(seed, show=show)
+    if has_warehouse(seed) and not nodes:
+        return WarehouseWorld(seed, show=show)
     if has_archive(seed) and not nodes:
         return ArchiveWorld(seed, show=show)
     return (

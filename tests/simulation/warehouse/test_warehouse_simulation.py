@@ -1,0 +1,63 @@
+"""Runs some seeds with loaders, and checks that the simulation notices a broken rule of theirs."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from unittest.mock import AsyncMock, patch
+
+import pytest
+from spillway.broker.services.admin import watermark
+from spillway.v1.admin_service_pb2 import PauseDeliveryRequest
+from spillway.warehouse import sync
+
+from tests.simulation.__main__ import REPLAY, some
+from tests.simulation.archive.programs import ARCHIVED
+from tests.simulation.archive.scenes import ANN, BOB, LONE, ArchiveStage
+from tests.simulation.cluster.violation import Violation
+from tests.simulation.warehouse.world import EVERY_SECONDS, WarehouseWorld
+
+
+class _Stage(ArchiveStage, WarehouseWorld):
+    """Runs a script beside loaders."""
+
+
+async def _script(stage: _Stage) -> None:
+    """Syncs run while events wait for the archiver. Then a user with rows is erased."""
+    await stage.archive(ANN)
+    await stage.until(lambda: stage.databases[ANN[0]].rows["tracks"])
+    await stage.operator._call("PauseDelivery", PauseDeliveryRequest(destination=ARCHIVED))
+    await stage.ingest(BOB)
+    await asyncio.sleep(3 * EVERY_SECONDS)
+    await stage.operator._act("resume", ARCHIVED)
+    await stage.erase(ANN)
+
+
+def _from_the_start(archive, span, cursor, on_damage, merged=sync.merged):
+    return merged(archive, span, (0, 0, 0), on_damage)
+
+
+MUTATIONS = {
+    "loaded": partial(patch.object, watermark, "_oldest_times", lambda *_: ()),
+    "loaded once": partial(patch.object, sync, "merged", _from_the_start),
+    "erased loaded": partial(patch.object, sync.Sync, "_erase", AsyncMock(return_value=True)),
+}
+
+
+def test_events_are_loaded_once_and_erased_ones_go_whatever_fails() -> None:
+    counts, failures = some([7500290, 7500410])
+    assert not failures, f"{REPLAY.format(failures[0][0])}: {failures[0][1]}"
+    for count in ("rows checked", "rows erased", "rows reloaded", "fault: warehouse fails"):
+        assert counts[count], count
+
+
+def test_the_script_passes_without_a_mutation() -> None:
+    assert _Stage(0, LONE, _script).run()["rows erased"]
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("checker", MUTATIONS)
+def test_a_wrong_watermark_cursor_or_erasure_is_seen(checker: str) -> None:
+    with MUTATIONS[checker](), pytest.raises(Violation) as raised:
+        _Stage(0, LONE, _script).run()
+    assert raised.value.rule == checker, raised.value

@@ -1,0 +1,201 @@
+"""Adds real loaders to the archive's world. They fill a simulated warehouse for each tenant."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from collections import Counter
+from contextlib import AbstractContextManager, ExitStack
+from dataclasses import replace
+from functools import partial
+from types import SimpleNamespace
+from unittest.mock import patch
+
+from spillway.client import Client, Record
+from spillway.v1 import admin_service_pb2 as admin
+from spillway.warehouse import loader, sync, syncer, worker, workers
+from spillway.warehouse.loader import Loader, Settings
+
+from tests.simulation.archive.checkers import acknowledged, kept
+from tests.simulation.archive.kafka import USERS
+from tests.simulation.archive.programs import ARCHIVED, Program
+from tests.simulation.archive.world import ArchiveWorld
+from tests.simulation.cluster.clients import Operator
+from tests.simulation.cluster.violation import Violation
+from tests.simulation.cluster.world import REST_SECONDS
+from tests.simulation.warehouse.database import Database, SimChild, SimWriter
+
+WAREHOUSE = "warehouse"
+TENANTS = sorted({tenant for tenant, _ in USERS})
+RELOADING = TENANTS[2:]  # not all, because a reload would hide events that a cursor has skipped
+TABLES = "tracks", "paid"
+EVERY_SECONDS = 1.5
+
+
+def has_warehouse(seed: int) -> bool:
+    """Returns whether a seed runs this world. No other special world has these seeds."""
+    return seed >= 2_000_000 and seed % 30 == 20
+
+
+class WarehouseWorld(ArchiveWorld):
+    """Has more seconds of faults than other worlds, because an event's way is longer."""
+
+    def _plan(self) -> None:
+        self.options = replace(self.options, seconds=1.5 * self.options.seconds)
+        super()._plan()
+        self.store.failing /= 5  # a sync makes dozens of requests, and ends at the first failure
+        self.at_end = ExitStack()
+        self.databases = {tenant: Database(self, tenant) for tenant in TENANTS}
+        self.customers = _Customers(self, "customers")
+        self.loaders = [_Loading(self, f"loader{i}") for i in range(self.rnd.choice((1, 2, 3)))]
+        self.consumers += [self.customers, *self.loaders]
+
+    def payload(self, number: int, padding: str) -> bytes:
+        """Returns a track call."""
+        call = {"messageId": f"m{number}", "type": "track", "event": "Paid"}
+        return json.dumps(call | {"properties": {"padding": padding}}).encode()
+
+    def sending(self, records: list[Record]) -> None:
+        """See ArchiveWorld."""
+        if records and records[0].destination != WAREHOUSE:
+            super().sending(records)
+
+    def run(self) -> Counter[str]:
+        """See World."""
+        driver = SimpleNamespace(
+            connect=lambda connection: SimWriter(self.databases[connection.path])
+        )
+        with (
+            self.at_end,
+            patch.object(worker, "importlib", SimpleNamespace(import_module=lambda _: driver)),
+            patch.object(workers, "Child", partial(SimChild, self)),
+            patch.object(sync, "COMMIT_EVENTS", 3),
+            patch.object(loader, "SYNC_SECONDS", self.rnd.choice((0.05, 20.0))),
+            patch.object(loader, "POLL_SECONDS", 1.0),
+            # A loader survives a bug in a sync, and only logs it.
+            patch.object(syncer.log, "exception", lambda *_: self.failed(sys.exception())),
+        ):
+            return super().run()
+
+    def _heal(self) -> None:
+        """Then waits until each warehouse has had a whole sync after all events and erasures."""
+        with self._without_new_syncs():
+            super()._heal()
+        self.customers.start(self.customers.connect_all())
+        end_ms = max(observer.naive.now for observer in self.observers.values())
+
+        def behind() -> list[str]:
+            return [
+                tenant
+                for tenant, database in self.databases.items()
+                if database.progress is None or database.progress.cursor[0] <= end_ms
+            ]
+
+        if not self._run_until(REST_SECONDS + self.skew_seconds, lambda: not behind()):
+            raise Violation("progress", f"the warehouses of {behind()} stay behind")
+        with self._without_new_syncs():
+            if not self._run_until(REST_SECONDS, self._same):
+                raise Violation("progress", f"the last syncs do not end: {self._restless()}")
+        for program in self.loaders:
+            self.loop.kill(program.process)
+            self.rpc.died(program.process)
+
+    def _without_new_syncs(self) -> AbstractContextManager[object]:
+        """Stops the clock by which loaders count intervals, so that the queues can become empty."""
+        return patch.object(loader, "time", SimpleNamespace(time=lambda: 0.0))
+
+    def received(self) -> set[tuple[int, int]]:
+        """Adds the requests for syncs, whose effect `_orders` checks."""
+        synced = acknowledged(self, self.copies[WAREHOUSE])
+        return super().received() | {(copy.shard, copy.sequence) for copy in synced}
+
+    def _orders(self) -> None:
+        """Each table has all of its tenant's archived events, and no others or erased ones."""
+        super()._orders()
+        required = {(copy.user[0], _id_of(copy.payload)) for copy in kept(self)}
+        allowed = {
+            (copy.user[0], _id_of(copy.payload))
+            for copy in self.copies[ARCHIVED]
+            if copy.payload not in self.eraser.banned
+        }
+        for table in TABLES:
+            found = {
+                (tenant, row["id"])
+                for tenant, database in self.databases.items()
+                for row in database.rows[table]
+            }
+            if missing := sorted(required - found):
+                raise Violation("loaded", f"{table} lacks {missing}")
+            if unwanted := sorted(found - allowed):
+                raise Violation("erased loaded", f"{table} has {unwanted}")
+            self.counts["rows checked"] += len(found)
+
+
+def _id_of(payload: bytes) -> str:
+    return json.loads(payload)["messageId"]
+
+
+class _Loading(Program):
+    """Runs `spillway load`."""
+
+    KILLS = 0.006
+
+    async def work(self, client: Client) -> None:
+        """See Program."""
+        settings = Settings(
+            every=EVERY_SECONDS, syncs=self.rnd.choice((2, 8)), name=self.process.name
+        )
+        program = Loader(client, self.world.store, settings)
+        self.stop = program.stop
+        # A killed process runs no `finally`, and would leave its cache file open.
+        self.world.at_end.callback(program.syncer.archive.forget_events)
+        await self.task(program.run())
+
+
+class _Customers(Operator):
+    """Connects the warehouses, also after the erasure of a tenant, and asks for reloads."""
+
+    def __init__(self, world: WarehouseWorld, name: str) -> None:
+        super().__init__(world, name)
+        self._reloads = Counter[str]()
+
+    async def run(self) -> None:
+        """Goes on until the cluster is at rest."""
+        destination = admin.Destination(
+            name=WAREHOUSE,
+            http={"url_per_tenant": True, "warehouse": "postgres"},
+            policy={"lease_duration": {"seconds": 2}},
+        )
+        await self.create([destination], [])
+        await self.connect_all()
+        while not self.world.calm:
+            tenant = self.rnd.choice(TENANTS)
+            await (self.reload(tenant) if tenant in RELOADING else self._connect(tenant))
+            await asyncio.sleep(self.rnd.expovariate(0.7))
+        # A request for a sync waits for as long as its erased tenant has no connection.
+        while not self.world.rested:
+            await asyncio.sleep(5.0)
+            await self.connect_all()
+
+    async def connect_all(self) -> None:
+        """Stores each tenant's connection."""
+        for tenant in TENANTS:
+            await self._connect(tenant)
+
+    async def reload(self, tenant: str) -> None:
+        """Changes `since` to another time before all events."""
+        self._reloads[tenant] += 1
+        await self._connect(tenant)
+
+    async def _connect(self, tenant: str) -> None:
+        http = {
+            "url": f"postgresql://db.example.com/{tenant}",
+            "values": {"since": f"2020-01-01T00:00:00.{self._reloads[tenant]:03}Z"},
+        }
+        await self._call(
+            "UpdateTenants",
+            admin.UpdateTenantsRequest(
+                destination=WAREHOUSE, tenants=[{"name": tenant, "http": http}]
+            ),
+        )
