@@ -514,7 +514,9 @@ def test_a_customer_connects_a_warehouse_and_follows_its_syncs(page, world):
     enter(page, world, "analyst")
     page.get_by_role("link", name="PostgreSQL").click()
     shows(page, "Not connected")
-    button(page, "Connect").click()
+    expect(button(page, "Connect")).to_be_visible()
+    page.go_back()
+    button(card(page, "PostgreSQL"), "Connect").click()
     dialog = page.get_by_role("dialog")
     for label, text in {
         "Database URL": "postgresql://db.example/Events1",
@@ -538,7 +540,7 @@ def test_a_customer_connects_a_warehouse_and_follows_its_syncs(page, world):
 
     record("ACK", "loaded up to 2030-01-31T08:00:00.000Z; some had expired", messages=123)
     record("THROTTLED", "permission denied", failed=1)
-    page.reload()
+    page.get_by_role("link", name="PostgreSQL").click()
     expect(page.locator(".notice.bad")).to_contain_text(
         re.compile("permission denied.*Loaded up to.*17:00", re.DOTALL)
     )

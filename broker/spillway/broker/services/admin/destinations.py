@@ -20,6 +20,7 @@ from spillway.broker.core.policy import Policy
 from spillway.broker.errors import BrokerError, EtagMismatch, RequestError, Unavailable
 from spillway.broker.runtime.base.mapping_checks import MappingChecks
 from spillway.broker.runtime.base.spare_time import SpareTime
+from spillway.broker.runtime.base.warehouses import warehouse_of
 from spillway.broker.runtime.jobs.erasure.steps import Steps
 from spillway.broker.services.admin.convert.aws_roles import AwsRoles
 from spillway.broker.services.admin.convert.destination import (
@@ -426,6 +427,9 @@ def _as_listed(destination: d.Destination) -> pb.Destination:
         )
         if destination.policy.keep_delivered_ms:
             shown.policy.keep_delivered.FromMilliseconds(destination.policy.keep_delivered_ms)
+        # No route offers a warehouse, so only this tells the portal that it can be connected.
+        if kind := warehouse_of(destination):
+            shown.http.CopyFrom(pb.HttpTarget(warehouse=kind, url_per_tenant=True))
         return shown
     message = destination_proto(destination, secrets=False)
     if (permissions := current().permissions) is not None and not visible(destination.name):

@@ -39,7 +39,8 @@ function withParts(fields, values) {
   });
 }
 
-const ONLY_FOR_REQUESTS = /^http\.(?!(url|values|allow_private_addresses|tls\.ca)$)/;
+const ONLY_FOR_REQUESTS =
+  /^http\.(?!(url|values|allow_private_addresses|withhold_from_tenants|tls\.ca)$)/;
 
 /** Returns the fields of the table, for a warehouse without those that only HTTP requests use. */
 export const fieldsFor = (warehouse) =>

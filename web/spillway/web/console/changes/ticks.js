@@ -7,7 +7,11 @@ const lines = (text = "") => text.split("\n").filter(Boolean);
 export const sentNames = (tenant, use, options) =>
   call(
     "ListEventNames",
-    { tenant, destinations: [use.source || use.offered_by || use.destination] },
+    // No route leads to a warehouse, so all routes are asked.
+    {
+      tenant,
+      destinations: use.warehouse ? [] : [use.source || use.offered_by || use.destination],
+    },
     options,
   ).then(
     ({ names }) => names.map((one) => one.name),

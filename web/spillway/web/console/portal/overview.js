@@ -8,6 +8,7 @@ import { name, number, visible } from "../words.js";
 import { connect } from "./connecting.js";
 import { Log, nextStep } from "./integration.js";
 import { inTools, titlesOf, useCatalogue, useLately } from "./tools.js";
+import { editConnection } from "./warehouse_changes.js";
 import { warningWords } from "./warnings.js";
 import { stateOf, titleOf, untold } from "./words.js";
 
@@ -47,11 +48,12 @@ export function Overview({ customer }) {
   const byTitle = (a, b) => titleOf(customer, a).localeCompare(titleOf(customer, b));
   const usedCard = (use) =>
     html`<${Used} key=${`${use.destination} ${use.tenant}`} customer=${customer} use=${use} />`;
-  function unusedCard({ name: destination, title, description, source }) {
+  function unusedCard({ name: destination, title, description, source, warehouse }) {
     const use = { destination, tenant: customer, offered_by: source, setup: { title } };
     return html`
       <${Card} key=${destination} subject=${use} title=${name(title)} description=${description}>
         ${source && changeButton(connect(customer, use))}
+        ${warehouse && changeButton(editConnection({ ...use, warehouse, missing: ["url"] }))}
       <//>`;
   }
   function show({ destinations }) {

@@ -12,7 +12,7 @@ const orElse = (answer) => (error) => (tooOld(error) ? answer : Promise.reject(e
 
 export const isTest = (key) => key.startsWith("spillway-test-");
 
-/** Returns `{name, title, description, source, categories}` of each tool, by title. Only those that a route offers have a source. */
+/** Returns `{name, title, description, source, categories, warehouse}` of each tool, by title. Only those that a route offers have a source. */
 export async function catalogue(options) {
   const [{ destinations }, targets] = await Promise.all([
     call("ListDestinations", { page_size: OFFERED }, options),
@@ -23,12 +23,13 @@ export async function catalogue(options) {
     token.get() || http || targets.some(([target]) => target === name);
   return destinations
     .filter(isTool)
-    .map(({ name, policy }) => ({
+    .map(({ name, policy, http }) => ({
       name,
       title: policy?.title || name,
       description: policy?.description,
       source: targets.find(([target]) => target === name)?.[1],
       categories: policy?.consent_categories,
+      warehouse: http?.warehouse,
     }))
     .sort((a, b) => a.title.localeCompare(b.title));
 }
