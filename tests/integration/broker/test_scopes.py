@@ -246,6 +246,8 @@ def request_of(name: str) -> Any:
             request.message_id, request.payloads = "evt-0", True
             for field in "tenant", "key":
                 request.ClearField(field)
+        case "GetWatermark":
+            request.tenants.append("acme")
         case "PatchTenants" | "UpdateTenants":
             request.tenants.add(name="acme", disabled=True)
         case "RecordAttempts":

@@ -94,6 +94,11 @@ def _tenants(request: Any) -> Iterable[Pair]:
     )
 
 
+def _tenant_names(request: Any) -> Iterable[Pair]:
+    """Is like `_tenants`, for a request that lists only their names."""
+    return ((request.destination, tenant) for tenant in request.tenants or [ANY])
+
+
 def _histories(request: Any) -> Iterable[Pair]:
     """Without destinations, the handler selects those that the caller may read."""
     return (
@@ -166,7 +171,7 @@ _SERVICES = {
         "ListStuckQueues": _TENANT_LIST,
         "ListTopTenants": _TENANT_LIST,
         "Explain": Rule(_tenant, READ, reads=True, scans=True),
-        "GetWatermark": Rule(_destination, READ, reads=True, scans=True, links=False),
+        "GetWatermark": Rule(_tenant_names, READ, reads=True, scans=True, links=False),
         "FindMessage": Rule(_tenant, READ, reads=True, scans=True, links=False),
         # The handler checks the permission for each copy, and for its payload.
         "SearchMessages": Rule(None, READ, reads=True, secrets=True, scans=True, wide=True),
