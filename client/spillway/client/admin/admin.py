@@ -30,7 +30,6 @@ from spillway.client.admin.convert import (
     route_from_pb,
     route_to_pb,
     scope_to_pb,
-    texts,
     token_from_pb,
     verdict_from_pb,
 )
@@ -48,6 +47,7 @@ from spillway.client.errors import (
     SpillwayError,
     Unavailable,
     from_status,
+    texts,
 )
 from spillway.client.model import (
     Colocation,
