@@ -1,0 +1,44 @@
+"""Reads and writes the paths that name fields of an event, such as `context.traits.email`. Pure.
+
+`*` stands for any one key or item. A path also passes through arrays without it. A
+backslash takes the special meaning from the next character. Paths are stored in settings.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Final
+
+PATHS_MAX: Final = 100  # in one list
+PATH_LENGTH_MAX: Final = 255
+
+Path = tuple[str | None, ...]  # None stands for any key
+
+_SPECIAL: Final = re.compile(r"[\\.*\[\],]")
+_KEY: Final = re.compile(r"\*|(?:[^\\.*\[\],]|\\.)+")
+_PATH: Final = re.compile(rf"(?:{_KEY.pattern})(?:\.(?:{_KEY.pattern}))*")
+
+
+def parse_path(text: str) -> Path:
+    """Raises ValueError. It refuses the notations of other tools, which would hide nothing here."""
+    if len(text) > PATH_LENGTH_MAX or not text.isprintable():
+        raise ValueError(f"a path must have at most {PATH_LENGTH_MAX} printable characters")
+    if not _PATH.fullmatch(text) or text != text.strip() or text.startswith(("$.", "/")):
+        raise ValueError(
+            f"{text!r} is not a path; write keys with dots between them, as in traits.email or "
+            "properties.products.sku, and put a backslash before . * [ ] , in a key"
+        )
+    return tuple(None if key == "*" else re.sub(r"\\(.)", r"\1", key) for key in _KEY.findall(text))
+
+
+def path_text(keys: Iterable[str]) -> str:
+    """Returns the path of the field that these keys lead to."""
+    return ".".join([_SPECIAL.sub(r"\\\g<0>", key) for key in keys])
+
+
+def pattern_of(path: Path) -> str:
+    """Returns a regular expression for the `path_text` of each field that a path names."""
+    return r"\.".join(
+        [r"(?:[^\\.]|\\.)*" if key is None else re.escape(path_text([key])) for key in path]
+    )

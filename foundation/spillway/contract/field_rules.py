@@ -1,0 +1,142 @@
+"""Drops and hashes fields of an event, before a destination or a warehouse gets it. Pure.
+
+Receivers join their data on the hashes, so the way in which they are made never changes.
+"""
+
+from __future__ import annotations
+
+import hmac
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import msgspec
+from spillway.contract import exact_json
+from spillway.contract.field_paths import Path, parse_path, pattern_of
+
+UNREADABLE: Final = "the payload is not a JSON object or array, so its fields cannot be hidden"
+# A hidden value of this length is also looked for inside longer texts. Shorter ones would match by
+# chance.
+PART_LENGTH_MIN: Final = 6
+# Segment's API makes one of these the ordering key.
+_IDENTITIES: Final = (("userId",), ("anonymousId",), (None,))
+
+
+class Hidden(msgspec.Struct, array_like=True, tag=True, gc=False):
+    """Holds the parts of a message, without its hidden values."""
+
+    payload: bytes
+    key: str
+    id: str
+    headers: dict[str, str]
+
+
+def tenant_secret(hash_key: str, tenant: str) -> bytes:
+    """Returns the secret for a tenant's hashes. Tenants may share the key of their destination, and
+    must not be able to compute each other's hashes."""
+    return hmac.digest(hash_key.encode(), tenant.encode(), "sha256")
+
+
+def hashed(secret: bytes, text: str) -> str:
+    """Returns the hash of a text."""
+    return hmac.digest(secret, text.encode(), "sha256").hex()
+
+
+class FieldRules:
+    """Applies two lists of paths. A field that is in both is dropped."""
+
+    def __init__(self, drop_fields: Sequence[str], hash_fields: Sequence[str]) -> None:
+        """Raises ValueError."""
+        self._dropped = [parse_path(text) for text in drop_fields]
+        self._hashed = [parse_path(text) for text in hash_fields]
+        self._paths = self._dropped + self._hashed
+        self._hides_user = any(path in _IDENTITIES for path in self._paths)
+        self._hidden_start: re.Pattern[str] | None = None
+
+    def apply(
+        self, secret: bytes, payload: bytes, key: str, message_id: str, headers: Mapping[str, str]
+    ) -> Hidden | None:
+        """Returns None if the payload cannot be read. A key or id that repeats a hidden value is
+        hashed, and such a header is left out."""
+        values: list[str] = []
+        hashes: dict[str, str] = {}
+        try:
+            event = exact_json.decode(payload)
+            if type(event) is not dict and type(event) is not list:
+                return None
+            for parent, name in _fields(event, self._dropped):
+                _collect(parent.pop(name, None), values)
+            self._hash(event, secret, values, hashes)
+            # Even if nothing was found: the original may have a key twice, with the value in the
+            # one that was not read.
+            payload = exact_json.encode(event)
+        except (ValueError, RecursionError):
+            return None
+
+        if key and (self._hides_user or _repeats(key, values)):
+            key = hashes.get(key) or hashed(secret, key)
+        if _repeats(message_id, values):
+            message_id = hashed(secret, message_id)
+        kept = {name: text for name, text in headers.items() if not _repeats(text, values)}
+        return Hidden(payload, key, message_id, kept)
+
+    def _hash(self, event: Any, secret: bytes, values: list[str], hashes: dict[str, str]) -> None:
+        # All values are read first, so that a field which two paths name is not hashed twice.
+        found = [(parent, name, parent[name]) for parent, name in _fields(event, self._hashed)]
+        for parent, name, value in found:
+            # With a hash for "no value", all anonymous users would look like one user.
+            if value is not None and value != "":
+                _collect(value, values)
+                text = value if type(value) is str else exact_json.encode(value).decode()
+                parent[name] = hashes[text] = hashed(secret, text)
+
+    def hides(self, field: str) -> str:
+        """Returns the start of a field's path that is hidden, or "". The keys below that start are
+        hidden data, too."""
+        if self._hidden_start is None:
+            paths = "|".join([pattern_of(path) for path in sorted(self._paths, key=len)])
+            self._hidden_start = re.compile(rf"(?:{paths})(?=\.|$)")
+        found = self._hidden_start.match(field)
+        return found[0] if found else ""
+
+
+def _fields(event: Any, paths: list[Path]) -> list[tuple[dict[str, Any], str]]:
+    """Returns the object and the key of each field that the paths name."""
+    found: list[tuple[dict[str, Any], str]] = []
+    for path in paths:
+        _find(event, path, 0, found)
+    return found
+
+
+def _find(value: Any, path: Path, depth: int, found: list[tuple[dict[str, Any], str]]) -> None:
+    wanted, is_last = path[depth], depth + 1 == len(path)
+    if type(value) is dict:
+        for name in list(value) if wanted is None else [wanted] if wanted in value else []:
+            if is_last:
+                found.append((value, name))
+            else:
+                _find(value[name], path, depth + 1, found)
+    elif type(value) is list:
+        # People also write products.*.sku, in which the star stands for the items.
+        stands_for_items = wanted is None and not is_last
+        for item in value:
+            _find(item, path, depth + stands_for_items, found)
+
+
+def _collect(value: Any, values: list[str]) -> None:
+    """Adds the texts and whole numbers in a value."""
+    if type(value) is str:
+        if value:
+            values.append(value)
+    elif type(value) is int:
+        values.append(str(value))
+    elif type(value) is dict or type(value) is list:
+        for item in value.values() if type(value) is dict else value:
+            _collect(item, values)
+
+
+def _repeats(text: str, values: list[str]) -> bool:
+    for value in values:
+        if value in text and (len(value) >= PART_LENGTH_MIN or len(value) == len(text)):
+            return True
+    return False

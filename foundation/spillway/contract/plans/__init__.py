@@ -1,0 +1,7 @@
+"""Defines tracking plans, and checks events against them. Pure.
+
+checker.py      checks events against one rule
+plan.py         reads a plan, and finds the rule for an event's name
+schema_cost.py  bounds the time and memory that a schema can take
+segment.py      says which calls Segment's specification does not accept
+"""

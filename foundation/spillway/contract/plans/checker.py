@@ -1,0 +1,226 @@
+"""Checks events against one rule of a tracking plan. Pure.
+
+A violation names a field and a rule, and never quotes a value.
+"""
+
+from __future__ import annotations
+
+from codecs import BOM_UTF8
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import reduce
+from operator import getitem
+from typing import Any, Final, NamedTuple
+
+import msgspec
+from spillway.contract import exact_json
+from spillway.contract.field_paths import path_text
+from spillway.contract.plans.plan import ACTIONS, ALLOW, DEAD_LETTER, OMIT, Plan, Rule
+from spillway.contract.plans.schema_cost import PATTERN_BYTES_MAX, Cost, cost_of
+from spillway.contract.plans.segment import faults_of
+from spillway.contract.text import cut, printable
+
+# The rules that are no keyword of JSON Schema.
+NOT_JSON: Final = "not_json"
+UNPLANNED_EVENT: Final = "unplanned_event"
+UNPLANNED_FIELD: Final = "unplanned_field"
+TOO_EXPENSIVE: Final = "too_expensive"
+
+SCHEMA_BYTES_MAX: Final = 64 << 10
+PLAN_SIZE_MAX: Final = 100_000  # the sum of `Cost.size`
+VIOLATIONS_MAX: Final = 20  # that are listed for one event
+FIELD_BYTES_MAX: Final = 200
+# Each of these keeps an event under a second: one for validating it, one for listing its errors.
+VALIDATING_STEPS_MAX: Final = 5_000_000
+LISTING_STEPS_MAX: Final = 100_000
+_PATTERN_CACHE_BYTES: Final = 64 << 10
+# With one of these, `properties` may not list all fields that a schema allows.
+_OPENING: Final = frozenset(
+    ("additionalProperties", "unevaluatedProperties", "allOf", "anyOf", "oneOf", "if", "$ref")
+)
+_decode: Final = msgspec.json.Decoder().decode
+
+Location = Sequence[str | int]
+
+
+class Violation(NamedTuple):
+    """Says what is wrong with an event."""
+
+    field: str  # a path as in `field_paths`; empty for the whole event
+    rule: str
+
+
+class Checked(msgspec.Struct, array_like=True, tag=True):
+    """Holds the result for one event."""
+
+    violations: list[Violation] = []
+    action: str = ""  # empty without violations
+    payload: bytes | None = None  # if fields were omitted
+
+    @property
+    def reason(self) -> str:
+        """The first violations, for people."""
+        listed = (f"{field} ({rule})" if field else rule for field, rule in self.violations[:3])
+        return f"violates the tracking plan: {', '.join(listed)}"
+
+
+VALID: Final = Checked()
+
+
+def unchecked(rule: Rule, why: str) -> Checked:
+    """Returns the result for an event that cannot be checked. Its unplanned fields are not known,
+    so it must not go out as if they had been omitted."""
+    action = DEAD_LETTER if rule.on_violation == OMIT else rule.on_violation
+    return Checked([Violation("", why)], _stricter(action, rule.on_unplanned))
+
+
+class Checker:
+    """Applies one rule. It compiles the schema when that is first needed."""
+
+    def __init__(self, rule: Rule) -> None:
+        """Raises ValueError for a schema that `check_schemas` refuses."""
+        self._rule = rule
+        self.cost = cost_of(self._schema()) if rule.schema else Cost()
+        self._validator: Any = None
+
+    def is_within(self, payload: bytes, steps: int) -> bool:
+        """Returns whether checking a payload takes at most so many steps."""
+        size = len(payload)
+        # The first bound saves counting.
+        return (
+            self.cost.steps(size, size // 2) <= steps
+            or self.cost.steps(size, exact_json.values_max(payload)) <= steps
+        )
+
+    def check(self, payload: bytes) -> Checked:
+        """Returns an event's violations, and what follows from them."""
+        rule = self._rule
+        try:
+            event = _decode(payload.removeprefix(BOM_UTF8))
+        except (ValueError, RecursionError):
+            return unchecked(rule, NOT_JSON)
+        errors = self._errors(event, payload) if rule.schema else []
+        if errors is None:
+            return unchecked(rule, TOO_EXPENSIVE)
+        faults = faults_of(event) if type(event) is dict else []
+        if not errors and not faults and rule.on_unplanned == ALLOW:
+            return VALID
+
+        found = dict.fromkeys([Violation(*fault) for fault in faults])
+        action = rule.on_violation if errors or faults else rule.on_unplanned
+        if rule.on_unplanned != ALLOW:
+            found[Violation("", UNPLANNED_EVENT)] = None
+        for location, broken in errors:
+            if len(found) < VIOLATIONS_MAX:
+                found[Violation(_field_at(location), broken)] = None
+        unplanned = [location for location, broken in errors if broken == UNPLANNED_FIELD]
+        return Checked(
+            list(found),
+            _stricter(action, rule.on_unplanned),
+            _without(unplanned, payload) if unplanned and action == OMIT else None,
+        )
+
+    def compile(self) -> Any:
+        """Returns the validator. Raises ValueError."""
+        if self._validator is None:
+            import jsonschema_rs  # It takes 20 MB, which programs without plans are spared.
+
+            try:
+                self._validator = jsonschema_rs.validator_for(
+                    self._schema(),
+                    offline=True,  # otherwise a reference could read a URL or a file
+                    validate_formats=True,
+                    formats={"regex": lambda _: True},  # compiling an event's text has no bound
+                    pattern_options=jsonschema_rs.RegexOptions(
+                        PATTERN_BYTES_MAX, _PATTERN_CACHE_BYTES
+                    ),
+                )
+            except jsonschema_rs.ValidationError as error:
+                place = _field_at(error.instance_path) or "its top"
+                message = cut(printable(error.message), FIELD_BYTES_MAX)
+                if message.endswith('"regex"'):
+                    message += (
+                        "; a pattern can have no lookaround, backreference or huge repetition"
+                    )
+                raise ValueError(f"is not a valid JSON Schema at {place}: {message}") from None
+            except jsonschema_rs.ReferencingError:
+                raise ValueError("has an unknown $schema or $ref; use draft 7 or 2020-12") from None
+        return self._validator
+
+    def _schema(self) -> Any:
+        schema = _decode(self._rule.schema)
+        if not isinstance(schema, dict | bool):
+            raise ValueError('must be a JSON Schema, such as {"required": ["userId"]}')
+        if self._rule.on_violation == OMIT:
+            # As in Segment, a property or trait is unplanned unless the plan lists it.
+            for name in ("properties", "traits"):
+                with suppress(LookupError, TypeError):
+                    part: Any = reduce(getitem, ("properties", name), schema)
+                    if "properties" in part and _OPENING.isdisjoint(part):
+                        part["additionalProperties"] = False
+        return schema
+
+    def _errors(self, event: Any, payload: bytes) -> list[tuple[Location, str]] | None:
+        """Returns the location and the rule of each error, or None if that may take too long."""
+        validator = self.compile()
+        if not self.is_within(payload, VALIDATING_STEPS_MAX):
+            return None
+        try:
+            if validator.is_valid(event):
+                return []
+            if not self.is_within(payload, LISTING_STEPS_MAX):
+                return None
+            return [one for error in validator.iter_errors(event) for one in _located(error)]
+        except ValueError:  # the event is nested too deeply for the validator
+            return None
+
+
+def check_schemas(plan: Plan) -> Iterator[None]:
+    """Raises ValueError unless all schemas of a plan can be used. It yields after each piece of
+    work, so that a node can do other things in between."""
+    size = 0
+    for name in plan.events:
+        try:
+            rule = plan.rule_for(name)
+            if len(rule.schema) > SCHEMA_BYTES_MAX:
+                raise ValueError(f"has more than {SCHEMA_BYTES_MAX >> 10} KiB; shorten it")
+            checker = Checker(rule)
+            yield
+            checker.compile()
+        except (ValueError, RecursionError) as error:
+            raise ValueError(f"events.{name}: {error}") from None
+        if (size := size + checker.cost.size) > PLAN_SIZE_MAX:
+            raise ValueError(
+                f"events: the schemas have more than {PLAN_SIZE_MAX:,} checks together; use fewer "
+                "fields or patterns"
+            )
+        yield
+
+
+def _stricter(action: str, on_unplanned: str) -> str:
+    return action if on_unplanned == ALLOW else max(action, on_unplanned, key=ACTIONS.index)
+
+
+def _located(error: Any) -> list[tuple[Location, str]]:
+    kind, location = error.kind, error.instance_path
+    if kind.name in ("additionalProperties", "unevaluatedProperties"):
+        return [([*location, key], UNPLANNED_FIELD) for key in kind.unexpected]
+    if kind.name == "required":
+        return [([*location, kind.property], kind.name)]
+    if kind.name == "falseSchema":
+        is_field = bool(location) and isinstance(location[-1], str)
+        return [(location, UNPLANNED_FIELD if is_field else "not")]
+    return [(location, kind.name)]
+
+
+def _field_at(location: Location) -> str:
+    keys = [key[:FIELD_BYTES_MAX] for key in location if isinstance(key, str)]
+    return cut(printable(path_text(keys)), FIELD_BYTES_MAX)
+
+
+def _without(locations: list[Location], payload: bytes) -> bytes:
+    event = exact_json.decode(payload)
+    for location in locations:
+        with suppress(KeyError):  # it was inside a field that is omitted, too
+            del reduce(getitem, location[:-1], event)[location[-1]]
+    return exact_json.encode(event)

@@ -1,0 +1,60 @@
+"""Tests the dropping and hashing of fields."""
+
+import hmac
+import json
+
+import pytest
+from spillway.contract.field_paths import parse_path, path_text
+from spillway.contract.field_rules import FieldRules, tenant_secret
+
+SECRET = tenant_secret("key", "acme")
+
+
+def digest(text):
+    return hmac.new(hmac.digest(b"key", b"acme", "sha256"), text.encode(), "sha256").hexdigest()
+
+
+@pytest.mark.parametrize(
+    ("path", "before", "after"),
+    [
+        ("a.b", '{"a":{"b":1,"c":1.10},"b":1e400}', '{"a":{"c":1.10},"b":1e400}'),
+        ("a.b", '[{"a":[[{"b":1}],2]}]', '[{"a":[[{}],2]}]'),
+        ("a.*.b", '{"a":[{"b":1,"c":2}]}', '{"a":[{"c":2}]}'),
+        ("*.b", '{"a":{"b":1},"c":{"b":2},"d":3}', '{"a":{},"c":{},"d":3}'),
+        (r"a\.b", '{"a.b":1,"a":{"b":2}}', '{"a":{"b":2}}'),
+        ("a.b", '{"a":{"b":1},"a":{}}', '{"a":{}}'),
+        ("a", '\ufeff{"\\u0061":1,"n":123456789012345678901234}', '{"n":123456789012345678901234}'),
+    ],
+)
+def test_a_path_drops_its_fields_and_changes_no_other(path, before, after):
+    assert (
+        FieldRules([path], []).apply(SECRET, before.encode(), "", "", {}).payload == after.encode()
+    )
+
+
+def test_each_value_is_hashed_once_and_dropping_wins():
+    event = {"a": "7", "b": 7, "c": None, "d": "", "e": "x"}
+    hidden = FieldRules(["e"], ["a", "*"]).apply(SECRET, json.dumps(event).encode(), "", "", {})
+    assert json.loads(hidden.payload) == {"a": digest("7"), "b": digest("7"), "c": None, "d": ""}
+
+
+def test_key_id_and_headers_repeat_no_hidden_value():
+    rules, mail = FieldRules(["traits"], []), "ada@example.com"
+    payload = json.dumps({"traits": {"mails": [mail], "grade": "a"}}).encode()
+    hidden = rules.apply(SECRET, payload, mail, f"1-{mail}", {"from": f"<{mail}>", "type": "page"})
+    assert (hidden.key, hidden.id) == (digest(mail), digest(f"1-{mail}"))
+    assert hidden.headers == {"type": "page"}
+    assert rules.apply(SECRET, payload, "ada", "", {}).key == "ada"
+    assert FieldRules(["userId"], []).apply(SECRET, b"{}", "ada", "", {}).key == digest("ada")
+    assert (rules.hides(path_text(["traits", mail])), rules.hides("traits2")) == ("traits", "")
+
+
+@pytest.mark.parametrize("payload", [b"", b"a=1", b'"{}"', b'{"a":NaN}', b"{}{}", b"[" * 9999])
+def test_an_unreadable_payload_gives_nothing(payload):
+    assert FieldRules(["a"], []).apply(SECRET, payload, "", "", {}) is None
+
+
+@pytest.mark.parametrize("text", ["", "a..b", "a[0]", "$.a", "/a/b", "a*", " a", "a,b", "a\\"])
+def test_other_notations_are_refused(text):
+    with pytest.raises(ValueError, match="path"):
+        parse_path(text)

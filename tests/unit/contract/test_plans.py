@@ -1,0 +1,117 @@
+"""Tests tracking plans, and the checking of events against them."""
+
+import json
+
+import pytest
+from spillway.contract.event_names import name_of
+from spillway.contract.plans.checker import VIOLATIONS_MAX, Checker, check_schemas
+from spillway.contract.plans.plan import parse_plan
+
+ORDER = {
+    "required": ["total"],
+    "properties": {
+        "total": {"type": "number"},
+        "email": {"format": "email"},
+        "products": {"items": {"$ref": "#/$defs/product"}},
+    },
+}
+PRODUCT = {"properties": {"sku": {"pattern": "^[A-Z]-"}}, "additionalProperties": False}
+SCHEMA = {"properties": {"properties": ORDER}, "$defs": {"product": PRODUCT}}
+
+
+def accepted(**fields):
+    plan = parse_plan(json.dumps({"events": {"Paid": SCHEMA}} | fields).encode())
+    list(check_schemas(plan))
+    return plan
+
+
+def check(event, **fields):
+    payload = event if isinstance(event, bytes) else json.dumps(event).encode()
+    return Checker(accepted(**fields).rule_for(name_of(payload))).check(payload)
+
+
+def paid(**properties):
+    return {"type": "track", "event": "Paid", "userId": "ada", "properties": properties}
+
+
+@pytest.mark.parametrize(
+    ("event", "violations"),
+    [
+        (paid(total=1, other=2), []),
+        (paid(), [("properties.total", "required")]),
+        (
+            paid(total="1", email="x"),
+            [("properties.email", "format"), ("properties.total", "type")],
+        ),
+        (paid(total=1, products=[{"sku": "a"}] * 2), [("properties.products.sku", "pattern")]),
+        (paid(total=1, products=[{"a.b": 1}]), [(r"properties.products.a\.b", "unplanned_field")]),
+        (paid() | {"event": "paid"}, [("", "unplanned_event")]),
+        ({"type": "page", "anonymousId": "a", "properties": []}, []),
+        ({"type": "track", "userId": 0}, [("event", "required")]),
+        ({"type": "identify", "traits": "x"}, [("traits", "type"), ("userId", "required")]),
+        ({"type": "group", "userId": {}}, [("groupId", "required"), ("userId", "type")]),
+        ({"type": "alias", "userId": "a"}, [("previousId", "required")]),
+        (b'{"event": "Paid", "a": NaN}', [("", "not_json")]),
+    ],
+)
+def test_violations_name_field_and_rule(event, violations):
+    checked = check(event)
+    assert sorted(checked.violations) == violations
+    assert checked.action == ("report" if violations else "")
+    assert checked.payload is None
+
+
+def test_omitting_removes_only_unplanned_fields():
+    event = b'{"event":"Paid","x":1,"properties":{"total":1.10,%b"products":[{%b"sku":"a"}]}}'
+    many = b"".join(b'"f%d":1,' % number for number in range(100))
+    checked = check(event % (many, b'"y":2,'), on_violation="omit")
+    assert checked.payload == event % (b"", b"")
+    assert len(checked.violations) == VIOLATIONS_MAX
+
+
+def test_the_strictest_action_that_applies_is_taken():
+    unplanned = paid() | {"event": "Other"}
+    assert check(paid(), on_violation="hold", actions={"Paid": "report"}).action == "report"
+    assert check(unplanned, on_violation="hold").action == "report"
+    assert check(unplanned | {"userId": ""}, on_violation="hold").action == "hold"
+    assert check(unplanned, unplanned_events="dead_letter").action == "dead_letter"
+    assert not check(unplanned, unplanned_events="allow").violations
+
+
+def test_an_event_with_too_many_errors_is_not_sent_as_if_it_were_clean():
+    checked = check(paid(total=1, products=[{"x": 1}] * 50_000), on_violation="omit")
+    assert (checked.violations, checked.action) == ([("", "too_expensive")], "dead_letter")
+
+
+DOUBLING = {str(n): {"anyOf": [{"$ref": f"#/$defs/{n + 1}"}] * 9} for n in range(8)} | {"8": {}}
+
+
+@pytest.mark.parametrize(
+    ("schema", "word"),
+    [
+        ({"$ref": "file:///missing/schema.json"}, "own parts"),
+        ({"$dynamicRef": "#a"}, "own parts"),
+        ({"$schema": "file:///missing/schema.json"}, "schema"),
+        ({"items": {"$ref": "#"}}, "itself"),
+        ({"items": {"$id": "a", "$ref": "#/x"}}, "inner"),
+        ({"$ref": "#/$defs/0", "$defs": DOUBLING}, "too large"),
+        ({"$ref": "#/x"}, "nowhere"),
+        ({"pattern": "(?!a)"}, "lookaround"),
+        ({"pattern": "(?i)[\0-\U0010ffff]"}, "flags"),
+        ({"allOf": [{"pattern": "(a{99}){99}"}] * 10}, "too large"),
+        ({"properties": {"a": {"type": "text"}}}, "properties.a.type"),
+        ("{}", "must be"),
+    ],
+)
+def test_a_schema_without_bounds_is_refused(schema, word):
+    with pytest.raises(ValueError, match=f"events.Paid: .*{word}"):
+        accepted(events={"Paid": schema})
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [{"on_violation": "x"}, {"event": {}}, {"actions": {"x": "hold"}}, {"events": {"": {}}}],
+)
+def test_an_error_names_the_field_of_the_plan(wrong):
+    with pytest.raises(ValueError, match=next(iter(wrong))):
+        accepted(**wrong)
