@@ -49,9 +49,9 @@ class Postgres(NamedTuple):
 
 
 @contextmanager
-def running_postgres(directory: Path) -> Iterator[Postgres]:
-    """Runs a server with PostgreSQL's default settings."""
-    with serve(directory, 1, 1, tuning={}) as servers:
+def running_postgres(directory: Path, **settings: str) -> Iterator[Postgres]:
+    """Runs a server. Settings that are not given have PostgreSQL's defaults."""
+    with serve(directory, 1, 1, tuning=settings) as servers:
         password = (directory / "postgres/password").read_text()
         yield Postgres(servers.addresses[0], password, servers.pids[0])
 

@@ -31,6 +31,8 @@ from bench.plan import Plan
 EVENTS = 700
 FIRST_EVENTS = 30  # of the sync that creates the tables, which is not counted
 LOADER_US_MAX, GROWTH_MAX = 200, 2
+# One server stands for those of all tenants. The upkeep of its 100,000 tables would take hours.
+SERVER = {"autovacuum": "off", "fsync": "off", "full_page_writes": "off", "jit": "off"}
 
 
 def measure(plan: Plan) -> dict[str, Any]:
@@ -49,7 +51,7 @@ def measure(plan: Plan) -> dict[str, Any]:
 
 def with_tenants(directory: Path, count: int) -> dict[str, Any]:
     """Returns CPU time for an event, and peak memory."""
-    with open_nodes(directory) as nodes, running_postgres(directory) as postgres:
+    with open_nodes(directory) as nodes, running_postgres(directory, **SERVER) as postgres:
         return asyncio.run(_run(nodes, postgres, [f"t{number:05}" for number in range(count)]))
 
 

@@ -49,6 +49,7 @@ _AUTHORITY = re.compile(
     r"(?:(?P<name>\w[\w-]*(?:\.[\w-]+)*\.?)|\[(?P<ipv6>[0-9a-fA-F:.]+)\])(?::(?P<port>\d{1,5}))?",
     re.ASCII,
 )
+_DATE = re.compile(r"\d{4}-?\d\d-?\d\d(?:$|[Tt ])")
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
@@ -127,6 +128,9 @@ def since_ms(text: str) -> int:
     if not text.strip():
         return 0
     try:
+        # Python takes any character after the date, and would misread 1701011200000.
+        if not _DATE.match(text.strip()):
+            raise ValueError
         since = datetime.fromisoformat(text.strip())
     except ValueError:
         raise ValueError(

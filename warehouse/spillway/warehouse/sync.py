@@ -19,7 +19,7 @@ from spillway.archive.objects import HOUR_MS
 from spillway.archive.wanted import Wanted
 from spillway.contract.warehouses import since_ms
 from spillway.warehouse.reading import TenantArchive, stop_at_damage
-from spillway.warehouse.worker import Commit, Erase, Open
+from spillway.warehouse.worker import Commit, Erase, MergeUsers, Open
 from spillway.warehouse.workers import Ask, LoaderError
 from spillway.warehouse.writers.interface import (
     FORMAT,
@@ -83,7 +83,14 @@ class Sync:
         self._deadline = self._now() + self._seconds
         finished = await self._erase() and await self._load(until_ms)
         await self.commit()
-        return finished
+        return finished and await self._merge_users(until_ms)
+
+    async def _merge_users(self, until_ms: int) -> bool:
+        while (oldest_ms := (await self._ask(MergeUsers())).unmerged_since_ms) is not None:
+            if self._now() > self._deadline:
+                # A busy tenant always has new changes, and would otherwise never finish.
+                return oldest_ms > until_ms - HOUR_MS
+        return True
 
     async def commit(self) -> None:
         """Stores the events that were read, and the progress."""

@@ -55,6 +55,9 @@ def test_urls_and_times_are_parsed():
     assert location_of("parquet", "s3://my.bucket", True) == ("s3", "my.bucket", None, "")
     assert since_ms("") == since_ms("0001-01-01T00:00+05:00") == 0
     assert since_ms("1970-01-02") == since_ms("1970-01-02T01:00+01:00") == 86_400_000
+    for misread in "1701011200000", "2030-01-31+02:00":
+        with pytest.raises(ValueError, match="ISO 8601"):
+            since_ms(misread)
 
 
 @pytest.mark.parametrize(
