@@ -149,6 +149,33 @@ class TenantChange:
 
 
 @dataclass(frozen=True, slots=True)
+class TrackingPlan:
+    """Says what a tenant's events must look like."""
+
+    tenant: str
+    document: str
+    """The plan as JSON. It is empty in lists."""
+    digest: str
+    """A hash of the document, which `Admin.set_plan` takes as an etag."""
+    event_count: int = 0
+    """How many event names have a schema."""
+    update_time: datetime | None = None
+    """When the document last changed."""
+
+
+@dataclass(frozen=True, slots=True)
+class PlanChange:
+    """The result of `Admin.set_plan`."""
+
+    digest: str
+    """The digest of the given plan."""
+    created: bool
+    """Whether the tenant had no plan."""
+    differences: tuple[str, ...]
+    """What differs from the plan that was stored, for people."""
+
+
+@dataclass(frozen=True, slots=True)
 class Rotation:
     """The result of `rotate_signing_secret`."""
 

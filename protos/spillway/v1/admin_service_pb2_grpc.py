@@ -10,6 +10,7 @@ from spillway.v1 import erasure_pb2 as spillway_dot_v1_dot_erasure__pb2
 from spillway.v1 import history_pb2 as spillway_dot_v1_dot_history__pb2
 from spillway.v1 import logins_pb2 as spillway_dot_v1_dot_logins__pb2
 from spillway.v1 import names_pb2 as spillway_dot_v1_dot_names__pb2
+from spillway.v1 import plans_pb2 as spillway_dot_v1_dot_plans__pb2
 from spillway.v1 import portal_pb2 as spillway_dot_v1_dot_portal__pb2
 from spillway.v1 import signing_pb2 as spillway_dot_v1_dot_signing__pb2
 from spillway.v1 import token_pb2 as spillway_dot_v1_dot_token__pb2
@@ -86,6 +87,26 @@ class AdminServiceStub:
                 '/spillway.v1.AdminService/GetWatermark',
                 request_serializer=spillway_dot_v1_dot_admin__service__pb2.GetWatermarkRequest.SerializeToString,
                 response_deserializer=spillway_dot_v1_dot_admin__service__pb2.GetWatermarkResponse.FromString,
+                _registered_method=True)
+        self.SetPlan = channel.unary_unary(
+                '/spillway.v1.AdminService/SetPlan',
+                request_serializer=spillway_dot_v1_dot_plans__pb2.SetPlanRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_plans__pb2.SetPlanResponse.FromString,
+                _registered_method=True)
+        self.GetPlan = channel.unary_unary(
+                '/spillway.v1.AdminService/GetPlan',
+                request_serializer=spillway_dot_v1_dot_plans__pb2.GetPlanRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_plans__pb2.GetPlanResponse.FromString,
+                _registered_method=True)
+        self.DeletePlan = channel.unary_unary(
+                '/spillway.v1.AdminService/DeletePlan',
+                request_serializer=spillway_dot_v1_dot_plans__pb2.DeletePlanRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_plans__pb2.DeletePlanResponse.FromString,
+                _registered_method=True)
+        self.ListPlans = channel.unary_unary(
+                '/spillway.v1.AdminService/ListPlans',
+                request_serializer=spillway_dot_v1_dot_plans__pb2.ListPlansRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_plans__pb2.ListPlansResponse.FromString,
                 _registered_method=True)
         self.ListDestinationStats = channel.unary_unary(
                 '/spillway.v1.AdminService/ListDestinationStats',
@@ -440,6 +461,35 @@ class AdminServiceServicer:
     def GetWatermark(self, request, context):
         """Returns for some tenants the time up to which their messages have left a destination. Returns
         UNAVAILABLE unless all shards respond. Since 0.7.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SetPlan(self, request, context):
+        """Creates or replaces a tenant's tracking plan. Deliveries follow it within 5 s. This call and the
+        next three exist since 0.7.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetPlan(self, request, context):
+        """Returns a tenant's tracking plan. It is never older than one that a lease has named.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DeletePlan(self, request, context):
+        """Removes a tenant's tracking plan, and so releases the events that it holds.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListPlans(self, request, context):
+        """Lists the tracking plans, shard by shard, in pages.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -960,6 +1010,26 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     request_deserializer=spillway_dot_v1_dot_admin__service__pb2.GetWatermarkRequest.FromString,
                     response_serializer=spillway_dot_v1_dot_admin__service__pb2.GetWatermarkResponse.SerializeToString,
             ),
+            'SetPlan': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetPlan,
+                    request_deserializer=spillway_dot_v1_dot_plans__pb2.SetPlanRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_plans__pb2.SetPlanResponse.SerializeToString,
+            ),
+            'GetPlan': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetPlan,
+                    request_deserializer=spillway_dot_v1_dot_plans__pb2.GetPlanRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_plans__pb2.GetPlanResponse.SerializeToString,
+            ),
+            'DeletePlan': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeletePlan,
+                    request_deserializer=spillway_dot_v1_dot_plans__pb2.DeletePlanRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_plans__pb2.DeletePlanResponse.SerializeToString,
+            ),
+            'ListPlans': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListPlans,
+                    request_deserializer=spillway_dot_v1_dot_plans__pb2.ListPlansRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_plans__pb2.ListPlansResponse.SerializeToString,
+            ),
             'ListDestinationStats': grpc.unary_unary_rpc_method_handler(
                     servicer.ListDestinationStats,
                     request_deserializer=spillway_dot_v1_dot_admin__service__pb2.ListDestinationStatsRequest.FromString,
@@ -1465,6 +1535,114 @@ class AdminService:
             '/spillway.v1.AdminService/GetWatermark',
             spillway_dot_v1_dot_admin__service__pb2.GetWatermarkRequest.SerializeToString,
             spillway_dot_v1_dot_admin__service__pb2.GetWatermarkResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetPlan(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/SetPlan',
+            spillway_dot_v1_dot_plans__pb2.SetPlanRequest.SerializeToString,
+            spillway_dot_v1_dot_plans__pb2.SetPlanResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetPlan(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/GetPlan',
+            spillway_dot_v1_dot_plans__pb2.GetPlanRequest.SerializeToString,
+            spillway_dot_v1_dot_plans__pb2.GetPlanResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DeletePlan(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/DeletePlan',
+            spillway_dot_v1_dot_plans__pb2.DeletePlanRequest.SerializeToString,
+            spillway_dot_v1_dot_plans__pb2.DeletePlanResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListPlans(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/ListPlans',
+            spillway_dot_v1_dot_plans__pb2.ListPlansRequest.SerializeToString,
+            spillway_dot_v1_dot_plans__pb2.ListPlansResponse.FromString,
             options,
             channel_credentials,
             insecure,

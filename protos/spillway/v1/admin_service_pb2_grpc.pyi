@@ -12,6 +12,7 @@ from spillway.v1 import erasure_pb2 as _erasure_pb2
 from spillway.v1 import history_pb2 as _history_pb2
 from spillway.v1 import logins_pb2 as _logins_pb2
 from spillway.v1 import names_pb2 as _names_pb2
+from spillway.v1 import plans_pb2 as _plans_pb2
 from spillway.v1 import portal_pb2 as _portal_pb2
 from spillway.v1 import signing_pb2 as _signing_pb2
 from spillway.v1 import token_pb2 as _token_pb2
@@ -76,6 +77,16 @@ class AdminServiceStub:
     """Returns for some tenants the time up to which their messages have left a destination. Returns
     UNAVAILABLE unless all shards respond. Since 0.7.0.
     """
+    SetPlan: _grpc.UnaryUnaryMultiCallable[_plans_pb2.SetPlanRequest, _plans_pb2.SetPlanResponse]
+    """Creates or replaces a tenant's tracking plan. Deliveries follow it within 5 s. This call and the
+    next three exist since 0.7.0.
+    """
+    GetPlan: _grpc.UnaryUnaryMultiCallable[_plans_pb2.GetPlanRequest, _plans_pb2.GetPlanResponse]
+    """Returns a tenant's tracking plan. It is never older than one that a lease has named."""
+    DeletePlan: _grpc.UnaryUnaryMultiCallable[_plans_pb2.DeletePlanRequest, _plans_pb2.DeletePlanResponse]
+    """Removes a tenant's tracking plan, and so releases the events that it holds."""
+    ListPlans: _grpc.UnaryUnaryMultiCallable[_plans_pb2.ListPlansRequest, _plans_pb2.ListPlansResponse]
+    """Lists the tracking plans, shard by shard, in pages."""
     ListDestinationStats: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.ListDestinationStatsRequest, _admin_service_pb2.ListDestinationStatsResponse]
     """Returns statistics for many destinations. Sorting by name returns all of them, in pages. Any
     other order returns only the top entries.
@@ -342,6 +353,16 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Returns for some tenants the time up to which their messages have left a destination. Returns
     UNAVAILABLE unless all shards respond. Since 0.7.0.
     """
+    SetPlan: _aio.UnaryUnaryMultiCallable[_plans_pb2.SetPlanRequest, _plans_pb2.SetPlanResponse]  # type: ignore[assignment]
+    """Creates or replaces a tenant's tracking plan. Deliveries follow it within 5 s. This call and the
+    next three exist since 0.7.0.
+    """
+    GetPlan: _aio.UnaryUnaryMultiCallable[_plans_pb2.GetPlanRequest, _plans_pb2.GetPlanResponse]  # type: ignore[assignment]
+    """Returns a tenant's tracking plan. It is never older than one that a lease has named."""
+    DeletePlan: _aio.UnaryUnaryMultiCallable[_plans_pb2.DeletePlanRequest, _plans_pb2.DeletePlanResponse]  # type: ignore[assignment]
+    """Removes a tenant's tracking plan, and so releases the events that it holds."""
+    ListPlans: _aio.UnaryUnaryMultiCallable[_plans_pb2.ListPlansRequest, _plans_pb2.ListPlansResponse]  # type: ignore[assignment]
+    """Lists the tracking plans, shard by shard, in pages."""
     ListDestinationStats: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.ListDestinationStatsRequest, _admin_service_pb2.ListDestinationStatsResponse]  # type: ignore[assignment]
     """Returns statistics for many destinations. Sorting by name returns all of them, in pages. Any
     other order returns only the top entries.
@@ -653,6 +674,40 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """Returns for some tenants the time up to which their messages have left a destination. Returns
         UNAVAILABLE unless all shards respond. Since 0.7.0.
         """
+
+    @_abc_1.abstractmethod
+    def SetPlan(
+        self,
+        request: _plans_pb2.SetPlanRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_plans_pb2.SetPlanResponse, _abc.Awaitable[_plans_pb2.SetPlanResponse]]:
+        """Creates or replaces a tenant's tracking plan. Deliveries follow it within 5 s. This call and the
+        next three exist since 0.7.0.
+        """
+
+    @_abc_1.abstractmethod
+    def GetPlan(
+        self,
+        request: _plans_pb2.GetPlanRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_plans_pb2.GetPlanResponse, _abc.Awaitable[_plans_pb2.GetPlanResponse]]:
+        """Returns a tenant's tracking plan. It is never older than one that a lease has named."""
+
+    @_abc_1.abstractmethod
+    def DeletePlan(
+        self,
+        request: _plans_pb2.DeletePlanRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_plans_pb2.DeletePlanResponse, _abc.Awaitable[_plans_pb2.DeletePlanResponse]]:
+        """Removes a tenant's tracking plan, and so releases the events that it holds."""
+
+    @_abc_1.abstractmethod
+    def ListPlans(
+        self,
+        request: _plans_pb2.ListPlansRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_plans_pb2.ListPlansResponse, _abc.Awaitable[_plans_pb2.ListPlansResponse]]:
+        """Lists the tracking plans, shard by shard, in pages."""
 
     @_abc_1.abstractmethod
     def ListDestinationStats(

@@ -120,8 +120,16 @@ class Endpoint(_message.Message):
     MAPPING_FIELD_NUMBER: _builtins.int
     VALUES_FIELD_NUMBER: _builtins.int
     AWS_FIELD_NUMBER: _builtins.int
+    PLAN_DIGEST_FIELD_NUMBER: _builtins.int
+    PLAN_TENANT_FIELD_NUMBER: _builtins.int
     url: _builtins.str
     """The tenant's URL."""
+    plan_digest: _builtins.str
+    """The digest of the tenant's tracking plan, if it has one. Only leases have this field and the
+    next, and no request can set them. Since 0.7.0.
+    """
+    plan_tenant: _builtins.str
+    """The tenant to name in GetPlan. For an additional endpoint, it is the owner."""
     @_builtins.property
     def headers(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Additional headers. They override destination headers with the same name."""
@@ -185,10 +193,12 @@ class Endpoint(_message.Message):
         mapping: Global___HttpMapping | None = ...,
         values: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         aws: Global___AwsLogin | None = ...,
+        plan_digest: _builtins.str = ...,
+        plan_tenant: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["aws", b"aws", "mapping", b"mapping", "oauth2", b"oauth2", "tls", b"tls"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["aws", b"aws", "headers", b"headers", "mapping", b"mapping", "oauth2", b"oauth2", "secrets", b"secrets", "set_by_customer", b"set_by_customer", "signing_secret_ends", b"signing_secret_ends", "signing_secrets", b"signing_secrets", "tls", b"tls", "url", b"url", "values", b"values"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["aws", b"aws", "headers", b"headers", "mapping", b"mapping", "oauth2", b"oauth2", "plan_digest", b"plan_digest", "plan_tenant", b"plan_tenant", "secrets", b"secrets", "set_by_customer", b"set_by_customer", "signing_secret_ends", b"signing_secret_ends", "signing_secrets", b"signing_secrets", "tls", b"tls", "url", b"url", "values", b"values"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -36,6 +36,7 @@ from spillway.client.admin.convert import (
 from spillway.client.admin.deliveries import DeliveryCalls
 from spillway.client.admin.erasure import ErasureCalls
 from spillway.client.admin.overview import OverviewCalls
+from spillway.client.admin.plans import PlanCalls
 from spillway.client.admin.portal import PortalCalls
 from spillway.client.admin.search import SearchCalls
 from spillway.client.admin.signing import SigningCalls
@@ -96,7 +97,14 @@ T = TypeVar("T")
 
 
 class Admin(
-    DeliveryCalls, ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls, TenantCalls
+    DeliveryCalls,
+    ErasureCalls,
+    OverviewCalls,
+    PlanCalls,
+    PortalCalls,
+    SearchCalls,
+    SigningCalls,
+    TenantCalls,
 ):
     """Manages destinations, routes, tenants, tokens and stored messages. Get it from
     `Client.admin`.

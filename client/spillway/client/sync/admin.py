@@ -17,6 +17,7 @@ from spillway.client.admin.admin import (
 from spillway.client.admin.calls import TIMEOUT_SECONDS
 from spillway.client.admin.erasure import ERASE_TIMEOUT_SECONDS, ERASURE_CALL_SECONDS
 from spillway.client.admin.overview import SEARCH_TIMEOUT_SECONDS, SUMMARY_TIMEOUT_SECONDS
+from spillway.client.admin.plans import SET_PLAN_TIMEOUT_SECONDS
 from spillway.client.admin.tenants import COUNTS_TIMEOUT_SECONDS, REPLAY_TIMEOUT_SECONDS
 from spillway.client.endpoints import Endpoint
 from spillway.client.errors import SpillwayError
@@ -45,6 +46,7 @@ from spillway.client.model import (
     History,
     MessageSearch,
     Peek,
+    PlanChange,
     PortalLink,
     Purged,
     Receipt,
@@ -62,6 +64,7 @@ from spillway.client.model import (
     Token,
     TokenScope,
     TopTenants,
+    TrackingPlan,
     Verdict,
     WaitingQueue,
     Watermark,
@@ -745,6 +748,43 @@ class Admin:
                 timeout=timeout,
             )
         )
+
+    def set_plan(
+        self,
+        tenant: str,
+        document: str,
+        *,
+        etag: str = "",
+        dry_run: bool = False,
+        timeout: float = SET_PLAN_TIMEOUT_SECONDS,
+    ) -> PlanChange:
+        """Creates or replaces a tenant's tracking plan, which is JSON text. Within seconds, it
+        applies to all the tenant's deliveries, including those of queued events. `dry_run` only
+        validates and compares.
+
+        With `etag`, raises Conflict unless the stored plan has that digest; "none" stands for no
+        plan. Raises Unavailable until all nodes run 0.7.0."""
+        return self._loop.run(
+            self._admin.set_plan(tenant, document, etag=etag, dry_run=dry_run, timeout=timeout)
+        )
+
+    def get_plan(
+        self, tenant: str, *, destination: str = "", timeout: float = TIMEOUT_SECONDS
+    ) -> TrackingPlan | None:
+        """Returns a tenant's tracking plan, or None if it has none. With `destination`, the
+        permission to deliver that destination is enough."""
+        return self._loop.run(
+            self._admin.get_plan(tenant, destination=destination, timeout=timeout)
+        )
+
+    def delete_plan(self, tenant: str, *, timeout: float = TIMEOUT_SECONDS) -> bool:
+        """Removes a tenant's tracking plan, and returns whether it had one. Events that the plan
+        held are delivered."""
+        return self._loop.run(self._admin.delete_plan(tenant, timeout=timeout))
+
+    def list_plans(self, *, timeout: float = TIMEOUT_SECONDS) -> list[TrackingPlan]:
+        """Returns all tracking plans, unsorted and without their documents."""
+        return self._loop.collect(self._admin.list_plans(timeout=timeout))
 
     def create_portal_link(
         self,

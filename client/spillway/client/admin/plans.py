@@ -1,0 +1,59 @@
+"""Makes the admin calls that store and read tracking plans. `Admin` has these methods."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+from spillway.client.admin.calls import TIMEOUT_SECONDS, Calls
+from spillway.client.admin.convert import from_pb
+from spillway.client.model import PlanChange, TrackingPlan
+from spillway.v1 import plans_pb2 as pb
+
+SET_PLAN_TIMEOUT_SECONDS = 60.0  # a busy node checks the schemas in its spare time
+
+
+class PlanCalls(Calls):
+    """The part of `Admin` that manages tracking plans."""
+
+    async def set_plan(
+        self,
+        tenant: str,
+        document: str,
+        *,
+        etag: str = "",
+        dry_run: bool = False,
+        timeout: float = SET_PLAN_TIMEOUT_SECONDS,
+    ) -> PlanChange:
+        """Creates or replaces a tenant's tracking plan, which is JSON text. Within seconds, it
+        applies to all the tenant's deliveries, including those of queued events. `dry_run` only
+        validates and compares.
+
+        With `etag`, raises Conflict unless the stored plan has that digest; "none" stands for no
+        plan. Raises Unavailable until all nodes run 0.7.0.
+        """
+        request = pb.SetPlanRequest(
+            tenant=tenant, document=document, etag=etag, validate_only=dry_run
+        )
+        response = await self._call(request, timeout, timeout / 2)
+        return PlanChange(response.digest, response.created, tuple(response.differences))
+
+    async def get_plan(
+        self, tenant: str, *, destination: str = "", timeout: float = TIMEOUT_SECONDS
+    ) -> TrackingPlan | None:
+        """Returns a tenant's tracking plan, or None if it has none. With `destination`, the
+        permission to deliver that destination is enough."""
+        request = pb.GetPlanRequest(tenant=tenant, destination=destination)
+        response = await self._call(request, timeout)
+        return from_pb(TrackingPlan, response.plan) if response.HasField("plan") else None
+
+    async def delete_plan(self, tenant: str, *, timeout: float = TIMEOUT_SECONDS) -> bool:
+        """Removes a tenant's tracking plan, and returns whether it had one. Events that the plan
+        held are delivered."""
+        response = await self._call(pb.DeletePlanRequest(tenant=tenant), timeout)
+        return bool(response.deleted)
+
+    async def list_plans(self, *, timeout: float = TIMEOUT_SECONDS) -> AsyncIterator[TrackingPlan]:
+        """Yields all tracking plans, unsorted and without their documents."""
+        async for page in self._pages(pb.ListPlansRequest(), timeout):
+            for plan in page.plans:
+                yield from_pb(TrackingPlan, plan)
