@@ -15,6 +15,7 @@ MAY_SLEEP = {
     "runs on SimLoop": [
         "simulation/",
         "unit/dispatcher/http/test_refresh_tokens.py",
+        "unit/warehouse/test_turns.py",
         "unit/web/test_holding.py",
     ],
     "paces load, or is a schedule of faults": [

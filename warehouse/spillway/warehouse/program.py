@@ -16,6 +16,7 @@ from spillway.client.programs.connecting import add_arguments, connect, from_arg
 from spillway.client.programs.exit_codes import exit_code_of
 from spillway.client.programs.monitoring import add_log_arguments, add_monitor_arguments, publish
 from spillway.client.programs.running import Failed, option_type, run_program, stop_on_signals
+from spillway.system.allocator import reuse_large_blocks
 from spillway.system.stores import open_store
 from spillway.warehouse.loader import SYNCS, Loader, Settings
 from spillway.warehouse.metrics import collect
@@ -132,4 +133,5 @@ async def load(options: argparse.Namespace) -> None:
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs the loader and returns the exit code, which is 0 after a signal."""
+    reuse_large_blocks()
     return run_program(parser(), argv, load, log.error, GC_OBJECTS)

@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 
 import msgspec
 from spillway.archive.events import Event
+from spillway.system.allocator import reuse_large_blocks
 from spillway.system.child import serve
 from spillway.warehouse.rows import Batch
 from spillway.warehouse.writers.interface import (
@@ -138,5 +139,6 @@ class Worker:
 
 
 if __name__ == "__main__":
+    reuse_large_blocks()
     gc.set_threshold(GC_OBJECTS)
     serve(Worker().respond, JOB_SECONDS_MAX, ADDRESS_SPACE_BYTES)

@@ -14,7 +14,6 @@ from contextlib import suppress
 from spillway.broker.core.admission import prices
 from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.runtime.base.admission import EXPIRY
-from spillway.broker.runtime.base.allocator import malloc_trim
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.disk import Disk
 from spillway.broker.runtime.base.meta_group import MetaRuntime
@@ -29,6 +28,7 @@ from spillway.broker.runtime.replica.leader import Leader
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.cluster.raft.host import RaftHost
 from spillway.cluster.state_store import StateStore
+from spillway.system.allocator import malloc_trim
 
 TICK_SECONDS = 0.005  # how late a timer may be
 # A consumer that is killed may have 65,536 leases, and the end of each reads a message.

@@ -1,6 +1,6 @@
 """Tunes glibc's allocator, so that large messages reuse freed memory.
 
-A process calls `reuse_large_blocks` when it starts. `runtime.jobs.upkeep` calls `malloc_trim` to
+A process calls `reuse_large_blocks` when it starts. A node later calls `malloc_trim` to
 give memory back to the system. With another C library, this does nothing.
 """
 
