@@ -88,6 +88,7 @@ ALWAYS_SET = {
     "DeliveryCount": "start_time",
     "GetHistoryResponse": "total",
     "HistoryPoint": "start_time",
+    "UsagePeriod": "start_time",
     "Delivery": "time",
     "ListedErasure": "request_time",
     "DeadLetterGroup": "first_time last_time",

@@ -280,6 +280,27 @@ class DroppedCount:
 
 
 @dataclass(frozen=True, slots=True)
+class UsagePeriod:
+    """Says what a tenant has used in an hour, in a day, or in all selected hours."""
+
+    start_time: datetime
+    events: int  # An event to a route counts once, however many copies it has.
+    event_bytes: int
+    deliveries: int
+    # The sum of hourly measurements of its backlog, dead letters and retained messages.
+    stored_byte_hours: int
+    stored_bytes: int  # The mean over the period's hours.
+
+
+@dataclass(frozen=True, slots=True)
+class TenantUsage:
+    """Says what a tenant has used over all destinations."""
+
+    tenant: str
+    periods: tuple[UsagePeriod, ...]  # Oldest first, without those in which it has used nothing.
+
+
+@dataclass(frozen=True, slots=True)
 class DeliveryCount:
     """Says what happened to a tenant's messages in one hour."""
 

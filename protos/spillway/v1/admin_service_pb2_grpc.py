@@ -14,6 +14,7 @@ from spillway.v1 import plans_pb2 as spillway_dot_v1_dot_plans__pb2
 from spillway.v1 import portal_pb2 as spillway_dot_v1_dot_portal__pb2
 from spillway.v1 import signing_pb2 as spillway_dot_v1_dot_signing__pb2
 from spillway.v1 import token_pb2 as spillway_dot_v1_dot_token__pb2
+from spillway.v1 import usage_pb2 as spillway_dot_v1_dot_usage__pb2
 from spillway.v1 import warnings_pb2 as spillway_dot_v1_dot_warnings__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
@@ -297,6 +298,11 @@ class AdminServiceStub:
                 '/spillway.v1.AdminService/GetHistory',
                 request_serializer=spillway_dot_v1_dot_counts__pb2.GetHistoryRequest.SerializeToString,
                 response_deserializer=spillway_dot_v1_dot_counts__pb2.GetHistoryResponse.FromString,
+                _registered_method=True)
+        self.GetUsage = channel.unary_unary(
+                '/spillway.v1.AdminService/GetUsage',
+                request_serializer=spillway_dot_v1_dot_usage__pb2.GetUsageRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_usage__pb2.GetUsageResponse.FromString,
                 _registered_method=True)
         self.ReplayMessages = channel.unary_unary(
                 '/spillway.v1.AdminService/ReplayMessages',
@@ -808,6 +814,15 @@ class AdminServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetUsage(self, request, context):
+        """Returns the events, deliveries and storage of one tenant or of each, over all destinations.
+        Returns UNAVAILABLE while any shard has no leader, and PERMISSION_DENIED to a token or portal
+        link that is limited to some destinations. Since 0.7.0; needs feature level 7.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ReplayMessages(self, request, context):
         """Sends delivered messages again, by appending copies to the bulk lane in their original order.
         Returns INVALID_ARGUMENT unless the destination's policy has `keep_delivered`. Returns
@@ -1219,6 +1234,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.GetHistory,
                     request_deserializer=spillway_dot_v1_dot_counts__pb2.GetHistoryRequest.FromString,
                     response_serializer=spillway_dot_v1_dot_counts__pb2.GetHistoryResponse.SerializeToString,
+            ),
+            'GetUsage': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetUsage,
+                    request_deserializer=spillway_dot_v1_dot_usage__pb2.GetUsageRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_usage__pb2.GetUsageResponse.SerializeToString,
             ),
             'ReplayMessages': grpc.unary_unary_rpc_method_handler(
                     servicer.ReplayMessages,
@@ -2669,6 +2689,33 @@ class AdminService:
             '/spillway.v1.AdminService/GetHistory',
             spillway_dot_v1_dot_counts__pb2.GetHistoryRequest.SerializeToString,
             spillway_dot_v1_dot_counts__pb2.GetHistoryResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetUsage(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/GetUsage',
+            spillway_dot_v1_dot_usage__pb2.GetUsageRequest.SerializeToString,
+            spillway_dot_v1_dot_usage__pb2.GetUsageResponse.FromString,
             options,
             channel_credentials,
             insecure,

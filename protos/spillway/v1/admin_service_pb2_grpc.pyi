@@ -16,6 +16,7 @@ from spillway.v1 import plans_pb2 as _plans_pb2
 from spillway.v1 import portal_pb2 as _portal_pb2
 from spillway.v1 import signing_pb2 as _signing_pb2
 from spillway.v1 import token_pb2 as _token_pb2
+from spillway.v1 import usage_pb2 as _usage_pb2
 from spillway.v1 import warnings_pb2 as _warnings_pb2
 import abc as _abc_1
 import grpc as _grpc
@@ -236,6 +237,11 @@ class AdminServiceStub:
     """Returns rates, failures, latencies and backlogs over the last hour or day, for some
     destinations or one of their tenants. The data is meant for charts, and a crash can lose a few
     minutes of it. Since 0.5.0.
+    """
+    GetUsage: _grpc.UnaryUnaryMultiCallable[_usage_pb2.GetUsageRequest, _usage_pb2.GetUsageResponse]
+    """Returns the events, deliveries and storage of one tenant or of each, over all destinations.
+    Returns UNAVAILABLE while any shard has no leader, and PERMISSION_DENIED to a token or portal
+    link that is limited to some destinations. Since 0.7.0; needs feature level 7.
     """
     ReplayMessages: _grpc.UnaryUnaryMultiCallable[_history_pb2.ReplayMessagesRequest, _history_pb2.ReplayMessagesResponse]
     """Sends delivered messages again, by appending copies to the bulk lane in their original order.
@@ -512,6 +518,11 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Returns rates, failures, latencies and backlogs over the last hour or day, for some
     destinations or one of their tenants. The data is meant for charts, and a crash can lose a few
     minutes of it. Since 0.5.0.
+    """
+    GetUsage: _aio.UnaryUnaryMultiCallable[_usage_pb2.GetUsageRequest, _usage_pb2.GetUsageResponse]  # type: ignore[assignment]
+    """Returns the events, deliveries and storage of one tenant or of each, over all destinations.
+    Returns UNAVAILABLE while any shard has no leader, and PERMISSION_DENIED to a token or portal
+    link that is limited to some destinations. Since 0.7.0; needs feature level 7.
     """
     ReplayMessages: _aio.UnaryUnaryMultiCallable[_history_pb2.ReplayMessagesRequest, _history_pb2.ReplayMessagesResponse]  # type: ignore[assignment]
     """Sends delivered messages again, by appending copies to the bulk lane in their original order.
@@ -1085,6 +1096,17 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """Returns rates, failures, latencies and backlogs over the last hour or day, for some
         destinations or one of their tenants. The data is meant for charts, and a crash can lose a few
         minutes of it. Since 0.5.0.
+        """
+
+    @_abc_1.abstractmethod
+    def GetUsage(
+        self,
+        request: _usage_pb2.GetUsageRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_usage_pb2.GetUsageResponse, _abc.Awaitable[_usage_pb2.GetUsageResponse]]:
+        """Returns the events, deliveries and storage of one tenant or of each, over all destinations.
+        Returns UNAVAILABLE while any shard has no leader, and PERMISSION_DENIED to a token or portal
+        link that is limited to some destinations. Since 0.7.0; needs feature level 7.
         """
 
     @_abc_1.abstractmethod

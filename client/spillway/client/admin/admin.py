@@ -41,6 +41,7 @@ from spillway.client.admin.portal import PortalCalls
 from spillway.client.admin.search import SearchCalls
 from spillway.client.admin.signing import SigningCalls
 from spillway.client.admin.tenants import TenantCalls
+from spillway.client.admin.usage import UsageCalls
 from spillway.client.errors import (
     InvalidArgument,
     NotFound,
@@ -105,6 +106,7 @@ class Admin(
     SearchCalls,
     SigningCalls,
     TenantCalls,
+    UsageCalls,
 ):
     """Manages destinations, routes, tenants, tokens and stored messages. Get it from
     `Client.admin`.

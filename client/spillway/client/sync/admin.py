@@ -61,6 +61,7 @@ from spillway.client.model import (
     Tenant,
     TenantChange,
     TenantOverview,
+    TenantUsage,
     Token,
     TokenScope,
     TopTenants,
@@ -1116,6 +1117,28 @@ class Admin:
                 to_endpoint=to_endpoint,
                 ignore_filter=ignore_filter,
                 timeout=timeout,
+            )
+        )
+
+    def usage(
+        self,
+        tenant: str | None = None,
+        *,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        hourly: bool = False,
+        total: bool = False,
+        timeout: float = COUNTS_TIMEOUT_SECONDS,
+    ) -> Iterator[TenantUsage]:
+        """Yields what a tenant, or each tenant, has used over all destinations: by day in UTC,
+        `hourly`, or as one `total`.
+
+        Takes the hour that contains `since`, and those that begin before `until`. `since` may be up
+        to 70 days ago. Without it, takes 30 days, or 24 hours with `hourly`. Raises Unavailable
+        rather than leave out a shard."""
+        yield from self._loop.iterate(
+            self._admin.usage(
+                tenant, since=since, until=until, hourly=hourly, total=total, timeout=timeout
             )
         )
 
