@@ -187,6 +187,8 @@ def _from_field(table: str, field: Field, message: Descriptor, prefix: str) -> A
         found["numbers"] = {"true": 1, "false": 2}  # as `put` has it
     elif field.kind == kinds.COUNT_OR_AUTO:
         found["auto"] = field.proto.removesuffix("max") + "auto"
+    elif field.name in http.RULE_LISTS:
+        found["field_rules"] = True
     elif field.name == "secrets":
         found["node_entries"] = [*GUARDS, ECHO]
     if field.default is not None:
@@ -216,6 +218,7 @@ def _with_secret(field: Field, found: Attribute) -> list[Attribute]:
             found
             | {"write_only": True}
             | ({"made_by_nodes": True} if field.name == "signing_secrets" else {})
+            | ({"made_by_nodes": True, "unlisted": True} if field.name == "hash_key" else {})
         ]
     rule, words = SOMETIMES[field.secret]
     found.pop("required", None)

@@ -254,6 +254,15 @@ class HttpTarget:
     # Load each tenant's archived events into its own warehouse of this kind, with spillway load
     # (postgres, parquet, iceberg)
     warehouse: str = ""
+    # Paths of fields to remove from each event, such as context.ip (up to 100)
+    drop_fields: tuple[str, ...] = ()
+    # Paths of fields to replace with their keyed hashes, such as userId (up to 100)
+    hash_fields: tuple[str, ...] = ()
+    # Secret key for hash_fields. Nodes generate one when it is first needed, and keep it until you
+    # set another (up to 256 bytes)
+    hash_key: str = field(default="", repr=False)
+    # Send no Spillway-* headers, and none of the message's own except its content type and encoding
+    omit_message_headers: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -285,8 +294,15 @@ class Endpoint:
     # Sign requests with AWS Signature Version 4
     aws: AwsLogin | None = None
     # The settings that count as set by the customer: url, oauth2, aws, tls, headers.NAME,
-    # values.NAME (up to 128)
+    # values.NAME, drop_fields.PATH, hash_fields.PATH (up to 328)
     set_by_customer: tuple[str, ...] = ()
+    # Paths of fields to remove from each event, such as context.ip (up to 100)
+    drop_fields: tuple[str, ...] = ()
+    # Paths of fields to replace with their keyed hashes, such as userId (up to 100)
+    hash_fields: tuple[str, ...] = ()
+    # Secret key for hash_fields. Nodes generate one when it is first needed, and keep it until you
+    # set another (up to 256 bytes)
+    hash_key: str = field(default="", repr=False)
 
 
 CLASSES: dict[str, Any] = {

@@ -32,6 +32,12 @@ def parse_path(text: str) -> Path:
     return tuple(None if key == "*" else re.sub(r"\\(.)", r"\1", key) for key in _KEY.findall(text))
 
 
+def split_paths(text: str) -> tuple[str, ...]:
+    """Returns the paths in a text that has commas or line breaks between them."""
+    items = (item.strip() for item in re.findall(r"(?:\\.|[^,\n])+", text))
+    return tuple(filter(None, items))
+
+
 def path_text(keys: Iterable[str]) -> str:
     """Returns the path of the field that these keys lead to."""
     return ".".join([_SPECIAL.sub(r"\\\g<0>", key) for key in keys])

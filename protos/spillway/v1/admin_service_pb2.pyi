@@ -1057,6 +1057,10 @@ class HttpTarget(_message.Message):
     AWS_FIELD_NUMBER: _builtins.int
     SIGNATURE_FIELD_NUMBER: _builtins.int
     WAREHOUSE_FIELD_NUMBER: _builtins.int
+    DROP_FIELDS_FIELD_NUMBER: _builtins.int
+    HASH_FIELDS_FIELD_NUMBER: _builtins.int
+    HASH_KEY_FIELD_NUMBER: _builtins.int
+    OMIT_MESSAGE_HEADERS_FIELD_NUMBER: _builtins.int
     url: _builtins.str
     """The URL that messages are sent to: http:// or https://, up to 2048 bytes. Empty with
     `url_per_tenant`.
@@ -1098,6 +1102,14 @@ class HttpTarget(_message.Message):
     loads each tenant's archived events into tables at the tenant's URL, and dispatchers ignore the
     destination. Requires `url_per_tenant`, and cannot be changed later. Returns UNAVAILABLE while
     a node of the cluster is older than 0.7.0.
+    """
+    hash_key: _builtins.str
+    """The secret for those hashes, 16 to 256 bytes. Nodes generate one when it is first needed, and
+    updates that omit this field preserve it. ListDestinations omits this field.
+    """
+    omit_message_headers: _builtins.bool
+    """Sends neither the `Spillway-*` headers nor the message's own, except for Content-Type and
+    Content-Encoding.
     """
     @_builtins.property
     def timeout(self) -> _duration_pb2.Duration:
@@ -1186,6 +1198,17 @@ class HttpTarget(_message.Message):
         cluster is older than 0.6.0. Dispatchers before 0.6.0 send nothing for such a target.
         """
 
+    @_builtins.property
+    def drop_fields(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Up to 100 paths of fields, such as "context.traits.email", that are removed from each event
+        before it is mapped, sent or loaded. They apply to all tenants, whatever their URLs. This field
+        and the following ones exist since 0.7.0. Older dispatchers send nothing for such a target.
+        """
+
+    @_builtins.property
+    def hash_fields(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Up to 100 paths of fields whose values are replaced with their keyed hashes."""
+
     def __init__(
         self,
         *,
@@ -1213,10 +1236,14 @@ class HttpTarget(_message.Message):
         aws: _http_pb2.AwsLogin | None = ...,
         signature: _http_pb2.Signature | None = ...,
         warehouse: _builtins.str = ...,
+        drop_fields: _abc.Iterable[_builtins.str] | None = ...,
+        hash_fields: _abc.Iterable[_builtins.str] | None = ...,
+        hash_key: _builtins.str = ...,
+        omit_message_headers: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["aws", b"aws", "batch", b"batch", "mapping", b"mapping", "oauth2", b"oauth2", "signature", b"signature", "timeout", b"timeout", "tls", b"tls"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_private_addresses", b"allow_private_addresses", "aws", b"aws", "batch", b"batch", "compression", b"compression", "concurrency_auto", b"concurrency_auto", "concurrency_max", b"concurrency_max", "content_type", b"content_type", "headers", b"headers", "mapping", b"mapping", "method", b"method", "oauth2", b"oauth2", "redirects_max", b"redirects_max", "secrets", b"secrets", "signature", b"signature", "signing_secret_ends", b"signing_secret_ends", "signing_secrets", b"signing_secrets", "statuses", b"statuses", "timeout", b"timeout", "tls", b"tls", "url", b"url", "url_per_tenant", b"url_per_tenant", "values", b"values", "warehouse", b"warehouse", "withhold_from_tenants", b"withhold_from_tenants"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_private_addresses", b"allow_private_addresses", "aws", b"aws", "batch", b"batch", "compression", b"compression", "concurrency_auto", b"concurrency_auto", "concurrency_max", b"concurrency_max", "content_type", b"content_type", "drop_fields", b"drop_fields", "hash_fields", b"hash_fields", "hash_key", b"hash_key", "headers", b"headers", "mapping", b"mapping", "method", b"method", "oauth2", b"oauth2", "omit_message_headers", b"omit_message_headers", "redirects_max", b"redirects_max", "secrets", b"secrets", "signature", b"signature", "signing_secret_ends", b"signing_secret_ends", "signing_secrets", b"signing_secrets", "statuses", b"statuses", "timeout", b"timeout", "tls", b"tls", "url", b"url", "url_per_tenant", b"url_per_tenant", "values", b"values", "warehouse", b"warehouse", "withhold_from_tenants", b"withhold_from_tenants"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4681,6 +4708,7 @@ class TenantPlace(_message.Message):
     CHECKED_AT_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
     BACKLOG_END_MS_FIELD_NUMBER: _builtins.int
+    OWNER_HASH_KEY_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The name of a destination, or the source of a route."""
     field: _builtins.str
@@ -4691,6 +4719,8 @@ class TenantPlace(_message.Message):
     """With `later_events_only`: all of the tenant's waiting messages were stored before this time, in
     ms since 1970. 0: none waits.
     """
+    owner_hash_key: _builtins.str
+    """For an additional endpoint: the stored `hash_key` of its tenant."""
     @_builtins.property
     def refused(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Subscriptions that cannot be created or changed, each with the reason."""
@@ -4703,10 +4733,11 @@ class TenantPlace(_message.Message):
         checked_at: _builtins.int = ...,
         refused: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         backlog_end_ms: _builtins.int = ...,
+        owner_hash_key: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog_end_ms", b"backlog_end_ms", "checked_at", b"checked_at", "destination", b"destination", "field", b"field", "refused", b"refused"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog_end_ms", b"backlog_end_ms", "checked_at", b"checked_at", "destination", b"destination", "field", b"field", "owner_hash_key", b"owner_hash_key", "refused", b"refused"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

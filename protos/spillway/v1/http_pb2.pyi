@@ -122,6 +122,9 @@ class Endpoint(_message.Message):
     AWS_FIELD_NUMBER: _builtins.int
     PLAN_DIGEST_FIELD_NUMBER: _builtins.int
     PLAN_TENANT_FIELD_NUMBER: _builtins.int
+    DROP_FIELDS_FIELD_NUMBER: _builtins.int
+    HASH_FIELDS_FIELD_NUMBER: _builtins.int
+    HASH_KEY_FIELD_NUMBER: _builtins.int
     url: _builtins.str
     """The tenant's URL."""
     plan_digest: _builtins.str
@@ -130,6 +133,10 @@ class Endpoint(_message.Message):
     """
     plan_tenant: _builtins.str
     """The tenant to name in GetPlan. For an additional endpoint, it is the owner."""
+    hash_key: _builtins.str
+    """Replaces the destination's `hash_key`. Nodes generate it if the tenant hashes fields and the
+    destination has no key. A customer can neither set nor read it. Since 0.7.0.
+    """
     @_builtins.property
     def headers(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Additional headers. They override destination headers with the same name."""
@@ -179,6 +186,18 @@ class Endpoint(_message.Message):
     def aws(self) -> Global___AwsLogin:
         """The tenant's authentication at AWS. A customer must name a role. Since 0.5.0."""
 
+    @_builtins.property
+    def drop_fields(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Paths of fields to remove, in addition to the destination's. `set_by_customer` lists those of a
+        customer as "drop_fields.PATH", with "%" and spaces percent-encoded. The others are an
+        operator's: a customer cannot remove them, and they also apply to the tenant's additional
+        endpoints. To empty the list, name it in `update_mask`. Since 0.7.0.
+        """
+
+    @_builtins.property
+    def hash_fields(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Paths of fields to hash, under the same rules as `drop_fields`. Since 0.7.0."""
+
     def __init__(
         self,
         *,
@@ -195,10 +214,13 @@ class Endpoint(_message.Message):
         aws: Global___AwsLogin | None = ...,
         plan_digest: _builtins.str = ...,
         plan_tenant: _builtins.str = ...,
+        drop_fields: _abc.Iterable[_builtins.str] | None = ...,
+        hash_fields: _abc.Iterable[_builtins.str] | None = ...,
+        hash_key: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["aws", b"aws", "mapping", b"mapping", "oauth2", b"oauth2", "tls", b"tls"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["aws", b"aws", "headers", b"headers", "mapping", b"mapping", "oauth2", b"oauth2", "plan_digest", b"plan_digest", "plan_tenant", b"plan_tenant", "secrets", b"secrets", "set_by_customer", b"set_by_customer", "signing_secret_ends", b"signing_secret_ends", "signing_secrets", b"signing_secrets", "tls", b"tls", "url", b"url", "values", b"values"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["aws", b"aws", "drop_fields", b"drop_fields", "hash_fields", b"hash_fields", "hash_key", b"hash_key", "headers", b"headers", "mapping", b"mapping", "oauth2", b"oauth2", "plan_digest", b"plan_digest", "plan_tenant", b"plan_tenant", "secrets", b"secrets", "set_by_customer", b"set_by_customer", "signing_secret_ends", b"signing_secret_ends", "signing_secrets", b"signing_secrets", "tls", b"tls", "url", b"url", "values", b"values"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

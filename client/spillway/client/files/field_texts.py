@@ -24,7 +24,8 @@ from spillway.client.files.policy_export import destination_table, tenant_table
 from spillway.client.files.policy_file import Cell, parser_of
 from spillway.client.model import Destination, Tenant
 from spillway.contract import policy as kinds
-from spillway.contract.http.fields import AUTHENTICATION, HIDDEN, hidden
+from spillway.contract.field_paths import split_paths
+from spillway.contract.http.fields import AUTHENTICATION, HIDDEN, RULE_LISTS, hidden
 from spillway.contract.http.guard import GUARDS
 from spillway.contract.policy import Field
 
@@ -152,6 +153,8 @@ def _parsed(key: str, field: Field, text: str) -> Any:
         )
     if field.kind == kinds.TEXT:
         return text
+    if field.name in RULE_LISTS:
+        return split_paths(text)
     if field.kind in _LISTS:
         return tuple(item.strip() for item in text.split(",") if item.strip())
     if len(text) > SHORT_MAX:

@@ -23,7 +23,8 @@ from spillway.client.files.policy_text import JsonObject, read_tables
 from spillway.client.model import Destination, HttpTarget, Route, RouteTarget, Subscription, Tenant
 from spillway.client.policy import DeliveryPolicy, NackPolicy, TenantPolicy
 from spillway.contract import policy as kinds
-from spillway.contract.http.fields import HIDDEN, SECRETS, secret_at, secrets_in
+from spillway.contract.field_paths import split_paths
+from spillway.contract.http.fields import HIDDEN, RULE_LISTS, SECRETS, secret_at, secrets_in
 from spillway.contract.policy import Field
 
 _NUMBER_MAX = 1e30  # beyond every limit, but small enough that sums and products stay finite
@@ -214,6 +215,18 @@ def _texts(path: str, value: Any) -> tuple[str, ...]:
     return tuple(_text(f"{path}[{i}]", item) for i, item in enumerate(value))
 
 
+def _field_paths(path: str, value: Any) -> tuple[str, ...]:
+    if not isinstance(value, Cell):
+        return _texts(path, value)
+    paths = split_paths(value)
+    # Spaces separate the items of other lists, but a key may have one. A wrong guess hides nothing.
+    if any(" " in text.replace("\\ ", "") for text in paths):
+        raise InvalidArgument(
+            path, "put commas between the paths, and a backslash before a space in a key"
+        )
+    return paths
+
+
 def _mapping(parse: Parse) -> Parse:
     """Parses a table whose keys are free and whose values are all of one kind."""
 
@@ -290,6 +303,8 @@ def parser_of(field: Field) -> Parse:
     """Returns how to parse a field's value."""
     if field.kind in kinds.ENTRIES:
         return _mapping(_part(kinds.ENTRIES[field.kind]))
+    if field.name in RULE_LISTS:
+        return _field_paths
     if field.kind == kinds.STATUSES:
         return partial(_statuses, field)
     if field.kind == kinds.CHOICE:

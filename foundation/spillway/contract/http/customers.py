@@ -14,7 +14,7 @@ import re
 from typing import Any
 
 from spillway.contract.http.authentication import Login, borrows_client, logins_of, steering_of
-from spillway.contract.http.fields import AUTHENTICATION
+from spillway.contract.http.fields import AUTHENTICATION, RULE_LISTS
 
 URL, TLS = "url", "tls"
 PARTS = (URL, *AUTHENTICATION, TLS)  # beside each header and each value
@@ -33,6 +33,23 @@ def value_part(name: str) -> str:
     """Returns the name of the part that an entry of `values` is. Unlike headers, these tell upper
     from lower case."""
     return f"values.{name}"
+
+
+def rule_part(name: str, path: str) -> str:
+    """Returns the name of the part that a path in one of the RULE_LISTS is. It has no spaces,
+    because those separate the parts in ECHO."""
+    return f"{name}.{path.replace('%', '%25').replace(' ', '%20')}"
+
+
+def is_rule_part(part: str) -> bool:
+    """Returns whether a part is a field rule."""
+    return part.partition(".")[0] in RULE_LISTS
+
+
+def operator_paths(own: Any, name: str) -> list[str]:
+    """Returns the paths that an operator has put in one of an endpoint's RULE_LISTS."""
+    theirs = set(own.set_by_customer)
+    return [path for path in getattr(own, name) if rule_part(name, path) not in theirs]
 
 
 def overriding(own: Any, lent: Any) -> list[str]:

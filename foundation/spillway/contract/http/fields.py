@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple, TypeVar
 
+from spillway.contract.field_paths import PATHS_MAX
 from spillway.contract.http.secrets import SEALED
 from spillway.contract.limits import (
     BATCH_BYTES,
@@ -793,21 +794,72 @@ FIELDS = named(
                     "`spillway load`"
                 ),
             ),
+            Field(
+                "drop_fields",
+                TEXTS,
+                most=PATHS_MAX,
+                option="--drop-field",
+                level=7,
+                tenant=True,
+                heirs=ALL,
+                help="Paths of fields to remove from each event, such as `context.ip`",
+            ),
+            Field(
+                "hash_fields",
+                TEXTS,
+                most=PATHS_MAX,
+                option="--hash-field",
+                level=7,
+                tenant=True,
+                heirs=ALL,
+                help="Paths of fields to replace with their keyed hashes, such as `userId`",
+            ),
+            Field(
+                "hash_key",
+                TEXT,
+                most=256,
+                secret=KEY,
+                level=7,
+                tenant=True,
+                heirs=ALL,
+                help=(
+                    "Secret key for `hash_fields`. Nodes generate one when it is first needed, "
+                    "and keep it until you set another"
+                ),
+            ),
+            Field(
+                "omit_message_headers",
+                SWITCH,
+                default=False,
+                level=7,
+                heirs=ALL,
+                option="--omit-headers/--no-omit-headers",
+                help=(
+                    "Send no `Spillway-*` headers, and none of the message's own except its "
+                    "content type and encoding"
+                ),
+            ),
         ),
     }
 )
-FIELDS["Endpoint"] = [field for field in FIELDS["HttpTarget"] if field.tenant] + [
+# The field rules. A tenant's lists add to those of its destination.
+RULE_LISTS = ("drop_fields", "hash_fields")
+_OF_TENANTS = [field for field in FIELDS["HttpTarget"] if field.tenant]
+# Later fields follow `set_by_customer`, which keeps its released position among the arguments.
+FIELDS["Endpoint"] = [
+    *(field for field in _OF_TENANTS if field.level <= 5),
     Field(
         "set_by_customer",
         TEXTS,
-        most=128,
+        most=128 + len(RULE_LISTS) * PATHS_MAX,
         proto="set_by_customer",
         level=5,
         help=(
             "The settings that count as set by the customer: `url`, `oauth2`, `aws`, `tls`, "
-            "`headers.NAME`, `values.NAME`"
+            "`headers.NAME`, `values.NAME`, `drop_fields.PATH`, `hash_fields.PATH`"
         ),
-    )
+    ),
+    *(field for field in _OF_TENANTS if field.level > 5),
 ]
 
 

@@ -47,6 +47,7 @@ _UNGUARDED = frozenset(
         "signing_secret_ends",
         "batch.stores_rest",
         "oauth2.grant_details",
+        "hash_key",
         "set_by_customer",
     )
 )

@@ -15,7 +15,14 @@ from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
 from spillway.contract.http.authentication import AUTHORIZATION, GRANTS, borrows_client, logins_of
-from spillway.contract.http.customers import TLS, URL, header_part, overriding, value_part
+from spillway.contract.http.customers import (
+    TLS,
+    URL,
+    header_part,
+    operator_paths,
+    overriding,
+    value_part,
+)
 from spillway.contract.http.fields import (
     ALL,
     AUTHENTICATION,
@@ -23,6 +30,7 @@ from spillway.contract.http.fields import (
     FIELDS,
     OPERATORS,
     PRIVATE_ADDRESSES,
+    RULE_LISTS,
     given,
     is_set,
 )
@@ -98,6 +106,19 @@ def at_login_server(found: Effective[T, E]) -> Effective[T, E]:
     )
 
 
+def under_owner(endpoint: E, owner: E) -> E:
+    """Returns an additional endpoint with the field rules that an operator has set for its tenant,
+    and with that tenant's key. Otherwise a customer could escape them by adding an endpoint."""
+    own: Any = endpoint
+    tenant: Any = owner
+    inherited: dict[str, Any] = {
+        name: tuple(dict.fromkeys((*operator_paths(tenant, name), *getattr(own, name))))
+        for name in RULE_LISTS
+    }
+    inherited["hash_key"] = own.hash_key or tenant.hash_key
+    return type(endpoint)(**given(own) | inherited)
+
+
 def heirs_of(destination: Any, by_customer: bool = False) -> set[str]:
     """Returns the values of the column `heirs` that include a tenant's URL."""
     return (
@@ -171,8 +192,8 @@ def _login_headers(http: Any) -> set[str]:
 
 
 def _merged(kept: Any, own: Any) -> Any:
-    """Tables are merged by name, and mappings by expression. In the overlap of a rotation, the
-    signing secrets of both sign."""
+    """Tables are merged by name, and mappings by expression. The field rules of both apply. In the
+    overlap of a rotation, the signing secrets of both sign."""
     fields, owned = given(kept), given(own)
     for field in FIELDS["HttpTarget"]:
         if (value := owned.get(field.name)) is None:
@@ -180,6 +201,8 @@ def _merged(kept: Any, own: Any) -> Any:
         if (inherited := fields.get(field.name)) is not None:
             if field.kind == TABLE:
                 value = {**inherited, **value}
+            elif field.name in RULE_LISTS:
+                value = tuple(dict.fromkeys((*inherited, *value)))
             elif field.name == "mapping":
                 value = type(value)(**given(inherited) | given(value))
             elif field.name == "oauth2" and borrows_client(own):

@@ -28,7 +28,7 @@ Change = Callable[[str, str], str]
 """Takes the path of a field, such as "http.headers", and one of its secrets. Returns what is to
 stand there."""
 
-SIGNING, WRAPPER = "http.signing_secrets", "http.batch.wrapper"
+SIGNING, WRAPPER, HASH_KEY = "http.signing_secrets", "http.batch.wrapper", "http.hash_key"
 PUBLIC_KEY = re.compile(r"sealpk_([0-9a-f]{8})_([\w-]{43})", re.ASCII)  # its id, and its bytes
 FINGERPRINT_BYTES = 12
 CIPHERTEXT_OVERHEAD = 48  # HPKE's encapsulated key and its tag
@@ -50,12 +50,16 @@ class Owner(NamedTuple):
 
     def place(self, path: str) -> bytes:
         """Returns what a secret in a field is bound to. Names have no NUL."""
+        tenant = self.tenant
+        # An additional endpoint, such as `acme#2`, inherits this secret from its tenant.
+        if tenant and path == HASH_KEY:
+            tenant = tenant.partition("#")[0]
         return "\0".join(
             (
                 "spillway sealed secret 1",
                 path,
                 self.destination,
-                *(() if self.tenant is None else (self.tenant,)),
+                *(() if tenant is None else (tenant,)),
             )
         ).encode()
 

@@ -119,6 +119,10 @@ export const FIELDS = [
   {"key": "http.signature.timestamp_header", "kind": "text", "group": "Signature", "help": "Send the timestamp in this header", "range": "up to 128 bytes"},
   {"key": "http.signature.alone", "kind": "switch", "group": "Signature", "help": "Omit the Standard Webhooks headers", "default": "false"},
   {"key": "http.warehouse", "kind": "choice", "group": "HttpTarget", "help": "Load each tenant's archived events into its own warehouse of this kind, with `spillway load`", "range": "`postgres`, `parquet`, `iceberg`", "choices": ["postgres", "parquet", "iceberg"]},
+  {"key": "http.drop_fields", "kind": "texts", "group": "HttpTarget", "help": "Paths of fields to remove from each event, such as `context.ip`", "range": "up to 100", "tenant": true},
+  {"key": "http.hash_fields", "kind": "texts", "group": "HttpTarget", "help": "Paths of fields to replace with their keyed hashes, such as `userId`", "range": "up to 100", "tenant": true},
+  {"key": "http.hash_key", "kind": "text", "group": "HttpTarget", "help": "Secret key for `hash_fields`. Nodes generate one when it is first needed, and keep it until you set another", "range": "up to 256 bytes", "secret": "key", "tenant": true},
+  {"key": "http.omit_message_headers", "kind": "switch", "group": "HttpTarget", "help": "Send no `Spillway-*` headers, and none of the message's own except its content type and encoding", "default": "false"},
 ];
 export const PARTS = [
   {"key": "limit", "help": "Rate and concurrency limits for all tenants together, across the cluster"},

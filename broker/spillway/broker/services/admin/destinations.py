@@ -134,7 +134,9 @@ class DestinationHandlers:
             # additional endpoints.
             check_replacement(before, wanted)
             sealed = self._sealer.destination(wanted, before)
-            basis = before.revision if before is not None and builds_on_stored(before.http) else 0
+            # `sealed` counts, too, or two concurrent changes could each store a first hash key.
+            builds = builds_on_stored(sealed.http) or (before and builds_on_stored(before.http))
+            basis = before.revision if before is not None and builds else 0
             try:
                 return await self._meta.put(sealed, create=create, replace=True, etag=etag or basis)
             except EtagMismatch:

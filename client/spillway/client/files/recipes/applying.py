@@ -28,7 +28,7 @@ from spillway.contract.http.secrets import SEALED
 
 # Release -> name -> table, oldest first; `make released` adds to it.
 RELEASED = Path(__file__).with_name("released.json")
-_SET_BY_NODES = ("http.aws.external_id", "http.signing_secret_ends")
+_SET_BY_NODES = ("http.aws.external_id", "http.signing_secret_ends", "http.hash_key")
 # What the operator of a new destination should look at, even if it is just what the recipe says.
 _ALWAYS_SHOWN = (
     "dedup_window",

@@ -25,7 +25,15 @@ from spillway.broker.errors import PermissionDenied, RequestError
 from spillway.broker.services.rpc.fields import entry
 from spillway.contract.http.addresses import special_host
 from spillway.contract.http.authentication import Login, awaits_grant, borrows_client, logins_of
-from spillway.contract.http.customers import PARTS, TLS, URL, alike, header_part, value_part
+from spillway.contract.http.customers import (
+    PARTS,
+    TLS,
+    URL,
+    alike,
+    header_part,
+    is_rule_part,
+    value_part,
+)
 from spillway.contract.http.fields import EXPRESSIONS, FIELDS, HIDDEN
 from spillway.contract.http.headers import is_reserved
 from spillway.contract.http.inheritance import effective
@@ -59,7 +67,7 @@ def keep_marks(field: str, old: Endpoint, new: Endpoint, given: Endpoint) -> Non
     for as long as it leads to the same host. A login must also keep its credentials, or the
     customer could read the operator's. Raises RequestError."""
     for i, part in enumerate(given.set_by_customer):
-        if part not in PARTS and not part.startswith((_HEADER, _VALUE)):
+        if not (part in PARTS or part.startswith((_HEADER, _VALUE)) or is_rule_part(part)):
             known = ", ".join(f'"{name}"' for name in (*PARTS, "headers.NAME"))
             raise RequestError(
                 f"{field}.http.set_by_customer[{i}]",

@@ -14,6 +14,7 @@ from itertools import takewhile
 from urllib.parse import urlsplit
 
 from spillway.broker.errors import RequestError
+from spillway.broker.services.admin.convert.field_rules import check_field_rules
 from spillway.broker.services.admin.convert.oauth_accounts import check_account_rules
 from spillway.broker.services.admin.convert.oauth_grants import (
     check_authorization,
@@ -85,6 +86,7 @@ def check_endpoint(
     _check_headers(f"{field}.headers", http.headers, has_credentials)
     _check_values(f"{field}.values", http.values)
     _check_references(field, http)
+    check_field_rules(field, http)
     _check_signing(f"{field}.signing_secrets", http)
     check_ends(f"{field}.signing_secret_ends", http)
     for login in logins_of(http):

@@ -22,6 +22,7 @@ from spillway.broker.core import features
 from spillway.broker.core.tenant_settings import TenantSettings
 from spillway.broker.errors import RequestError, Unavailable
 from spillway.broker.services.admin.convert.aws_roles import AwsRoles
+from spillway.broker.services.admin.convert.field_rules import keep_hash_key
 from spillway.broker.services.admin.convert.http_target import http_proto, stored_http
 from spillway.broker.services.admin.convert.signing_ends import keep_ends
 from spillway.broker.services.rpc.wrapper_notes import with_notes
@@ -84,9 +85,9 @@ class Sealer:
             if before is None or before.http is None
             else http_proto(before.http, secrets=True)
         )
-        http = self._stored(
-            "destination.http", Owner(wanted.name), http_proto(wanted.http, secrets=True), old
-        )
+        new = http_proto(wanted.http, secrets=True)
+        keep_hash_key(old, new)
+        http = self._stored("destination.http", Owner(wanted.name), new, old)
         stored = stored_http(http)
         # Nodes cannot read a sealed wrapper, so the names of the values that it uses are noted
         # beside it. Until the feature level allows that, nodes assume that a sealed wrapper reads
@@ -243,12 +244,12 @@ def _by_head(http: Endpoint | HttpTarget) -> dict[str, str]:
 
 def builds_on_stored(http: d.HttpTarget | None) -> bool:
     """Returns whether a stored target has something that nodes compute and a request may lack:
-    sealed secrets, ends of signing secrets, or an external id.
+    sealed secrets, ends of signing secrets, an external id, or a key for hashes.
 
     `destinations` then replaces only the revision that it has read, so that it does not bring back
     what a concurrent change has replaced. `dry_run` returns such a target to the client.
     """
     delivery = HttpTarget.FromString(b"" if http is None else http.delivery)
     return says(delivery, SEALED_SECRETS) or bool(
-        delivery.signing_secret_ends or delivery.aws.external_id
+        delivery.signing_secret_ends or delivery.aws.external_id or delivery.hash_key
     )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from spillway.broker.errors import RequestError
-from spillway.contract.http.customers import URL, value_part
+from spillway.contract.http.customers import URL, is_rule_part, value_part
 from spillway.contract.http.fields import HIDDEN, given
 from spillway.contract.http.sealed import is_sealed
 from spillway.contract.http.secrets import used_in
@@ -49,7 +49,8 @@ def _check_not_steered(field: str, http: Endpoint) -> None:
     With a schema or an endpoint of its choice, the customer could use the operator's credentials
     on another tenant's tables, or at its own server.
     """
-    if parts := set(http.set_by_customer) - {value_part("since")}:
+    theirs = {part for part in http.set_by_customer if not is_rule_part(part)}
+    if parts := theirs - {value_part("since")}:
         raise RequestError(
             f"{field}.{min(parts)}",
             "cannot be set by a customer while an operator has chosen the warehouse's URL; remove "

@@ -1,0 +1,121 @@
+"""Checks the paths of fields to drop or hash, says whose they are, and keeps the key for hashes.
+
+Receivers join their data on the hashes, so a tenant's key must not change by accident. A stored key
+therefore outlasts its rules, and no key is generated where another already applies.
+
+As in `customer_parts`, `old` is what is stored, `given` is what the request has, and `new` is the
+result, which these functions change in place.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+
+from spillway.broker.errors import PermissionDenied, RequestError
+from spillway.broker.services.admin.convert.patches import Path
+from spillway.contract.field_paths import parse_path
+from spillway.contract.http.customers import is_rule_part, operator_paths, rule_part
+from spillway.contract.http.fields import HIDDEN, RULE_LISTS
+from spillway.contract.http.sealed import clear_size
+from spillway.contract.http.secrets import used_in
+from spillway.v1.admin_service_pb2 import HttpTarget, Tenant
+from spillway.v1.http_pb2 import Endpoint
+
+# A receiver that knows one value and its hash could find a shorter key by trying.
+KEY_BYTES_MIN = 16
+# A caller that may not read the key writes back its placeholder.
+_NO_KEY = ("", HIDDEN)
+
+
+def check_field_rules(field: str, http: Endpoint | HttpTarget) -> None:
+    """Raises RequestError for a malformed path or an unusable key."""
+    for name in RULE_LISTS:
+        for i, path in enumerate(getattr(http, name)):
+            try:
+                parse_path(path)
+            except ValueError as error:
+                raise RequestError(f"{field}.{name}[{i}]", str(error)) from None
+
+    remedy = "or leave it out to have one generated"
+    if used_in(http.hash_key):
+        raise RequestError(
+            f"{field}.hash_key", f"cannot refer to `secrets`; give the key itself, {remedy}"
+        )
+    if http.hash_key not in _NO_KEY and clear_size(http.hash_key) < KEY_BYTES_MIN:
+        raise RequestError(
+            f"{field}.hash_key", f"is too short; give at least {KEY_BYTES_MIN} bytes, {remedy}"
+        )
+
+
+def keep_hash_key(
+    old: Endpoint | HttpTarget,
+    new: Endpoint | HttpTarget,
+    *,
+    inherits: bool = False,
+    owner_key: str = "",
+) -> None:
+    """Gives `new` the stored key, or its first one if it needs any.
+
+    A tenant `inherits` if its destination has a key. `owner_key` is what an additional endpoint has
+    used so far. It gets a copy, because its tenant's settings may be deleted before its own.
+    """
+    if new.hash_key not in _NO_KEY:
+        return
+    if old.hash_key:
+        new.hash_key = old.hash_key
+    elif new.hash_fields and not inherits:
+        new.hash_key = owner_key or secrets.token_urlsafe(32)
+    elif new.hash_key:
+        new.hash_key = ""
+
+
+def settle_rules(
+    field: str, old: Endpoint, new: Endpoint, given: Tenant, mask: Sequence[Path], *, customer: bool
+) -> None:
+    """Keeps the rules that a change merely leaves out, and lists the customer's in
+    `set_by_customer`. Raises PermissionDenied."""
+    if customer and given.http.hash_key not in _NO_KEY:
+        raise PermissionDenied(f"{field}.hash_key: only an operator can set this; leave it out")
+    marks = {part for part in new.set_by_customer if not is_rule_part(part)}
+    for name in RULE_LISTS:
+        if not (getattr(old, name) or getattr(new, name)):
+            continue
+        named = any(path.fields[-1].name == name for path in mask)
+        if customer:
+            theirs = _after_customer(field, name, old, new, named)
+        else:
+            theirs = _after_operator(name, old, new, given, named)
+        marks.update(rule_part(name, path) for path in theirs)
+    # Otherwise a tenant without an endpoint would get an empty one.
+    if marks or new.set_by_customer:
+        new.set_by_customer[:] = sorted(marks)
+
+
+def _after_customer(field: str, name: str, old: Endpoint, new: Endpoint, named: bool) -> set[str]:
+    """Returns the customer's paths in one list. `named` says that the mask names that list."""
+    paths, fixed = getattr(new, name), operator_paths(old, name)
+    # A customer who connects anew, or uses an older client, does not mean to reveal any field.
+    if not paths and not named:
+        paths.extend(getattr(old, name))
+    for path in fixed:
+        if path not in paths:
+            raise PermissionDenied(
+                f"{field}.{name}: only an operator can remove {path!r}; keep it in the list"
+            )
+    return set(paths).difference(fixed)
+
+
+def _after_operator(
+    name: str, old: Endpoint, new: Endpoint, given: Tenant, named: bool
+) -> set[str]:
+    """Returns the customer's paths in one list. An operator takes over each path that it sends
+    without a mark, or a customer could keep control of a rule by setting it first."""
+    paths = getattr(new, name)
+    theirs = set(getattr(old, name)).difference(operator_paths(old, name))
+    # An operator's file knows nothing of the customer's rules. An etag shows that they were read.
+    if not named and not given.etag:
+        paths.extend([path for path in getattr(old, name) if path in theirs and path not in paths])
+    marked = set(given.http.set_by_customer)
+    theirs.difference_update(getattr(given.http, name))
+    return {path for path in paths if path in theirs or rule_part(name, path) in marked}
