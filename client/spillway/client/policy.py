@@ -180,6 +180,9 @@ class DeliveryPolicy:
     # Settings that each tenant provides, unless the destination sets them: url, oauth2, aws,
     # headers.NAME, values.NAME (1 to 32)
     needs: Mapping[str, Need] = field(default_factory=dict, hash=False)
+    # Picture that customers see beside the title: the text of an SVG file, or a base64 data URL of
+    # a PNG, JPEG or WebP file (up to 32,768 bytes)
+    icon: str = ""
 
 
 CLASSES: dict[str, type] = {

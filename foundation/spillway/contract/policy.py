@@ -636,6 +636,17 @@ FIELDS = named(
                     "`oauth2`, `aws`, `headers.NAME`, `values.NAME`"
                 ),
             ),
+            Field(
+                "icon",
+                TEXT,
+                most=32 << 10,
+                topic=DECLARED,
+                level=7,
+                help=(
+                    "Picture that customers see beside the title: the text of an SVG file, or a "
+                    "base64 data URL of a PNG, JPEG or WebP file"
+                ),
+            ),
         ),
     }
 )

@@ -20,10 +20,12 @@ _TYPES = {
     ".svg": "image/svg+xml",
     ".json": "application/json",
 }
-# Nothing comes from elsewhere, and no text can become markup or a script.
+# Nothing comes from elsewhere, and no text can become markup or a script. The icons of destinations
+# are data URLs.
 _POLICY = (
-    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
-    "base-uri 'none'; form-action 'none'; frame-ancestors {}; require-trusted-types-for 'script'"
+    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; "
+    "connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors {}; "
+    "require-trusted-types-for 'script'"
 )
 _HEADERS = {
     "X-Content-Type-Options": "nosniff",

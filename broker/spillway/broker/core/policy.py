@@ -134,6 +134,7 @@ class Policy(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
     # The payload of test events. With "", `contract.trial` makes a Segment track event.
     sample_event: str = ""
     needs: dict[str, Need] = {}  # by the part of a tenant's endpoint
+    icon: str = ""  # an SVG document or a data URL
 
     @property
     def logs(self) -> bool:

@@ -31,6 +31,7 @@ const LABELS = {
   filter: "Filter",
   title: "Title",
   description: "Description",
+  icon: "Icon",
   sample_event: "Sample event",
   "limit.messages_per_second": "Total rate limit",
   "limit.burst": "Total burst size",

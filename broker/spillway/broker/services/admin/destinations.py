@@ -424,6 +424,7 @@ def _as_listed(destination: d.Destination) -> pb.Destination:
                 tenant_endpoints_max=destination.policy.tenant_endpoints_max,
                 title=destination.policy.title,
                 description=destination.policy.description,
+                icon=destination.policy.icon,
                 consent_categories=destination.policy.consent_categories,
             ),
         )

@@ -162,6 +162,12 @@ async def test_without_a_declaration_nothing_is_warned_of(world):
         ({"needs": {"aws": {}, "oauth2": {}}}, "only one kind of authentication"),
         ({"needs": {"url": {"label": "x" * 101}}}, "label.*100"),
         ({"sample_event": "x" * 4097}, "sample_event.*4"),
+        ({"icon": "https://crm.example/logo.png"}, "icon.*data URL"),
+        ({"icon": "data:text/html;base64,PGI+"}, "icon.*data URL"),
+        ({"icon": "data:image/png;base64,é"}, "icon.*base64"),
+        ({"icon": "data:image/png;base64,PGI+"}, "icon.*PNG"),
+        ({"icon": "<svg/>"}, "icon.*xmlns"),
+        ({"icon": "<" * 32769}, "icon.*32"),
         ({"needs": {f"values.v{i}": {} for i in range(33)}}, "needs.*32"),
     ],
 )
@@ -176,6 +182,23 @@ async def test_needs_take_an_http_target_and_the_feature_level(leader):
     leader.node.meta.directory.level = 5
     with pytest.raises(Refused, match="upgrade every node"):
         await leader.change(policy={"title": "Tool"})
+
+
+@pytest.mark.parametrize(
+    "icon",
+    [
+        '\ufeff<?xml version="1.0"?>\n<svg xmlns="http://www.w3.org/2000/svg"/>\n',
+        "data:image/png;base64,iVBORw0K\nGgo=\n",
+    ],
+)
+async def test_an_icon_is_stored_as_given_once_all_nodes_can_read_it(leader, icon):
+    directory = leader.node.meta.directory
+    directory.level = 6
+    with pytest.raises(Refused, match="upgrade every node"):
+        await leader.change(policy={"icon": icon})
+    directory.level = 7
+    await leader.change(policy={"icon": icon})
+    assert directory.destinations["d"].policy.icon == icon
 
 
 async def test_a_test_event_is_the_sample_with_its_own_id_and_time(leader):

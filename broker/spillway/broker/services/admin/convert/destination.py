@@ -33,6 +33,7 @@ from spillway.broker.core.policy import (
 from spillway.broker.errors import RequestError
 from spillway.broker.runtime.base.warehouses import warehouse_of
 from spillway.broker.services.admin.convert.http_target import http_proto, parse_http
+from spillway.broker.services.admin.convert.icon import check_icon
 from spillway.broker.services.rpc.fields import (
     check_destination,
     check_name,
@@ -268,6 +269,8 @@ def _parse_value(path: str, field: Field, value: Any, found: Mapping[str, Any]) 
         return value
     if field.kind == TEXT:
         check_size(path, len(value.encode()), int(field.most), "bytes")
+        if field.name == "icon":
+            check_icon(path, value)
         return value
     if field.kind == NEEDS:
         return _parse_needs(path, value, int(field.most))
