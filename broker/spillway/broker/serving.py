@@ -56,6 +56,7 @@ from spillway.broker.services.diagnosis.progress import DeliveryProgress
 from spillway.broker.services.diagnosis.search import MessageIdSearch
 from spillway.broker.services.diagnosis.tenant_names import TenantNames
 from spillway.broker.services.diagnosis.tenant_overview import TenantOverview
+from spillway.broker.services.diagnosis.violations import Violations
 from spillway.broker.services.peer.filter_trials import FilterTrials
 from spillway.broker.services.peer.incidents import IncidentService
 from spillway.broker.services.peer.member import MemberService
@@ -242,6 +243,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         oauth,
         exchanges,
         attempts,
+        Violations(node.context, node.meta, shards, names),
         LoginStateHandler(meta_leader, shards),
         Histories(
             node.context, meta_leader, node.shards, node.history_upkeep, node.members, node.links

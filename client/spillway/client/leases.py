@@ -31,6 +31,7 @@ from spillway.client.outcomes import (
     ACK,
     DOWN,
     EXTEND,
+    HOLD,
     REJECT,
     RELEASE,
     RETRY,
@@ -289,6 +290,11 @@ class LeasedRun(Lease):
         """Moves the first unsettled message to the dead letters at once, because it can never be
         delivered."""
         return self._end(REJECT, None, reason, status)
+
+    def hold(self, reason: str = "") -> Settlement:
+        """Makes the queue wait, because its first unsettled message violates the tracking plan.
+        Does not count as an attempt, and trips no circuit breaker. Needs feature level 7."""
+        return self._end(HOLD, None, reason, 0)
 
     def release(self) -> Settlement:
         """Gives back the unsettled messages, which are ready again at once. Does not count as an

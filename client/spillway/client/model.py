@@ -232,7 +232,7 @@ class Attempt:
     start_time: datetime
     seconds: float
     status: int | None  # The HTTP status, or None if there was no response.
-    outcome: str  # "ack", "retry", "throttled", "down", "reject" or "release".
+    outcome: str  # "ack", "retry", "throttled", "down", "reject", "release" or "hold".
     answer: str  # The start of the response, or why there was none.
     key: str
     message_id: str  # The message id that the producer set, or else "shard-sequence".
@@ -339,6 +339,7 @@ class DeliveryOutcome(enum.Enum):
     # Spillway gave up on the message without keeping a dead letter, or did not store it because the
     # destination's storage quota was full.
     DISCARDED = 5
+    HELD = 6  # The event violates the tracking plan, and waits in its queue.
 
 
 @dataclass(frozen=True, slots=True)
@@ -527,6 +528,7 @@ class FailureKind(enum.Enum):
     THROTTLED = 3  # The receiver returned HTTP 429, or a rule or consumer reported throttling.
     DOWN = 4
     REJECT = 5
+    HOLD = 9  # The message violates the tracking plan, and was not sent.
     # A dispatcher tripped the tenant's circuit breaker for a reason other than throttling, such as
     # HTTP 401 or a timeout. The gRPC API reports this as THROTTLED.
     PARKED = -3
@@ -588,6 +590,7 @@ class StallCause(enum.Enum):
     NO_CONSUMER = 9  # No consumer is subscribed to the destination.
     NO_CREDIT = 10  # There are consumers, but none can take more messages now.
     NO_QUORUM = 11  # The shard has no leader.
+    HELD = 12  # The first message violates the tracking plan.
 
 
 @dataclass(frozen=True, slots=True)
@@ -793,6 +796,7 @@ class StuckQueue:
     retry_time: datetime | None  # When the next retry is due, or None if it is due already.
     leased: bool  # True if an attempt is in progress.
     last_failure: Failure | None
+    held: bool = False  # True if the first message violates the tracking plan.
 
 
 class Retried(NamedTuple):
@@ -1047,6 +1051,39 @@ class EventNames:
     shards_missing: tuple[int, ...]  # Shards that did not respond.
     # The categories found in a sample of the tenant's routed events, in lower case.
     consent_categories: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class DestinationViolations:
+    """Counts one kind of violation in one destination."""
+
+    destination: str
+    count: int
+
+
+@dataclass(frozen=True, slots=True)
+class Violation:
+    """Counts the events that have violated a tracking plan in the same way."""
+
+    event: str
+    field: str  # The field's path, or empty for the whole event.
+    rule: str
+    action: str  # "report", "omit", "hold" or "dead_letter".
+    # The highest count of any destination. Each checks its own copy of an event, so the sum of
+    # their counts is not a number of events.
+    count: int
+    first_time: datetime
+    last_time: datetime
+    destinations: tuple[DestinationViolations, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Violations:
+    """Says how a tenant's events have violated its tracking plan."""
+
+    violations: tuple[Violation, ...]  # Sorted by event, field, rule and action.
+    overflow: Violation | None  # Counts those that are not listed, as there are too many kinds.
+    shards_missing: tuple[int, ...]  # Shards that did not respond.
 
 
 class SettingWarningKind(enum.IntEnum):

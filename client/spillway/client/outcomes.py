@@ -9,7 +9,7 @@ from __future__ import annotations
 from spillway.client.errors import Portable
 
 # The numbers of spillway.v1.Outcome.
-ACK, RETRY, THROTTLED, DOWN, REJECT, RELEASE, EXTEND, SKIP = range(1, 9)
+ACK, RETRY, THROTTLED, DOWN, REJECT, RELEASE, EXTEND, SKIP, HOLD = range(1, 10)
 
 
 class Outcome(Portable):

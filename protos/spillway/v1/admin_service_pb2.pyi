@@ -389,6 +389,8 @@ class _StallCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_StallCause
     """Consumers have subscribed, but have no credit left."""
     STALL_CAUSE_NO_QUORUM: _StallCause.ValueType  # 11
     """Its shard has no leader."""
+    STALL_CAUSE_HELD: _StallCause.ValueType  # 12
+    """Its first message violates the tracking plan, and is held. Since 0.7.0."""
 
 class StallCause(_StallCause, metaclass=_StallCauseEnumTypeWrapper):
     """Says why something is not moving."""
@@ -417,6 +419,8 @@ STALL_CAUSE_NO_CREDIT: StallCause.ValueType  # 10
 """Consumers have subscribed, but have no credit left."""
 STALL_CAUSE_NO_QUORUM: StallCause.ValueType  # 11
 """Its shard has no leader."""
+STALL_CAUSE_HELD: StallCause.ValueType  # 12
+"""Its first message violates the tracking plan, and is held. Since 0.7.0."""
 Global___StallCause: _TypeAlias = StallCause  # noqa: Y015
 
 class _OverBudget:
@@ -1968,9 +1972,9 @@ class Failure(_message.Message):
     OUTCOME_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     outcome: _queue_service_pb2.Outcome.ValueType
-    """The outcome that the consumer reported: RETRY, THROTTLED, DOWN or REJECT. Unspecified if the
-    lease expired. A dispatcher reports THROTTLED whenever it trips a tenant's circuit breaker, and
-    `reason` gives the cause.
+    """The outcome that the consumer reported: RETRY, THROTTLED, DOWN, REJECT or HOLD. Unspecified if
+    the lease expired. A dispatcher reports THROTTLED whenever it trips a tenant's circuit breaker,
+    and `reason` gives the cause.
     """
     reason: _builtins.str
     """The consumer's reason, on one line, up to 256 characters. May be empty."""
@@ -2812,6 +2816,7 @@ class StuckQueue(_message.Message):
     RETRY_TIME_FIELD_NUMBER: _builtins.int
     LEASED_FIELD_NUMBER: _builtins.int
     LAST_FAILURE_FIELD_NUMBER: _builtins.int
+    HELD_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     """The queue's tenant."""
     key: _builtins.str
@@ -2824,6 +2829,8 @@ class StuckQueue(_message.Message):
     """Failed attempts of the first message."""
     leased: _builtins.bool
     """The first message is being tried right now."""
+    held: _builtins.bool
+    """The first message violates the tracking plan, and `last_failure` says how. Since 0.7.0."""
     @_builtins.property
     def since_time(self) -> _timestamp_pb2.Timestamp:
         """When the first message first failed. May be inexact after a restart of all replicas."""
@@ -2848,10 +2855,11 @@ class StuckQueue(_message.Message):
         retry_time: _timestamp_pb2.Timestamp | None = ...,
         leased: _builtins.bool = ...,
         last_failure: Global___Failure | None = ...,
+        held: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["last_failure", b"last_failure", "retry_time", b"retry_time", "since_time", b"since_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "key", b"key", "last_failure", b"last_failure", "leased", b"leased", "messages", b"messages", "retry_time", b"retry_time", "sequence", b"sequence", "since_time", b"since_time", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "held", b"held", "key", b"key", "last_failure", b"last_failure", "leased", b"leased", "messages", b"messages", "retry_time", b"retry_time", "sequence", b"sequence", "since_time", b"since_time", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2943,7 +2951,9 @@ class DeadLetterStuckQueuesRequest(_message.Message):
     key: _builtins.str
     """With a tenant: selects only this queue, if set."""
     attempts_min: _builtins.int
-    """Selects only messages that failed at least this often; 0 means once."""
+    """Selects only messages that failed at least this often; 0 means once. With 0 or 1, held
+    messages are selected, too.
+    """
     reason: _builtins.str
     """A human-readable reason; up to 1024 bytes. The dead letters show it before the last failure."""
     validate_only: _builtins.bool

@@ -15,6 +15,7 @@ from spillway.v1 import portal_pb2 as spillway_dot_v1_dot_portal__pb2
 from spillway.v1 import signing_pb2 as spillway_dot_v1_dot_signing__pb2
 from spillway.v1 import token_pb2 as spillway_dot_v1_dot_token__pb2
 from spillway.v1 import usage_pb2 as spillway_dot_v1_dot_usage__pb2
+from spillway.v1 import violations_pb2 as spillway_dot_v1_dot_violations__pb2
 from spillway.v1 import warnings_pb2 as spillway_dot_v1_dot_warnings__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
@@ -283,6 +284,11 @@ class AdminServiceStub:
                 '/spillway.v1.AdminService/ListAttempts',
                 request_serializer=spillway_dot_v1_dot_history__pb2.ListAttemptsRequest.SerializeToString,
                 response_deserializer=spillway_dot_v1_dot_history__pb2.ListAttemptsResponse.FromString,
+                _registered_method=True)
+        self.ListViolations = channel.unary_unary(
+                '/spillway.v1.AdminService/ListViolations',
+                request_serializer=spillway_dot_v1_dot_violations__pb2.ListViolationsRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_violations__pb2.ListViolationsResponse.FromString,
                 _registered_method=True)
         self.ListDeliveries = channel.unary_unary(
                 '/spillway.v1.AdminService/ListDeliveries',
@@ -553,7 +559,8 @@ class AdminServiceServicer:
 
     def ListStuckQueues(self, request, context):
         """Lists stuck queues, in pages, starting with the queue that has been stuck longest. A queue is
-        stuck if its first message has failed and has not been delivered since.
+        stuck if its first message has failed and has not been delivered since, or is held because it
+        violates the tracking plan.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -784,6 +791,14 @@ class AdminServiceServicer:
     def ListAttempts(self, request, context):
         """Lists the most recent delivery attempts of one tenant, or of all tenants of a destination. A
         tenant's attempts are listed until seven days after its last attempt.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListViolations(self, request, context):
+        """Lists how a tenant's events have violated its tracking plan, by event, field and rule. Names
+        only the destinations in which the caller may read the tenant. Since 0.7.0.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1219,6 +1234,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.ListAttempts,
                     request_deserializer=spillway_dot_v1_dot_history__pb2.ListAttemptsRequest.FromString,
                     response_serializer=spillway_dot_v1_dot_history__pb2.ListAttemptsResponse.SerializeToString,
+            ),
+            'ListViolations': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListViolations,
+                    request_deserializer=spillway_dot_v1_dot_violations__pb2.ListViolationsRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_violations__pb2.ListViolationsResponse.SerializeToString,
             ),
             'ListDeliveries': grpc.unary_unary_rpc_method_handler(
                     servicer.ListDeliveries,
@@ -2608,6 +2628,33 @@ class AdminService:
             '/spillway.v1.AdminService/ListAttempts',
             spillway_dot_v1_dot_history__pb2.ListAttemptsRequest.SerializeToString,
             spillway_dot_v1_dot_history__pb2.ListAttemptsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListViolations(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/ListViolations',
+            spillway_dot_v1_dot_violations__pb2.ListViolationsRequest.SerializeToString,
+            spillway_dot_v1_dot_violations__pb2.ListViolationsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -17,6 +17,7 @@ from spillway.v1 import portal_pb2 as _portal_pb2
 from spillway.v1 import signing_pb2 as _signing_pb2
 from spillway.v1 import token_pb2 as _token_pb2
 from spillway.v1 import usage_pb2 as _usage_pb2
+from spillway.v1 import violations_pb2 as _violations_pb2
 from spillway.v1 import warnings_pb2 as _warnings_pb2
 import abc as _abc_1
 import grpc as _grpc
@@ -114,7 +115,8 @@ class AdminServiceStub:
     """
     ListStuckQueues: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.ListStuckQueuesRequest, _admin_service_pb2.ListStuckQueuesResponse]
     """Lists stuck queues, in pages, starting with the queue that has been stuck longest. A queue is
-    stuck if its first message has failed and has not been delivered since.
+    stuck if its first message has failed and has not been delivered since, or is held because it
+    violates the tracking plan.
     """
     RetryStuckQueues: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.RetryStuckQueuesRequest, _admin_service_pb2.RetryStuckQueuesResponse]
     """Retries failed messages immediately. This ends the backoff of stuck queues, and resets circuit
@@ -225,6 +227,10 @@ class AdminServiceStub:
     ListAttempts: _grpc.UnaryUnaryMultiCallable[_history_pb2.ListAttemptsRequest, _history_pb2.ListAttemptsResponse]
     """Lists the most recent delivery attempts of one tenant, or of all tenants of a destination. A
     tenant's attempts are listed until seven days after its last attempt.
+    """
+    ListViolations: _grpc.UnaryUnaryMultiCallable[_violations_pb2.ListViolationsRequest, _violations_pb2.ListViolationsResponse]
+    """Lists how a tenant's events have violated its tracking plan, by event, field and rule. Names
+    only the destinations in which the caller may read the tenant. Since 0.7.0.
     """
     ListDeliveries: _grpc.UnaryUnaryMultiCallable[_deliveries_pb2.ListDeliveriesRequest, _deliveries_pb2.ListDeliveriesResponse]
     """Reads the delivery log for a tenant or a message id, newest first. Since 0.6.0."""
@@ -395,7 +401,8 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """
     ListStuckQueues: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.ListStuckQueuesRequest, _admin_service_pb2.ListStuckQueuesResponse]  # type: ignore[assignment]
     """Lists stuck queues, in pages, starting with the queue that has been stuck longest. A queue is
-    stuck if its first message has failed and has not been delivered since.
+    stuck if its first message has failed and has not been delivered since, or is held because it
+    violates the tracking plan.
     """
     RetryStuckQueues: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.RetryStuckQueuesRequest, _admin_service_pb2.RetryStuckQueuesResponse]  # type: ignore[assignment]
     """Retries failed messages immediately. This ends the backoff of stuck queues, and resets circuit
@@ -506,6 +513,10 @@ class AdminServiceAsyncStub(AdminServiceStub):
     ListAttempts: _aio.UnaryUnaryMultiCallable[_history_pb2.ListAttemptsRequest, _history_pb2.ListAttemptsResponse]  # type: ignore[assignment]
     """Lists the most recent delivery attempts of one tenant, or of all tenants of a destination. A
     tenant's attempts are listed until seven days after its last attempt.
+    """
+    ListViolations: _aio.UnaryUnaryMultiCallable[_violations_pb2.ListViolationsRequest, _violations_pb2.ListViolationsResponse]  # type: ignore[assignment]
+    """Lists how a tenant's events have violated its tracking plan, by event, field and rule. Names
+    only the destinations in which the caller may read the tenant. Since 0.7.0.
     """
     ListDeliveries: _aio.UnaryUnaryMultiCallable[_deliveries_pb2.ListDeliveriesRequest, _deliveries_pb2.ListDeliveriesResponse]  # type: ignore[assignment]
     """Reads the delivery log for a tenant or a message id, newest first. Since 0.6.0."""
@@ -787,7 +798,8 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_service_pb2.ListStuckQueuesResponse, _abc.Awaitable[_admin_service_pb2.ListStuckQueuesResponse]]:
         """Lists stuck queues, in pages, starting with the queue that has been stuck longest. A queue is
-        stuck if its first message has failed and has not been delivered since.
+        stuck if its first message has failed and has not been delivered since, or is held because it
+        violates the tracking plan.
         """
 
     @_abc_1.abstractmethod
@@ -1066,6 +1078,16 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_history_pb2.ListAttemptsResponse, _abc.Awaitable[_history_pb2.ListAttemptsResponse]]:
         """Lists the most recent delivery attempts of one tenant, or of all tenants of a destination. A
         tenant's attempts are listed until seven days after its last attempt.
+        """
+
+    @_abc_1.abstractmethod
+    def ListViolations(
+        self,
+        request: _violations_pb2.ListViolationsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_violations_pb2.ListViolationsResponse, _abc.Awaitable[_violations_pb2.ListViolationsResponse]]:
+        """Lists how a tenant's events have violated its tracking plan, by event, field and rule. Names
+        only the destinations in which the caller may read the tenant. Since 0.7.0.
         """
 
     @_abc_1.abstractmethod

@@ -38,6 +38,8 @@ class _DeliveryOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Deliv
     """It became a dead letter."""
     DELIVERY_OUTCOME_DISCARDED: _DeliveryOutcome.ValueType  # 5
     """The message was dropped without a dead letter, or a route could not copy it."""
+    DELIVERY_OUTCOME_HELD: _DeliveryOutcome.ValueType  # 6
+    """The copy violates the tracking plan, and waits in its queue. Since 0.7.0."""
 
 class DeliveryOutcome(_DeliveryOutcome, metaclass=_DeliveryOutcomeEnumTypeWrapper):
     """Says what happened to a copy."""
@@ -54,6 +56,8 @@ DELIVERY_OUTCOME_DEAD_LETTER: DeliveryOutcome.ValueType  # 4
 """It became a dead letter."""
 DELIVERY_OUTCOME_DISCARDED: DeliveryOutcome.ValueType  # 5
 """The message was dropped without a dead letter, or a route could not copy it."""
+DELIVERY_OUTCOME_HELD: DeliveryOutcome.ValueType  # 6
+"""The copy violates the tracking plan, and waits in its queue. Since 0.7.0."""
 Global___DeliveryOutcome: _TypeAlias = DeliveryOutcome  # noqa: Y015
 
 @_typing.final

@@ -11,6 +11,7 @@ from google.protobuf import message as _message
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
 from spillway.v1 import queue_service_pb2 as _queue_service_pb2
+from spillway.v1 import violations_pb2 as _violations_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -123,6 +124,7 @@ class TenantAttempts(_message.Message):
     DESTINATION_FIELD_NUMBER: _builtins.int
     TENANT_FIELD_NUMBER: _builtins.int
     ATTEMPTS_FIELD_NUMBER: _builtins.int
+    VIOLATIONS_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The destination's name."""
     tenant: _builtins.str
@@ -131,16 +133,23 @@ class TenantAttempts(_message.Message):
     def attempts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Attempt]:
         """Up to 40 attempts of at most 2 KiB each, the oldest first."""
 
+    @_builtins.property
+    def violations(self) -> _containers.RepeatedCompositeFieldContainer[_violations_pb2.ViolationCount]:
+        """Up to 100 kinds of violations of the tracking plan, for ListViolations. `attempts` may then be
+        empty. Since 0.7.0.
+        """
+
     def __init__(
         self,
         *,
         destination: _builtins.str = ...,
         tenant: _builtins.str = ...,
         attempts: _abc.Iterable[Global___Attempt] | None = ...,
+        violations: _abc.Iterable[_violations_pb2.ViolationCount] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "destination", b"destination", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "destination", b"destination", "tenant", b"tenant", "violations", b"violations"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

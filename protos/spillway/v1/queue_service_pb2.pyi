@@ -79,6 +79,11 @@ class _OutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Outcome.Value
     discarded, and says nothing about the destination's health. Since 0.5; below feature level 5 it
     is treated as ACK.
     """
+    OUTCOME_HOLD: _Outcome.ValueType  # 9
+    """The message violates its tenant's tracking plan, so its queue waits. It is offered again when
+    the plan or the endpoint changes, on RetryStuckQueues, and otherwise at growing intervals. No
+    attempt is counted, and no circuit breaker trips. Since 0.7.0; refused below feature level 7.
+    """
 
 class Outcome(_Outcome, metaclass=_OutcomeEnumTypeWrapper):
     """Says what happened to a leased message. Every outcome but ACK, SKIP and EXTEND ends the lease,
@@ -109,6 +114,11 @@ OUTCOME_SKIP: Outcome.ValueType  # 8
 """The consumer filtered the message out. The message is removed as with ACK, but counts as
 discarded, and says nothing about the destination's health. Since 0.5; below feature level 5 it
 is treated as ACK.
+"""
+OUTCOME_HOLD: Outcome.ValueType  # 9
+"""The message violates its tenant's tracking plan, so its queue waits. It is offered again when
+the plan or the endpoint changes, on RetryStuckQueues, and otherwise at growing intervals. No
+attempt is counted, and no circuit breaker trips. Since 0.7.0; refused below feature level 7.
 """
 Global___Outcome: _TypeAlias = Outcome  # noqa: Y015
 
@@ -965,8 +975,8 @@ class Settlement(_message.Message):
     outcome: Global___Outcome.ValueType
     """What happened to the message."""
     reason: _builtins.str
-    """RETRY, THROTTLED, DOWN, REJECT, SKIP: a human-readable reason. Up to 1024 bytes; the rest is cut
-    off. Control characters become spaces.
+    """RETRY, THROTTLED, DOWN, REJECT, SKIP, HOLD: a human-readable reason. Up to 1024 bytes; the rest
+    is cut off. Control characters become spaces.
     """
     status: _builtins.int
     """For the delivery log: the HTTP status of the response, up to 999; 0 if there was none. Since

@@ -25,6 +25,7 @@ from spillway.broker.core.drops import LeftOut
 from spillway.broker.core.erasure import Step
 from spillway.broker.core.errors import CorruptEntry, newer
 from spillway.broker.core.queue_names import DestinationName, QueueName, Subject, TargetName
+from spillway.broker.core.row_values import ViolationKind
 
 # The oldest version that is still written: a plain `Entry`, which every release can read.
 VERSION = 2
@@ -164,6 +165,13 @@ class AddAttempts(Operation):
     failed: list[bytes]
 
 
+class AddViolations(Operation):
+    """Adds to a tenant's counts of violations of its tracking plan."""
+
+    subject: Subject
+    counts: list[tuple[ViolationKind, Unsigned]]
+
+
 class Keep(Operation):
     """Retains the messages of a destination that this entry acknowledges, and drops earlier ones
     that are beyond the limits."""
@@ -239,7 +247,7 @@ class PlacementNote(Operation):
 
 class Notes(Operation):
     """The kinds of operations that later feature levels added. Fields with a default are of feature
-    level 5 or 6, and are not written while empty."""
+    level 5 or later, and are not written while empty."""
 
     settings: list[PutSettings]
     attempts: list[AddAttempts]
@@ -261,6 +269,7 @@ class Notes(Operation):
     marked: list[int] = []
     logs: list[Log] = []
     labels: dict[int, Label] = {}  # by sequence, or by `label_of_record`
+    violations: list[AddViolations] = []  # from `features.VIOLATIONS` on
 
 
 class Enqueue(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -307,7 +316,7 @@ class HeadsEntry(Entry):
     notes: Notes | None = None
 
 
-_NOTES_OF_LEVELS = 3, 6  # how many fields `Notes` has at the feature levels 4 and 5
+_NOTES_OF_LEVELS = 3, 6, 15  # how many fields `Notes` has at the feature levels 4, 5 and 6
 _COPY_PLAN_FIELDS_OF_LEVEL_6 = 6
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Entry).decode
@@ -333,22 +342,19 @@ def in_oldest_shape(entry: HeadsEntry) -> Entry:
 def encode_entry(entry: Entry) -> bytes:
     """Returns an entry as bytes for the log."""
     if isinstance(entry, HeadsEntry) and entry.notes is not None:
-        notes = msgspec.structs.astuple(entry.notes)
-        for fields in _NOTES_OF_LEVELS:
-            # Older nodes refuse more fields; a tuple is encoded like the struct.
-            if not any(notes[fields:]):
-                return _encode(msgspec.structs.replace(entry, notes=notes[:fields]))
+        notes = entry.notes
         # Msgspec writes `left_out` even if it is empty, and nodes of level 6 would refuse it.
-        if entry.version < VERSION_OF_DROPS and entry.notes.copy_plans:
+        if entry.version < VERSION_OF_DROPS and notes.copy_plans:
             copy_plans = [
                 msgspec.structs.astuple(copy_plan)[:_COPY_PLAN_FIELDS_OF_LEVEL_6]
-                for copy_plan in entry.notes.copy_plans
+                for copy_plan in notes.copy_plans
             ]
-            return _encode(
-                msgspec.structs.replace(
-                    entry, notes=msgspec.structs.replace(entry.notes, copy_plans=copy_plans)
-                )
-            )
+            notes = msgspec.structs.replace(notes, copy_plans=copy_plans)
+        values = msgspec.structs.astuple(notes)
+        for fields in _NOTES_OF_LEVELS:
+            # Older nodes refuse more fields; a tuple is encoded like the struct.
+            if not any(values[fields:]):
+                return _encode(msgspec.structs.replace(entry, notes=values[:fields]))
     return _encode(entry)
 
 

@@ -118,6 +118,7 @@ PATTERNS = 7  # wildcards among the names of events in stored filters
 TENANT_CONSENT = 7  # `consent_categories` in rows of tenant settings of version 3, and their trait
 LATER_EVENTS = 7  # rows of tenant settings of version 3, with earlier filters
 WRAPPER_NOTES = 7  # the names of the values that a sealed batch wrapper reads, in HTTP targets
+VIOLATIONS = 7  # the outcome HOLD, the rows of quarantined queues, and counts of violations
 PERMITS = 7  # Borrow and WakeBorrower, and the rank of probers in reports
 DEMOTIONS = 7  # the meta group's command 20, and its rows
 # Page tokens of SearchMessages that name an owner in the log of deliveries; older leaders would

@@ -8,7 +8,7 @@ feature level; see docs/internals/formats.md.
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Literal, NamedTuple
 
 import msgspec
 from spillway.broker.core.bounds import NUMBER_MAX, Count, Number, Time, Unsigned
@@ -142,6 +142,31 @@ class AttemptsRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     at_ms: Time  # when the last one was added
     succeeded: list[bytes]
     failed: list[bytes]
+
+
+class ViolationKind(NamedTuple):
+    """Says how events have violated a tracking plan, and what was done with them."""
+
+    event: str
+    field: str
+    rule: str
+    action: str
+
+
+class ViolationTotal(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):
+    """Says how often and when one kind of violation was reported."""
+
+    kind: ViolationKind
+    count: Number
+    first_ms: Time
+    last_ms: Time
+
+
+class ViolationsRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """A tenant's violations in one destination; see shard.violations."""
+
+    version: _Version
+    totals: list[ViolationTotal]
 
 
 class CountsDayRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):

@@ -27,6 +27,7 @@ prefix of its own for each shard.
     o                       index of the last entry that changed settings
     L <subject>             what dispatchers share about its credentials
     a <subject>             a tenant's last attempts
+    W <digest of the tenant> <subject>    its counts of violations of the tracking plan
     k <subject> NUL <seq>   a retained ("kept") message
     j <dest> NUL <number>   a destination's retained messages, in the order of delivery
     h <dest>                the totals of a destination's retained messages
@@ -98,6 +99,7 @@ from spillway.broker.core.row_values import ProducerRow as ProducerRow
 from spillway.broker.core.row_values import QueueRow as QueueRow
 from spillway.broker.core.row_values import StatsRow as StatsRow
 from spillway.broker.core.row_values import TenantRow as TenantRow
+from spillway.broker.core.row_values import ViolationsRow as ViolationsRow
 from spillway.broker.core.tenant_settings import UNSET, TenantSettings
 
 # How the keys of each kind of row begin; see the table above.
@@ -128,6 +130,7 @@ SETTINGS: Final = b"n"
 SETTINGS_REVISION: Final = b"o"
 LOGIN: Final = b"L"
 ATTEMPTS: Final[bytes] = b"a"
+VIOLATIONS: Final = b"W"
 LOG: Final[bytes] = b"D"
 LOG_IDS: Final[bytes] = b"I"
 COUNTS: Final = b"b"
@@ -197,6 +200,7 @@ _decoders: dict[type, Callable[[bytes], Any]] = {
         DeadRow,
         TenantSettings,
         AttemptsRow,
+        ViolationsRow,
         KeptRow,
         KeptOrderRow,
         KeptSpanRow,

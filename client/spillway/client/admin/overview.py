@@ -8,9 +8,15 @@ from collections.abc import AsyncIterator, Iterable
 from spillway.client.admin.calls import TIMEOUT_SECONDS, Calls, IfKnown
 from spillway.client.admin.convert import from_pb
 from spillway.client.errors import InvalidArgument, Unavailable, texts
-from spillway.client.model import DeadLetterSummary, EventNames, SettingWarnings, TenantOverview
+from spillway.client.model import (
+    DeadLetterSummary,
+    EventNames,
+    SettingWarnings,
+    TenantOverview,
+    Violations,
+)
 from spillway.v1 import admin_service_pb2 as pb
-from spillway.v1 import names_pb2, warnings_pb2
+from spillway.v1 import names_pb2, violations_pb2, warnings_pb2
 
 # A thorough one takes up to 10 s, and twice as long for the group of the rest.
 SUMMARY_TIMEOUT_SECONDS = 40.0
@@ -69,6 +75,12 @@ class OverviewCalls(Calls):
             tenant=tenant, destinations=texts("destinations", destinations)
         )
         return from_pb(EventNames, await self._call(request, timeout))
+
+    async def violations(self, tenant: str, *, timeout: float = TIMEOUT_SECONDS) -> Violations:
+        """Returns how a tenant's events have violated its tracking plan, by event, field and rule.
+        A count expires seven days after it last grew. Needs 0.7.0."""
+        request = violations_pb2.ListViolationsRequest(tenant=tenant)
+        return from_pb(Violations, await self._call(request, timeout))
 
     async def setting_warnings(
         self,

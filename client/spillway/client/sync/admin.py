@@ -67,6 +67,7 @@ from spillway.client.model import (
     TopTenants,
     TrackingPlan,
     Verdict,
+    Violations,
     WaitingQueue,
     Watermark,
 )
@@ -701,6 +702,11 @@ class Admin:
                 timeout=timeout,
             )
         )
+
+    def violations(self, tenant: str, *, timeout: float = TIMEOUT_SECONDS) -> Violations:
+        """Returns how a tenant's events have violated its tracking plan, by event, field and rule.
+        A count expires seven days after it last grew. Needs 0.7.0."""
+        return self._loop.run(self._admin.violations(tenant, timeout=timeout))
 
     def setting_warnings(
         self,

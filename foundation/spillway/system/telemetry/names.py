@@ -34,5 +34,5 @@ ATTEMPT = "spillway.attempt"
 OUTCOME = "spillway.outcome"
 WAIT_REASON = "spillway.wait_reason"
 
-OUTCOMES = ("", "ack", "retry", "throttled", "down", "reject", "release", "extend", "skip")
+OUTCOMES = ("", "ack", "retry", "throttled", "down", "reject", "release", "extend", "skip", "hold")
 """Names of outcomes, by their numbers in spillway.v1.Outcome."""

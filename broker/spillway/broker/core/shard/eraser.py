@@ -24,7 +24,7 @@ from spillway.broker.core.shard.effects import Effects
 from spillway.broker.core.shard.erasures import Erasures
 from spillway.broker.core.shard.leases import Leases
 from spillway.broker.core.shard.queues import Queues
-from spillway.broker.core.shard.stored_part import Removal, StoredPart, TenantErased
+from spillway.broker.core.shard.stored_part import ErasureEnded, Removal, StoredPart, TenantErased
 from spillway.broker.core.shard.usage import Usage
 from spillway.contract.hashing import digest_of
 
@@ -74,6 +74,10 @@ class Eraser:
             case erasure.Unblock():
                 ended = set(erasures.unblock(step, index, now))
                 self._forget_failures(step.tenant, ended)
+                if ended:
+                    self._erase_parts(
+                        Removal(ErasureEnded(step.tenant), erasure.no_counts(), effects)
+                    )
                 # Only `SkippedCopyHours` acts on this. It would otherwise still cause a
                 # notification that names the erased tenant.
                 if erasure.WHOLE in ended:

@@ -64,6 +64,7 @@ from spillway.broker.core.shard.routed.copy_writer import CopyWriter
 from spillway.broker.core.shard.stored_part import StoredPart, stored_clock_ms
 from spillway.broker.core.shard.tenant_settings import StoredSettings
 from spillway.broker.core.shard.usage import Usage
+from spillway.broker.core.shard.violations import StoredViolations
 from spillway.broker.core.uid_tags import UidTags
 from spillway.broker.core.view import Checkpoint, View, checksum
 
@@ -117,6 +118,7 @@ class Shard:
         self.settings = StoredSettings(self._overlay)
         self.logins = StoredLogins(self._overlay)
         self.attempts = Attempts(self._overlay)
+        self.violations = StoredViolations(self._overlay)
         self.kept = KeptMessages(self._overlay, self._indexes)
         self.counts = Counts(rows.COUNTS, KINDS)
         self.drop_counts = Counts(rows.DROP_COUNTS, drops.SLOTS)
@@ -157,8 +159,9 @@ class Shard:
             self._usage.accounts,
             self.skips,
             self._dedup_ids,
-            # Saving the attempts writes to `_overlay`, so they come before it.
+            # Saving these two writes to `_overlay`, so they come before it.
             self.attempts,
+            self.violations,
             self.counts,
             self.drop_counts,
             self._overlay,
@@ -430,6 +433,8 @@ class Shard:
             self.skips.mark_reported(subject, hour_ms)
         for attempted in notes.attempts:
             self.attempts.add(attempted, self.now_ms, spare_tests=version >= VERSION_OF_SHARES)
+        for violated in notes.violations:
+            self.violations.add(violated, self.now_ms)
         for keep in notes.keeps:
             # This also writes the totals of what the entry has retained, so it is needed even if
             # nothing is dropped.

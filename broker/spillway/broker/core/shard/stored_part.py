@@ -26,10 +26,16 @@ class TenantErased(NamedTuple):
     tenant: bytes
 
 
+class ErasureEnded(NamedTuple):
+    """Says that any erasure ends in this shard, be it of a tenant or of some of its users."""
+
+    tenant: bytes
+
+
 class Removal(NamedTuple):
     """Data that the eraser asks all parts to remove. It has checked that the step is not stale."""
 
-    step: Remove | Redact | Unlog | TenantErased | Forget
+    step: Remove | Redact | Unlog | TenantErased | ErasureEnded | Forget
     """`Forget` is for a deleted destination. The others belong to the erasure of a user or
     tenant."""
     counts: list[int]

@@ -29,6 +29,7 @@ from spillway.broker.core.queue_names import (
     key_of,
     split_queue,
     tenant_of,
+    without_endpoint,
     without_separators,
 )
 from spillway.broker.core.shard import Shard
@@ -42,6 +43,8 @@ from spillway.v1.history_pb2 import Attempt
 CLOCK_SKEW_MS = 5_000
 REDACTED = "(removed by an erasure: the response to a batch may name any of its users)"
 _NO_OPTION = Option(0, 0, b"", 0)
+# Counts of violations have no time or key. Dispatchers report them well within this time.
+LATE_REPORTS_MS = 30_000
 
 
 class PendingErasures(EntrySource):
@@ -113,6 +116,12 @@ class PendingErasures(EntrySource):
             notes.attempts = [remaining for remaining in screened if remaining is not None]
         if not self._erasures.marked:
             return
+        if notes is not None:
+            notes.violations = [
+                report
+                for report in notes.violations
+                if not self._was_just_erased(report.subject, entry.now_ms)
+            ]
         for enqueue, batch in zip(entry.enqueues, batches, strict=True):
             if dropped := self._dropped(batch):
                 _drop(enqueue, dropped, batch, entry.version)
@@ -165,6 +174,15 @@ class PendingErasures(EntrySource):
         if marks and not key and self._has_only_events(join_subject(destination, tenant)):
             return []
         return marks
+
+    def _was_just_erased(self, subject: Subject, now_ms: int) -> bool:
+        """Returns whether a tenant's reported violations may still be those of an erased user."""
+        tenant = tenant_of(subject)
+        for owner in (tenant, without_endpoint(tenant)):
+            marks = self._erasures.marked.get(owner)
+            if marks is not None and now_ms <= marks.ended_ms + LATE_REPORTS_MS:
+                return True
+        return False
 
     def _without_erased(self, attempted: AddAttempts) -> AddAttempts | None:
         """Returns reported attempts without those of erased users or deleted destinations; None if

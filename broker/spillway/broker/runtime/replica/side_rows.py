@@ -11,7 +11,14 @@ import asyncio
 from collections import deque
 
 from spillway.broker.core import features
-from spillway.broker.core.entry import AddAttempts, HeadsEntry, Keep, PutSettings, SwapLogin
+from spillway.broker.core.entry import (
+    AddAttempts,
+    AddViolations,
+    HeadsEntry,
+    Keep,
+    PutSettings,
+    SwapLogin,
+)
 from spillway.broker.core.policy import KEPT_BYTES
 from spillway.broker.core.queue_names import DestinationName, Subject
 from spillway.broker.core.shard import Effects, Shard
@@ -23,6 +30,9 @@ from spillway.broker.runtime.replica.entry_source import EntrySource, Proposal, 
 NOTES_BYTES_MAX = 128 << 10
 # Reported attempts only serve diagnosis, so they are dropped if this much of them waits.
 ATTEMPTS_BYTES_MAX = 2 << 20
+# What a report of violations counts for beside its texts. Each rewrites a row, so an entry must not
+# take thousands of small ones.
+VIOLATIONS_BYTES = 1024
 # One entry drops old retained messages of at most this many destinations, so that it is quick to
 # apply.
 TRIMS_MAX = 8
@@ -45,7 +55,7 @@ class SideRows(EntrySource):
         self._unapplied: dict[Subject, PutSettings] = {}
         self._health: deque[tuple[PutSettings, asyncio.Future[None] | None]] = deque()
         self._logins: deque[tuple[SwapLogin, asyncio.Future[None]]] = deque()
-        self._attempts: deque[AddAttempts] = deque()
+        self._attempts: deque[AddAttempts | AddViolations] = deque()
         self._attempts_bytes = 0
         self._trims: deque[DestinationName] = deque()
         # The skipped copies that a notification has reported. If this list is lost,
@@ -103,8 +113,8 @@ class SideRows(EntrySource):
             if self._unapplied.get(put.subject) is put:
                 del self._unapplied[put.subject]
 
-    def add_attempts(self, attempted: AddAttempts) -> None:
-        """Proposes attempts, unless too many wait."""
+    def add_attempts(self, attempted: AddAttempts | AddViolations) -> None:
+        """Proposes attempts or counts of violations, unless too many wait."""
         if self._attempts_bytes < ATTEMPTS_BYTES_MAX:
             self._attempts.append(attempted)
             self._attempts_bytes += _size(attempted)
@@ -161,8 +171,12 @@ class SideRows(EntrySource):
             room -= len(swap.subject) + len(swap.state)
             proposal.waiters.append(swapped)
         while self._attempts and room > 0:
-            notes.attempts.append(self._attempts.popleft())
-            size = _size(notes.attempts[-1])
+            report = self._attempts.popleft()
+            if isinstance(report, AddAttempts):
+                notes.attempts.append(report)
+            else:
+                notes.violations.append(report)
+            size = _size(report)
             room -= size
             self._attempts_bytes -= size
 
@@ -176,8 +190,12 @@ class SideRows(EntrySource):
         )
 
 
-def _size(attempted: AddAttempts) -> int:
+def _size(attempted: AddAttempts | AddViolations) -> int:
     """Returns about how many bytes an operation takes, also if its attempts are empty."""
+    if isinstance(attempted, AddViolations):
+        return VIOLATIONS_BYTES + sum(
+            [24 + len("".join(kind).encode()) for kind, _ in attempted.counts]
+        )
     return (
         16
         + len(attempted.subject)

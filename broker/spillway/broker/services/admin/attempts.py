@@ -2,7 +2,8 @@
 
 Dispatchers report their HTTP attempts, so that operators and customers can see what a receiver
 responded. The tenant's home shard stores the last few successes and failures. Recording is not
-reliable: attempts that cannot reach that shard's leader are dropped.
+reliable: attempts that cannot reach that shard's leader are dropped. Counts of violations of the
+tracking plan come with the same reports, and `diagnosis.violations` lists them.
 """
 
 from __future__ import annotations
@@ -16,13 +17,14 @@ from typing import Any
 
 import grpc
 from spillway.broker.core import features
-from spillway.broker.core.entry import ACK, AddAttempts
+from spillway.broker.core.entry import ACK, AddAttempts, AddViolations
 from spillway.broker.core.queue_names import (
     DestinationName,
     Subject,
     encode_destination,
     encode_subject,
 )
+from spillway.broker.core.row_values import ViolationKind
 from spillway.broker.errors import RequestError, Unavailable
 from spillway.broker.runtime.peers.all_leaders import RequiredShards
 from spillway.broker.runtime.replica.leader import Leader
@@ -31,12 +33,19 @@ from spillway.broker.services.rpc.fields import check_name, check_size
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
+from spillway.contract.event_names import shown_name
 from spillway.contract.hashing import shard_of_tenant
 from spillway.contract.limits import ATTEMPTS_KEPT, TENANTS_PER_REQUEST_MAX
+from spillway.contract.plans.checker import FIELD_BYTES_MAX
+from spillway.contract.plans.plan import ACTIONS
+from spillway.contract.text import cut, printable
 from spillway.v1 import history_pb2 as pb
 
 # All attempts of a tenant share one row, whose size this bounds.
 ATTEMPT_BYTES_MAX = 2048
+# These keep the violations of one report well within the notes of an entry.
+VIOLATION_KINDS_MAX = 100
+RULE_BYTES_MAX = 40
 # Attempts are dropped if the leader of their shard takes longer than this.
 PASS_ON_SECONDS = 1.0
 # A list for all tenants reads this many tenants in each shard, besides those whose attempts were
@@ -86,19 +95,22 @@ class AttemptHandlers:
         check_size("tenants", len(request.tenants), TENANTS_PER_REQUEST_MAX, "entries")
         meta, shards = self._meta_leader.meta, self._shards
         operations = [
-            (report, _operation_for(i, report))
+            (report, _operation_for(i, report), _violations_of(i, report))
             for i, report in enumerate(request.tenants)
             if meta.get(report.destination) is not None
         ]
 
         others = []
         # Below this feature level an entry cannot carry attempts, so they are dropped.
-        for report, operation in operations if meta.feature(features.NOTES) else ():
+        for report, operation, violations in operations if meta.feature(features.NOTES) else ():
             number = shard_of_tenant(operation.subject, shards.count)
             if (shard := shards.shards.leading(number)) is not None:
                 # Besides lists, `oauth_flow` reads a tenant's last attempt, to see whether its
                 # login has ended.
-                shard.side_rows.add_attempts(operation)
+                if report.attempts:
+                    shard.side_rows.add_attempts(operation)
+                if violations.counts and meta.feature(features.VIOLATIONS):
+                    shard.side_rows.add_attempts(violations)
                 # A list for all tenants reads those that reported last, so note the tenant's last
                 # success and its last failure.
                 last_by_success = {attempt.outcome == ACK: attempt for attempt in report.attempts}
@@ -238,4 +250,26 @@ def _operation_for(i: int, report: pb.TenantAttempts) -> AddAttempts:
                 f"may have at most {2 * ATTEMPTS_KEPT} attempts of up to {ATTEMPT_BYTES_MAX} bytes",
             )
         (operation.succeeded if attempt.outcome == ACK else operation.failed).append(data)
+    return operation
+
+
+def _violations_of(i: int, report: pb.TenantAttempts) -> AddViolations:
+    """Returns the violations of the `i`-th tenant of a request. Raises RequestError."""
+    path = f"tenants[{i}].violations"
+    check_size(path, len(report.violations), VIOLATION_KINDS_MAX, "entries")
+    operation = AddViolations(encode_subject(report.destination, report.tenant), [])
+    for number, counted in enumerate(report.violations):
+        if not counted.rule:
+            raise RequestError(f"{path}[{number}].rule", "is required")
+        if counted.action not in ACTIONS:
+            raise RequestError(f"{path}[{number}].action", f"must be one of {', '.join(ACTIONS)}")
+        # These texts come from a tenant's events. Refusing one would lose other tenants' reports.
+        kind = ViolationKind(
+            shown_name(counted.event),
+            cut(printable(counted.field[:FIELD_BYTES_MAX]), FIELD_BYTES_MAX),
+            cut(printable(counted.rule[:RULE_BYTES_MAX]), RULE_BYTES_MAX),
+            counted.action,
+        )
+        if counted.count:
+            operation.counts.append((kind, counted.count))
     return operation

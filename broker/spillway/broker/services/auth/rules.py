@@ -208,6 +208,8 @@ _SERVICES = {
         "SearchTenants": Rule(None, READ, reads=True, scans=True, wide=True, links=False),
         "ListEventNames": Rule(None, READ, reads=True, scans=True, wide=True),
         "ListSettingWarnings": Rule(None, READ, reads=True, scans=True, wide=True),
+        # The handler checks the permission for each destination.
+        "ListViolations": Rule(None, READ, reads=True, scans=True, wide=True),
         "ListAttempts": Rule(_tenant_or_all, READ, reads=True, scans=True),
         # The handler checks the permission for each destination.
         "ListDeliveries": Rule(None, READ, reads=True, scans=True, wide=True),
