@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import cached_property
 
+from spillway.client import TrackingPlan
 from spillway.client.admin.admin import Admin
 from spillway.client.client import Client
 from spillway.client.consumer.on_demand import Listener
@@ -98,6 +99,12 @@ class ClientBroker:
             async for found in self._client.admin.list_destinations()
             if found.http is not None and not found.http.warehouse
         }
+
+    async def plan(self, destination: str, tenant: str) -> TrackingPlan | None:
+        """See Broker."""
+        return await self._reporting.get_plan(
+            tenant, destination=destination, timeout=READ_SECONDS_MAX
+        )
 
     def leader_of_tenant(self, destination: str, tenant: str) -> str:
         """See Broker."""

@@ -104,6 +104,7 @@ class Dispatcher:
             aws_access,
             outside.aws,
             broker.swap_login_state,
+            broker.plan,
         )
         self._flow = Flow(
             broker,
@@ -113,6 +114,7 @@ class Dispatcher:
             requests_max,
             outside.turns(),
         )
+        shared.note_violations = self._flow.destinations.attempts.violations.note
         self.destinations = self._flow.destinations
         self._fallback = FallbackConsumers(broker, patterns, self.destinations, self._flow.deliver)
         self._reporter = Reporter(self.destinations, outside.clocks, summary_seconds)

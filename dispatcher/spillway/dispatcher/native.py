@@ -11,15 +11,18 @@ from spillway.system.native import Library
 _PACKAGES = {
     "client": "held_leases leases",
     "client.consumer": "consumer gathering on_demand settlements",
+    "contract": "exact_json field_rules",
+    "contract.plans": "checker segment",
     "contract.mapping": "expression json_values reads",
     "dispatcher.engine": (
         "attempts batch batch_courier blame courier culprits destinations flow joining line pace "
         "slots"
     ),
     "dispatcher.http": (
-        "batch_request delivery headers mapped recent sender statuses tenant_senders tenant_target"
+        "batch_request cleaning delivery headers mapped recent sender statuses tenant_senders "
+        "tenant_target"
     ),
-    "dispatcher.mapping": "body_memory mapper runner writing",
+    "dispatcher.mapping": "body_memory cleaning_steps mapper runner writing",
     "dispatcher.http1": "connection pool response timeouts",
     "primitives": "fair_share",
 }

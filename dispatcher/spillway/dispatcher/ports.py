@@ -17,6 +17,7 @@ from enum import Enum
 from functools import cache, cached_property
 from typing import NamedTuple, Protocol
 
+from spillway.client import TrackingPlan
 from spillway.client.consumer.on_demand import Listener
 from spillway.client.endpoints import Batch
 from spillway.client.errors import SpillwayError
@@ -222,6 +223,9 @@ class Run(Protocol):
         """Moves the first unsettled message to the dead letters, because it can never be
         delivered."""
 
+    def hold(self, reason: str) -> object:
+        """Makes the queue wait, because its first unsettled message violates the tracking plan."""
+
     def release(self) -> object:
         """Gives unsettled messages back untouched."""
 
@@ -277,6 +281,10 @@ class Broker(Protocol):
         """Returns the etags of all destinations with an HTTP target, by name. Raises
         SpillwayError."""
 
+    async def plan(self, destination: str, tenant: str) -> TrackingPlan | None:
+        """Returns a tenant's tracking plan, by the right to lease a destination. Raises
+        SpillwayError."""
+
     def leader_of_tenant(self, destination: str, tenant: str) -> str:
         """Names the process that stores a tenant's attempts, or returns "" if it is not known."""
 
@@ -319,6 +327,7 @@ class Action(Enum):
     DOWN = "down"
     REJECT = "reject"
     RELEASE = "release"
+    HOLD = "hold"  # its queue waits until the tracking plan or the message is dealt with
 
 
 @dataclass(frozen=True, slots=True)
@@ -433,6 +442,7 @@ class Delivery(AnyDelivery, Protocol):
 
             - SKIPPED: the filter leaves it out.
             - RETRY: the mapping has failed.
+            - HOLD or REJECT: it violates the tracking plan, or its fields cannot be hidden.
             - DOWN: a secret is missing.
             - PARK, with a delay: the tenant's mappings have used up their share of the time, or of
               the memory.

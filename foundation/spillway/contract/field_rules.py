@@ -10,9 +10,9 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-import msgspec
 from spillway.contract import exact_json
 from spillway.contract.field_paths import Path, parse_path, pattern_of
+from spillway.contract.hidden_message import Hidden
 
 UNREADABLE: Final = "the payload is not a JSON object or array, so its fields cannot be hidden"
 # A hidden value of this length is also looked for inside longer texts. Shorter ones would match by
@@ -20,15 +20,6 @@ UNREADABLE: Final = "the payload is not a JSON object or array, so its fields ca
 PART_LENGTH_MIN: Final = 6
 # Segment's API makes one of these the ordering key.
 _IDENTITIES: Final = (("userId",), ("anonymousId",), (None,))
-
-
-class Hidden(msgspec.Struct, array_like=True, tag=True, gc=False):
-    """Holds the parts of a message, without its hidden values."""
-
-    payload: bytes
-    key: str
-    id: str
-    headers: dict[str, str]
 
 
 def tenant_secret(hash_key: str, tenant: str) -> bytes:
@@ -88,7 +79,7 @@ class FieldRules:
             if value is not None and value != "":
                 _collect(value, values)
                 text = value if type(value) is str else exact_json.encode(value).decode()
-                parent[name] = hashes[text] = hashed(secret, text)
+                parent[name] = hashes[text] = hashes.get(text) or hashed(secret, text)
 
     def hides(self, field: str) -> str:
         """Returns the start of a field's path that is hidden, or "". The keys below that start are

@@ -146,6 +146,10 @@ class Run:
         self.queue.gap = Gap(1, dead.sequence, dead.sequence)
         return self._end()
 
+    def hold(self, reason: str) -> asyncio.Future[None]:
+        self.ended = self._settle("hold", reason)  # the queue keeps its lease, and so it waits
+        return self._outcome()
+
     def release(self) -> asyncio.Future[None]:
         return self._end() if self._settle("release") else self._outcome(StaleLease("release"))
 
@@ -355,6 +359,9 @@ class FakeBroker:
     def leader_of_tenant(self, destination: str, tenant: str) -> str:
         """See Broker."""
         return ""
+
+    async def plan(self, destination: str, tenant: str) -> None:
+        """See Broker. No tenant has one."""
 
     async def record(self, attempts: object) -> None:
         """See Broker. Keeps the last report."""

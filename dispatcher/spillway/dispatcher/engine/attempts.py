@@ -19,7 +19,9 @@ from typing import Final
 
 from spillway.client.errors import SpillwayError
 from spillway.contract.limits import ATTEMPTS_KEPT
+from spillway.contract.plans.tally import Tally
 from spillway.contract.trial import TEST_KEY_PREFIX, TESTS_KEPT
+from spillway.dispatcher.engine.violations import Violations
 from spillway.dispatcher.ports import RELEASED, Action, Broker, Message, Outcome, Report, Run
 from spillway.v1 import history_pb2 as pb
 from spillway.v1 import queue_service_pb2
@@ -41,6 +43,8 @@ SAMPLE_SECONDS = 60.0
 # A success that would wait for more passes is dropped. Shards recognise the late attempts of an
 # erased user only for an hour.
 ROUNDS_MAX = 8
+# The tenants whose violations are reported in one pass. The others go on counting meanwhile.
+VIOLATING_MAX = 64
 AT_ONCE = 256  # attempts in one call, roughly
 # People read these, so a tenant that is parked is not called throttled.
 _OUTCOMES = {
@@ -96,6 +100,8 @@ class AttemptLog:
     so texts are made only at the end."""
 
     def __init__(self, broker: Broker) -> None:
+        self.violations = Violations()
+        self._tallies: dict[_Key, Tally] = {}  # those that go with the failures of this pass
         self._broker = broker
         self._waiting: dict[_Key, list[_Attempt]] = {}
         self._counts = [0, 0]  # of the successes that wait, and of the failures
@@ -162,6 +168,7 @@ class AttemptLog:
     async def report_round(self, pause: Callable[[float], Awaitable[None]]) -> None:
         """Reports to each leader for which attempts wait, with a `pause` after each. What a leader
         does not take is dropped."""
+        self._take_violations(VIOLATING_MAX)
         self._sort()
         leaders = list(self._by_leader)
         seconds = max(REPORT_SECONDS, len(leaders) * LEADER_SECONDS)
@@ -181,6 +188,7 @@ class AttemptLog:
 
     async def report(self) -> None:
         """Reports to all leaders at once, for a dispatcher that stops."""
+        self._take_violations(WAITING_MAX)
         self._sort()
         await asyncio.gather(
             *[self._send(self._take(leader, SUCCESSES_MAX)) for leader in list(self._by_leader)]
@@ -193,6 +201,16 @@ class AttemptLog:
             await self._tested.wait()
             await self._send_tests()
             await asyncio.sleep(TESTS_PAUSE_SECONDS)
+
+    def _take_violations(self, most: int) -> None:
+        for (destination, tenant), tally in self.violations.take(most).items():
+            key = (destination, tenant, True)
+            waiting = self._tallies.setdefault(key, Tally())
+            for kind, count in tally.counts.items():
+                waiting.count(kind, count)
+            if key not in self._waiting:
+                self._waiting[key] = []
+                self._unsorted.append(key)
 
     def _sort(self) -> None:
         """Assigns each newly waiting tenant to the leader that stores its attempts."""
@@ -238,8 +256,13 @@ class AttemptLog:
 
     def _requests(self, waiting: dict[_Key, list[_Attempt]]) -> Iterator[pb.RecordAttemptsRequest]:
         request, count = pb.RecordAttemptsRequest(), 0
-        for (destination, tenant, _), attempts in waiting.items():
-            add = request.tenants.add(destination=destination, tenant=tenant).attempts.add
+        tallies = {key: self._tallies.pop(key) for key in self._tallies.keys() & waiting.keys()}
+        for key, attempts in waiting.items():
+            report = request.tenants.add(destination=key[0], tenant=key[1])
+            if (tally := tallies.get(key)) is not None:
+                tally.write_to(report)
+                count += len(tally.counts)
+            add = report.attempts.add
             for attempt in attempts:
                 add(
                     start_unix_ms=int(attempt.start * 1000),

@@ -29,6 +29,7 @@ class Counts:
     released: int = 0  # runs given back while the dispatcher was stopping
     lost: int = 0  # runs whose lease ended before they were settled
     skipped: int = 0  # messages that a filter left out
+    held: int = 0  # messages that wait because they violate a tracking plan
 
     def copy(self) -> Counts:
         """Returns the counts as they are now."""

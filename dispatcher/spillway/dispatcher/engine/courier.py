@@ -451,6 +451,9 @@ class Courier:
             return
         if action is Action.RELEASE:
             return
+        if action is Action.HOLD:
+            counts.held += messages
+            return
 
         self.failures_in_a_row += 1
         self.last_failure = outcome.reason
@@ -499,6 +502,8 @@ class Courier:
             run.down(outcome.delay, outcome.reason, status=outcome.status)
         elif action is Action.REJECT:
             run.reject(outcome.reason, status=outcome.status)
+        elif action is Action.HOLD:
+            run.hold(outcome.reason)
         elif action is Action.RELEASE:
             self.counts.released += self.stopping
             run.release()

@@ -64,19 +64,23 @@ class BatchFormat:
             events.append(event)
         if self._settings.envelope:
             events = [
-                _envelope(run, position, payload, not position)
+                _envelope(run, run.message_at(position), run.key, payload, not position)
                 for position, payload in enumerate(events)
             ]
         return events, unfit
 
-    def mapped(self, run: Run, before: list[bytes], payload: bytes, mapped: Mapped) -> bytes | None:
+    def mapped(
+        self, run: Run, before: list[bytes], message: Message, key: str, mapped: Mapped
+    ) -> bytes | None:
         """Returns the event that follows those `before` it in a run, as it was mapped; None if it
         is the payload, and that is not JSON."""
-        event = _checked(payload, self._settings.lines) if mapped.body is None else mapped.body
+        event = (
+            _checked(message.payload, self._settings.lines) if mapped.body is None else mapped.body
+        )
         if event is None:
             return None
         if self._settings.envelope:
-            event = _envelope(run, len(before), event, not any(before))
+            event = _envelope(run, message, key, event, not any(before))
         return b"%b\n%b" % (mapped.action, event) if mapped.action else event
 
     def request(self, items: Sequence[Item]) -> tuple[bytes, dict[str, str]]:
@@ -124,12 +128,11 @@ def _checked(payload: bytes, one_line: bool) -> bytes | None:
     return payload.translate(None, b"\r\n") if one_line else payload
 
 
-def _envelope(run: Run, position: int, payload: bytes, first: bool) -> bytes:
+def _envelope(run: Run, message: Message, key: str, payload: bytes, first: bool) -> bytes:
     """`first` says that no message before it in its run is sent."""
-    message = run.message_at(position)
     fields = {
         "id": id_of(run, message),
-        "key": run.key,
+        "key": key,
         "lane": run.lane,
         "sequence": str(message.sequence),
         "attempt": message.attempt,

@@ -21,6 +21,7 @@ from spillway.dispatcher.http.batch_response import (
 )
 from spillway.dispatcher.http.excerpt import without_echo
 from spillway.dispatcher.http.headers import (
+    encode,
     message_headers,
     request_headers,
     run_headers,
@@ -135,19 +136,19 @@ class HttpDelivery:
 
     async def send(self, message: Message, gap: Gap | None, traced: bool) -> Report:
         """See Delivery."""
-        channel, sender, mapping, body, line = (
-            self._channel,
-            self._sender,
-            self._mapping,
-            message.payload,
-            None,
-        )
+        channel, sender, mapping, line = self._channel, self._sender, self._mapping, None
+        shared_headers = self._run_headers
+        if mapping is not None:
+            if (cleaned := mapping.cleaned) is not None:
+                message = cleaned
+                shared_headers = {**shared_headers, "Spillway-Key": encode(cleaned.key)}
+            if not sender.has_mapping:
+                mapping = None
+        body = message.payload
         content_type, mapped = channel.target.http.content_type, self._mapped
         if mapping is not None and mapped.body is not None:
             content_type = content_type or mapping.steps.content_type
-        headers = request_headers(
-            self._run_headers, self._run.shard, message, gap, content_type, body
-        )
+        headers = request_headers(shared_headers, self._run.shard, message, gap, content_type, body)
         if sender.steering:
             headers = without_steering(headers, sender.steering, content_type)
         if mapping is not None:
@@ -217,7 +218,8 @@ class HttpBatchDelivery:
         self.release()
         frame = await self._mapping.frame()
         if isinstance(frame, Mapped):
-            self._frame = frame
+            if self._sender.has_mapping:
+                self._frame = frame
             self._encoded = await self._mapping.events(runs, self._format)
         else:
             self._encoded = {id(run): ([], frame) for run in runs}
@@ -258,6 +260,8 @@ class HttpBatchDelivery:
                 )
         elif state := span.get_span_context().trace_state:
             headers[TRACESTATE] = state.to_header()
+        if sender.hide_step is not None:  # it is the producer's text, and has not been cleaned
+            headers.pop(TRACESTATE, None)
         try:
             line = None if frame is None else line_of(frame)
             result = (
@@ -294,7 +298,7 @@ class HttpBatchDelivery:
             try:
                 with result.metered(MESSAGE_SECONDS * len(items)):
                     refusals = refusals_in(
-                        result, self._settings, len(items), partial(_names, items)
+                        result, self._settings, len(items), partial(self._names, items)
                     )
                     refused = self._refused(refusals, result, items, now)
             except Unreadable as error:
@@ -318,6 +322,16 @@ class HttpBatchDelivery:
         )
         return report._replace(refused=refused) if refused else report
 
+    def _names(self, items: Sequence[Item]) -> list[set[str]]:
+        """Returns the ids by which a response may name each message."""
+        sent_ids = {} if self._mapping is None else self._mapping.sent_ids
+        names = []
+        for item in items:
+            run, message = item[0].run, message_of(item)
+            uid = uid_of(run, message)
+            names.append({sent_ids.get(uid) or id_of(run, message), uid})
+        return names
+
     def _refused(
         self, refusals: dict[int, Refusal], result: Result, items: Sequence[Item], now: float
     ) -> dict[int, Outcome]:
@@ -333,13 +347,6 @@ class HttpBatchDelivery:
             for at, refusal in refusals.items()
         }
         return {at: outcome for at, outcome in outcomes.items() if outcome.action is not ACK}
-
-
-def _names(items: Sequence[Item]) -> list[set[str]]:
-    return [
-        {id_of(item[0].run, message := message_of(item)), uid_of(item[0].run, message)}
-        for item in items
-    ]
 
 
 def _report(

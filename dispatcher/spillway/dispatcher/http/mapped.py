@@ -12,6 +12,7 @@ from typing import Final
 
 from spillway.contract.http.customers import alike
 from spillway.dispatcher.http.batch_request import NOT_JSON, BatchFormat, id_of, uid_of
+from spillway.dispatcher.http.cleaning import Cleaner, CleanMessage
 from spillway.dispatcher.http.headers import REDRIVEN, REPLAY
 from spillway.dispatcher.http.result import Failure, Result
 from spillway.dispatcher.http.statuses import ACTIONS, decide, ruled
@@ -27,9 +28,9 @@ from spillway.dispatcher.mapping.parts import (
 )
 from spillway.dispatcher.mapping.request_line import RequestLine
 from spillway.dispatcher.mapping.steps import Steps
+from spillway.dispatcher.mapping.workers import BUSY_SECONDS
 from spillway.dispatcher.ports import PARKING, RELEASED, SKIPPED, Action, Message, Outcome, Run
 
-BUSY_SECONDS: Final = 0.25  # how long a tenant is parked if it gets no worker, or no memory
 TURN_SECONDS: Final = 0.0005  # how long a bundle is mapped before it yields to the event loop
 BUNDLE_SECONDS: Final = 1.0  # after this time, the rest of a bundle is released
 HEADERS_MAX: Final = 128  # how many headers of a response an expression sees
@@ -45,7 +46,16 @@ class TenantMapping:
     """Evaluates for one tenant of a destination. The bodies that it returns count as its memory
     until `release`."""
 
-    __slots__ = ("_held", "_memory", "_sender", "_subject", "steps")
+    __slots__ = (
+        "_cleaner",
+        "_held",
+        "_memory",
+        "_sender",
+        "_subject",
+        "cleaned",
+        "sent_ids",
+        "steps",
+    )
 
     def __init__(self, sender: TenantSender, steps: Steps, run: Run) -> None:
         self.steps = steps
@@ -53,16 +63,21 @@ class TenantMapping:
         self._subject = (run.destination, run.tenant)
         self._memory = sender.group.shared.bodies
         self._held = 0  # bytes of it
+        self._cleaner = Cleaner(sender, self._subject) if sender.cleans else None
+        self.cleaned: CleanMessage | None = None
+        """What stands for the last message, if its plan or field rules have changed it."""
+        self.sent_ids: dict[str, str] = {}
+        """The ids that field rules have changed, by the uids of their messages."""
 
     async def event(self, run: Run, message: Message) -> Mapped | Outcome:
         """Returns what is sent for a message, or why nothing is; see Delivery.prepare."""
         mapped = await self._event(run, message)
-        if (
-            isinstance(mapped, Mapped)
-            and mapped.body is not None
-            and not self._hold(len(mapped.body) - len(message.payload))
-        ):
-            return _outcome(_NO_ROOM)
+        if isinstance(mapped, Mapped):
+            body = mapped.body
+            if body is None and self.cleaned is not None:
+                body = self.cleaned.payload
+            if body is not None and not self._hold(len(body) - len(message.payload)):
+                return _outcome(_NO_ROOM)
         return mapped
 
     def release(self) -> None:
@@ -81,12 +96,33 @@ class TenantMapping:
         return True
 
     def _event(self, run: Run, message: Message) -> Awaitable[Mapped | Outcome]:
+        if self._cleaner is None:
+            return self._map(run, message, run.key)
+        return self._clean_and_map(self._cleaner, run, message)
+
+    async def _clean_and_map(
+        self, cleaner: Cleaner, run: Run, message: Message
+    ) -> Mapped | Outcome:
+        try:
+            cleaned = await cleaner.clean(run, message)
+        except ValueError as error:
+            return self._lacks_secret(error)
+        if isinstance(cleaned, Outcome):
+            return cleaned
+        self.cleaned, key = cleaned, run.key
+        if cleaned is not None:
+            if cleaned.id != message.id:
+                self.sent_ids[uid_of(run, message)] = cleaned.id
+            message, key = cleaned, cleaned.key
+        return await self._map(run, message, key) if self._sender.has_mapping else UNCHANGED
+
+    def _map(self, run: Run, message: Message, key: str) -> Awaitable[Mapped | Outcome]:
         variables: Variables = {}
         if self.steps.see_message:
             variables["message"] = {
                 "id": id_of(run, message),
                 "uid": uid_of(run, message),
-                "key": run.key,
+                "key": key,
                 "lane": run.lane,
                 "shard": run.shard,
                 "sequence": message.sequence,
@@ -116,9 +152,12 @@ class TenantMapping:
             while unfit is None and len(events) < run.count:
                 message = run.message_at(len(events))
                 mapped = await self._event(run, message)
+                key = run.key
+                if self.cleaned is not None:
+                    message, key = self.cleaned, self.cleaned.key
                 if not isinstance(mapped, Mapped):
                     event, unfit = (b"", None) if mapped is SKIPPED else (None, mapped)
-                elif (event := format.mapped(run, events, message.payload, mapped)) is None:
+                elif (event := format.mapped(run, events, message, key, mapped)) is None:
                     unfit = NOT_JSON
                 elif not self._hold(size + len(event) - payloads):
                     # Parks only if there is nothing to send.
@@ -159,16 +198,17 @@ class TenantMapping:
         try:
             sender.prepare()
         except ValueError as error:
-            outcome = decide(Result(0, failure=Failure.LOGIN, detail=str(error)), 0.0)
-            return (
-                replace(outcome, action=Action.PARK)
-                if self._subject[1] or sender.group.logins_differ
-                else outcome
-            )
+            return self._lacks_secret(error)
         variables["destination"], variables["tenant"] = self._subject
         variables["values"] = sender.values
         found = await sender.group.shared.runner.evaluate(self._subject, step, payload, variables)
         return found if isinstance(found, Mapped) else _outcome(found)
+
+    def _lacks_secret(self, error: ValueError) -> Outcome:
+        outcome = decide(Result(0, failure=Failure.LOGIN, detail=str(error)), 0.0)
+        if self._subject[1] or self._sender.group.logins_differ:
+            return replace(outcome, action=Action.PARK)
+        return outcome
 
     async def judge(
         self, result: Result, by_status: Outcome, now: float, sent: bytes, count: int = 1

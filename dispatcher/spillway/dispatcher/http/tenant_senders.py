@@ -4,17 +4,19 @@ login."""
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 
 from spillway.client.admin.convert import endpoint_from_pb
-from spillway.client.endpoints import Batch, Endpoint
+from spillway.client.endpoints import Batch, Endpoint, HttpMapping
+from spillway.contract.field_rules import FieldRules, tenant_secret
 from spillway.contract.http.accounts import chooses_host
 from spillway.contract.http.authentication import logins_of, steering_of
 from spillway.contract.http.customers import added_login
 from spillway.contract.http.sealed import Owner, has_sealed, secrets_of
 from spillway.contract.http.secrets import SEALED, wrapper_names
+from spillway.contract.plans.results import Checked
 from spillway.dispatcher.http.failure_text import CLIENT_CERTIFICATE
 from spillway.dispatcher.http.logins.authenticator import Authenticator, TenantLogin
 from spillway.dispatcher.http.logins.aws_keys import NONE, Aws
@@ -22,16 +24,19 @@ from spillway.dispatcher.http.logins.kinds import Logins
 from spillway.dispatcher.http.logins.refresh_token import Swap, no_cluster
 from spillway.dispatcher.http.logins.token_url import LoginFailed
 from spillway.dispatcher.http.network import Network, Sends, memory_limit
+from spillway.dispatcher.http.plans import FetchPlan, Plans, no_plans
 from spillway.dispatcher.http.recent import Recent
 from spillway.dispatcher.http.resolved_target import ResolvedTarget
 from spillway.dispatcher.http.result import Failure, Result
 from spillway.dispatcher.http.statuses import rules_of
 from spillway.dispatcher.http.tenant_target import TenantTarget
 from spillway.dispatcher.mapping.body_memory import BodyMemory
+from spillway.dispatcher.mapping.cleaning_steps import hide_step
+from spillway.dispatcher.mapping.parts import Step
 from spillway.dispatcher.mapping.request_line import RequestLine
 from spillway.dispatcher.mapping.runner import Runner
 from spillway.dispatcher.mapping.steps import steps_of
-from spillway.dispatcher.ports import Clocks, Target
+from spillway.dispatcher.ports import Clocks, Message, Run, Target
 from spillway.system.keyring import Keyring
 from spillway.v1 import http_pb2
 
@@ -54,6 +59,7 @@ class Shared:
         aws_access: str = NONE,
         aws: Aws | None = None,
         swap: Swap = no_cluster,
+        fetch_plan: FetchPlan = no_plans,
     ) -> None:
         self.network = network
         self.clocks = clocks
@@ -62,6 +68,8 @@ class Shared:
         self.logins = Logins(network, clocks, swap, aws_access, aws)
         self.runner = Runner(clocks, memory_limit())
         self.bodies = BodyMemory()
+        self.plans = Plans(fetch_plan)
+        self.note_violations: Callable[[Run, Message, str, Checked], None] = lambda *_: None
         self.recent: Recent[TenantSender] = Recent(SENDERS_MAX)
 
 
@@ -95,8 +103,16 @@ class TenantSenders:
         now = self.shared.clocks.monotonic()
         if sender is None:
             self._forget_senders_before(now - SENDER_IDLE_SECONDS)
-            own = endpoint_from_pb(http_pb2.Endpoint.FromString(endpoint))
-            sender = TenantSender(self, own, tenant if has_sealed(endpoint) else None, tenant)
+            leased = http_pb2.Endpoint.FromString(endpoint)
+            own = endpoint_from_pb(leased)
+            sender = TenantSender(
+                self,
+                own,
+                tenant if has_sealed(endpoint) else None,
+                tenant,
+                leased.plan_tenant,
+                leased.plan_digest,
+            )
             self.logins_differ |= bool(
                 logins_of(own) or own.tls or own.url or own.headers or own.values or own.secrets
             )
@@ -119,16 +135,24 @@ class TenantSender:
         "_authenticator",
         "_customer_login",
         "_fresh_until",
+        "_hash_secret",
+        "_hash_secret_for",
         "_lacks_value",
         "_login_server",
         "_sender",
         "_stored",
         "_tenant",
+        "cleans",
+        "field_rules",
         "group",
+        "has_mapping",
+        "hide_step",
         "lent",
         "own",
         "own_endpoint",
         "own_mapping",
+        "plan_digest",
+        "plan_tenant",
         "refused_some",
         "steering",
         "steps",
@@ -143,6 +167,8 @@ class TenantSender:
         own: Endpoint,
         sealed_for: str | None = None,
         tenant: str | None = None,
+        plan_tenant: str = "",
+        plan_digest: str = "",
     ) -> None:
         """`sealed_for` is the tenant, if `own` has sealed secrets."""
         self.group = group
@@ -171,7 +197,23 @@ class TenantSender:
         # Its receiver has refused single messages of a batch, whatever the target says.
         self.refused_some = False
         self.target = group.target  # with the tenant's fields and all secrets, after `prepare`
+
+        self.plan_tenant, self.plan_digest = plan_tenant, plan_digest
+        self.field_rules: FieldRules | None = None
+        self.hide_step: Step | None = None
+        dropped, hashed = stored.target.drop_fields, stored.target.hash_fields
+        if dropped or hashed:
+            self.field_rules, self.hide_step = (
+                FieldRules(dropped, hashed),
+                hide_step(dropped, hashed),
+            )
+        self.cleans = bool(plan_digest or dropped or hashed)
+        self._hash_secret, self._hash_secret_for = b"", ("", "")
+
         mapping = stored.target.mapping
+        self.has_mapping = mapping is not None
+        if mapping is None and self.cleans:  # messages are cleaned where they are mapped
+            mapping = HttpMapping()
         self.steps = None if mapping is None else steps_of(mapping, self.lent.batch)
         # See Delivery.
         self.own_mapping = bool(own.mapping or own.values or own.secrets or sealed_for is not None)
@@ -205,6 +247,15 @@ class TenantSender:
                 self.target, self._authenticator, self._login_server = target, authenticator, server
             self._fresh_until = shared.clocks.monotonic() + seconds
         return self._sender
+
+    def hash_secret(self, tenant: str) -> bytes:
+        """Returns the secret for the hashes of a tenant's fields. Raises ValueError."""
+        self.prepare()
+        if not (key := self.target.http.hash_key):
+            raise ValueError("http.hash_key is missing; apply the field rules again")
+        if self._hash_secret_for != (key, tenant):
+            self._hash_secret, self._hash_secret_for = tenant_secret(key, tenant), (key, tenant)
+        return self._hash_secret
 
     def batch(self) -> Batch | None:
         """Returns the settings for its batches, with the wrapper in clear. Loads `values` if the

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from spillway.dispatcher.mapping.parts import Step
+from spillway.dispatcher.mapping.cleaning_steps import FieldEvaluator, PlanEvaluator
+from spillway.dispatcher.mapping.parts import CHECK, HIDE, Evaluator, Step
 from spillway.primitives.bounded_map import BoundedMap
 
-if TYPE_CHECKING:
-    from spillway.dispatcher.mapping.mapper import Mapper
-
+_SIZE_CHARACTERS: Final = 4  # take as much memory as a unit of a schema's size
+_TEXT_CHARACTERS: Final = 32  # of a schema take as much as one of an expression
 _STEP_CHARACTERS: Final = 200  # count for each step, whatever its length
 
 
@@ -18,23 +18,34 @@ class Mappers:
 
     def __init__(self, characters_max: int) -> None:
         """`characters_max` counts the expressions of all steps."""
-        self._known: BoundedMap[Step, Mapper] = BoundedMap(characters_max, _characters)
+        self._known: BoundedMap[Step, Evaluator] = BoundedMap(characters_max, _characters)
 
-    def get(self, step: Step) -> Mapper | None:
+    def get(self, step: Step) -> Evaluator | None:
         """Returns a step if it is compiled."""
         mapper = self._known.get(step)
         if mapper is not None:
             self._known.move_to_end(step)
         return mapper
 
-    def compile(self, step: Step) -> Mapper:
+    def compile(self, step: Step) -> Evaluator:
         """Compiles a step that is not."""
-        # The engine takes 20 MB, which other dispatchers are spared.
-        from spillway.dispatcher.mapping.mapper import Mapper
-
-        mapper = self._known[step] = Mapper(step)
-        return mapper
+        evaluator = self._known[step] = _compiled(step)
+        return evaluator
 
 
-def _characters(step: Step, _mapper: Mapper) -> int:
-    return _STEP_CHARACTERS + sum(len(text) for _, text in step.expressions)
+def _compiled(step: Step) -> Evaluator:
+    if step.kind == CHECK:
+        return PlanEvaluator(step)
+    if step.kind == HIDE:
+        return FieldEvaluator(step)
+    # The engine takes 20 MB, which other dispatchers are spared.
+    from spillway.dispatcher.mapping.mapper import Mapper
+
+    return Mapper(step)
+
+
+def _characters(step: Step, evaluator: Evaluator) -> int:
+    length = sum(len(text) for _, text in step.expressions)
+    if isinstance(evaluator, PlanEvaluator):
+        return length // _TEXT_CHARACTERS + _SIZE_CHARACTERS * (evaluator.size + 1)
+    return _STEP_CHARACTERS + length

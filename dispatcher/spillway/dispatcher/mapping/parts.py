@@ -3,14 +3,18 @@ worker; none of it needs the CEL engine."""
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import msgspec
+from spillway.contract.hidden_message import Hidden
+from spillway.contract.plans.results import Checked
 
 EVENT: Final = "event"  # one event of a batch
 FRAME: Final = "frame"  # the request around a batch
 REQUEST: Final = "request"  # one event, and the request around it
 RESPONSE: Final = "response"
+CHECK: Final = "check"  # an event against its tracking plan
+HIDE: Final = "hide"  # fields of an event
 
 Variables = dict[str, Any]
 
@@ -18,7 +22,7 @@ Variables = dict[str, Any]
 class Step(msgspec.Struct, frozen=True, array_like=True, cache_hash=True):
     """Names the expressions that are evaluated together."""
 
-    kind: str  # one of the four above
+    kind: str  # one of those above
     expressions: tuple[tuple[str, str], ...]  # (field, text)
     format: str = ""
 
@@ -54,4 +58,17 @@ class Failed(msgspec.Struct, array_like=True, tag=True):
     busy: bool = False  # nothing is wrong with the mapping, but it has not got its turn
 
 
-Evaluated = Mapped | Filtered | Verdict | Failed
+Evaluated = Mapped | Filtered | Verdict | Failed | Checked | Hidden
+
+
+class Evaluator(Protocol):
+    """Is a compiled step. `content` is a payload, or the body of a response."""
+
+    def is_short(self, content: bytes, variables: Variables) -> bool:
+        """Returns whether `evaluate` is certain to take little time and memory."""
+
+    def evaluate(self, content: bytes, variables: Variables) -> Evaluated:
+        """Returns the step's result."""
+
+    def evaluate_quickly(self, content: bytes, variables: Variables) -> Evaluated | None:
+        """Works as `evaluate`, for what `is_short`. Returns None if it takes long all the same."""

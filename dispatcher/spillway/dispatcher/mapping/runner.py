@@ -9,16 +9,13 @@ little may overdraw it: with cold caches, even a usual mapping draws.
 from __future__ import annotations
 
 import gc
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from spillway.dispatcher.mapping.mappers import Mappers
-from spillway.dispatcher.mapping.parts import Evaluated, Step, Variables
+from spillway.dispatcher.mapping.parts import CHECK, HIDE, Evaluated, Evaluator, Step, Variables
 from spillway.dispatcher.mapping.workers import Subject, Workers
 from spillway.dispatcher.ports import Clocks
 from spillway.primitives.token_bucket import TokenBucket
-
-if TYPE_CHECKING:
-    from spillway.dispatcher.mapping.mapper import Mapper
 
 OWN_SECONDS: Final = 0.0003  # of CPU time for each evaluation, which is about what a request takes
 # More for each byte of an event or response; three times what it takes to reshape all of them.
@@ -51,7 +48,7 @@ class Runner:
     async def evaluate(
         self, subject: Subject, step: Step, content: bytes, variables: Variables
     ) -> Evaluated:
-        """Returns what `Mapper.evaluate` does, or why that was stopped or not begun. Raises only
+        """Returns what `Evaluator.evaluate` does, or why that was stopped or not begun. Raises only
         for cancellation."""
         result = self._on_loop(subject, step, content, variables)
         return (
@@ -88,18 +85,20 @@ class Runner:
                 self._budget.charge(beyond, self._now())
                 self._drawing[subject] = 0.0 if beyond > LITTLE_SECONDS else -BUDGET_SECONDS
 
-    def _compiled(self, step: Step) -> Mapper | None:
+    def _compiled(self, step: Step) -> Evaluator | None:
         if self._compiling.level(self._now()) < 0 or not _compiles_soon(step):
             return None
         began = self._cpu()
         mapper = self._mappers.compile(step)
-        if mapper.is_short(b"", {}):  # which finds its bound
+        if step.kind != HIDE and mapper.is_short(b"", {}):  # which finds its bound
             mapper.evaluate(b"{}", {})  # the engine plans an expression when it first evaluates it
         self._compiling.charge(self._cpu() - began, self._now())
         return mapper
 
 
 def _compiles_soon(step: Step) -> bool:
+    if step.kind in (CHECK, HIDE):  # a large schema is compiled only where it is evaluated
+        return True
     text = "".join([text for _, text in step.expressions])
     return (
         len(text) <= CHARACTERS_MAX

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import time
 
 import msgspec
@@ -17,6 +18,7 @@ _decode = msgspec.msgpack.Decoder(tuple[Step, bytes, Variables]).decode
 def main() -> None:
     """Runs a worker."""
     Mapper(Step(REQUEST, (("body", "1"),)))  # what the engine needs once counts for no job
+    importlib.import_module("jsonschema_rs")
     mappers = Mappers(COMPILED_CHARACTERS_MAX)
 
     def respond(job: bytes) -> bytes:

@@ -26,6 +26,7 @@ WORKERS_MAX = 3
 # container that exceeds its limit.
 CONTAINER_BYTES = 2 * MEMORY_BYTES_MAX
 WAIT_SECONDS = 2.0  # for a worker
+BUSY_SECONDS = 0.25  # how long a tenant is parked if it gets no worker, or no memory
 RESPONSE_SECONDS = 30.0  # for a worker's response, on a machine so busy that it hardly runs
 # After an evaluation this long, a tenant's next ones do not wait for each other: that would hold
 # slots.

@@ -25,8 +25,8 @@ OUTCOMES = Metric(
     "spillway_dispatcher_outcomes_total",
     "counter",
     "{message}",
-    "Messages by outcome: delivered, skipped, retried, throttled, down or rejected. The outcomes "
-    "released (on shutdown) and lost count leases.",
+    "Messages by outcome: delivered, skipped, held, retried, throttled, down or rejected. The "
+    "outcomes released (on shutdown) and lost count leases.",
     ("destination", "outcome"),
 )
 IN_FLIGHT = Metric(

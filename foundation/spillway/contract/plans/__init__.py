@@ -2,6 +2,8 @@
 
 checker.py      checks events against one rule
 plan.py         reads a plan, and finds the rule for an event's name
+results.py      violations, and what follows from them
 schema_cost.py  bounds the time and memory that a schema can take
 segment.py      says which calls Segment's specification does not accept
+tally.py        counts violations until they are reported
 """

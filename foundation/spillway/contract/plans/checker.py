@@ -10,12 +10,15 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import reduce
 from operator import getitem
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import msgspec
 from spillway.contract import exact_json
+from spillway.contract.event_names import NAME_FIELDS
 from spillway.contract.field_paths import path_text
+from spillway.contract.field_rules import FieldRules
 from spillway.contract.plans.plan import ACTIONS, ALLOW, DEAD_LETTER, OMIT, Plan, Rule
+from spillway.contract.plans.results import Checked, Violation
 from spillway.contract.plans.schema_cost import PATTERN_BYTES_MAX, Cost, cost_of
 from spillway.contract.plans.segment import faults_of
 from spillway.contract.text import cut, printable
@@ -43,27 +46,6 @@ _decode: Final = msgspec.json.Decoder().decode
 Location = Sequence[str | int]
 
 
-class Violation(NamedTuple):
-    """Says what is wrong with an event."""
-
-    field: str  # a path as in `field_paths`; empty for the whole event
-    rule: str
-
-
-class Checked(msgspec.Struct, array_like=True, tag=True):
-    """Holds the result for one event."""
-
-    violations: list[Violation] = []
-    action: str = ""  # empty without violations
-    payload: bytes | None = None  # if fields were omitted
-
-    @property
-    def reason(self) -> str:
-        """The first violations, for people."""
-        listed = (f"{field} ({rule})" if field else rule for field, rule in self.violations[:3])
-        return f"violates the tracking plan: {', '.join(listed)}"
-
-
 VALID: Final = Checked()
 
 
@@ -72,6 +54,19 @@ def unchecked(rule: Rule, why: str) -> Checked:
     so it must not go out as if they had been omitted."""
     action = DEAD_LETTER if rule.on_violation == OMIT else rule.on_violation
     return Checked([Violation("", why)], _stricter(action, rule.on_unplanned))
+
+
+def concealed(name: str, checked: Checked, rules: FieldRules | None) -> tuple[str, Checked]:
+    """Returns an event's name and its result without anything that a destination's rules hide."""
+    if rules is None:
+        return name, checked
+    violations = {
+        Violation(rules.hides(field) or field, rule): None for field, rule in checked.violations
+    }
+    is_name_hidden = any(rules.hides(field) for field in NAME_FIELDS)
+    return "" if is_name_hidden else name, Checked(
+        list(violations), checked.action, checked.payload
+    )
 
 
 class Checker:

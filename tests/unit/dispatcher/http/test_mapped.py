@@ -56,7 +56,8 @@ class Api:
         runs = [broker._lease(queue, 1000, 300.0) for queue in list(broker.queues.values())]
         runs[0].endpoint, runs[0].gap = guarded(pb.Endpoint(**own or {})), gap
         channel = HttpChannel(local(self.url + path, **fields), self.shared)
-        courier = Courier(channel, self.shared.clocks, AttemptLog(broker))
+        courier = Courier(channel, self.shared.clocks, attempts := AttemptLog(broker))
+        self.attempts, self.shared.note_violations = attempts, attempts.violations.note
         await (
             BatchCourier(courier, fields["batch"]).deliver(runs)
             if "batch" in fields

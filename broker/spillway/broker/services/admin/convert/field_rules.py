@@ -64,7 +64,8 @@ def keep_hash_key(
         return
     if old.hash_key:
         new.hash_key = old.hash_key
-    elif new.hash_fields and not inherits:
+    elif (new.drop_fields or new.hash_fields) and not inherits:
+        # Dropping needs it, too: an ordering key that repeats a dropped value is hashed.
         new.hash_key = owner_key or secrets.token_urlsafe(32)
     elif new.hash_key:
         new.hash_key = ""

@@ -1,0 +1,81 @@
+"""Fetches and keeps the tracking plans whose digests come with leases."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from spillway.client import TrackingPlan
+from spillway.client.errors import SpillwayError, Unavailable
+from spillway.contract.plans.plan import parse_plan
+from spillway.contract.plans.segment import CALL_TYPES
+from spillway.dispatcher.mapping.cleaning_steps import check_step
+from spillway.dispatcher.mapping.parts import Step
+from spillway.dispatcher.ports import Action, Outcome
+from spillway.primitives.bounded_map import BoundedMap
+
+KEPT_BYTES_MAX = 256 << 20  # enough for 5,000 plans of 30 events
+EVENT_BYTES = 500  # of memory for each event name, beside its schema
+AGAIN_SECONDS = 1.0  # for which a tenant is parked if its plan cannot be fetched
+
+FetchPlan = Callable[[str, str], Awaitable[TrackingPlan | None]]
+"""See Broker.plan."""
+
+
+async def no_plans(destination: str, tenant: str) -> TrackingPlan | None:
+    """Is the FetchPlan of a program without a cluster."""
+    raise Unavailable("there is no cluster")
+
+
+class PlanSteps:
+    """Finds the step for each event name of one plan."""
+
+    def __init__(self, stored: TrackingPlan) -> None:
+        """Raises ValueError."""
+        plan = parse_plan(stored.document.encode())
+        self.digest = stored.digest
+        self.by_name: dict[str, Step] = {
+            name: check_step(plan.rule_for(name)) for name in (*CALL_TYPES, *plan.events)
+        }
+        self.unplanned = check_step(plan.rule_for(""))
+        self.memory_bytes = len(stored.document) + EVENT_BYTES * len(self.by_name)
+
+
+class Plans:
+    """Keeps one plan for each of the tenants that were delivered to last."""
+
+    def __init__(self, fetch: FetchPlan) -> None:
+        self._fetch = fetch
+        self._known: BoundedMap[str, PlanSteps] = BoundedMap(
+            KEPT_BYTES_MAX, lambda _, plan: plan.memory_bytes
+        )
+        self._fetching: dict[tuple[str, str], asyncio.Task[PlanSteps | Outcome | None]] = {}
+
+    def known(self, tenant: str, digest: str) -> PlanSteps | None:
+        """Returns a plan if it need not be fetched."""
+        plan = self._known.get(tenant)
+        if plan is None or plan.digest != digest:
+            return None
+        self._known.move_to_end(tenant)
+        return plan
+
+    async def fetched(
+        self, destination: str, tenant: str, digest: str
+    ) -> PlanSteps | Outcome | None:
+        """Returns the plan with a digest or a later one, or None if it has been deleted since. If
+        it cannot be read, returns the outcome for the tenant's messages."""
+        key = tenant, digest
+        if (task := self._fetching.get(key)) is None:
+            task = self._fetching[key] = asyncio.create_task(self._read(destination, tenant))
+            task.add_done_callback(lambda _: self._fetching.pop(key))
+        return await asyncio.shield(task)
+
+    async def _read(self, destination: str, tenant: str) -> PlanSteps | Outcome | None:
+        try:
+            if (stored := await self._fetch(destination, tenant)) is None:
+                return None
+            plan = PlanSteps(stored)
+        except (SpillwayError, ValueError) as error:
+            return Outcome(Action.PARK, AGAIN_SECONDS, f"cannot read the tracking plan: {error}")
+        self._known.put(tenant, plan)
+        return plan

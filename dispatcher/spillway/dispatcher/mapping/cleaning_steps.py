@@ -1,0 +1,97 @@
+"""Makes steps of tracking plans and field rules. So they share the limits of time and memory, and
+the workers, with mappings. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from spillway.contract.exact_json import values_max
+from spillway.contract.field_rules import UNREADABLE, FieldRules
+from spillway.contract.plans.checker import Checker
+from spillway.contract.plans.plan import Rule
+from spillway.dispatcher.mapping.parts import CHECK, HIDE, Evaluated, Failed, Step, Variables
+
+# Within these, the worst event takes about 25 ms. The runner then sends its tenant to the workers.
+SHORT_BYTES: Final = 64 << 10
+SHORT_STEPS: Final = 4000
+SHORT_SCHEMA_SIZE: Final = 3000
+SHORT_VALUES: Final = 1000
+
+
+def check_step(rule: Rule) -> Step:
+    """Returns the step that checks events against a rule."""
+    return Step(CHECK, tuple(zip(Rule._fields, rule, strict=True)))
+
+
+def rule_of(step: Step) -> Rule:
+    """Returns what `check_step` was given."""
+    return Rule(*[text for _, text in step.expressions])
+
+
+def hide_step(drop_fields: Sequence[str], hash_fields: Sequence[str]) -> Step:
+    """Returns the step that hides fields. Its variables are `secret`, `key`, `id` and `headers`."""
+    dropped = [("drop", path) for path in drop_fields]
+    return Step(HIDE, tuple(dropped + [("hash", path) for path in hash_fields]))
+
+
+class PlanEvaluator:
+    """Is the Evaluator of a `check_step`."""
+
+    def __init__(self, step: Step) -> None:
+        self._checker: Checker | None = None
+        self.size = 0  # see `Cost.size`
+        try:
+            self._checker = Checker(rule_of(step))
+            self.size = self._checker.cost.size
+        except ValueError:
+            pass  # `evaluate` reports it
+
+    def is_short(self, content: bytes, variables: Variables) -> bool:
+        """See Evaluator."""
+        return self._checker is None or (
+            self.size <= SHORT_SCHEMA_SIZE
+            and len(content) <= SHORT_BYTES
+            and self._checker.is_within(content, SHORT_STEPS)
+        )
+
+    def evaluate(self, content: bytes, variables: Variables) -> Evaluated:
+        """See Evaluator. Only a node of a later version accepts a schema that fails here."""
+        if self._checker is not None:
+            try:
+                return self._checker.check(content)
+            except ValueError:
+                self._checker = None
+        return Failed("this dispatcher cannot compile the tracking plan; upgrade it", busy=True)
+
+    def evaluate_quickly(self, content: bytes, variables: Variables) -> Evaluated | None:
+        """See Evaluator."""
+        return self.evaluate(content, variables)
+
+
+class FieldEvaluator:
+    """Is the Evaluator of a `hide_step`."""
+
+    def __init__(self, step: Step) -> None:
+        self._rules = FieldRules(
+            [path for kind, path in step.expressions if kind == "drop"],
+            [path for kind, path in step.expressions if kind == "hash"],
+        )
+
+    def is_short(self, content: bytes, variables: Variables) -> bool:
+        """See Evaluator."""
+        size = len(content)
+        return size <= 2 * SHORT_VALUES or (
+            size <= SHORT_BYTES and values_max(content) <= SHORT_VALUES
+        )
+
+    def evaluate(self, content: bytes, variables: Variables) -> Evaluated:
+        """See Evaluator."""
+        hidden = self._rules.apply(
+            variables["secret"], content, variables["key"], variables["id"], variables["headers"]
+        )
+        return Failed(UNREADABLE) if hidden is None else hidden
+
+    def evaluate_quickly(self, content: bytes, variables: Variables) -> Evaluated | None:
+        """See Evaluator."""
+        return self.evaluate(content, variables)

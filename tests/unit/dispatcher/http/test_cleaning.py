@@ -1,0 +1,117 @@
+"""Tests deliveries with a tracking plan and field rules against a real server."""
+
+import json
+
+import pytest
+from spillway.client import Batch, HttpMapping, TrackingPlan, Unavailable
+from spillway.contract.field_rules import hashed, tenant_secret
+from spillway.contract.trial import TEST_HEADER
+from spillway.dispatcher.http.plans import Plans
+
+from tests.unit.dispatcher.http import test_mapped
+
+api = test_mapped.api
+SCHEMA = {"properties": {"properties": {"properties": {"total": {"type": "number"}}}}}
+both_forms = pytest.mark.parametrize("form", [{}, {"batch": Batch()}], ids=["single", "batch"])
+
+
+def paid(total, **more):
+    return {"event": "Paid", "properties": {"total": total, **more}}
+
+
+def with_plan(api, action, schema=SCHEMA):
+    """Returns the endpoint of a lease with that plan."""
+
+    async def fetch(destination, tenant):
+        api.fetches += 1
+        if isinstance(action, Exception):
+            raise action
+        document = json.dumps({"on_violation": action, "events": {"Paid": schema}})
+        return TrackingPlan(tenant=tenant, document=document, digest="first")
+
+    api.shared.plans, api.fetches = Plans(fetch), 0
+    return {"plan_digest": "first", "plan_tenant": "acme"}
+
+
+def received(api):
+    bodies = map(json.loads, api.bodies)
+    return [one for body in bodies for one in (body if isinstance(body, list) else [body])]
+
+
+async def reported(api):
+    await api.attempts.report()
+    counts = [one for tenant in api.broker.reported.tenants for one in tenant.violations]
+    return [(one.event, one.field, one.rule, one.action, one.count) for one in counts]
+
+
+@both_forms
+@pytest.mark.parametrize(
+    ("action", "sent", "last"),
+    [("report", 3, "ack"), ("hold", 1, "hold"), ("dead_letter", 1, "reject")],
+)
+async def test_a_violation_is_counted_and_has_its_action(api, form, action, sent, last):
+    events = [paid(1), paid("two"), paid(3)]
+    settlements = await api.deliver(events, own=with_plan(api, action), **form)
+    assert (received(api), settlements[-1][0]) == (events[:sent], last)
+    assert await reported(api) == [("Paid", "properties.total", "type", action, 1)]
+
+
+async def test_other_users_of_a_batch_pass_one_that_is_held(api):
+    await api.deliver([paid("one"), paid(2)], [paid(3)], own=with_plan(api, "hold"), batch=Batch())
+    assert received(api) == [paid(3)]
+
+
+@both_forms
+@pytest.mark.parametrize("size", [1, 100_000], ids=["loop", "worker"])
+async def test_a_mapping_sees_neither_omitted_nor_hidden_fields(api, form, size):
+    await api.deliver(
+        [paid(1, unplanned=2) | {"note": "x" * size}],
+        own=with_plan(api, "omit") | {"drop_fields": ["note"], "hash_key": "key"},
+        mapping=HttpMapping(body='{"all": event}'),
+        **form,
+    )
+    api.shared.runner.workers.close()
+    assert received(api) == [{"all": paid(1)}]
+
+
+async def test_a_plan_is_fetched_again_only_for_another_digest(api):
+    own = with_plan(api, "report")
+    for digest in ("first", "first", "second"):
+        await api.deliver([paid(1), paid(2)], own=own | {"plan_digest": digest})
+    assert api.fetches == 2
+
+
+@both_forms
+async def test_nothing_is_sent_without_the_plan(api, form):
+    settlements = await api.deliver([paid(1)], own=with_plan(api, Unavailable("away")), **form)
+    assert (received(api), settlements[0][0]) == ([], "throttled")
+
+
+async def test_a_test_event_passes_any_plan(api):
+    await api.deliver([paid("one")], own=with_plan(api, "hold"), headers={TEST_HEADER: "true"})
+    assert received(api) == [paid("one")]
+
+
+async def test_a_violation_names_no_key_inside_a_hidden_field(api):
+    own = with_plan(api, "hold", {"properties": {"mails": {"additionalProperties": False}}})
+    event = paid(1) | {"mails": {"ada@example.com": 1}}
+    settlements = await api.deliver([event], own=own, drop_fields=("mails",), hash_key="key")
+    assert await reported(api) == [("Paid", "mails", "unplanned_field", "hold", 1)]
+    assert "ada" not in str(settlements)
+
+
+async def test_a_hashed_user_has_one_hash_in_body_header_and_envelope(api):
+    rules = {"hash_fields": ("userId",), "hash_key": "key"}
+    await api.deliver([{"userId": "k0"}], **rules)
+    await api.deliver([{"userId": "k0"}], batch=Batch(envelope=True), **rules)
+    headers, (single, envelope) = api.requests[0].headers, received(api)
+    found = {single["userId"], headers["Spillway-Key"], envelope["key"], envelope["data"]["userId"]}
+    assert found == {hashed(tenant_secret("key", headers["Spillway-Tenant"]), "k0")}
+
+
+@both_forms
+async def test_a_payload_that_cannot_be_read_is_not_sent(api, form):
+    settlements = await api.deliver(
+        [{"a": float("nan")}], drop_fields=("a",), hash_key="key", **form
+    )
+    assert (received(api), settlements[0][0]) == ([], "reject")
