@@ -52,6 +52,8 @@ NEEDED = {
     "BeginLoginRequest": "destination redirect_uri",
     "FinishLoginRequest": "destination redirect_uri ticket state code",
     "CreatePortalLinkRequest": "tenant",
+    "SetPlanRequest": "document",
+    "GetPlanRequest": "",
     "CreateTokenRequest": "scopes",
     "TokenScope": "action",
     "RevokeTokenRequest": "token_id",

@@ -109,7 +109,10 @@ def test_the_protocol_has_the_http_fields_of_the_table(kind: str) -> None:
     even if it is a secret."""
     message = getattr(http_pb2, kind, None) or getattr(pb, kind)
     assert {field.name for field in HTTP_FIELDS[kind]} == set(message.DESCRIPTOR.fields_by_name) - {
-        "concurrency_auto"
+        "concurrency_auto",
+        # Only leases have these two, and nodes refuse them in requests.
+        "plan_digest",
+        "plan_tenant",
     }
 
 

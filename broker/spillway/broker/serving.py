@@ -28,6 +28,7 @@ from spillway.broker.services.admin.gates import GateHandlers
 from spillway.broker.services.admin.login_states import LoginStateHandler
 from spillway.broker.services.admin.messages import MessageHandlers
 from spillway.broker.services.admin.oauth_flow import OAuthFlow, TenantCalls
+from spillway.broker.services.admin.plans import PlanHandlers
 from spillway.broker.services.admin.queues import QueueListHandler
 from spillway.broker.services.admin.replay import ReplayHandler
 from spillway.broker.services.admin.routes import RouteHandlers
@@ -245,6 +246,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         attempts,
         Violations(node.context, node.meta, shards, names),
         LoginStateHandler(meta_leader, shards),
+        PlanHandlers(node.context, meta_leader, shards, store, node.settings),
         Histories(
             node.context, meta_leader, node.shards, node.history_upkeep, node.members, node.links
         ),

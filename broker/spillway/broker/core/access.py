@@ -201,7 +201,7 @@ class Permissions:
         allows                        given           given        given
         sees                          some            given        given
         touches, among                given or some   given        some
-        somewhere                     given           some         given
+        somewhere, covers_tenant      given           some         given
         allows_all_tenants_somewhere  given           some         all
         allows_anywhere               given           some         some
     """
@@ -334,9 +334,13 @@ class Permissions:
         """Returns whether the action may be allowed on a tenant in any destination, whatever its
         policy says."""
         owner, _ = split_endpoint(tenant)
-        return any(tenants.covers(tenant) for _, tenants in self._scopes[action]) or any(
+        return self.covers_tenant(action, tenant) or any(
             tenants.covers(owner) for _, tenants in self._owner_scopes.get(action, ())
         )
+
+    def covers_tenant(self, action: int, tenant: str) -> bool:
+        """Is like `somewhere`, for a name that does not stand for an additional endpoint."""
+        return any(tenants.covers(tenant) for _, tenants in self._scopes[action])
 
     def allows_all_tenants_somewhere(self, action: int) -> bool:
         """Returns whether the action is allowed for all tenants of at least one destination."""

@@ -142,7 +142,8 @@ class Option(Operation):
 
 
 class PutSettings(Operation):
-    """Replaces the settings of a tenant, or what is known of its health."""
+    """Replaces the settings of a tenant, or what is known of its health. From `features.PLANS` on,
+    the subject may be that of a tracking plan, and the row is then a `PlanRow`."""
 
     subject: Subject
     row: bytes  # empty: removes them

@@ -58,7 +58,8 @@ LEVELS = {
         "counts of dropped events by reason; filters of tenants for later events only; patterns "
         "among chosen events; limits on leases and probes that hold for any number of processes; "
         "consent categories of tenants; records and counts that follow a corrected clock; demoted "
-        "nodes; OAuth codes that are redeemed at once, and accounts with their own hosts",
+        "nodes; OAuth codes that are redeemed at once, and accounts with their own hosts; "
+        "tracking plans",
     ),
 }
 LEVEL_MIN, LEVEL_MAX = 1, 7  # the levels at which this version can work
@@ -120,6 +121,7 @@ LATER_EVENTS = 7  # rows of tenant settings of version 3, with earlier filters
 WRAPPER_NOTES = 7  # the names of the values that a sealed batch wrapper reads, in HTTP targets
 VIOLATIONS = 7  # the outcome HOLD, the rows of quarantined queues, and counts of violations
 PERMITS = 7  # Borrow and WakeBorrower, and the rank of probers in reports
+PLANS = 7  # the meta group's command 21 and its row, and the rows of `shard.plans`
 DEMOTIONS = 7  # the meta group's command 20, and its rows
 # Page tokens of SearchMessages that name an owner in the log of deliveries; older leaders would
 # skip its records.

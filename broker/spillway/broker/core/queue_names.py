@@ -48,6 +48,9 @@ TenantAndKey = NewType("TenantAndKey", bytes)
 INTERNAL_DESTINATION: Final = DestinationName(Subject(b"\2"))
 """The outbox's destination. With a route's source appended, it is that of holding queues."""
 OUTBOX: Final = QueueName(b"\2\0\0")
+PLANS: Final = DestinationName(Subject(b"\3plans"))
+"""Stands for the destination in the subject of a tracking plan, which applies to all of them. The
+control character keeps it apart from every real name."""
 UNORDERED: Final = "\1"
 PASSED_ON: Final = "\0"
 
@@ -87,6 +90,11 @@ def split_subject(subject: Subject) -> tuple[DestinationName, bytes]:
     """Is the inverse of `join_subject`."""
     destination, _, tenant = subject.partition(b"\0")
     return DestinationName(Subject(destination)), tenant
+
+
+def plan_subject(tenant: bytes) -> Subject:
+    """Returns the subject under which a tenant's tracking plan is stored."""
+    return join_subject(PLANS, tenant)
 
 
 def is_tenant(subject: Subject) -> bool:

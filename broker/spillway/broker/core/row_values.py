@@ -115,6 +115,17 @@ class PlacedRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     ahead: Number  # is added to the index of an entry, for its sequences and tokens
 
 
+class PlanRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """A tenant's tracking plan."""
+
+    version: _Version
+    digest: str
+    endpoint: bytes  # what leases carry: a serialized spillway.v1.Endpoint
+    event_count: Number
+    updated_ms: Time
+    document: bytes  # see `contract.plans.plan`; the core does not read it
+
+
 class ClockRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     """The shard's clock: the latest time of all its entries. So it never goes back."""
 

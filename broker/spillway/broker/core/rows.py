@@ -25,6 +25,7 @@ prefix of its own for each shard.
     x                       the shard's clock
     n <subject>             a tenant's settings
     o                       index of the last entry that changed settings
+    T <subject>             a tenant's tracking plan; see `shard.plans`
     L <subject>             what dispatchers share about its credentials
     a <subject>             a tenant's last attempts
     W <digest of the tenant> <subject>    its counts of violations of the tracking plan
@@ -95,6 +96,7 @@ from spillway.broker.core.row_values import KeptSharesRow as KeptSharesRow
 from spillway.broker.core.row_values import KeptSpanRow as KeptSpanRow
 from spillway.broker.core.row_values import KeptTenantRow as KeptTenantRow
 from spillway.broker.core.row_values import PlacedRow as PlacedRow
+from spillway.broker.core.row_values import PlanRow as PlanRow
 from spillway.broker.core.row_values import ProducerRow as ProducerRow
 from spillway.broker.core.row_values import QueueRow as QueueRow
 from spillway.broker.core.row_values import StatsRow as StatsRow
@@ -128,6 +130,7 @@ DEDUP_DUE: Final = b"v"
 COPIER: Final = b"c"
 SETTINGS: Final = b"n"
 SETTINGS_REVISION: Final = b"o"
+PLAN: Final = b"T"
 LOGIN: Final = b"L"
 ATTEMPTS: Final[bytes] = b"a"
 VIOLATIONS: Final = b"W"
@@ -215,6 +218,7 @@ _decoders: dict[type, Callable[[bytes], Any]] = {
         DeletedDestination,
         AccountRow,
         PlacedRow,
+        PlanRow,
     )
 }
 

@@ -125,6 +125,8 @@ class Tenancy(NamedTuple):
     requests_max: int = 0
     # Whether that number adapts to the receiver. `requests_max` is then only the default.
     requests_auto: bool = False
+    # Whether tracking plans apply here, and some tenant of the cluster has had one.
+    plans: bool = False
 
 
 # The tenancy of a destination whose tenants have no settings, and share its URL.
@@ -143,6 +145,11 @@ class SettingsSource:
         """Returns the settings of a tenant, or None while they are being
         fetched."""
         return UNSET
+
+    def with_plan(self, subject: Subject, settings: TenantSettings) -> TenantSettings | None:
+        """Returns a tenant's settings with an endpoint that names its tracking plan, if it has one.
+        Returns None while that is being fetched."""
+        return settings
 
 
 NO_SETTINGS = SettingsSource()

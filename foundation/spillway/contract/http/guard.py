@@ -37,6 +37,8 @@ SEALED_SECRETS, WRAPPER_VALUES, CUSTOMER_PARTS = (
 PLAIN_SECRETS, PLAIN_LEVEL = "plain_signing_secrets", 6
 # They lose nothing of this, either.
 BORROWED_CLIENT, BORROWED_LEVEL = "the_client_of_the_destination", 6
+# Only leases have this one, as a plan is stored apart from the endpoint.
+TRACKING_PLANS, PLANS_LEVEL = "tracking_plans", 7
 _PREFIX, _AND = "env:SPILLWAY_SECRET_UPGRADE_THE_DISPATCHER_FOR_", "_AND_"
 # Fields from that level on without which a dispatcher still sends what the receiver expects. The
 # last is CUSTOMER_PARTS.
@@ -54,7 +56,11 @@ _UNGUARDED = frozenset(
 _LEVELS = {field.name: field.level for field in FIELDS["HttpTarget"]} | {
     path.removeprefix("http."): field.level for path, field in PATHS.items()
 }
-_LEVELS_OF_NEEDS = _LEVELS | {PLAIN_SECRETS: PLAIN_LEVEL, BORROWED_CLIENT: BORROWED_LEVEL}
+_LEVELS_OF_NEEDS = _LEVELS | {
+    PLAIN_SECRETS: PLAIN_LEVEL,
+    BORROWED_CLIENT: BORROWED_LEVEL,
+    TRACKING_PLANS: PLANS_LEVEL,
+}
 
 
 def guarded_fields(http: Any) -> list[str]:

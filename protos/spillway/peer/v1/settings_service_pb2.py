@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\'spillway/peer/v1/settings_service.proto\x12\x10spillway.peer.v1\"Z\n\x13ReadSettingsRequest\x12\x32\n\x06shards\x18\x01 \x03(\x0b\x32\".spillway.peer.v1.SettingsQuestion\x12\x0f\n\x07promise\x18\x02 \x01(\x08\"E\n\x10SettingsQuestion\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x10\n\x08revision\x18\x02 \x01(\x04\x12\x10\n\x08subjects\x18\x03 \x03(\x0c\"H\n\x14ReadSettingsResponse\x12\x30\n\x06shards\x18\x01 \x03(\x0b\x32 .spillway.peer.v1.SettingsAnswer\"w\n\x0eSettingsAnswer\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x10\n\x08revision\x18\x02 \x01(\x04\x12\x0c\n\x04rows\x18\x03 \x03(\x0c\x12\x0f\n\x07\x63hanged\x18\x04 \x03(\x0c\x12\x13\n\x0b\x61ll_changed\x18\x05 \x01(\x08\x12\x10\n\x08valid_ms\x18\x06 \x01(\r\"7\n\x10\x41\x64\x64TraitsRequest\x12\x13\n\x0b\x64\x65stination\x18\x01 \x01(\t\x12\x0e\n\x06traits\x18\x02 \x01(\r\"\x13\n\x11\x41\x64\x64TraitsResponse\"a\n\x11TryFiltersRequest\x12\x0e\n\x06shards\x18\x01 \x03(\r\x12-\n\x06trials\x18\x02 \x03(\x0b\x32\x1d.spillway.peer.v1.FilterTrial\x12\r\n\x05\x65xact\x18\x03 \x01(\x08\";\n\x0b\x46ilterTrial\x12\x0f\n\x07subject\x18\x01 \x01(\x0c\x12\x0e\n\x06\x66ilter\x18\x02 \x01(\t\x12\x0b\n\x03row\x18\x03 \x01(\x0c\"E\n\x12TryFiltersResponse\x12/\n\x07results\x18\x01 \x03(\x0b\x32\x1e.spillway.peer.v1.FilterResult\"R\n\x0c\x46ilterResult\x12\x0f\n\x07waiting\x18\x01 \x01(\x04\x12\x0e\n\x06\x65nd_ms\x18\x02 \x01(\x04\x12\x10\n\x08\x65xamined\x18\x03 \x01(\x04\x12\x0f\n\x07removed\x18\x04 \x01(\x04\"4\n\x0cWrapperNotes\x12\x0e\n\x05known\x18\x90N \x01(\x08\x12\x14\n\x0bvalue_names\x18\x91N \x03(\t2\x9f\x02\n\x0fSettingsService\x12]\n\x0cReadSettings\x12%.spillway.peer.v1.ReadSettingsRequest\x1a&.spillway.peer.v1.ReadSettingsResponse\x12T\n\tAddTraits\x12\".spillway.peer.v1.AddTraitsRequest\x1a#.spillway.peer.v1.AddTraitsResponse\x12W\n\nTryFilters\x12#.spillway.peer.v1.TryFiltersRequest\x1a$.spillway.peer.v1.TryFiltersResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\'spillway/peer/v1/settings_service.proto\x12\x10spillway.peer.v1\"Z\n\x13ReadSettingsRequest\x12\x32\n\x06shards\x18\x01 \x03(\x0b\x32\".spillway.peer.v1.SettingsQuestion\x12\x0f\n\x07promise\x18\x02 \x01(\x08\"E\n\x10SettingsQuestion\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x10\n\x08revision\x18\x02 \x01(\x04\x12\x10\n\x08subjects\x18\x03 \x03(\x0c\"H\n\x14ReadSettingsResponse\x12\x30\n\x06shards\x18\x01 \x03(\x0b\x32 .spillway.peer.v1.SettingsAnswer\"w\n\x0eSettingsAnswer\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x10\n\x08revision\x18\x02 \x01(\x04\x12\x0c\n\x04rows\x18\x03 \x03(\x0c\x12\x0f\n\x07\x63hanged\x18\x04 \x03(\x0c\x12\x13\n\x0b\x61ll_changed\x18\x05 \x01(\x08\x12\x10\n\x08valid_ms\x18\x06 \x01(\r\"7\n\x10\x41\x64\x64TraitsRequest\x12\x13\n\x0b\x64\x65stination\x18\x01 \x01(\t\x12\x0e\n\x06traits\x18\x02 \x01(\r\"\x13\n\x11\x41\x64\x64TraitsResponse\"\x14\n\x12\x45nablePlansRequest\"\x15\n\x13\x45nablePlansResponse\"a\n\x11TryFiltersRequest\x12\x0e\n\x06shards\x18\x01 \x03(\r\x12-\n\x06trials\x18\x02 \x03(\x0b\x32\x1d.spillway.peer.v1.FilterTrial\x12\r\n\x05\x65xact\x18\x03 \x01(\x08\";\n\x0b\x46ilterTrial\x12\x0f\n\x07subject\x18\x01 \x01(\x0c\x12\x0e\n\x06\x66ilter\x18\x02 \x01(\t\x12\x0b\n\x03row\x18\x03 \x01(\x0c\"E\n\x12TryFiltersResponse\x12/\n\x07results\x18\x01 \x03(\x0b\x32\x1e.spillway.peer.v1.FilterResult\"R\n\x0c\x46ilterResult\x12\x0f\n\x07waiting\x18\x01 \x01(\x04\x12\x0e\n\x06\x65nd_ms\x18\x02 \x01(\x04\x12\x10\n\x08\x65xamined\x18\x03 \x01(\x04\x12\x0f\n\x07removed\x18\x04 \x01(\x04\"4\n\x0cWrapperNotes\x12\x0e\n\x05known\x18\x90N \x01(\x08\x12\x14\n\x0bvalue_names\x18\x91N \x03(\t2\xfb\x02\n\x0fSettingsService\x12]\n\x0cReadSettings\x12%.spillway.peer.v1.ReadSettingsRequest\x1a&.spillway.peer.v1.ReadSettingsResponse\x12T\n\tAddTraits\x12\".spillway.peer.v1.AddTraitsRequest\x1a#.spillway.peer.v1.AddTraitsResponse\x12Z\n\x0b\x45nablePlans\x12$.spillway.peer.v1.EnablePlansRequest\x1a%.spillway.peer.v1.EnablePlansResponse\x12W\n\nTryFilters\x12#.spillway.peer.v1.TryFiltersRequest\x1a$.spillway.peer.v1.TryFiltersResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -43,16 +43,20 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_ADDTRAITSREQUEST']._serialized_end=474
   _globals['_ADDTRAITSRESPONSE']._serialized_start=476
   _globals['_ADDTRAITSRESPONSE']._serialized_end=495
-  _globals['_TRYFILTERSREQUEST']._serialized_start=497
-  _globals['_TRYFILTERSREQUEST']._serialized_end=594
-  _globals['_FILTERTRIAL']._serialized_start=596
-  _globals['_FILTERTRIAL']._serialized_end=655
-  _globals['_TRYFILTERSRESPONSE']._serialized_start=657
-  _globals['_TRYFILTERSRESPONSE']._serialized_end=726
-  _globals['_FILTERRESULT']._serialized_start=728
-  _globals['_FILTERRESULT']._serialized_end=810
-  _globals['_WRAPPERNOTES']._serialized_start=812
-  _globals['_WRAPPERNOTES']._serialized_end=864
-  _globals['_SETTINGSSERVICE']._serialized_start=867
-  _globals['_SETTINGSSERVICE']._serialized_end=1154
+  _globals['_ENABLEPLANSREQUEST']._serialized_start=497
+  _globals['_ENABLEPLANSREQUEST']._serialized_end=517
+  _globals['_ENABLEPLANSRESPONSE']._serialized_start=519
+  _globals['_ENABLEPLANSRESPONSE']._serialized_end=540
+  _globals['_TRYFILTERSREQUEST']._serialized_start=542
+  _globals['_TRYFILTERSREQUEST']._serialized_end=639
+  _globals['_FILTERTRIAL']._serialized_start=641
+  _globals['_FILTERTRIAL']._serialized_end=700
+  _globals['_TRYFILTERSRESPONSE']._serialized_start=702
+  _globals['_TRYFILTERSRESPONSE']._serialized_end=771
+  _globals['_FILTERRESULT']._serialized_start=773
+  _globals['_FILTERRESULT']._serialized_end=855
+  _globals['_WRAPPERNOTES']._serialized_start=857
+  _globals['_WRAPPERNOTES']._serialized_end=909
+  _globals['_SETTINGSSERVICE']._serialized_start=912
+  _globals['_SETTINGSSERVICE']._serialized_end=1291
 # @@protoc_insertion_point(module_scope)

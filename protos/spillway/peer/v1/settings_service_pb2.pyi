@@ -192,6 +192,40 @@ class AddTraitsResponse(_message.Message):
 Global___AddTraitsResponse: _TypeAlias = AddTraitsResponse  # noqa: Y015
 
 @_typing.final
+class EnablePlansRequest(_message.Message):
+    """Request of EnablePlans."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EnablePlansRequest: _TypeAlias = EnablePlansRequest  # noqa: Y015
+
+@_typing.final
+class EnablePlansResponse(_message.Message):
+    """Response of EnablePlans."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EnablePlansResponse: _TypeAlias = EnablePlansResponse  # noqa: Y015
+
+@_typing.final
 class TryFiltersRequest(_message.Message):
     """Request of TryFilters."""
 

@@ -45,6 +45,11 @@ class SettingsServiceStub:
                 request_serializer=spillway_dot_peer_dot_v1_dot_settings__service__pb2.AddTraitsRequest.SerializeToString,
                 response_deserializer=spillway_dot_peer_dot_v1_dot_settings__service__pb2.AddTraitsResponse.FromString,
                 _registered_method=True)
+        self.EnablePlans = channel.unary_unary(
+                '/spillway.peer.v1.SettingsService/EnablePlans',
+                request_serializer=spillway_dot_peer_dot_v1_dot_settings__service__pb2.EnablePlansRequest.SerializeToString,
+                response_deserializer=spillway_dot_peer_dot_v1_dot_settings__service__pb2.EnablePlansResponse.FromString,
+                _registered_method=True)
         self.TryFilters = channel.unary_unary(
                 '/spillway.peer.v1.SettingsService/TryFilters',
                 request_serializer=spillway_dot_peer_dot_v1_dot_settings__service__pb2.TryFiltersRequest.SerializeToString,
@@ -70,6 +75,13 @@ class SettingsServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def EnablePlans(self, request, context):
+        """Notes at the meta group's leader that a tenant gets a tracking plan. Since 0.7.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def TryFilters(self, request, context):
         """Tries filters that are not stored yet on the waiting messages of tenants. Since 0.7.0.
         """
@@ -89,6 +101,11 @@ def add_SettingsServiceServicer_to_server(servicer, server):
                     servicer.AddTraits,
                     request_deserializer=spillway_dot_peer_dot_v1_dot_settings__service__pb2.AddTraitsRequest.FromString,
                     response_serializer=spillway_dot_peer_dot_v1_dot_settings__service__pb2.AddTraitsResponse.SerializeToString,
+            ),
+            'EnablePlans': grpc.unary_unary_rpc_method_handler(
+                    servicer.EnablePlans,
+                    request_deserializer=spillway_dot_peer_dot_v1_dot_settings__service__pb2.EnablePlansRequest.FromString,
+                    response_serializer=spillway_dot_peer_dot_v1_dot_settings__service__pb2.EnablePlansResponse.SerializeToString,
             ),
             'TryFilters': grpc.unary_unary_rpc_method_handler(
                     servicer.TryFilters,
@@ -151,6 +168,33 @@ class SettingsService:
             '/spillway.peer.v1.SettingsService/AddTraits',
             spillway_dot_peer_dot_v1_dot_settings__service__pb2.AddTraitsRequest.SerializeToString,
             spillway_dot_peer_dot_v1_dot_settings__service__pb2.AddTraitsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def EnablePlans(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.peer.v1.SettingsService/EnablePlans',
+            spillway_dot_peer_dot_v1_dot_settings__service__pb2.EnablePlansRequest.SerializeToString,
+            spillway_dot_peer_dot_v1_dot_settings__service__pb2.EnablePlansResponse.FromString,
             options,
             channel_credentials,
             insecure,

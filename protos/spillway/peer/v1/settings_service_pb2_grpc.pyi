@@ -37,6 +37,8 @@ class SettingsServiceStub:
     """Returns settings from the shards that this node leads, and which others have changed there."""
     AddTraits: _grpc.UnaryUnaryMultiCallable[_settings_service_pb2.AddTraitsRequest, _settings_service_pb2.AddTraitsResponse]
     """Notes in a destination what kinds of settings its tenants have. For the meta group's leader."""
+    EnablePlans: _grpc.UnaryUnaryMultiCallable[_settings_service_pb2.EnablePlansRequest, _settings_service_pb2.EnablePlansResponse]
+    """Notes at the meta group's leader that a tenant gets a tracking plan. Since 0.7.0."""
     TryFilters: _grpc.UnaryUnaryMultiCallable[_settings_service_pb2.TryFiltersRequest, _settings_service_pb2.TryFiltersResponse]
     """Tries filters that are not stored yet on the waiting messages of tenants. Since 0.7.0."""
 
@@ -49,6 +51,8 @@ class SettingsServiceAsyncStub(SettingsServiceStub):
     """Returns settings from the shards that this node leads, and which others have changed there."""
     AddTraits: _aio.UnaryUnaryMultiCallable[_settings_service_pb2.AddTraitsRequest, _settings_service_pb2.AddTraitsResponse]  # type: ignore[assignment]
     """Notes in a destination what kinds of settings its tenants have. For the meta group's leader."""
+    EnablePlans: _aio.UnaryUnaryMultiCallable[_settings_service_pb2.EnablePlansRequest, _settings_service_pb2.EnablePlansResponse]  # type: ignore[assignment]
+    """Notes at the meta group's leader that a tenant gets a tracking plan. Since 0.7.0."""
     TryFilters: _aio.UnaryUnaryMultiCallable[_settings_service_pb2.TryFiltersRequest, _settings_service_pb2.TryFiltersResponse]  # type: ignore[assignment]
     """Tries filters that are not stored yet on the waiting messages of tenants. Since 0.7.0."""
 
@@ -70,6 +74,14 @@ class SettingsServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_settings_service_pb2.AddTraitsResponse, _abc.Awaitable[_settings_service_pb2.AddTraitsResponse]]:
         """Notes in a destination what kinds of settings its tenants have. For the meta group's leader."""
+
+    @_abc_1.abstractmethod
+    def EnablePlans(
+        self,
+        request: _settings_service_pb2.EnablePlansRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_settings_service_pb2.EnablePlansResponse, _abc.Awaitable[_settings_service_pb2.EnablePlansResponse]]:
+        """Notes at the meta group's leader that a tenant gets a tracking plan. Since 0.7.0."""
 
     @_abc_1.abstractmethod
     def TryFilters(

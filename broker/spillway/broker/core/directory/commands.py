@@ -189,6 +189,10 @@ class PutDemotion(BaseCommand, tag=20):
     demotion: Demotion
 
 
+class EnablePlans(BaseCommand, tag=21):
+    """Makes all processes look for tracking plans from now on."""
+
+
 Command = (
     PutV1
     | PutV2
@@ -209,8 +213,9 @@ Command = (
     | ExpireLinks
     | Move
     | PutDemotion
+    | EnablePlans
 )
-_KINDS = range(1, 21)  # the tags of the commands that this version reads
+_KINDS = range(1, 22)  # the tags of the commands that this version reads
 
 
 class Change(msgspec.Struct):

@@ -43,6 +43,7 @@ from spillway.broker.core.directory.commands import (
     DropMember,
     DropRoute,
     DropToken,
+    EnablePlans,
     ExpireLinks,
     Move,
     PlaceShards,
@@ -68,6 +69,7 @@ from spillway.broker.core.directory.records import (
     Member,
     MoveRecord,
     OperatorStop,
+    PlansEnabled,
     Record,
     Route,
     decode_record,
@@ -149,6 +151,8 @@ class Directory:
         # The nodes that should have each shard's replicas. This is not about tenants' home shards.
         self.homes: dict[int, Home] = {}
         self.level = LEVEL_MIN
+        self.has_plans = False
+        """Whether some tenant has had a tracking plan."""
         self.identity: Identity | None = None
         self.tokens: dict[str, Token] = {}
         self.token_ids: list[str] = []
@@ -286,6 +290,8 @@ class Directory:
                 self.tokens[record.token_id] = record
                 # ListTokens pages through this list, and looks each id up in `tokens`.
                 insort(self.token_ids, record.token_id)
+            case PlansEnabled():
+                self.has_plans = True
             case Level():
                 self.level = record.level
             case Identity():
@@ -341,6 +347,8 @@ class Directory:
                 self._put_demotion(command.demotion, change, rows)
             case PlaceShards():
                 self._place_shards(command, index, change, rows)
+            case EnablePlans():
+                self._put(PlansEnabled(index), rows)
             case Raise():
                 self._raise(command, index, change, rows)
             case PutToken():

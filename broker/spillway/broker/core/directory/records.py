@@ -321,6 +321,12 @@ class Level(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
     revision: Number
 
 
+class PlansEnabled(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag=1):
+    """Says that some tenant has had a tracking plan. Until then, no process looks for one."""
+
+    revision: Number
+
+
 class Identity(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag=1):
     """Identifies the cluster, as another one may have the same name."""
 
@@ -354,6 +360,7 @@ Record = (
     | ColocationRecord
     | MoveRecord
     | Demotion
+    | PlansEnabled
 )
 
 # Rows
@@ -367,6 +374,7 @@ _ROUTE, _OPERATOR_STOP, _MEMBER, _HOME, _TOKEN = b"\x01r", b"\x01h", b"\x01n", b
 _LEVEL, _IDENTITY, _LINK, _COLOCATED, _MOVING = b"\x01l", b"\x01i", b"\x01k", b"\x01c", b"\x01m"
 # A node's id follows, as after _MEMBER.
 _DEMOTION = b"\x01d"
+_PLANS_ENABLED = b"\x01p"  # the whole key
 _DESTINATION_NEWEST, _ROUTE_NEWEST, _TOKEN_NEWEST = 3, 2, 2  # the newest shapes that are read
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -383,6 +391,7 @@ _DECODERS: dict[bytes, Callable[[bytes], Record | RouteV1]] = {
     _COLOCATED: msgspec.msgpack.Decoder(ColocationRecord).decode,
     _MOVING: msgspec.msgpack.Decoder(MoveRecord).decode,
     _DEMOTION: msgspec.msgpack.Decoder(Demotion).decode,
+    _PLANS_ENABLED: msgspec.msgpack.Decoder(PlansEnabled).decode,
 }
 
 
@@ -409,6 +418,8 @@ def key_of(record: Record) -> bytes:
             return _COLOCATED + record.destination
         case MoveRecord():
             return _MOVING
+        case PlansEnabled():
+            return _PLANS_ENABLED
         case Level():
             return _LEVEL
         case Identity():

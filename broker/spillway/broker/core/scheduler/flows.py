@@ -240,6 +240,9 @@ class Tenant(FlowAccount):
             if destination.tenancy.traits
             else UNSET
         )
+        if settings is not None and destination.tenancy.plans:
+            subject = join_subject(destination.name, self.name)
+            settings = destination.source.with_plan(subject, settings)
         # `Granter` takes the tenant's filter from here, and each `Pick` the endpoint that goes to
         # the dispatcher.
         self.settings = settings or UNSET

@@ -27,6 +27,7 @@ from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.producers import Producers
 from spillway.broker.core.queue import Queue
 from spillway.broker.core.queue_names import (
+    PLANS,
     DestinationName,
     QueueName,
     Subject,
@@ -58,6 +59,7 @@ from spillway.broker.core.shard.leases import Leases
 from spillway.broker.core.shard.logins import StoredLogins
 from spillway.broker.core.shard.maintenance import Maintenance
 from spillway.broker.core.shard.overlay import SharedOverlay
+from spillway.broker.core.shard.plans import StoredPlans
 from spillway.broker.core.shard.queues import Queues
 from spillway.broker.core.shard.routed.copiers import Copiers
 from spillway.broker.core.shard.routed.copy_writer import CopyWriter
@@ -116,6 +118,7 @@ class Shard:
         # second overlay, which stays small.
         self._indexes = SharedOverlay()
         self.settings = StoredSettings(self._overlay)
+        self.plans = StoredPlans(self._overlay)
         self.logins = StoredLogins(self._overlay)
         self.attempts = Attempts(self._overlay)
         self.violations = StoredViolations(self._overlay)
@@ -169,6 +172,7 @@ class Shard:
             # Loading the kept messages reads from `_overlay`, so they come after it.
             self.kept,
             self.settings,
+            self.plans,
             self.logins,
             self.health,
             self.log,
@@ -421,7 +425,9 @@ class Shard:
     def _apply_notes(self, index: int, notes: Notes, version: int) -> None:
         """Applies the notes that follow the entry's other operations, except for erasures."""
         for put in notes.settings:
-            self.settings.put(index, put.subject, put.row)
+            is_plan = destination_of(put.subject) == PLANS
+            row = self.plans.put(put.subject, put.row) if is_plan else put.row
+            self.settings.put(index, put.subject, row)
             if not put.row:
                 # A tenant's credentials must not outlive its settings.
                 self.logins.remove(put.subject)

@@ -15,7 +15,7 @@ from contextlib import suppress
 
 from msgspec.structs import astuple
 from spillway.broker.core import directory, features
-from spillway.broker.core.access import ADMIN, Link, Token, TokenV2
+from spillway.broker.core.access import ADMIN, EVENTS, Link, Token, TokenV2
 from spillway.broker.core.directory import (
     Change,
     Command,
@@ -131,19 +131,19 @@ class MetaRuntime:
         is down closes only its own tenant's gate.
         """
         definition = self.directory.destinations.get(destination.decode())
-        if (
-            definition is not None
-            and definition.http is not None
-            and definition.http.url_per_tenant
-        ):
+        if definition is None:
+            return UNIFORM
+        plans = (
+            self.directory.has_plans and definition.http is not None and definition.name != EVENTS
+        )
+        if definition.http is not None and definition.http.url_per_tenant:
             return Tenancy(
                 definition.traits | URLS,
                 definition.http.concurrency_max or CONCURRENCY,
                 definition.http.concurrency_auto,
+                plans,
             )
-        return (
-            Tenancy(definition.traits) if definition is not None and definition.traits else UNIFORM
-        )
+        return Tenancy(definition.traits, plans=plans) if definition.traits or plans else UNIFORM
 
     def revision_of(self, destination: DestinationName) -> int:
         """Returns the revision of a destination; 0 if it is not known here.
@@ -215,6 +215,12 @@ class MetaRuntime:
                     etag=known.revision,
                 )
         raise NotFound("destination", f"destination {name!r} does not exist")
+
+    async def enable_plans(self) -> None:
+        """Makes all processes look for tracking plans. Raises Unavailable."""
+        self.require(features.PLANS)
+        if not self.directory.has_plans:
+            await self._change(lambda number: directory.EnablePlans(self.node_id, number))
 
     async def drop(self, name: str, etag: int) -> None:
         """Removes a destination. Raises NotFound, EtagMismatch, RequestError if a route leads to

@@ -12,9 +12,16 @@ import asyncio
 from typing import Final
 
 from spillway.broker.core.policy import Policy
-from spillway.broker.core.queue_names import DestinationName, QueueName, Subject
+from spillway.broker.core.queue_names import (
+    DestinationName,
+    QueueName,
+    Subject,
+    destination_of,
+    tenant_subject_of,
+)
 from spillway.broker.core.scheduler import Pick, Scheduler
 from spillway.broker.core.scheduler.demands import LEASE_BYTES
+from spillway.broker.core.tenant_settings import UNSET
 from spillway.broker.runtime.base.calls import Expansions
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.lease_buffers import LeaseStreams, is_over, stream_of
@@ -358,6 +365,9 @@ class Granter:
             for name, not_before in shard.inherited_queues:
                 if not_before > now:
                     self._timers.add(not_before, shard.number, name)
+                    # A plan may hold this queue. Asking for it makes the cache notice its change.
+                    if self._context.tenancy(destination_of(name)).plans:
+                        self._scheduler.settings.with_plan(tenant_subject_of(name), UNSET)
                 else:
                     work_left -= shard.schedule_inherited(name)
                 work_left -= 1
@@ -381,9 +391,12 @@ class Granter:
         # Pauses and their ends take effect only through this call.
         operator_stop_count = self._gates.follow_operators()
         policies = {}
-        for name in self._scheduler.destinations:
+        for name, flow in self._scheduler.destinations.items():
             policy = policies[name] = self._context.policy(name)
-            if self._policies.get(name) is not policy:
+            # The cluster's first tracking plan changes no policy.
+            if self._policies.get(name) is not policy or (
+                not flow.tenancy.plans and self._context.tenancy(name).plans
+            ):
                 # The scheduler keeps its own copy of limits and weights, and dispatchers keep one
                 # of the destination's settings.
                 self._scheduler.policy_changed(name)

@@ -11,6 +11,8 @@ fetches the settings when it first needs them. The reader chooses how fresh they
 Each kind has its own cache for each shard, and its own calls. They cannot share them: a response
 without a lease may come from a deposed leader, and a lease has costs that deliveries need not
 cause: changes must wait for its end, and an idle shard must commit a barrier for it.
+
+The digest of a tracking plan is followed like settings, under the subject of that plan.
 """
 
 from __future__ import annotations
@@ -23,14 +25,17 @@ from contextlib import suppress
 from itertools import islice
 
 import grpc
+from msgspec.structs import replace
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.policy import owner_of, suffixes_of
 from spillway.broker.core.queue_names import (
+    PLANS,
     DestinationName,
     Subject,
     destination_of,
     join_subject,
     may_be_endpoint,
+    plan_subject,
     tenant_of,
     with_endpoint,
 )
@@ -203,6 +208,8 @@ class TenantCache(SettingsSource):
         self._lease_ends = False
         # Tenants with a new endpoint, whose backoffs are still to be ended.
         self._mended: set[Subject] = set()
+        # By the subject of a plan, the subjects that have asked for it and may still have work.
+        self._plan_readers: defaultdict[Subject, set[Subject]] = defaultdict(set)
 
     def tenancy(self, destination: DestinationName) -> Tenancy:
         """Returns what the directory says about the settings of a destination's tenants."""
@@ -221,6 +228,21 @@ class TenantCache(SettingsSource):
             return settings
         inherited = self._own(join_subject(destination, owner.encode()))
         return None if inherited is None else settings.under(inherited)
+
+    def with_plan(self, subject: Subject, settings: TenantSettings) -> TenantSettings | None:
+        """See SettingsSource. An additional endpoint has the plan of its tenant."""
+        if self._context.has_only_events(subject):
+            return settings
+        owner = tenant_of(subject)
+        if may_be_endpoint(subject):
+            owner = owner_of(self._context.policy(destination_of(subject)), owner.decode()).encode()
+        stored_as = plan_subject(owner)
+        self._plan_readers[stored_as].add(subject)
+        if (plan := self._own(stored_as)) is None:
+            return None
+        if not plan.endpoint:
+            return settings
+        return replace(settings, endpoint=settings.endpoint + plan.endpoint)
 
     def _own(self, subject: Subject) -> TenantSettings | None:
         """Returns a subject's own settings. Unknown ones are read at once from a led shard, and
@@ -455,7 +477,7 @@ class TenantCache(SettingsSource):
             cache.known[subject] = new
             del cache.wanted[subject]
             if new != old:
-                for endpoint in self._with_endpoints(subject):
+                for endpoint in self._affected_by(subject):
                     # The scheduler keeps its own copy of a tenant's settings, and blocks a tenant
                     # while they are unknown. Without this, it would keep the old ones, or leave the
                     # tenant waiting.
@@ -463,27 +485,36 @@ class TenantCache(SettingsSource):
                 # An unblocked tenant gets its leases only in a turn, and an idle process has none
                 # due.
                 self._shards.take_turn()
-            # The tenant has a new endpoint, or was enabled or disabled. Earlier failures say
-            # nothing now, so its messages need not wait for their gate or their backoff.
+            # The tenant has a new endpoint or plan, or was enabled or disabled. Earlier failures
+            # say nothing now, so its messages need not wait for their gate or their backoff.
             if old is not None and (new.endpoint, new.disabled_ms) != (
                 old.endpoint,
                 old.disabled_ms,
             ):
-                if subject in self._gates.failed:
-                    self._gates.open(subject)
-                if self._shards.delayed(subject):
-                    self._mended.add(subject)
-                    self._news.set()
+                for changed in sorted(self._plan_readers.get(subject, [subject])):
+                    self._retry_now(changed)
 
-    def _with_endpoints(self, subject: Subject) -> list[Subject]:
-        """Returns a tenant, and the additional endpoints that inherit from it."""
+    def _retry_now(self, subject: Subject) -> None:
+        if subject in self._gates.failed:
+            self._gates.open(subject)
+        if self._shards.delayed(subject):
+            self._mended.add(subject)
+            self._news.set()
+
+    def _affected_by(self, subject: Subject) -> list[Subject]:
+        """Returns a tenant, and the additional endpoints that inherit from it. For a plan, returns
+        the subjects that it applies to."""
+        if destination_of(subject) == PLANS:
+            return sorted(self._plan_readers.get(subject, ()))
         policy = self._context.policy(destination_of(subject))
         return [subject, *(with_endpoint(subject, suffix) for suffix in suffixes_of(policy))]
 
     def _has_work(self, subject: Subject) -> bool:
-        return any(
-            self._scheduler.known_tenant(endpoint) is not None or self._shards.delayed(endpoint) > 0
-            for endpoint in self._with_endpoints(subject)
+        return any(map(self._is_busy, self._affected_by(subject)))
+
+    def _is_busy(self, subject: Subject) -> bool:
+        return (
+            self._scheduler.known_tenant(subject) is not None or self._shards.delayed(subject) > 0
         )
 
     def _tidy(self) -> None:
@@ -493,6 +524,9 @@ class TenantCache(SettingsSource):
         for number, cache in self._followed.items():
             if now - cache.tidied_at > FORGET_SECONDS and not cache.asking:
                 cache.tidied_at = now
+                for subject in (*cache.known, *cache.wanted) if self._plan_readers else ():
+                    if busy := set(filter(self._is_busy, self._plan_readers.pop(subject, ()))):
+                        self._plan_readers[subject] = busy
                 cache.known = {
                     subject: settings
                     for subject, settings in cache.known.items()

@@ -17,6 +17,7 @@ from spillway.broker.core.shard import Effects, Shard
 from spillway.broker.core.urgency import NONE, NOW, Urgency
 from spillway.broker.runtime.base.lease_buffers import LeaseBuffer
 from spillway.broker.runtime.base.lease_frames import extend_run, run_parts
+from spillway.broker.runtime.base.plan_leases import PLAN_GUARD, PLAN_IGNORED
 from spillway.broker.runtime.base.tracing import TracedLeases
 from spillway.broker.runtime.replica.bundle import Bundle
 from spillway.broker.runtime.replica.entry_source import EntrySource, Proposal
@@ -101,9 +102,11 @@ class PendingGrants(EntrySource):
                 # Without this, the lease would not expire, and the scheduler would never hear of
                 # its end.
                 self._leases.granted(queue, pick)
+                if pick.endpoint and self._would_ignore_plan(pick, queue):
+                    self._withhold(pick, queue)
                 # The lease is committed, so without a release its queue would be blocked until it
                 # expires.
-                if not self.deliver(pick, queue):
+                elif not self.deliver(pick, queue):
                     self._settlements.release(queue.token)
                 continue
 
@@ -113,6 +116,24 @@ class PendingGrants(EntrySource):
             remaining = self._state.queues.get(pick.queue)
             if remaining is not None and not remaining.token:
                 self._scheduler.add(pick.queue)
+
+    def _would_ignore_plan(self, pick: Pick, queue: Queue) -> bool:
+        """Returns whether a consumer would not learn of its tenant's tracking plan. Dispatchers
+        before 0.4 are such, and look like any other consumer. The loader asks for plans itself."""
+        sink = pick.consumer.sink
+        return (
+            isinstance(sink, LeaseBuffer)
+            and not sink.endpoints
+            and pick.endpoint.endswith(PLAN_GUARD)
+            and not self._context.is_warehouse(queue.counters.name.decode())
+        )
+
+    def _withhold(self, pick: Pick, queue: Queue) -> None:
+        """Parks a lease's tenant, and lets the consumer use its credit for other tenants."""
+        self._settlements.release(queue.token, PLAN_IGNORED)
+        self._scheduler.credit(pick.consumer, pick.credit, pick.bytes)
+        if isinstance(pick.bundle, Bundle):
+            pick.bundle.count_one()
 
     def reserve_stored(self, predicted: Container[QueueName]) -> None:
         """Reserves the queues that were picked before they existed, so that none is picked

@@ -49,6 +49,7 @@ from spillway.broker.runtime.replica.leases import LeaseTracker
 from spillway.broker.runtime.replica.maintenance import ExpiryScan, PendingMaintenance
 from spillway.broker.runtime.replica.message_ages import MessageAges
 from spillway.broker.runtime.replica.outbox_copier import Copier
+from spillway.broker.runtime.replica.plans import PlanChanges
 from spillway.broker.runtime.replica.process_parts import ProcessParts
 from spillway.broker.runtime.replica.records import PendingRecords
 from spillway.broker.runtime.replica.scheduler_feed import SchedulerFeed
@@ -126,6 +127,7 @@ class Leader:
             self._outbox_trimmed,
         )
         # This proposes what the shard stores beside its queues, such as tenant settings.
+        self.plans = PlanChanges()
         self.side_rows = SideRows(state, context)
         self.erasures = PendingErasures(
             state, context.policy, context.has_only_events, context.sent_names
@@ -171,6 +173,7 @@ class Leader:
             self._gate_openings,
             self.grants,
             self.leases,
+            self.plans,
         ]
 
         self.inherited_queues: Iterator[tuple[QueueName, int]] = state.ready_queues(

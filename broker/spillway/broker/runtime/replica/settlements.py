@@ -408,8 +408,9 @@ class PendingSettlements(EntrySource):
         if meters is not None and call.asked:
             meters.stale += 1
 
-    def release(self, token: int) -> None:
-        """Gives back a lease that never reached its consumer, without counting an attempt.
+    def release(self, token: int, parked_for: str = "") -> None:
+        """Gives back a lease that never reached its consumer, without counting an attempt. With a
+        reason in `parked_for`, this also closes the tenant's gate.
 
         The caller must see to it that the shard gets a turn.
         """
@@ -423,9 +424,9 @@ class PendingSettlements(EntrySource):
                 index=0,
                 token=token,
                 sequence=queue.front[0].sequence,
-                outcome=e.RELEASE,
+                outcome=e.THROTTLED if parked_for else e.RELEASE,
                 delay_ms=-1,
-                reason="",
+                reason=parked_for,
             )
 
 

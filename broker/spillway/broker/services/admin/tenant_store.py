@@ -28,7 +28,7 @@ from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
 from spillway.contract.hashing import shard_of_tenant
 from spillway.contract.limits import TENANTS_PER_REQUEST_MAX
-from spillway.peer.v1.settings_service_pb2 import AddTraitsRequest
+from spillway.peer.v1.settings_service_pb2 import AddTraitsRequest, EnablePlansRequest
 
 # Another leader gets longer than for other calls, because it may wait for settings leases to end.
 CHANGE_SECONDS = 3 * CALL_SECONDS
@@ -86,6 +86,17 @@ class TenantStore:
                     for name, bits in chunk
                 )
             )
+        if link is not None or not self._shards.leads_alone():
+            await asyncio.sleep(SPREAD_SECONDS)
+
+    async def enable_plans(self) -> None:
+        """Does for the cluster's first tracking plan what `add_traits` does for settings."""
+        if self._meta_leader.meta.directory.has_plans or self._shards.peer:
+            return
+        if (link := await self._meta_leader.link()) is None:
+            await self._meta_leader.meta.enable_plans()
+        else:
+            await link.settings.EnablePlans(EnablePlansRequest(), timeout=CALL_SECONDS)
         if link is not None or not self._shards.leads_alone():
             await asyncio.sleep(SPREAD_SECONDS)
 

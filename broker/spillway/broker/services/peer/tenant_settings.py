@@ -35,7 +35,7 @@ class SettingsService(SettingsServiceServicer):
         # This turns the handlers' errors into gRPC statuses, and checks no permissions. Without it,
         # the calling node would get UNKNOWN in place of UNAVAILABLE, and would not know that it may
         # ask again.
-        guard(self, "ReadSettings", "AddTraits", "TryFilters")
+        guard(self, "ReadSettings", "AddTraits", "EnablePlans", "TryFilters")
 
     async def ReadSettings(
         self, request: pb.ReadSettingsRequest, context: Any
@@ -58,6 +58,13 @@ class SettingsService(SettingsServiceServicer):
             request.destination, count("traits", request.traits, ALL_TRAITS)
         )
         return pb.AddTraitsResponse()
+
+    async def EnablePlans(
+        self, request: pb.EnablePlansRequest, context: Any
+    ) -> pb.EnablePlansResponse:
+        """Notes in the directory that processes must look for tracking plans."""
+        await self._meta.enable_plans()
+        return pb.EnablePlansResponse()
 
     async def TryFilters(
         self, request: pb.TryFiltersRequest, context: Any

@@ -59,6 +59,9 @@ def parse_tenant(
         and (size := clear_message_size(tenant)) > TENANT_BYTES_MAX
     ):
         raise RequestError(field, f"has {size} bytes; at most {TENANT_BYTES_MAX} are allowed")
+    for name in ("plan_digest", "plan_tenant"):
+        if getattr(tenant.http, name):
+            raise RequestError(f"{field}.http.{name}", "cannot be set; store the plan with SetPlan")
     check_endpoint(
         f"{field}.http", checked(f"{field}.http", tenant.http), needs_url=False, warehouse=warehouse
     )

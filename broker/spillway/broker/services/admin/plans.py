@@ -1,0 +1,242 @@
+"""Serves the calls that store and read tracking plans. Nodes never check an event against one.
+
+The node that the client asks checks the schemas and the caller's permission. The leader of the
+plan's home shard compares and stores it; see `core.shard.plans`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+from spillway.broker.core import features, rows
+from spillway.broker.core.access import ADMIN, ANY, LEASE, READ
+from spillway.broker.core.queue_names import PLANS, Subject, plan_subject, tenant_of
+from spillway.broker.errors import EtagMismatch, RequestError
+from spillway.broker.runtime.base.admission import CHECKS
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.base.plan_leases import plan_endpoint
+from spillway.broker.runtime.peers.tenant_cache import TenantCache
+from spillway.broker.runtime.replica.leader import Leader
+from spillway.broker.services.admin.tenant_store import CHANGE_SECONDS, TenantStore
+from spillway.broker.services.auth.access import denied
+from spillway.broker.services.auth.audit import note
+from spillway.broker.services.rpc.fields import check_name
+from spillway.broker.services.rpc.local_shards import LocalShards
+from spillway.broker.services.rpc.meta_leader import MetaLeader
+from spillway.broker.services.rpc.pages import page_size, shard_position, shard_token
+from spillway.broker.services.rpc.principal import current
+from spillway.broker.services.rpc.shard_leaders import ShardLeaders
+from spillway.contract.hashing import shard_of_tenant
+from spillway.contract.plans.checker import check_schemas
+from spillway.contract.plans.plan import Plan, parse_plan
+from spillway.v1 import plans_pb2 as pb
+
+NO_PLAN = "none"  # the etag of a tenant without a plan
+DIGEST_CHARACTERS = 32  # of a SHA-256; each lease carries them
+# A page of ListPlans ends once it has read this much, because documents lie in the same rows.
+PAGE_READ_BYTES_MAX = 16 << 20
+
+
+class PlanHandlers:
+    """Sets, gets, deletes and lists plans at the leaders of their home shards."""
+
+    def __init__(
+        self,
+        context: Context,
+        meta_leader: MetaLeader,
+        shards: ShardLeaders,
+        store: TenantStore,
+        cache: TenantCache,
+    ) -> None:
+        self._context = context
+        self._meta_leader = meta_leader
+        self._shards = shards
+        self._store = store
+        self._cache = cache
+
+    async def SetPlan(self, request: pb.SetPlanRequest, context: Any) -> pb.SetPlanResponse:
+        """See admin_service.proto."""
+        subject, number = self._home(request.tenant)
+        self._meta_leader.meta.require(features.PLANS, "tracking plans: ")
+        plan, document = await self._checked(request.document)
+        if not request.validate_only:
+            await self._store.enable_plans()
+        response = await self._shards.forward(number, request, pb.SetPlanResponse, CHANGE_SECONDS)
+        if response is None:
+            response = await self._set_here(request, subject, number, plan, document)
+        note(digest=response.digest, differences=list(response.differences))
+        return response
+
+    async def _checked(self, text: str) -> tuple[Plan, bytes]:
+        """Returns a plan, and its document without white space. Raises RequestError."""
+        spare_time = self._context.spare_time
+        try:
+            async with spare_time.page(account=CHECKS):
+                given = text.lstrip("\ufeff").encode()
+                plan = parse_plan(given)
+                document = msgspec.json.format(given, indent=-1)
+            if not self._shards.peer:
+                await spare_time.finish(check_schemas(plan), CHECKS)
+        except ValueError as error:
+            raise RequestError("document", str(error)) from None
+        return plan, document
+
+    async def _set_here(
+        self, request: pb.SetPlanRequest, subject: Subject, number: int, plan: Plan, document: bytes
+    ) -> pb.SetPlanResponse:
+        digest = hashlib.sha256(document).hexdigest()[:DIGEST_CHARACTERS]
+        shard = await self._proven(number)
+        # Nothing may be awaited from here to the proposal, or two calls could pass with one etag.
+        shard.plans.check_settled(subject)
+        old = shard.state.plans.get(subject)
+        etag = NO_PLAN if old is None else old.digest
+        response = pb.SetPlanResponse(digest=digest, created=old is None)
+        # This may be a retry of a call whose response was lost, so its etag is not compared.
+        if etag == digest:
+            return response
+        if request.etag not in ("", etag):
+            raise EtagMismatch("etag", "is not that of the tenant's present plan; read it again")
+        if not request.validate_only:
+            row = rows.PlanRow(
+                rows.VERSION,
+                digest,
+                plan_endpoint(request.tenant, digest),
+                len(plan.events),
+                self._context.now_ms(),
+                document,
+            )
+            await self._put(shard, subject, rows.encode_row(row))
+        before = Plan() if old is None else parse_plan(old.document)
+        response.differences.extend(
+            [line async for line in self._shards.sliced(_differences(before, plan)) if line]
+        )
+        return response
+
+    async def DeletePlan(
+        self, request: pb.DeletePlanRequest, context: Any
+    ) -> pb.DeletePlanResponse:
+        """See admin_service.proto."""
+        subject, number = self._home(request.tenant)
+        self._meta_leader.meta.require(features.PLANS, "tracking plans: ")
+        response = await self._shards.forward(number, request, pb.DeletePlanResponse)
+        if response is None:
+            shard = await self._proven(number)
+            shard.plans.check_settled(subject)
+            response = pb.DeletePlanResponse(deleted=bool(shard.state.settings.get(subject)))
+            if response.deleted:
+                await self._put(shard, subject, b"")
+        note(deleted=response.deleted)
+        return response
+
+    async def GetPlan(self, request: pb.GetPlanRequest, context: Any) -> pb.GetPlanResponse:
+        """See admin_service.proto."""
+        await self._authorize(request)
+        subject, number = self._home(request.tenant)
+        # This node's directory may be behind a lease, so it cannot say that there is no plan.
+        response = await self._shards.forward(number, request, pb.GetPlanResponse)
+        if response is not None:
+            return response
+        row = (await self._proven(number)).state.plans.get(subject)
+        if row is None:
+            return pb.GetPlanResponse()
+        response = pb.GetPlanResponse(plan=_summary(subject, row))
+        response.plan.document = row.document.decode()
+        return response
+
+    async def _authorize(self, request: pb.GetPlanRequest) -> None:
+        """Raises PermissionDenied unless the caller may read the tenant, or deliver its events."""
+        permissions = current().permissions
+        if permissions is None or permissions.covers_tenant(READ, request.tenant):
+            return
+        name = request.destination
+        if name and (permissions.allows(LEASE, name) or permissions.allows(ADMIN, name)):
+            await self._meta_leader.known("destination", name)
+            destination = self._meta_leader.meta.get(name)
+            # Plans do not apply to other destinations, so their consumers have no use for one.
+            if destination is None or destination.http is not None:
+                return
+        raise denied(current(), "read or admin", name or ANY, request.tenant)
+
+    async def ListPlans(self, request: pb.ListPlansRequest, context: Any) -> pb.ListPlansResponse:
+        """See admin_service.proto."""
+        # There are no plans below this level, and older leaders do not know the call.
+        if not self._context.feature(features.PLANS):
+            return pb.ListPlansResponse()
+        return await self._shards.list_in_turn(self.ListPlansHere, request, "plans")
+
+    async def ListPlansHere(
+        self, request: pb.ListPlansRequest, local: LocalShards
+    ) -> pb.ListPlansResponse:
+        """Returns a page of the shard that the page token names. It may be empty."""
+        size = page_size(request.page_size)
+        number, after = shard_position(request.page_token, self._shards.count)
+        await self._shards.find(number)
+        response = pb.ListPlansResponse()
+        subject, bytes_read = Subject(after), 0
+        while len(response.plans) < size and bytes_read < PAGE_READ_BYTES_MAX:
+            async with self._shards.page():
+                state = self._shards.led_here(number).state
+                if (found := next(state.settings.after(PLANS, subject), None)) is None:
+                    if number < self._shards.count:
+                        response.next_page_token = shard_token(number + 1)
+                    return response
+                subject, _ = found
+                row = state.plans.get(subject)
+            assert row is not None
+            response.plans.append(_summary(subject, row))
+            bytes_read += len(row.document)
+        response.next_page_token = shard_token(number, subject)
+        return response
+
+    def _home(self, tenant: str) -> tuple[Subject, int]:
+        """Returns the subject of a tenant's plan, and its shard. Raises RequestError."""
+        check_name("tenant", tenant, empty=True)
+        subject = plan_subject(tenant.encode())
+        return subject, shard_of_tenant(subject, self._shards.count)
+
+    async def _proven(self, number: int) -> Leader:
+        """Returns a shard's leader once it has committed an entry. A deposed one could have an
+        older plan than leases have named."""
+        await self._shards.led_here(number).barrier()
+        return self._shards.led_here(number)
+
+    async def _put(self, shard: Leader, subject: Subject, row: bytes) -> None:
+        stored = shard.plans.put(subject, row)
+        self._shards.wake(shard.number)
+        await stored
+        # This process's deliveries follow at once, and those of others at their next poll.
+        self._cache.changed(shard.number)
+
+
+def _summary(subject: Subject, row: rows.PlanRow) -> pb.TrackingPlan:
+    plan = pb.TrackingPlan(
+        tenant=tenant_of(subject).decode(), digest=row.digest, event_count=row.event_count
+    )
+    plan.update_time.FromMilliseconds(row.updated_ms)
+    return plan
+
+
+def _differences(old: Plan, new: Plan) -> Iterator[str]:
+    """Yields a line for each difference, and "" for each equal schema, so that the caller can pause
+    there."""
+    for field in ("on_violation", "unplanned_events"):
+        if getattr(old, field) != getattr(new, field):
+            yield f"{field}: {getattr(old, field)} -> {getattr(new, field)}"
+    for name in sorted(old.actions.keys() | new.actions.keys()):
+        before, after = (plan.actions.get(name, "unset") for plan in (old, new))
+        if before != after:
+            yield f"actions.{name}: {before} -> {after}"
+    for name in sorted(old.events.keys() | new.events.keys()):
+        if name not in old.events or name not in new.events:
+            yield f"events.{name}: {'added' if name in new.events else 'removed'}"
+        elif _with_sorted_keys(old.events[name]) != _with_sorted_keys(new.events[name]):
+            yield f"events.{name}: changed"
+        else:
+            yield ""
+
+
+def _with_sorted_keys(schema: msgspec.Raw) -> bytes:
+    return msgspec.json.encode(msgspec.json.decode(schema), order="sorted")

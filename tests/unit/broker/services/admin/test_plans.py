@@ -1,0 +1,215 @@
+"""Tests how nodes store tracking plans, and name them in leases."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+import pytest
+from spillway.broker.core.access import EVENTS, LEASE, PRODUCE, READ, Permissions, Scope
+from spillway.broker.core.directory import Directory, is_restored
+from spillway.broker.runtime.base.meta_group import DIRECTORY_ROWS
+from spillway.broker.services.rpc.principal import Principal, enter
+from spillway.contract.http.guard import TRACKING_PLANS, says
+from spillway.contract.plans.plan import PLAN_BYTES_MAX
+from spillway.v1 import plans_pb2 as pb
+from spillway.v1.http_pb2 import Endpoint
+from spillway.v1.queue_service_pb2 import OUTCOME_RETRY
+
+from tests.unit.broker.node_world import Refused, payloads
+
+PLAN = {"events": {"Paid": {"required": ["userId"]}}}
+STRICT = {**PLAN, "on_violation": "hold"}
+URL = "https://all.example/"
+
+
+async def put(world, plan=PLAN, tenant="t", **fields):
+    document = plan if isinstance(plan, str) else json.dumps(plan)
+    return await world.admin(
+        "SetPlan", pb.SetPlanRequest(tenant=tenant, document=document, **fields)
+    )
+
+
+async def get(world, tenant="t", **fields):
+    return (await world.admin("GetPlan", pb.GetPlanRequest(tenant=tenant, **fields))).plan
+
+
+async def delete(world):
+    return (await world.admin("DeletePlan", pb.DeletePlanRequest(tenant="t"))).deleted
+
+
+def dispatcher(world):
+    consumer = world.consumer(100, 1 << 20, "*")
+    consumer.sink.endpoints = True
+    return consumer
+
+
+async def leased(world, consumer):
+    """Returns the next runs, after the cache has followed all changes."""
+    await world.node.settings.catch_up()
+    return await world.take(consumer) + await world.take(consumer)
+
+
+def endpoint(run):
+    return Endpoint.FromString(run.endpoint)
+
+
+async def test_a_plan_is_stored_compared_and_deleted(leader):
+    tried = await put(leader, validate_only=True)
+    assert tried.created and not (await get(leader)).digest
+    assert not leader.node.meta.directory.has_plans
+
+    assert await put(leader) == tried
+    stored = await get(leader)
+    assert (json.loads(stored.document), stored.digest, stored.event_count) == (
+        PLAN,
+        tried.digest,
+        1,
+    )
+    assert await put(leader, json.dumps(PLAN, indent=4)) == pb.SetPlanResponse(digest=tried.digest)
+    changed = await put(leader, {"on_violation": "omit", "events": {"Paid": {}, "Left": {}}})
+    assert changed.differences == [
+        "on_violation: report -> omit",
+        "events.Left: added",
+        "events.Paid: changed",
+    ]
+    assert [await delete(leader), await delete(leader)] == [True, False]
+    assert not (await get(leader)).digest
+
+
+async def test_a_restored_directory_knows_of_plans(leader):
+    await put(leader)
+    restored = Directory()
+    restored.load(row for row in leader.node.meta.rows.scan(*DIRECTORY_ROWS) if is_restored(row[0]))
+    assert restored.has_plans
+
+
+async def test_an_etag_lets_one_change_pass(leader):
+    etag = (await put(leader, etag="none")).digest
+    await put(leader, etag="none")  # a retry
+    results = await asyncio.gather(
+        put(leader, STRICT, etag=etag), put(leader, {}, etag=etag), return_exceptions=True
+    )
+    assert sum(isinstance(result, Refused) for result in results) == 1
+    for outdated in (etag, "none"):
+        with pytest.raises(Refused, match="ABORTED"):
+            await put(leader, etag=outdated)
+
+
+@pytest.mark.parametrize(
+    "plan",
+    ["", "[", {"event": {}}, {"events": {"A": {"type": 1}}}, {"events": {"A": {"$ref": "#"}}}],
+)
+async def test_a_bad_plan_is_refused(leader, plan):
+    with pytest.raises(Refused, match="INVALID_ARGUMENT: document"):
+        await put(leader, plan)
+
+
+async def test_plans_wait_for_their_level(leader):
+    leader.node.meta.directory.level = 6
+    with pytest.raises(Refused, match="needs 7"):
+        await put(leader)
+
+
+@pytest.mark.parametrize("field", ["plan_digest", "plan_tenant"])
+async def test_settings_cannot_name_a_plan(leader, field):
+    with pytest.raises(Refused, match=field):
+        await leader.set_tenant(http={field: "other"})
+
+
+async def test_the_largest_plan_is_stored(leader):
+    schema = {"description": "x" * (PLAN_BYTES_MAX // 64 - 40)}
+    plan = {"events": {f"E{i}": schema for i in range(64)}}
+    await put(leader, plan)
+    assert json.loads((await get(leader)).document) == plan
+
+
+async def test_pages_list_each_plan_once(leader):
+    tenants = ["", *"abcdefg"]
+    for tenant in tenants:
+        await put(leader, tenant=tenant)
+    pages = []
+    while not pages or pages[-1].next_page_token:
+        token = pages[-1].next_page_token if pages else ""
+        pages.append(
+            await leader.admin("ListPlans", pb.ListPlansRequest(page_size=2, page_token=token))
+        )
+    assert sorted(plan.tenant for page in pages for plan in page.plans) == tenants
+
+
+async def test_leases_name_the_plan_of_their_owner(leader):
+    """That includes messages from before the cluster's first plan, but no notifications."""
+    await leader.change(http={"url": URL}, policy={"tenant_endpoints_max": 2})
+    await leader.set_tenant("t#2", http={"url": "https://second.example/"})
+    leader.know("bare", "alerts", url=URL)
+    leader.know("pulled")
+    leader.route(EVENTS, "alerts")
+    planned = [("d", "t"), ("d", "t#2"), ("bare", "t")]
+    others = [("d", "other"), ("bare", "t#2"), ("pulled", "t"), ("alerts", "d")]
+    for name, tenant in planned + others:
+        await leader.put(name, b"{}", tenant=tenant)
+    leader.node.granter.follow_meta()
+    leader.tick(1)
+    digest = (await put(leader)).digest
+    await put(leader, tenant="d")
+    await leader.node.settings.catch_up()
+
+    found = {
+        (run.destination, run.tenant): endpoint(run)
+        for run in await leased(leader, dispatcher(leader))
+    }
+    for subject in planned:
+        assert (found[subject].plan_digest, found[subject].plan_tenant) == (digest, "t")
+        assert says(found[subject], TRACKING_PLANS)
+    assert found["d", "t#2"].url == "https://second.example/"
+    assert [found[subject] for subject in others] == [Endpoint()] * len(others)
+
+
+async def test_a_changed_or_deleted_plan_ends_backoffs(leader):
+    await put(leader)
+    consumer = dispatcher(leader)
+    await leader.put("d", b"{}")
+    [run] = await leased(leader, consumer)
+    for change in (lambda: put(leader, STRICT), lambda: delete(leader)):
+        leader.settle(run, OUTCOME_RETRY, delay_ms=3_600_000)
+        # The cache forgets tenants without work, and must keep this one.
+        for _ in range(3):
+            leader.tick(60_000)
+            assert not await leased(leader, consumer)
+        await change()
+        [run] = await leased(leader, consumer)
+        assert endpoint(run).plan_digest == (await get(leader)).digest
+
+
+async def test_a_consumer_without_endpoints_gets_only_tenants_without_a_plan(leader):
+    await put(leader)
+    consumer = leader.consumer(1)
+    await leader.put("d", b"planned")
+    assert not await leased(leader, consumer)
+    await leader.put("d", b"free", tenant="other")
+    assert payloads(await leased(leader, consumer)) == [b"free"]
+    await delete(leader)
+    assert payloads(await leased(leader, leader.consumer(1))) == [b"planned"]
+
+
+@pytest.mark.parametrize(
+    ("scope", "destination", "allowed"),
+    [
+        (Scope(READ, "d", "t"), "", True),
+        (Scope(LEASE, "d"), "d", True),
+        (Scope(READ, "*", "other"), "d", False),
+        (Scope(LEASE, "d"), "", False),
+        (Scope(LEASE, "pulled"), "d", False),
+        (Scope(LEASE, "pulled"), "pulled", False),
+        (Scope(PRODUCE), "d", False),
+    ],
+)
+async def test_who_may_read_a_plan(leader, scope, destination, allowed):
+    leader.know("pulled")
+    await put(leader)
+    enter(Principal("caller", Permissions([scope])))
+    if allowed:
+        assert (await get(leader, destination=destination)).document
+    else:
+        with pytest.raises(Refused, match="PERMISSION_DENIED"):
+            await get(leader, destination=destination)
