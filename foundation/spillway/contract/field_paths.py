@@ -43,8 +43,15 @@ def path_text(keys: Iterable[str]) -> str:
     return ".".join([_SPECIAL.sub(r"\\\g<0>", key) for key in keys])
 
 
-def pattern_of(path: Path) -> str:
-    """Returns a regular expression for the `path_text` of each field that a path names."""
-    return r"\.".join(
-        [r"(?:[^\\.]|\\.)*" if key is None else re.escape(path_text([key])) for key in path]
-    )
+def covers(path: Path, field: str) -> bool:
+    """Returns whether a path may name a field that `path_text` has written, or one above it."""
+    keys = _KEY.findall(field)
+    reached = {0}  # how many keys the path may have passed
+    for wanted in path:
+        text = None if wanted is None else path_text([wanted])
+        passed = {at + 1 for at in reached if at < len(keys) and text in (None, keys[at])}
+        # A star may also stand for the items of an array, which `field` does not show.
+        reached = passed | (reached - {0}) if wanted is None else passed
+        if not reached:
+            return False
+    return True

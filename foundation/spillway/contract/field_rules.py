@@ -6,12 +6,11 @@ Receivers join their data on the hashes, so the way in which they are made never
 from __future__ import annotations
 
 import hmac
-import re
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from spillway.contract import exact_json
-from spillway.contract.field_paths import Path, parse_path, pattern_of
+from spillway.contract.field_paths import Path, covers, parse_path
 from spillway.contract.hidden_message import Hidden
 
 UNREADABLE: Final = "the payload is not a JSON object or array, so its fields cannot be hidden"
@@ -40,9 +39,9 @@ class FieldRules:
         """Raises ValueError."""
         self._dropped = [parse_path(text) for text in drop_fields]
         self._hashed = [parse_path(text) for text in hash_fields]
-        self._paths = self._dropped + self._hashed
-        self._hides_user = any(path in _IDENTITIES for path in self._paths)
-        self._hidden_start: re.Pattern[str] | None = None
+        named = zip([*drop_fields, *hash_fields], self._dropped + self._hashed, strict=True)
+        self._outermost_first = sorted(named, key=lambda rule: len(rule[1]))
+        self._hides_user = any(path in _IDENTITIES for path in self._dropped + self._hashed)
 
     def apply(
         self, secret: bytes, payload: bytes, key: str, message_id: str, headers: Mapping[str, str]
@@ -82,13 +81,13 @@ class FieldRules:
                 parent[name] = hashes[text] = hashes.get(text) or hashed(secret, text)
 
     def hides(self, field: str) -> str:
-        """Returns the start of a field's path that is hidden, or "". The keys below that start are
-        hidden data, too."""
-        if self._hidden_start is None:
-            paths = "|".join([pattern_of(path) for path in sorted(self._paths, key=len)])
-            self._hidden_start = re.compile(rf"(?:{paths})(?=\.|$)")
-        found = self._hidden_start.match(field)
-        return found[0] if found else ""
+        """Returns the path of the outermost rule that covers a field, or "". The field's own path
+        may have keys that are hidden data, too."""
+        for text, path in self._outermost_first:
+            # The first test is quick, and rules out nearly all paths.
+            if (path[0] is None or path[0] in field or "\\" in field) and covers(path, field):
+                return text
+        return ""
 
 
 def _fields(event: Any, paths: list[Path]) -> list[tuple[dict[str, Any], str]]:

@@ -21,7 +21,9 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class ViolationCount(_message.Message):
-    """Reports how many further events had one kind of violation. Longer texts are cut off."""
+    """Reports how many further events had one kind of violation. Longer texts are cut off. Without any
+    text, it counts the kinds for which the report has no room.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -123,6 +123,24 @@ async def test_chosen_events_consent_and_erasure_reach_the_tables(hub):
     assert await hub.loaded() == ["m2", "m6"]
 
 
+async def test_a_reload_adds_what_an_earlier_plan_has_held(hub):
+    plan = {"on_violation": "hold", "events": {"Paid": {"required": ["note"]}}}
+    await hub.admin.set_plan(hub.name, json.dumps(plan))
+    await hub.send(track(1) | {"note": "x", "userId": "ada"})
+    await hub.send(track(2) | {"userId": "ada"})
+    await hub.connect()
+    assert await hub.loaded() == ["m1"]
+    assert hub.warehouse.select("field, action", "_violations") == [("note", "hold")]
+    assert [one.field for one in (await hub.admin.violations(hub.name)).violations] == ["note"]
+
+    await hub.admin.delete_plan(hub.name)
+    hub.warehouse.endpoint = replace(hub.warehouse.endpoint, hash_fields=("note", "userId"))
+    await hub.connect(since="2020-01-01")
+    assert await hub.loaded() == hub.warehouse.ids("paid") == ["m1", "m2"]
+    assert len(hub.warehouse.ids("_rejects")) == 1
+    assert len(set(hub.warehouse.select("user_id", "tracks"))) == 2
+
+
 async def test_history_is_loaded_in_steps_from_the_chosen_time(hub, monkeypatch):
     monkeypatch.setattr(sync, "COMMIT_EVENTS", 1)
     monkeypatch.setattr("spillway.warehouse.loader.SYNC_SECONDS", 0)

@@ -17,9 +17,11 @@ from spillway.warehouse.writers.interface import Busy, Progress, WarehouseError
 
 from tests.unit.warehouse.calls import (
     CALLS,
+    MARK,
     PAST_MS,
     archived,
     batch_of,
+    cleaned_batch,
     identify,
     repeated_ids,
     track,
@@ -55,6 +57,17 @@ def erase(connect, key):
 
 def paid(*numbers):
     return [archived(number, track(number)) for number in numbers]
+
+
+def test_hidden_fields_are_in_no_table(warehouse, connect):
+    writer = connect()
+    writer.commit(batch := cleaned_batch(writer.tables), Progress("acme"))
+    assert len(warehouse.ids("_rejects")) == len(warehouse.ids("_violations")) == 4
+    for table in (*batch.rows, "users"):
+        rows = warehouse.select("*" if warehouse.server else "columns(*)::text", table)
+        assert rows and MARK not in str(rows)
+    erase(connect, MARK.encode())
+    assert not warehouse.ids("_violations")
 
 
 def test_columns_appear_and_keep_their_types(warehouse, connect):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import sys
 from collections import Counter
@@ -69,6 +70,8 @@ class WarehouseWorld(ArchiveWorld):
         with (
             self.at_end,
             patch.object(worker, "importlib", SimpleNamespace(import_module=lambda _: driver)),
+            # Each reading of this clock is a second later, so large commits run out of time.
+            patch.object(worker, "time", SimpleNamespace(monotonic=itertools.count().__next__)),
             patch.object(workers, "Child", partial(SimChild, self)),
             patch.object(sync, "COMMIT_EVENTS", 3),
             patch.object(loader, "SYNC_SECONDS", self.rnd.choice((0.05, 20.0))),

@@ -47,6 +47,7 @@ def test_key_id_and_headers_repeat_no_hidden_value():
     assert rules.apply(SECRET, payload, "ada", "", {}).key == "ada"
     assert FieldRules(["userId"], []).apply(SECRET, b"{}", "ada", "", {}).key == digest("ada")
     assert (rules.hides(path_text(["traits", mail])), rules.hides("traits2")) == ("traits", "")
+    assert FieldRules(["a.*.b"], []).hides("a.b.ada") == "a.*.b"
 
 
 @pytest.mark.parametrize("payload", [b"", b"a=1", b'"{}"', b'{"a":NaN}', b"{}{}", b"[" * 9999])

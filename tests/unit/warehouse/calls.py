@@ -5,8 +5,11 @@ from datetime import UTC, datetime
 
 from hypothesis import strategies as st
 from spillway.archive.events import Event, line_of, parse, time_text
+from spillway.contract.plans.tally import Tally
+from spillway.warehouse.cleaning import Cleaner, Cleaning
 from spillway.warehouse.rows import Batch
 
+MARK = "marked-bytes"
 PAST_MS = 1_700_000_000_000
 KEYS = st.text(max_size=4) | st.sampled_from(
     ["a", "A", "a_a", "id", "xmin", "name", "ip", "context", "2fa", "k" * 70, "k" * 300]
@@ -67,4 +70,17 @@ def batch_of(events, tables=None):
     batch = Batch(tables or {}, datetime.now(UTC))
     for event in events:
         batch.add(event)
+    return batch
+
+
+def cleaned_batch(tables):
+    """Returns a batch whose events had MARK on its way to every kind of table and column."""
+    closed = {"properties": {"secret": {"additionalProperties": False}}}
+    plan = json.dumps({"events": {"Paid": closed, "Held": closed}, "actions": {"Held": "hold"}})
+    cleaner = Cleaner(Cleaning(plan, ("secret", "traits.mail"), ("userId", "properties.a"), b"key"))
+    calls = [track(1, a=[MARK]), track(1, b=2), track(2, "Held"), identify(MARK, mail=MARK), {}]
+    payloads = [call | {"userId": MARK, "secret": {MARK: MARK}} for call in calls]
+    batch = Batch(tables, datetime.now(UTC))
+    for number, payload in enumerate([*payloads, MARK.encode()]):
+        cleaner.add(archived(number, payload, MARK), batch, Tally())
     return batch

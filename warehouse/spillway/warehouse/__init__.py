@@ -12,6 +12,7 @@ connections.py  makes a checked connection from a tenant's settings
 workers.py      the child processes, as the loader sees them
 worker.py       a child process, which makes rows and runs a writer
 writers/        one module for each kind of warehouse
+cleaning.py     applies a tracking plan and field rules; pure
 rows.py         makes rows from events; pure
 layout.py       the names and types of tables and columns, which are a stored format; pure
 """

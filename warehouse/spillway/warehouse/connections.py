@@ -9,13 +9,15 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from spillway.client import Destination, Endpoint
+from spillway.client import Destination, Endpoint, HttpTarget, TrackingPlan
+from spillway.contract.field_rules import tenant_secret
 from spillway.contract.http.customers import URL, value_part
 from spillway.contract.http.guard import GUARDS
-from spillway.contract.http.inheritance import effective
+from spillway.contract.http.inheritance import Effective, effective
 from spillway.contract.http.sealed import Owner
 from spillway.contract.warehouses import KINDS, location_of
 from spillway.system.keyring import Keyring
+from spillway.warehouse.cleaning import Cleaning
 from spillway.warehouse.layout import schema_name
 from spillway.warehouse.workers import LoaderError
 from spillway.warehouse.writers.interface import Connection, WarehouseError
@@ -29,15 +31,7 @@ def connection_of(
     destination: Destination, tenant: str, endpoint: Endpoint, keyring: Keyring, directory: Path
 ) -> Connection:
     """Raises WarehouseError for wrong settings, and LoaderError if a secret cannot be opened."""
-    if destination.http is None or destination.http.warehouse not in KINDS:
-        raise LoaderError(f"{destination.name!r} is no kind of warehouse that this version knows")
-    try:
-        found = effective(
-            keyring.opened(destination.http, Owner(destination.name)),
-            keyring.opened(endpoint, Owner(destination.name, tenant)),
-        )
-    except ValueError as error:
-        raise LoaderError(str(error).replace("dispatcher", "loader")) from None
+    found = _opened(destination, tenant, endpoint, keyring)
     target, by_customer = found.target, URL in endpoint.set_by_customer
     if target.secrets.keys() - {*GUARDS}:
         raise LoaderError(
@@ -71,3 +65,36 @@ def connection_of(
         target.allow_private_addresses,
         target.tls.ca if target.tls else "",
     )
+
+
+def cleaning_of(
+    destination: Destination,
+    tenant: str,
+    endpoint: Endpoint,
+    keyring: Keyring,
+    plan: TrackingPlan | None,
+) -> Cleaning:
+    """Returns a tenant's plan and field rules. Raises LoaderError."""
+    target = _opened(destination, tenant, endpoint, keyring).target
+    if (target.drop_fields or target.hash_fields) and not target.hash_key:
+        raise LoaderError("http.hash_key is missing; apply the field rules again")
+    return Cleaning(
+        plan.document if plan else "",
+        tuple(target.drop_fields),
+        tuple(target.hash_fields),
+        tenant_secret(target.hash_key, tenant),
+    )
+
+
+def _opened(
+    destination: Destination, tenant: str, endpoint: Endpoint, keyring: Keyring
+) -> Effective[HttpTarget, Endpoint]:
+    if destination.http is None or destination.http.warehouse not in KINDS:
+        raise LoaderError(f"{destination.name!r} is no kind of warehouse that this version knows")
+    try:
+        return effective(
+            keyring.opened(destination.http, Owner(destination.name)),
+            keyring.opened(endpoint, Owner(destination.name, tenant)),
+        )
+    except ValueError as error:
+        raise LoaderError(str(error).replace("dispatcher", "loader")) from None

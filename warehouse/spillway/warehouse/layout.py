@@ -26,9 +26,13 @@ UNMAPPED, KEY_DIGEST, ACCEPTED_AT = "_unmapped", "_key_digest", "_accepted_at"
 FINGERPRINT = "_fingerprint"
 TRACKS, IDENTIFIES, USERS, REJECTS = "tracks", "identifies", "users", "_rejects"
 RETRIES = "_retries"  # exists only where tables have no primary key
+VIOLATIONS = "_violations"  # exists from the first violation of a tracking plan
 
 _EVERYWHERE = {"id": TEXT, "uuid_ts": TIMESTAMP, KEY_DIGEST: TEXT, ACCEPTED_AT: TIMESTAMP}
 RETRY_COLUMNS = _EVERYWHERE
+VIOLATION_COLUMNS = _EVERYWHERE | dict.fromkeys(
+    ("message_id", "event_text", "field", "rule", "action"), TEXT
+)
 _COMMON = _EVERYWHERE | {
     "user_id": TEXT,
     "anonymous_id": TEXT,

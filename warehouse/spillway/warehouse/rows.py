@@ -19,6 +19,7 @@ import msgspec
 from spillway.archive import events
 from spillway.archive.events import Event
 from spillway.contract.hashing import digest_of, is_name
+from spillway.contract.plans.results import Checked
 from spillway.warehouse.layout import (
     ACCEPTED_AT,
     BOOLEAN,
@@ -39,6 +40,8 @@ from spillway.warehouse.layout import (
     TRACKS,
     UNMAPPED,
     USERS,
+    VIOLATION_COLUMNS,
+    VIOLATIONS,
     Columns,
     Tables,
     column_name,
@@ -123,7 +126,7 @@ class UserChange(NamedTuple):
 class Batch:
     """Collects what one commit writes."""
 
-    def __init__(self, stored: Tables, now: datetime) -> None:
+    def __init__(self, stored: Tables, now: datetime, reloading_until_ms: int = -1) -> None:
         self.tables = {name: dict(columns) for name, columns in stored.items()}
         """All tables and columns that must exist after the commit."""
         for name, columns in STANDARD_TABLES.items():
@@ -138,8 +141,9 @@ class Batch:
         self._shared_columns: dict[str, set[str]] = defaultdict(set)
         self._flatteners: dict[tuple[str, str], _Flattener] = {}
         own_tables = {name for name, columns in self.tables.items() if columns}
-        self._event_tables = len(own_tables - {*STANDARD_TABLES, RETRIES})
+        self._event_tables = len(own_tables - {*STANDARD_TABLES, RETRIES, VIOLATIONS})
         self._now = now
+        self._reloading_until_ms = reloading_until_ms
 
     def add(self, event: Event) -> None:
         """Takes the next event, in the order of the archive."""
@@ -164,6 +168,21 @@ class Batch:
             self._user_rows.append((user_row, event.lane == "bulk"))
         self.rows[call.table].append(row)
         self._calls[call.table].append((event, row, user_row))
+
+    def withhold(self, event: Event, reason: str) -> None:
+        """Rejects an event because of a setting. Its row does not keep a reload from adding it."""
+        self._reject(event, reason, f"{_place_of(event)}-withheld")
+
+    def add_violations(self, event: Event, message_id: str, name: str, checked: Checked) -> None:
+        """Adds a row to `_violations` for each violation of an event."""
+        if not self.tables.setdefault(VIOLATIONS, dict(VIOLATION_COLUMNS)):
+            return  # another program's table has that name
+        common = {"message_id": message_id, "event_text": name, "action": checked.action}
+        for violation in checked.violations:
+            row_id = f"{_place_of(event)}-{xxh3_64_hexdigest(_encode(violation))}"
+            self.rows[VIOLATIONS].append(
+                self._own_columns(event, row_id) | common | violation._asdict()
+            )
 
     @property
     def users(self) -> dict[str, UserChange]:
@@ -195,6 +214,7 @@ class Batch:
         taken_ids = {identity[0] for identity in stored}
         known_calls = {identity[:2] for identity in stored}
         unseen, retries, dropped = set(stored), [], set[int]()
+        known_calls |= self._keep_stored_fingerprints(table, stored)
         for event, row, second_row in self._calls[table]:
             identity = identity_of(row)
             if not (dropped_before and _place_of(event) in dropped_before):
@@ -215,6 +235,21 @@ class Batch:
             self.rows.get(REJECTS, []).sort(key=lambda row: row[ACCEPTED_AT])
         return retries
 
+    def _keep_stored_fingerprints(self, table: str, stored: set[Identity]) -> set[tuple[str, str]]:
+        """Lets a reload recognize the calls that were stored under other field rules or another
+        plan. Returns their ids with the fingerprints that their retries have now."""
+        calls = [one for one in self._calls[table] if one[0].unix_ms <= self._reloading_until_ms]
+        unmatched = stored - {identity_of(row) for _, row, _ in calls} if calls else set()
+        fingerprints = {(row_id, accepted): call for row_id, call, accepted in unmatched}
+        changed = set()
+        for _, row, second_row in calls:
+            if (fingerprint := fingerprints.pop((row["id"], row[ACCEPTED_AT]), None)) is not None:
+                changed.add((row["id"], row[FINGERPRINT]))
+                row[FINGERPRINT] = fingerprint
+                if second_row is not None and FINGERPRINT in second_row:
+                    second_row[FINGERPRINT] = fingerprint
+        return changed
+
     def _own_columns(self, event: Event, row_id: str = "") -> Row:
         return {
             "id": row_id or _place_of(event),
@@ -223,8 +258,10 @@ class Batch:
             ACCEPTED_AT: datetime.fromisoformat(event.time),
         }
 
-    def _reject(self, event: Event, reason: str) -> None:
-        row = self._own_columns(event) | {"reason": reason} | _payload_columns(event.content)
+    def _reject(self, event: Event, reason: str, row_id: str = "") -> None:
+        row = (
+            self._own_columns(event, row_id) | {"reason": reason} | _payload_columns(event.content)
+        )
         self.rows[REJECTS].append(row)
 
     def _add_track(self, event: Event, table: str, fields: Object, own: Row) -> None:

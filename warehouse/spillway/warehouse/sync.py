@@ -17,7 +17,9 @@ from spillway.archive.events import EPOCH, Event, Place, ms_of, time_text
 from spillway.archive.merging import Selection, merged
 from spillway.archive.objects import HOUR_MS
 from spillway.archive.wanted import Wanted
+from spillway.contract.plans.tally import Tally
 from spillway.contract.warehouses import since_ms
+from spillway.warehouse.cleaning import Cleaning
 from spillway.warehouse.reading import TenantArchive, stop_at_damage
 from spillway.warehouse.worker import Commit, Erase, MergeUsers, Open
 from spillway.warehouse.workers import Ask, LoaderError
@@ -41,6 +43,7 @@ class Sync:
     def __init__(self, ask: Ask, archive: TenantArchive, wanted: Wanted, seconds: float) -> None:
         """After `seconds`, it stops as soon as it has made some progress."""
         self.loaded = 0  # events
+        self.violations = Tally()
         self.gap = ""  # says which events had left the archive before they could be loaded
         self.progress = Progress(archive.tenant)
         self._ask = ask
@@ -53,13 +56,13 @@ class Sync:
         self._event_bytes = 0
         self._erasures: list[Entry] = []
 
-    async def open(self, connection: Connection) -> None:
+    async def open(self, connection: Connection, cleaning: Cleaning) -> None:
         """Connects, and moves the cursor if the tenant has changed `since`."""
         try:
             since = since_ms(connection.values.get("since", ""))
         except ValueError as error:
             raise WarehouseError(f"since: {error}") from None
-        stored = (await self._ask(Open(connection))).progress
+        stored = (await self._ask(Open(connection, cleaning))).progress
         self._erasures = sorted(await self._archive.erasures())
         progress = stored or self.progress
         if progress.format != FORMAT:
@@ -82,8 +85,7 @@ class Sync:
         it has finished."""
         self._deadline = self._now() + self._seconds
         finished = await self._erase() and await self._load(until_ms)
-        await self.commit()
-        return finished and await self._merge_users(until_ms)
+        return await self.commit() and finished and await self._merge_users(until_ms)
 
     async def _merge_users(self, until_ms: int) -> bool:
         while (oldest_ms := (await self._ask(MergeUsers())).unmerged_since_ms) is not None:
@@ -92,11 +94,18 @@ class Sync:
                 return oldest_ms > until_ms - HOUR_MS
         return True
 
-    async def commit(self) -> None:
-        """Stores the events that were read, and the progress."""
-        await self._ask(Commit(self._events, self.progress))
-        self.loaded += len(self._events)
+    async def commit(self) -> bool:
+        """Stores the events that were read, and the progress. Returns False if the time has run
+        out, and the cursor stands before some of them."""
+        response = await self._ask(Commit(self._events, self.progress))
+        self.loaded += len(self._events) - response.events_left
         self._events, self._event_bytes = [], 0
+        for kind, count in response.violations:
+            self.violations.count(kind, count)
+        if response.events_left:
+            assert response.progress is not None
+            self.progress.cursor = response.progress.cursor
+        return not response.events_left
 
     def _mark(self, until_ms: int) -> ErasureMark:
         covered = [entry for entry in self._erasures if entry.until_ms <= until_ms]
@@ -169,8 +178,9 @@ class Sync:
                 self.progress.cursor = batch[-1][0]
                 if self._now() > self._deadline:
                     return False
-                if len(self._events) >= COMMIT_EVENTS or self._event_bytes >= COMMIT_BYTES:
-                    await self.commit()
+                is_full = len(self._events) >= COMMIT_EVENTS or self._event_bytes >= COMMIT_BYTES
+                if is_full and not await self.commit():
+                    return False
                 await asyncio.sleep(0)  # other syncs share this loop
         return True
 

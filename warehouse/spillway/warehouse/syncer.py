@@ -20,14 +20,16 @@ from spillway.client import (
     Unavailable,
 )
 from spillway.contract.event_names import filter_of
+from spillway.contract.http.inheritance import under_owner
 from spillway.contract.limits import ENDPOINT_SUFFIXES
+from spillway.contract.plans.tally import Tally
 from spillway.contract.trial import TEST_HEADER
 from spillway.contract.warehouses import LOADED_UP_TO, SYNC_KEY
 from spillway.system.keyring import Keyring
 from spillway.system.stores import Store, StoreError
 from spillway.v1.history_pb2 import RecordAttemptsRequest
 from spillway.v1.queue_service_pb2 import OUTCOME_ACK, OUTCOME_SKIP, OUTCOME_THROTTLED
-from spillway.warehouse.connections import connection_of
+from spillway.warehouse.connections import cleaning_of, connection_of
 from spillway.warehouse.reading import SharedArchive, TenantArchive
 from spillway.warehouse.sync import Sync
 from spillway.warehouse.turns import NoTurn, Turn, Turns
@@ -56,6 +58,7 @@ class _Result(NamedTuple):
     answer: str  # for the tenant
     events: int = 0
     finished: bool = True
+    violations: Tally | None = None
 
 
 class Syncer:
@@ -145,9 +148,12 @@ class Syncer:
         connection = connection_of(
             destination, tenant.name, tenant.http, self._keyring, self._directory
         )
-        owner = tenant.name
+        owner, with_rules = tenant.name, tenant.http
         if destination.policy.tenant_endpoints_max and owner.endswith(ENDPOINT_SUFFIXES):
             owner = owner.rpartition("#")[0]
+            first = await self._admin.get_tenant(run.destination, owner)
+            if first is not None and first.http is not None:
+                with_rules = under_owner(tenant.http, first.http)
         chosen = filter_of(tenant.events, tenant.filter, tenant.event_patterns)
         wanted = Wanted(
             destination,
@@ -165,7 +171,10 @@ class Syncer:
 
         async with turn.worker((connection.host, connection.port)), self._workers.session() as ask:
             sync = Sync(ask, archive, wanted, seconds)
-            await sync.open(connection)
+            # Only now, since the plans of all waiting syncs could take much memory.
+            plan = await self._admin.get_plan(owner, destination=destination.name)
+            cleaning = cleaning_of(destination, tenant.name, with_rules, self._keyring, plan)
+            await sync.open(connection, cleaning)
             if is_test:
                 await sync.commit()
             finished = is_test or await sync.run(until_ms)
@@ -181,11 +190,14 @@ class Syncer:
             self.gaps[run.destination] += 1
             log.warning("tenant %r of %r: %s", run.tenant, run.destination, sync.gap)
             answer += f"; {sync.gap}"
-        return _Result(LOADED, answer, sync.loaded, finished)
+        return _Result(LOADED, answer, sync.loaded, finished, sync.violations)
 
     async def _record(self, run: LeasedRun, message_id: str, began: float, result: _Result) -> None:
         request = RecordAttemptsRequest()
-        request.tenants.add(destination=run.destination, tenant=run.tenant).attempts.add(
+        report = request.tenants.add(destination=run.destination, tenant=run.tenant)
+        if result.violations is not None:
+            result.violations.write_to(report)
+        report.attempts.add(
             start_unix_ms=int(began * 1000),
             duration_ms=max(0, int((time.time() - began) * 1000)),
             outcome=_OUTCOMES[result.outcome],

@@ -8,13 +8,16 @@ from __future__ import annotations
 
 import gc
 import importlib
+import time
 import traceback
 from datetime import UTC, datetime
 
 import msgspec
 from spillway.archive.events import Event
+from spillway.contract.plans.tally import Kind, Tally
 from spillway.system.allocator import reuse_large_blocks
 from spillway.system.child import serve
+from spillway.warehouse.cleaning import Cleaner, Cleaning
 from spillway.warehouse.rows import Batch
 from spillway.warehouse.writers.interface import (
     Busy,
@@ -26,6 +29,8 @@ from spillway.warehouse.writers.interface import (
 )
 
 JOB_SECONDS_MAX = 240.0
+# With an expensive tracking plan, a commit takes only the events that it has checked by then.
+ROWS_SECONDS_MAX = 8.0
 ERROR_LENGTH_MAX = 300
 PROGRESS_BYTES_MAX = 8 << 10
 ADDRESS_SPACE_BYTES = 4 << 30  # Arrow reserves far more than it uses
@@ -36,6 +41,7 @@ class Open(msgspec.Struct, tag=True):
     """Connects, and responds with the stored progress."""
 
     connection: Connection
+    cleaning: Cleaning = Cleaning()
 
 
 class Commit(msgspec.Struct, tag=True):
@@ -69,6 +75,8 @@ class Response(msgspec.Struct):
     progress: Progress | None = None
     after: str = ""
     unmerged_since_ms: int | None = None
+    events_left: int = 0  # at the end of a Commit, which are not stored
+    violations: list[tuple[Kind, int]] = []
     busy: bool = False
     warehouse_error: str = ""
     own_error: str = ""  # for which the tenant is not to blame
@@ -82,6 +90,7 @@ class Worker:
 
     def __init__(self) -> None:
         self._writer: Writer | None = None
+        self._cleaner = Cleaner(Cleaning())
 
     def respond(self, job: bytes) -> bytes:
         """Returns the encoded Response to an encoded Job."""
@@ -104,6 +113,7 @@ class Worker:
 
     def _run(self, job: Job) -> Response:
         if isinstance(job, Open):
+            self._cleaner = Cleaner(job.cleaning)
             return self._open(job.connection)
         if isinstance(job, Close):
             self._close()
@@ -113,11 +123,20 @@ class Worker:
             return Response(after=self._writer.erase(job.erasures, job.after))
         if isinstance(job, MergeUsers):
             return Response(unmerged_since_ms=self._writer.merge_users())
-        batch = Batch(self._writer.tables, datetime.now(UTC))
+        return self._commit(self._writer, job)
+
+    def _commit(self, writer: Writer, job: Commit) -> Response:
+        batch = Batch(writer.tables, datetime.now(UTC), job.progress.reloading_until_ms)
+        tally, left = Tally(), len(job.events)
+        deadline = time.monotonic() + ROWS_SECONDS_MAX
         for event in job.events:
-            batch.add(event)
-        self._writer.commit(batch, job.progress)
-        return Response()
+            self._cleaner.add(event, batch, tally)
+            left -= 1
+            if left and time.monotonic() > deadline:
+                job.progress.cursor = event.unix_ms, event.shard, event.sequence
+                break
+        writer.commit(batch, job.progress)
+        return Response(job.progress, events_left=left, violations=list(tally.counts.items()))
 
     def _open(self, connection: Connection) -> Response:
         try:

@@ -259,9 +259,10 @@ def _violations_of(i: int, report: pb.TenantAttempts) -> AddViolations:
     check_size(path, len(report.violations), VIOLATION_KINDS_MAX, "entries")
     operation = AddViolations(encode_subject(report.destination, report.tenant), [])
     for number, counted in enumerate(report.violations):
-        if not counted.rule:
+        is_overflow = not (counted.event or counted.field or counted.rule or counted.action)
+        if not counted.rule and not is_overflow:
             raise RequestError(f"{path}[{number}].rule", "is required")
-        if counted.action not in ACTIONS:
+        if counted.action not in ACTIONS and not is_overflow:
             raise RequestError(f"{path}[{number}].action", f"must be one of {', '.join(ACTIONS)}")
         # These texts come from a tenant's events. Refusing one would lose other tenants' reports.
         kind = ViolationKind(

@@ -1,0 +1,73 @@
+"""Applies a tenant's tracking plan and field rules to events, before they become rows. Pure.
+
+So no hidden value reaches `_unmapped` or `_rejects`, either.
+"""
+
+from __future__ import annotations
+
+import msgspec
+from spillway.archive.events import Event
+from spillway.contract.event_names import name_in_headers, name_of
+from spillway.contract.field_rules import UNREADABLE, FieldRules
+from spillway.contract.plans.checker import VALID, Checker, concealed
+from spillway.contract.plans.plan import DEAD_LETTER, HOLD, parse_plan
+from spillway.contract.plans.tally import Tally
+from spillway.warehouse.rows import Batch
+
+
+class Cleaning(msgspec.Struct, frozen=True):
+    """Says what applies to the events of one sync."""
+
+    plan: str = ""  # its document
+    drop_fields: tuple[str, ...] = ()
+    hash_fields: tuple[str, ...] = ()
+    hash_secret: bytes = b""
+
+
+class Cleaner:
+    """Adds the events of one sync to batches."""
+
+    def __init__(self, cleaning: Cleaning) -> None:
+        self._plan = parse_plan(cleaning.plan.encode()) if cleaning.plan else None
+        self._checkers: dict[str, Checker] = {}  # only for the names in the plan
+        self._secret = cleaning.hash_secret
+        self._rules: FieldRules | None = None
+        if cleaning.drop_fields or cleaning.hash_fields:
+            self._rules = FieldRules(cleaning.drop_fields, cleaning.hash_fields)
+
+    def add(self, event: Event, batch: Batch, tally: Tally) -> None:
+        """Adds an event's rows to a batch, and its violations to a tally."""
+        if self._plan is None and self._rules is None:
+            batch.add(event)
+            return
+
+        content, name, checked = event.content, "", VALID
+        if self._plan is not None:
+            name = name_of(content) or name_in_headers(event.headers)
+            checker = self._checkers.get(name) or Checker(self._plan.rule_for(name))
+            if name in self._plan.events:
+                self._checkers[name] = checker
+            checked = checker.check(content)
+            content = checked.payload or content
+
+        message_id = event.id
+        if self._rules is not None:
+            if (hidden := self._rules.apply(self._secret, content, "", event.id, {})) is None:
+                batch.withhold(_with_content(event, b""), UNREADABLE)
+                return
+            content, message_id = hidden.payload, hidden.id
+
+        event = _with_content(event, content)
+        if checked.violations:
+            name, checked = concealed(name, checked, self._rules)
+            tally.add(name, checked)
+            batch.add_violations(event, message_id, name, checked)
+        # A cursor cannot wait for one user, so a held event is left for a reload.
+        if checked.action in (HOLD, DEAD_LETTER):
+            batch.withhold(event, checked.reason)
+        else:
+            batch.add(event)
+
+
+def _with_content(event: Event, content: bytes) -> Event:
+    return msgspec.structs.replace(event, json=msgspec.Raw(), text=None, payload=content)
