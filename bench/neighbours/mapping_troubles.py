@@ -1,4 +1,4 @@
-"""Plays tenants whose mappings are expensive."""
+"""Plays tenants whose mappings or tracking plans are expensive."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from spillway.client import Endpoint, HttpMapping, Tenant
 from bench.harness.usage import children_of, descendants_cpu_seconds, rss_bytes
 from bench.neighbours.scene import UNMARKED, UNMARKED_BYTES_PER_SECOND, Scene
 from bench.neighbours.troubles import Trouble
+from bench.roles import plan_cases
 from bench.roles.company import ANALYTICS
 from bench.roles.mapping_cases import VALUES
 from bench.roles.mapping_cost import dearest
@@ -111,6 +112,18 @@ class OverLimit(Mapped):
 
     async def done(self) -> float:
         return 1e3 * descendants_cpu_seconds(self._dispatcher)
+
+
+class Planned(Mapped):
+    """Its tracking plan and its events are the most expensive ones."""
+
+    def __init__(self, scene: Scene, on_loop: bool) -> None:
+        self._plan, event = plan_cases.dearest(on_loop)
+        super().__init__(scene, [event], "")
+
+    async def prepare(self) -> None:
+        await self.scene.client.admin.set_plan(self.tenant(0), self._plan)
+        await super().prepare()
 
 
 def dearest_events(scene: Scene) -> Mapped:

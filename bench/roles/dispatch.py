@@ -23,6 +23,7 @@ from spillway.client import (
 
 from bench.harness.counters import DELIVERED, SETTLED, STOP, Counters
 from bench.harness.ledger import Customer, Tally
+from bench.roles import plan_cases
 from bench.roles.losses import Copy, account_for
 from bench.roles.mapping_cases import VALUES, order
 from bench.roles.storing import create, store
@@ -50,6 +51,7 @@ class Backlog(NamedTuple):
     partial: bool = False
     orders: bool = False  # whether the events are like Segment's, and not only a text
     mapping: str = ""  # of the body
+    cleaned: bool = False  # whether tenants have a tracking plan, and fields are hidden
 
     def queue(self, number: int) -> tuple[str, str, str]:
         """Returns the destination, tenant and key of a queue."""
@@ -68,6 +70,7 @@ async def configure(
         batch=Batch(size.batch, partial=size.partial) if size.batch else None,
         mapping=HttpMapping(body=size.mapping) if size.mapping else None,
         values=VALUES if size.mapping else {},
+        **plan_cases.RULES if size.cleaned else {},
     )
     async with Client(addresses) as client:
         start = time.monotonic()
@@ -78,6 +81,8 @@ async def configure(
             "d0",
             (Tenant(f"t{i}", Endpoint(f"{url}t{i}")) for i in range(size.tenants * size.own_urls)),
         )
+        for number in range(size.tenants * size.cleaned):
+            await client.admin.set_plan(f"t{number}", plan_cases.USUAL)
         return {"configure_seconds": round(time.monotonic() - start, 1)}
 
 

@@ -25,7 +25,13 @@ from tests.simulation.archive.world import has_archive
 from tests.simulation.cluster.gray import has_gray_failure
 from tests.simulation.cluster.lease_limits import has_lease_limits
 from tests.simulation.cluster.notices import has_notices
-from tests.simulation.dispatcher.world import DispatcherWorld, has_dispatcher, is_paired, world_of
+from tests.simulation.dispatcher.world import (
+    DispatcherWorld,
+    has_dispatcher,
+    has_plans,
+    is_paired,
+    world_of,
+)
 from tests.simulation.warehouse.world import has_warehouse
 
 PIECE = 10  # seeds that a process takes at a time
@@ -37,6 +43,7 @@ ONLY = {
     "notices": has_notices,
     "archive": has_archive,
     "warehouse": has_warehouse,
+    "plans": has_plans,
     "limits": has_lease_limits,
     "gray": has_gray_failure,
 }

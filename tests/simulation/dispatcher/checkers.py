@@ -104,6 +104,8 @@ def dead_letters(world: DispatcherWorld) -> None:
     for name, (tenant, event) in world.receivers.events.items():
         if world.fate(name) != "dead" or world.expired(name):
             continue
+        if event.violates and tenant.on_violation == "dead_letter":
+            continue
         if not alone[name]:
             raise Violation(
                 "dead letter", f"{name} ({tenant.kind}) is given up, and never failed alone"

@@ -19,6 +19,8 @@ OUTCOMES = {400: "dead_letter", 429: "throttle", 500: "retry"}
 
 def payload_of(tenant: Tenant, event: Event) -> bytes:
     """Returns what is produced."""
+    if tenant.on_violation:
+        return json.dumps(_planned(event, event.violates) | {"hidden": 1}).encode()
     fields = {
         "name": event.name,
         "type": "debug" if event.unwanted else "track",
@@ -31,6 +33,8 @@ def payload_of(tenant: Tenant, event: Event) -> bytes:
 
 def body_of(tenant: Tenant, event: Event) -> Any:
     """Returns what the receiver must get."""
+    if tenant.on_violation:
+        return _planned(event, event.violates and tenant.on_violation != "omit")
     if not tenant.site.mapped:
         return event.name
     if tenant.site.inflates:
@@ -40,6 +44,10 @@ def body_of(tenant: Tenant, event: Event) -> Any:
         "n": int(not event.unmappable),
         "by": "tenant" if tenant.own_body else "destination",
     }
+
+
+def _planned(event: Event, with_unplanned: bool) -> dict[str, Any]:
+    return {"name": event.name, "event": "Paid", **({"unplanned": 1} if with_unplanned else {})}
 
 
 def name_in(value: Any) -> str:

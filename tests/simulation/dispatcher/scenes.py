@@ -71,6 +71,7 @@ class Event:
     unmappable: bool = False  # it lacks a field that the mapping needs
     # Characters that its payload has once, and the body of a site that inflates four times.
     padding: int = 0
+    violates: bool = False  # it has a field that its tenant's tracking plan does not list
 
 
 @dataclass(frozen=True)
@@ -86,6 +87,7 @@ class Tenant:
     retry_after: bool = False
     own_body: bool = False  # whether it has an expression of its own
     broken: float = 0.0  # until then, that fails for every event
+    on_violation: str = ""  # of its tracking plan, if it has one; see `plans`
 
     @property
     def healthy(self) -> bool:

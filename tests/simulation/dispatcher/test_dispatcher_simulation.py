@@ -34,6 +34,11 @@ def test_slots_are_used_and_neighbours_unharmed(seed: int, pairs: int) -> None:
     assert counts["requests"] and counts["pairs compared"] == pairs
 
 
+def test_a_users_events_are_held_and_released() -> None:
+    counts, failures = some([7620019])
+    assert not failures and counts["held events released"]
+
+
 def test_a_quick_tenant_that_begins_to_hang_takes_few_requests() -> None:
     """It has a third of the leases at that moment."""
     counts, failures = some([574134571])

@@ -78,6 +78,11 @@ def has_dispatcher(seed: int) -> bool:
     return seed % EVERY == 1
 
 
+def has_plans(seed: int) -> bool:
+    """Returns whether a seed adds tracking plans to its dispatchers' scene."""
+    return seed >= 2_000_000 and seed % 18 == 7 and not is_paired(seed)
+
+
 def is_paired(seed: int) -> bool:
     """Returns whether a seed runs a large scene without faults."""
     return seed % PAIRED_EVERY == 1
@@ -95,6 +100,10 @@ def world_of(seed: int, show: Callable[[str], None] | None = None, nodes: int = 
         from tests.simulation.dispatcher.logins import LoginWorld  # which imports this module
 
         return LoginWorld(seed, show=show, nodes=nodes)
+    if has_plans(seed):
+        from tests.simulation.dispatcher.plans import PlanWorld  # which imports this module
+
+        return PlanWorld(seed, show=show, nodes=nodes)
     if has_lease_limits(seed) and not nodes:
         return LimitsWorld(seed, show=show)
     if has_gray_failure(seed) and not nodes:
