@@ -39,7 +39,7 @@ def waits(turns, *syncs):
 )
 def test_only_slow_tenants_and_second_syncs_wait(first, second, wait):
     turns = Turns(2)
-    turns.slow.update({"slow": None, "hangs": None})
+    turns.slow.update({"slow": False, "hangs": True})
     assert waits(turns, (first, "a", 20), (second, "b", 1)) == [0, wait]
     assert first not in turns.slow
 
@@ -47,6 +47,13 @@ def test_only_slow_tenants_and_second_syncs_wait(first, second, wait):
 def test_a_dead_server_of_many_tenants_delays_others_only_briefly():
     dead = [(f"t{number}", "dead", CONNECT_SECONDS + 1, True) for number in range(200)]
     assert waits(Turns(8), *dead, ("quiet", "healthy", 1))[-1] == CONNECT_SECONDS + 1
+
+
+def test_tenants_that_hang_leave_room_for_a_backfill():
+    turns, hanging = Turns(8), [(number, number, CONNECT_SECONDS + 1, True) for number in range(8)]
+    waits(turns, *hanging)
+    turns.slow["backfill"] = False
+    assert waits(turns, *hanging, ("backfill", "healthy", 1))[-1] == 0
 
 
 def test_syncs_that_begin_to_hang_together_give_up_half_of_the_workers():

@@ -1,7 +1,8 @@
 """Keeps slow warehouses from taking all workers and all lease credit of a loader.
 
 A tenant is slow if its last sync failed, took long or left work. Slow tenants share half of the
-workers, which are called the slow lane.
+workers, which are called the slow lane. Those whose last sync hung get only half of that, so that
+they cannot starve backfills.
 """
 
 from __future__ import annotations
@@ -33,10 +34,11 @@ class Turns:
     """Lets a tenant have one sync at a time, and all slow tenants together only a few."""
 
     def __init__(self, syncs_max: int) -> None:
-        self.slow: BoundedMap[Subject, None] = BoundedMap(REMEMBERED_MAX)
+        self.slow: BoundedMap[Subject, bool] = BoundedMap(REMEMBERED_MAX)  # whether each hung
         self.hangs: BoundedMap[Server, int] = BoundedMap(REMEMBERED_MAX)
         self.workers = asyncio.Semaphore(syncs_max)
         self.slow_lane = asyncio.Semaphore(max(1, syncs_max // 2))
+        self.hanging = asyncio.Semaphore(max(1, syncs_max // 4))
         self._locks = WeakValueDictionary[Subject, asyncio.Lock]()
 
     @asynccontextmanager
@@ -46,7 +48,7 @@ class Turns:
             await _acquire_soon(held, self._locks.setdefault(subject, asyncio.Lock()))
             turn = Turn(self, subject, held)
             if subject in self.slow:
-                await turn.enter_slow_lane()
+                await turn.enter_slow_lane(may_hang=self.slow[subject])
             yield turn
 
 
@@ -61,9 +63,11 @@ class Turn:
         self._held = held
         self._in_slow_lane = False
 
-    async def enter_slow_lane(self) -> None:
+    async def enter_slow_lane(self, may_hang: bool) -> None:
         """Raises NoTurn if it stays full."""
         if not self._in_slow_lane:
+            if may_hang:
+                await _acquire_soon(self._held, self._turns.hanging)
             await _acquire_soon(self._held, self._turns.slow_lane)
             self._in_slow_lane = True
 
@@ -76,11 +80,11 @@ class Turn:
         # Checked only now, because the server may have begun to hang while this sync waited.
         if turns.hangs.get(server, 0) >= HANGS_MAX and not self._in_slow_lane:
             turns.workers.release()
-            await self.enter_slow_lane()
+            await self.enter_slow_lane(may_hang=True)
             await turns.workers.acquire()
 
         was_slow, began = self._subject in turns.slow, now()
-        turns.slow[self._subject] = None
+        turns.slow[self._subject] = False
         deadline = asyncio.timeout(None)
         watching = asyncio.create_task(self._watch_overrun(deadline))
         try:
@@ -88,7 +92,8 @@ class Turn:
                 yield
         except Exception:
             # A worker's clock starts a little later than this one, so a timeout always counts.
-            if not was_slow and now() - began >= CONNECT_SECONDS:
+            has_hung = turns.slow[self._subject] = now() - began >= CONNECT_SECONDS
+            if has_hung and not was_slow:
                 turns.hangs[server] = turns.hangs.get(server, 0) + 1
             if deadline.expired():
                 raise NoTurn from None
@@ -104,7 +109,7 @@ class Turn:
     async def _watch_overrun(self, deadline: asyncio.Timeout) -> None:
         await asyncio.sleep(OVERRUN_SECONDS)
         try:
-            await self.enter_slow_lane()
+            await self.enter_slow_lane(may_hang=False)
         except NoTurn:
             deadline.reschedule(asyncio.get_running_loop().time())
 
