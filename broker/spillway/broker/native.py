@@ -11,7 +11,8 @@ _PACKAGES = {
     "broker.core.directory": "colocation",
     "broker.core.scheduler": "demands flows index limits names scheduler",
     "broker.core.shard": (
-        "bodies maintenance dedup effects intake kept kept_shares leases overlay queues shard usage"
+        "bodies maintenance dedup effects intake kept kept_shares leases overlay queues shard "
+        "tally usage"
     ),
     "broker.core.shard.deliveries": "index log records",
     "broker.core.shard.routed": "copiers copy_writer",
@@ -22,7 +23,7 @@ _PACKAGES = {
     "broker.runtime.replica": (
         "arrivals bundle maintenance copy_planner holding id_index inbox labelling leases "
         "outbox_copier settlements shard side_rows barriers entry_source erasures gate_openings "
-        "grants leader process_parts records scheduler_feed"
+        "grants leader process_parts records scheduler_feed usage_notes"
     ),
     "broker.services.traffic": "acks by_shard fast_parse pricing record_checks route_copies rules",
     "cluster.raft": "group guard journal outgoing progress wire",

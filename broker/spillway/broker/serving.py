@@ -40,6 +40,7 @@ from spillway.broker.services.admin.tenant_store import TenantStore
 from spillway.broker.services.admin.tenants import TenantHandlers
 from spillway.broker.services.admin.tokens import TokenHandlers
 from spillway.broker.services.admin.top_tenants import TopTenants
+from spillway.broker.services.admin.usage import UsageHandler
 from spillway.broker.services.admin.warnings.backlog_changes import BacklogChanges
 from spillway.broker.services.admin.warnings.examination import Examiner
 from spillway.broker.services.admin.warnings.setting_warnings import SettingWarnings
@@ -236,6 +237,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         TopTenants(meta_leader, shards),
         WatermarkHandler(meta_leader, shards, now_ms),
         counts,
+        UsageHandler(meta_leader, shards, now_ms),
         GateHandlers(meta_leader, shards, gates, now_ms),
         RouteHandlers(meta_leader, tenants.exist, node.mover, node.context.spare_time),
         TokenHandlers(meta_leader, now_ms, node.context.spare_time),

@@ -40,6 +40,7 @@ HEADINGS: dict[str, dict[str, str | Group]] = {  # heading -> command -> its mod
         "deliveries": "past_deliveries",
         "attempts": "past_deliveries",
         "counts": "past_deliveries",
+        "usage": "usage",
     },
     "Control deliveries": {
         "pause": "operations",

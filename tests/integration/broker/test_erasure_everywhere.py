@@ -79,7 +79,7 @@ PLANTED = {
     "meta_OPERATOR_STOP",
 }
 # What may keep the name of an erased tenant, as docs/operate/erasure.md says.
-STAYING = {"COUNTS", "DROP_COUNTS", "FINISHED", "MARK", "MARKED", "LAPSES"}
+STAYING = {"COUNTS", "DROP_COUNTS", "USAGE", "FINISHED", "MARK", "MARKED", "LAPSES"}
 # What has only numbers, digests, or the operator's configuration.
 NAMELESS = {
     "BODY_USERS",
@@ -94,6 +94,7 @@ NAMELESS = {
     "ACCOUNT_TOTAL",
     "ACCOUNT_IDS",
     "ACCOUNTS_SINCE",
+    "USAGE_SAMPLED",  # names a tenant only for the moment of a measurement
     "DEDUP",
     "DEDUP_DUE",
     "COPIER",

@@ -246,6 +246,14 @@ class PlacementNote(Operation):
     time_ms: Time  # the shard's clock is at least this from now on
 
 
+class StorageSample(Operation):
+    """A part of the hourly measurement of what tenants store; see `shard.metering`."""
+
+    time_ms: Time  # the start of the hour
+    sizes: dict[bytes, Number]  # bytes by tenant
+    last: bytes  # the subject after which the next part goes on; empty in the last part
+
+
 class Notes(Operation):
     """The kinds of operations that later feature levels added. Fields with a default are of feature
     level 5 or later, and are not written while empty."""
@@ -271,6 +279,10 @@ class Notes(Operation):
     logs: list[Log] = []
     labels: dict[int, Label] = {}  # by sequence, or by `label_of_record`
     violations: list[AddViolations] = []  # from `features.VIOLATIONS` on
+    # These two need level 7. The first has the destinations at which this entry's deliveries to
+    # `acme#2` count as usage of `acme`.
+    with_endpoints: list[DestinationName] = []
+    storage: StorageSample | None = None
 
 
 class Enqueue(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):

@@ -115,6 +115,7 @@ DELIVERY_LOG = 6  # labels in entries of shards, the rows of `shard.deliveries`,
 NAMES = 6
 REDACTIONS = 6  # the operation `erasure.Redact`
 DROPS = 7  # entries of shards of version 6, and the rows that count drops by reason
+USAGE = DROPS  # the same entries are metered: the notes and rows of `shard.metering`
 PATTERNS = 7  # wildcards among the names of events in stored filters
 TENANT_CONSENT = 7  # `consent_categories` in rows of tenant settings of version 3, and their trait
 LATER_EVENTS = 7  # rows of tenant settings of version 3, with earlier filters

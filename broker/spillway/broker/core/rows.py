@@ -43,6 +43,9 @@ prefix of its own for each shard.
     b \\1 <subject> NUL      what is known of a tenant that fails
     R <subject> NUL <day>   a tenant's hourly counts of dropped events, by reason
     R NUL <part> <turn>     such counts of many tenants that are not in those rows yet
+    M * NUL <tenant> NUL <day>    a tenant's hourly usage over all destinations
+    M NUL <part> <turn>     usage of many tenants that is not in those rows yet
+    S                       the last hour in which storage was measured, and up to which subject
     V                       the highest version of an entry so far, if that is at least 6
     yp <tenant> NUL <digest>    an erasure that has steps left; see `erasure`
     yr <tenant> NUL <digest>    an erasure that is finished
@@ -140,6 +143,8 @@ COUNTS: Final = b"b"
 HEALTH: Final = b"b\1"  # no name begins with this byte, so these keys differ from those of COUNTS
 DROP_COUNTS: Final = b"R"
 ENTRY_VERSION: Final = b"V"
+USAGE: Final = b"M"
+USAGE_SAMPLED: Final = b"S"
 KEPT: Final[bytes] = b"k"
 KEPT_ORDER: Final = b"j"
 KEPT_SPAN: Final = b"h"

@@ -182,6 +182,8 @@ READS = [
     ),
     Read("ListDeliveryCounts", "counts", "the counts of the present hour", destination="log"),
     Read("ListDeliveryCounts", "counts", destination="log", tenant="acme"),
+    Read("GetUsage", "tenants", "the counts of the present hour"),
+    Read("GetUsage", "tenants", tenant="acme"),
     Read("GetHistory", "points", day=True),
     Read("GetHistory", "points", DIRECTORY, by=READER),
     Read(

@@ -1,6 +1,6 @@
 """Counts by the hour what became of each tenant's messages in a shard. A shard has two such tables:
 outcomes, and drops by reason. `Shard.apply` adds to them, and the admin API and diagnosis read
-them. A *slot* is one kind of count in one hour.
+them. `metering` has a third. A *slot* is one kind of count in one hour.
 
 A tenant has a row for each day. To update that at every checkpoint would cost a read and a write
 for nearly every message, because many tenants have only one between two checkpoints. So a
@@ -59,9 +59,9 @@ Counted = dict[Subject, dict[int, int]]
 """The same by tenant first."""
 
 
-def first_hour(now_ms: int) -> int:
+def first_hour(now_ms: int, kept_hours: int = KEPT_HOURS) -> int:
     """Returns the oldest hour since 1970 whose counts are kept."""
-    return max(0, now_ms // HOUR_MS - KEPT_HOURS)
+    return max(0, now_ms // HOUR_MS - kept_hours)
 
 
 class CountsPage:
@@ -85,10 +85,11 @@ class Counts(StoredPart):
     # Its changes are small, and wait for a checkpoint that something else causes.
     unsaved_bytes = 0
 
-    def __init__(self, letter: bytes, kinds: int) -> None:
+    def __init__(self, letter: bytes, kinds: int, kept_hours: int = KEPT_HOURS) -> None:
         """The keys of its rows begin with `letter`. `kinds` is how many counts an hour has room
         for. Both are part of the format."""
         self.kinds = kinds
+        self._kept_hours = kept_hours
         self._day_slots = 24 * kinds
         self._letter = letter
         self._journal = letter + _JOURNAL
@@ -226,7 +227,7 @@ class Counts(StoredPart):
             for key, _ in islice(self._rows.scan(self._letter, self._swept or self._days), count)
         ]
         self._swept = found[-1] if len(found) == count else b""
-        first_day = first_hour(now_ms) // 24
+        first_day = first_hour(now_ms, self._kept_hours) // 24
         for key in found:
             if int.from_bytes(key[-_DAY_BYTES:], "big") < first_day:
                 self._rows.put(key, b"")
@@ -333,7 +334,7 @@ class Counts(StoredPart):
         """Yields the tenants of a destination that have rows of days, from `start` on, sorted.
         Takes one seek for each."""
         prefix = self._letter + prefix_of(destination)
-        first_slot = first_hour(now_ms) * self.kinds
+        first_slot = first_hour(now_ms, self._kept_hours) * self.kinds
         start = prefix + start
         while found := list(self._view.scan(start, rows.prefix_end(prefix), 1)):
             key, _ = found[0]
@@ -358,7 +359,7 @@ class Counts(StoredPart):
                 if wanted in value
             ]
         )
-        first_slot = first_hour(now_ms) * self.kinds
+        first_slot = first_hour(now_ms, self._kept_hours) * self.kinds
         return set[Subject]().union(
             *[counts for slots in found for slot, counts in slots.items() if slot >= first_slot]
         )
@@ -399,7 +400,9 @@ class Counts(StoredPart):
 
     def unexpired(self, now_ms: int) -> Counted:
         """Returns all counts that are kept. Reads all of them: for tests and digests."""
-        return self.between(b"", b"", range(first_hour(now_ms), now_ms // HOUR_MS + 1), 1 << 62)[0]
+        return self.between(
+            b"", b"", range(first_hour(now_ms, self._kept_hours), now_ms // HOUR_MS + 1), 1 << 62
+        )[0]
 
     def _add_day(self, found: Counted, key: bytes, value: bytes, slots: range) -> None:
         first = int.from_bytes(key[-_DAY_BYTES:], "big") * self._day_slots

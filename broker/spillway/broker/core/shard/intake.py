@@ -43,6 +43,7 @@ from spillway.broker.core.shard.routed.copy_writer import (
     CopyWriter,
     count_left_out,
 )
+from spillway.broker.core.shard.tally import Tally
 from spillway.broker.core.shard.usage import Usage
 
 _NO_OPTION: Final = Option(0, 0, b"", 0)
@@ -61,8 +62,10 @@ class RecordWriter:
         erasures: Erasures,
         copy_writer: CopyWriter,
         log: DeliveryLog,
+        tally: Tally,
     ) -> None:
         self._log = log
+        self._tally = tally
         self._copy_writer = copy_writer
         self._queues = queues
         self._usage = usage
@@ -83,13 +86,16 @@ class RecordWriter:
             return end
         if options:
             for i in range(repeated, len(names)):
-                self._enqueue_one(
+                if self._enqueue_one(
                     names[i], bodies[i], base + i, options.get(i, _NO_OPTION), None, effects
-                )
+                ):
+                    self._meter(batch, i, i + 1, effects)
         elif repeated:
             self._queues.append_all(names[repeated:], bodies[repeated:], base + repeated, effects)
         else:
             self._queues.append_all(names, bodies, base, effects)
+        if not options:
+            self._meter(batch, repeated, len(names), effects)
         return end
 
     def enqueue_with_plans(
@@ -121,9 +127,10 @@ class RecordWriter:
             # The record is stored unless the batch is refused (-1), or it is among the repeated
             # ones.
             if 0 <= repeated <= i:
-                self._enqueue_one(
+                if self._enqueue_one(
                     names[i], bodies[i], base, options.get(i, _NO_OPTION), copy_plan, effects
-                )
+                ):
+                    self._meter(batch, i, i + 1, effects)
                 if (
                     copy_plan is not None
                     and (copy_plan.opted_out or copy_plan.skipped or copy_plan.left_out)
@@ -136,6 +143,11 @@ class RecordWriter:
             base += 1 if copy_plan is None else max(1, len(copy_plan.here))
             sequences.append(base)
         return base
+
+    def _meter(self, batch: Enqueue, first: int, end: int, effects: Effects) -> None:
+        """Counts accepted records as usage. The event of a copy has counted where it entered."""
+        if batch.copies is None and effects.version >= VERSION_OF_DROPS:
+            self._tally.accept(batch.queues, batch.bodies, first, end)
 
     def _log_uncopied(
         self, number: int, copy_plan: CopyPlan, name: QueueName, sequence: int
@@ -188,14 +200,14 @@ class RecordWriter:
         option: Option,
         copy_plan: CopyPlan | None,
         effects: Effects,
-    ) -> None:
+    ) -> bool:
         """Appends a message of a batch in which some have a copy plan, a delay, a time to live or a
-        dedup id, or are dropped."""
+        dedup id, or are dropped. Returns False for a duplicate or an erased record."""
         # The leader has replaced an erased user's record by this stub, so that the producer's
         # numbers have no gap.
         if not body and name.startswith(DROPPED):
             self._count_erased(Subject(name.removeprefix(DROPPED)), copy_plan, effects)
-            return
+            return False
         check_queue(name)
         for time_ms in (option.deliver_ms, option.expire_ms, option.remember_ms):
             check_time(time_ms)
@@ -212,7 +224,7 @@ class RecordWriter:
                 # receipt would otherwise name a message that does not exist.
                 effects.duplicates[sequence] = original_sequence
                 self._usage.of(destination_of(_dedup_owner(name, copy_plan))).deduplicated += 1
-                return
+                return False
             # Charging each id would cost more rows than the id itself, so one pays for many.
             if not sequence % ID_SAMPLE:
                 self._usage.accounts.add_ids(
@@ -228,6 +240,7 @@ class RecordWriter:
             )
         else:
             self._copy_writer.store(copy_plan, name, body, sequence, option, effects)
+        return True
 
     def _count_erased(self, subject: Subject, copy_plan: CopyPlan | None, effects: Effects) -> None:
         """Counts a record that the leader has kept out because of an erasure. Older entries name

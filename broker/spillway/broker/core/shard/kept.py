@@ -105,6 +105,11 @@ class KeptMessages:
             [total.size for total in self._shares.totals.values()]
         )
 
+    def bytes_of(self, subject: Subject) -> int:
+        """Returns the size of a tenant's messages."""
+        value = self._rows.get(rows.KEPT_TENANT + subject)
+        return rows.decode_row(rows.KeptTenantRow, value).size if value else 0
+
     # Entries
 
     def begin(self, keeps: list[Keep], shared: bool) -> None:

@@ -36,7 +36,7 @@ from spillway.broker.core.queue_names import (
 )
 from spillway.broker.core.shard.accounts import ROWS_BYTES
 from spillway.broker.core.shard.attempts import Attempts
-from spillway.broker.core.shard.counts import Counts
+from spillway.broker.core.shard.counts import HOUR_MS, Counts
 from spillway.broker.core.shard.dead_letters import DeadLetters
 from spillway.broker.core.shard.dedup import DedupIds
 from spillway.broker.core.shard.deliveries.log import DeliveryLog
@@ -58,6 +58,7 @@ from spillway.broker.core.shard.kept import KeptMessages
 from spillway.broker.core.shard.leases import Leases
 from spillway.broker.core.shard.logins import StoredLogins
 from spillway.broker.core.shard.maintenance import Maintenance
+from spillway.broker.core.shard.metering import Metering
 from spillway.broker.core.shard.overlay import SharedOverlay
 from spillway.broker.core.shard.plans import StoredPlans
 from spillway.broker.core.shard.queues import Queues
@@ -125,6 +126,8 @@ class Shard:
         self.kept = KeptMessages(self._overlay, self._indexes)
         self.counts = Counts(rows.COUNTS, KINDS)
         self.drop_counts = Counts(rows.DROP_COUNTS, drops.SLOTS)
+        self.metering = Metering()
+        self._tally = self.metering.tally
         self.erasures = Erasures()
         self.health = StoredHealth(self._indexes)
         self._dedup_ids = DedupIds()
@@ -146,6 +149,7 @@ class Shard:
             self.erasures,
             self._copy_writer,
             self.log,
+            self._tally,
         )
         self._maintenance = Maintenance(self._queues, self._leases, self._dead_letters, self.log)
         self._heads = Heads(self._queues)
@@ -167,6 +171,7 @@ class Shard:
             self.violations,
             self.counts,
             self.drop_counts,
+            self.metering,
             self._overlay,
             self._indexes,
             # Loading the kept messages reads from `_overlay`, so they come after it.
@@ -320,6 +325,8 @@ class Shard:
             # A new leader that does not know the feature level yet reads this, so that it does not
             # go back to an older version of entries.
             self.version = max(self.version, entry.version)
+            if wall_ms // HOUR_MS != self._tally.hour:
+                self.metering.begin_hour(wall_ms // HOUR_MS)
         # Only these two calls free the quota of expired dedup ids, and delete the expired part of
         # the delivery log. While either is due, `SideRows` keeps proposing entries.
         if self.accounts.lapse_ms <= wall_ms:
@@ -382,6 +389,8 @@ class Shard:
                 self.counts.add_kind(DELIVERED, effects.acked, wall_ms)
             if effects.counted:
                 self.counts.add(effects.counted, wall_ms)
+        if effects.acked and entry.version >= VERSION_OF_DROPS:
+            self._tally.deliver(effects.acked, [] if notes is None else notes.with_endpoints)
         # This feeds only the charts of the last day. `Leases` has added the deliveries.
         if effects.history is not None:
             for subject, kind, count in effects.counted:
@@ -441,6 +450,8 @@ class Shard:
             self.attempts.add(attempted, self.now_ms, spare_tests=version >= VERSION_OF_SHARES)
         for violated in notes.violations:
             self.violations.add(violated, self.now_ms)
+        if notes.storage is not None and version >= VERSION_OF_DROPS:
+            self.metering.add_sample(notes.storage)
         for keep in notes.keeps:
             # This also writes the totals of what the entry has retained, so it is needed even if
             # nothing is dropped.

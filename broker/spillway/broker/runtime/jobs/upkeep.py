@@ -93,6 +93,7 @@ class Upkeep:
         # time of the Raft host's last work, differs from `_listed_at`.
         self._expiring: list[Leader] = []
         self._listed_at = -1.0
+        self._storage_minute = 0
         # The `log_bytes` of each shard at the last `_save_all`.
         self._log_bytes: dict[int, int] = {}
         self._skips: dict[int, int] = {}  # timed checkpoints that each shard has skipped in a row
@@ -157,6 +158,7 @@ class Upkeep:
             # Policies decide what becomes of expired messages, and this process's may be out of
             # date.
             return
+        self._measure_storage(now)
         if self._expiring or self._listed_at != self._host.busy_at:
             self._listed_at = self._host.busy_at
             has_ttl = bool(self._meta.ttl_destinations())
@@ -177,6 +179,14 @@ class Upkeep:
             # be woken.
             if shard.maintenance.sweep(now) | shard.side_rows.sweep(now, shard.led_since_ms):
                 self._context.wake(shard.number)
+
+    def _measure_storage(self, now: int) -> None:
+        """Lets each leader check, once a minute, whether its hourly measurement is due."""
+        if now // 60_000 != self._storage_minute:
+            self._storage_minute = now // 60_000
+            for shard in self._shards.led():
+                if shard.usage_notes.sweep(now):
+                    self._context.wake(shard.number)
 
     def _end_leases(self, now: int) -> None:
         """Ends a limited number of expired leases. Shards take turns."""

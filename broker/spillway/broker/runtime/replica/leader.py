@@ -56,6 +56,7 @@ from spillway.broker.runtime.replica.scheduler_feed import SchedulerFeed
 from spillway.broker.runtime.replica.settlements import PendingSettlements
 from spillway.broker.runtime.replica.side_rows import SideRows
 from spillway.broker.runtime.replica.stuck_queues import StuckQueueIndex
+from spillway.broker.runtime.replica.usage_notes import UsageNotes
 from spillway.cluster.machine import ENTRY_BYTES_MAX
 from spillway.cluster.state_store import GroupRows
 from spillway.primitives.bounded_map import BoundedMap
@@ -129,6 +130,7 @@ class Leader:
         # This proposes what the shard stores beside its queues, such as tenant settings.
         self.plans = PlanChanges()
         self.side_rows = SideRows(state, context)
+        self.usage_notes = UsageNotes(state, context)
         self.erasures = PendingErasures(
             state, context.policy, context.has_only_events, context.sent_names
         )
@@ -167,6 +169,7 @@ class Leader:
             self.records,
             self.settlements,
             self.side_rows,
+            self.usage_notes,  # reads the settlements, too
             self.erasures,
             self.holding,
             self.maintenance,

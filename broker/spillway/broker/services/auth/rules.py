@@ -214,6 +214,8 @@ _SERVICES = {
         # The handler checks the permission for each destination.
         "ListDeliveries": Rule(None, READ, reads=True, scans=True, wide=True),
         "ListDeliveryCounts": Rule(_tenant, READ, reads=True, scans=True, wide=True),
+        # The handler checks the permission for the tenant.
+        "GetUsage": Rule(None, READ, reads=True, scans=True, wide=True),
         "GetHistory": Rule(_histories, READ, reads=True, scans=True, wide=True),
         "RecordAttempts": Rule(
             _whole(lambda request: [tenant.destination for tenant in request.tenants]),
