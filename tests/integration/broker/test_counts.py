@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import json
 from collections.abc import Callable
 
@@ -94,3 +95,15 @@ def test_counts_add_up_over_nodes_and_outlive_one(
     out = run("counts", "crm", "bolt")[1]
     assert "bolt" in out and "acme" not in out
     assert "has no counts" in run("counts", "crm", "--until", "2h")[1]
+
+    assert [
+        (used["tenant"], period["events"], period["event_bytes"], period["deliveries"])
+        for used in json.loads(run("usage", "--total", "--json")[1])
+        for period in used["periods"]
+    ] == [("acme", 20, 80, 20), ("bolt", 20, 80, 19)]
+    (row,) = csv.DictReader(run("usage", "bolt", "--total", "-o", "csv")[1].splitlines())
+    assert (row["tenant"], row["events"], row["deliveries"]) == ("bolt", "20", "19")
+    out = run("usage", "bolt", "--hourly")[1]
+    assert "bolt" in out and "acme" not in out
+    code, out, err = run("usage", "--since", "71d")
+    assert code and not out and "70 days" in err

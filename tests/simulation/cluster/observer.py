@@ -33,6 +33,7 @@ from tests.properties.order_history import (
     Purged,
 )
 from tests.simulation.cluster.balance import Ledger
+from tests.simulation.cluster.usage import Bill, accepted_in
 from tests.simulation.cluster.violation import Violation
 
 if TYPE_CHECKING:
@@ -49,6 +50,7 @@ class Observer:
         self.log: dict[int, tuple[int, bytes]] = {}
         self.last = 0
         self.ledger = Ledger()
+        self.accepted = Bill()
         self.history: list[Event] = []
         # Sequence -> (queue, body) of everything that was ever stored.
         self.bodies: dict[int, tuple[bytes, bytes]] = {}
@@ -139,6 +141,7 @@ class Observer:
         for token, *_ in out.ended_leases:
             self.live.pop(token, None)
         self.ledger.follow(entry, out)
+        self.accepted.update(accepted_in(entry, out))
         self._enqueued(index, entry, out)
         self._settled(entry, out, leases)
         for name in there:

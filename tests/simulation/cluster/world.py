@@ -67,6 +67,7 @@ from tests.simulation.cluster.simple import Receiver, Sender
 from tests.simulation.cluster.switches import Switcher
 from tests.simulation.cluster.tenants import TenantOperator
 from tests.simulation.cluster.trials import Trier, is_trial
+from tests.simulation.cluster.usage import Accountant
 from tests.simulation.cluster.violation import Violation
 from tests.simulation.deliveries import checkers as log_checkers
 from tests.simulation.deliveries.reading import LogReader
@@ -1066,6 +1067,7 @@ class World:
             self._check_log()
         if self._counts_drops():
             self._check_balance()
+            self._check_usage()
         self.counts["runs"] += 1
         self.trace("end", "", f"{sorted(self.counts.items())}")
 
@@ -1087,6 +1089,15 @@ class World:
             raise Violation(
                 "progress", f"the counts of deliveries are not read after {REST_SECONDS:.0f} s"
             )
+
+    def _check_usage(self) -> None:
+        # Without any record, the cluster may still be below the feature level of usage.
+        if not any(observer.accepted for observer in self.observers.values()):
+            return
+        accountant = Accountant(self)
+        accountant.start(accountant.run())
+        if not self._run_until(REST_SECONDS, lambda: accountant.finished):
+            raise Violation("progress", f"the usage is not read after {REST_SECONDS:.0f} s")
 
     def _check_log(self) -> list[Delivery]:
         """Reads the log of deliveries, and holds it against what was committed. Returns its

@@ -321,6 +321,7 @@ class World:
                 runtime.leader.leases.expire_due(self.now, len(runtime.state.leases))
                 runtime.leader.maintenance.sweep(self.now)
                 runtime.leader.side_rows.sweep(self.now, runtime.leader.led_since_ms)
+                runtime.leader.usage_notes.sweep(self.now)
         self.host.turn()
         self.host.turn()
 

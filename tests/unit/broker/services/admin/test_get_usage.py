@@ -42,17 +42,17 @@ async def test_an_event_counts_once_however_many_copies_it_has(hub, time):
         await send(hub, time, b"12345678", destination=destination)
         for _ in range(2):
             await send(hub, time, b"12345678", destination=destination, dedup_id="once")
-    await hub.drain(hub.consumer(100))
+    await time.finish(hub.drain(hub.consumer(100)))
     assert await used(hub, "events", "event_bytes", "deliveries") == [("t", 8, 80, 10)]
 
 
 async def test_what_spillway_sends_itself_is_no_event(hub, time):
     await send(hub, time, b"a user with this id", destination="a", key=SYNC_KEY)
     consumer = hub.consumer(100)
-    await hub.drain(consumer)
+    await time.finish(hub.drain(consumer))
     await time.advance(1)
     await hub.ask("ReplayMessages", ReplayMessagesRequest(destination="a", tenant="t"))
-    await hub.drain(consumer)
+    await time.finish(hub.drain(consumer))
     await send(hub, time, b"", destination="a", key=SYNC_KEY, dedup_id="1")
     await policy(hub, EVENTS)
     await send(hub, time, b"{}", destination=EVENTS, tenant="a")
@@ -63,13 +63,13 @@ async def test_only_an_additional_endpoint_delivers_for_its_owner(hub, time):
     await policy(hub, "plain", tenant_endpoints_max=0)
     await send(hub, time, b"x", destination="a", tenant="t#2")
     await send(hub, time, b"x", b"y", destination="plain", tenant="t#2")
-    await hub.drain(hub.consumer(100))
+    await time.finish(hub.drain(hub.consumer(100)))
     assert await used(hub, "deliveries") == [("t", 1), ("t#2", 2)]
 
 
 async def test_usage_outlasts_its_destination_and_an_erasure(hub, time):
     await send(hub, time, b"x", destination="gone")
-    await hub.drain(hub.consumer(100))
+    await time.finish(hub.drain(hub.consumer(100)))
     await hub.ask("DeleteDestination", pb.DeleteDestinationRequest(name="gone"))
     await hub.ask("Erase", EraseRequest(tenant="t", whole_tenant=True))
     await time.advance(5)
@@ -110,7 +110,7 @@ async def test_pages_and_periods(hub, time, monkeypatch):
 async def test_storage_is_measured_once_an_hour_without_any_traffic(hub, time, monkeypatch):
     monkeypatch.setattr(usage_notes, "SUBJECTS_PER_ENTRY", 1)
     await send(hub, time, b"x" * 997, destination="a", tenant="retained")
-    await hub.drain(hub.consumer(1))
+    await time.finish(hub.drain(hub.consumer(1)))
     await policy(hub, "c")
     await hub.ask("PauseDelivery", pb.PauseDeliveryRequest(destination="c"))
     await send(hub, time, b"x" * 997, destination="c", tenant="dead", ttl={"seconds": 1})
