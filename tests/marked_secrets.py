@@ -21,6 +21,7 @@ MARKED: dict[str, Any] = {
     },
     "tls": {"certificate": _CERTIFICATE + _KEY, "key": _KEY, "ca": _CERTIFICATE + _KEY},
     "values": {"key": MARKER},
+    "hash_key": MARKER * 2,
     "batch": {"wrapper": f'{{"api_key": "{MARKER}", "events": ${{events}}}}'},
 }
 # With the fields that nodes refuse beside those above.

@@ -2,6 +2,7 @@ package provider
 
 import (
 	"slices"
+	"strings"
 
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
@@ -36,6 +37,9 @@ func (r *reading) object(a *attribute, message protoreflect.Message, prior objec
 		if child.Proto != "" && child.Attributes == nil {
 			values[child.Name] = child.get(message)
 		}
+		if child.FieldRules {
+			values[child.Name] = operatorPaths(message, child)
+		}
 	}
 	for _, child := range a.Attributes {
 		value, before := values[child.Name], prior[child.Name]
@@ -44,7 +48,7 @@ func (r *reading) object(a *attribute, message protoreflect.Message, prior objec
 			found[child.Name] = child.normal(before, prior)
 		case child.WriteOnly && child.plain() == nil:
 			for name, key := range child.names(value) {
-				if slices.Contains(r.before, any(name)) || !setByCustomer(message, child, key) {
+				if slices.Contains(r.before, any(name)) || !child.Unlisted && !setByCustomer(message, child, key) {
 					r.names = append(r.names, name)
 				}
 			}
@@ -65,6 +69,19 @@ func (r *reading) object(a *attribute, message protoreflect.Message, prior objec
 		}
 	}
 	return found
+}
+
+var pathEscaper = strings.NewReplacer("%", "%25", " ", "%20")
+
+// operatorPaths returns a list of field rules without the customer's. Those are no drift, and nodes keep them during an apply.
+func operatorPaths(message protoreflect.Message, a *attribute) any {
+	paths := slices.DeleteFunc(listOf(a.get(message)), func(path any) bool {
+		return setByCustomer(message, a, pathEscaper.Replace(textOf(path)))
+	})
+	if len(paths) == 0 {
+		return nil
+	}
+	return paths
 }
 
 func (r *reading) nested(a *attribute, message protoreflect.Message, prior any) any {

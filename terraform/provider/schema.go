@@ -57,6 +57,8 @@ type attribute struct {
 	Unordered bool   // of a list: neither order nor repetition has a meaning
 	YieldsTo  string `json:"yields_to"` // a recipe's value is left out if this sibling is true
 
+	FieldRules bool `json:"field_rules"` // a list of paths, to which a customer may add its own
+
 	Misspellings []string       // wrong names that are refused
 	Widens       string         // what follows if it is not set, where that allows more than a value would
 	WidensUnless map[string]any `json:"widens_unless"` // normal values of siblings with which that does not matter
@@ -67,6 +69,7 @@ type attribute struct {
 
 	WriteOnly     bool           `json:"write_only"`
 	MadeByNodes   bool           `json:"made_by_nodes"` // a secret that stays if the configuration does not have it
+	Unlisted      bool           // secret_names has it only if the configuration gave it, as nodes may make it during an apply
 	Twin          string         // the write-only sibling for values that have a secret, as one of these patterns tells
 	SecretPattern *regexp.Regexp `json:"secret_pattern"`
 	PublicPattern *regexp.Regexp `json:"public_pattern"`

@@ -194,6 +194,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         meta_leader,
         shards,
         store,
+        tenants,
         sealer,
         node.mapping_checks,
         BacklogChanges(node.meta, trials),

@@ -21,6 +21,7 @@ from spillway.contract.http.fields import (
     OPERATORS,
     PATHS,
     PRIVATE_ADDRESSES,
+    RULE_LISTS,
     SECRETS,
 )
 from spillway.contract.http.inheritance import at_login_server, effective
@@ -104,8 +105,8 @@ def test_a_url_gets_the_fields_that_name_it_as_an_heir(url):
 
 
 def test_no_secret_goes_to_a_customers_url_and_few_where_credentials_are_withheld():
-    """This guards the column itself."""
-    http = everything((CREDENTIALS,))
+    """This guards the column itself. The key for hashes applies at every URL, but is never sent."""
+    http = everything((CREDENTIALS,), hash_key="")
     assert not inherited(http, effective(http, URLS["customer"][1]).lent) & {
         *SECRETS,
         "http.secrets",
@@ -151,7 +152,11 @@ def test_a_tenants_field_replaces_the_destinations_and_tables_are_merged(name):
     http, value = everything(), sample(TOP[name], "tenant")
     target = effective(http, Endpoint(**{name: value})).target
     assert getattr(target, name) == (
-        getattr(http, name) | value if TOP[name].kind == kinds.TABLE else value
+        ("operator", "tenant")
+        if name in RULE_LISTS
+        else getattr(http, name) | value
+        if TOP[name].kind == kinds.TABLE
+        else value
     )
     assert of_protocol(http, Endpoint(**{name: value})) == target
 

@@ -32,6 +32,7 @@ from spillway.broker.core.queue_names import DestinationName, Subject, encode_de
 from spillway.broker.core.redaction import named
 from spillway.broker.core.tenant_settings import UNIFORM, URLS, Tenancy
 from spillway.broker.errors import AlreadyExists, EtagMismatch, NotFound, RequestError, Unavailable
+from spillway.broker.runtime.base.field_rules import is_guarded
 from spillway.broker.runtime.base.warehouses import warehouse_of
 from spillway.cluster.machine import Role
 from spillway.cluster.state_store import GroupRows
@@ -142,8 +143,11 @@ class MetaRuntime:
                 definition.http.concurrency_max or CONCURRENCY,
                 definition.http.concurrency_auto,
                 plans,
+                guarded=is_guarded(definition),
             )
-        return Tenancy(definition.traits, plans=plans) if definition.traits or plans else UNIFORM
+        if not (definition.traits or plans):
+            return UNIFORM
+        return Tenancy(definition.traits, plans=plans, guarded=is_guarded(definition))
 
     def revision_of(self, destination: DestinationName) -> int:
         """Returns the revision of a destination; 0 if it is not known here.

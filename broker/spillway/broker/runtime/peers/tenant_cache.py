@@ -44,6 +44,7 @@ from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.core.tenant_settings import SettingsSource, Tenancy, TenantSettings
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.base.field_rules import with_guard, with_rules_of
 from spillway.broker.runtime.peers.leaders import Leaders
 from spillway.broker.runtime.peers.links import Links
 from spillway.broker.runtime.peers.members import Members
@@ -219,6 +220,8 @@ class TenantCache(SettingsSource):
         """Returns a tenant's settings, or None while they are being fetched. An additional endpoint
         inherits from its tenant, so it needs the settings of both."""
         settings = self._own(subject)
+        if settings and settings.has_url and self.tenancy(destination_of(subject)).guarded:
+            settings = with_guard(settings)
         if settings is None or not may_be_endpoint(subject):
             return settings
         destination = destination_of(subject)
@@ -227,7 +230,7 @@ class TenantCache(SettingsSource):
         if owner == tenant:
             return settings
         inherited = self._own(join_subject(destination, owner.encode()))
-        return None if inherited is None else settings.under(inherited)
+        return None if inherited is None else with_rules_of(inherited, settings.under(inherited))
 
     def with_plan(self, subject: Subject, settings: TenantSettings) -> TenantSettings | None:
         """See SettingsSource. An additional endpoint has the plan of its tenant."""

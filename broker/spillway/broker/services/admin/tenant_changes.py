@@ -23,6 +23,7 @@ from spillway.broker.core import features
 from spillway.broker.core.access import ADMIN
 from spillway.broker.core.bounds import NUMBER_MAX, TIME_MS_MAX
 from spillway.broker.core.directory import Destination, Route
+from spillway.broker.core.policy import owner_of
 from spillway.broker.core.queue_names import Subject
 from spillway.broker.core.rows import decode_settings
 from spillway.broker.errors import RequestError
@@ -34,6 +35,7 @@ from spillway.broker.services.admin.convert.changed_tenant import (
     stored_settings,
     stores_spare_secret,
 )
+from spillway.broker.services.admin.convert.field_rules import has_rules
 from spillway.broker.services.admin.convert.http_target import http_proto
 from spillway.broker.services.admin.convert.patches import (
     ALL,
@@ -52,6 +54,7 @@ from spillway.broker.services.admin.tenant_store import (
     TenantStore,
     check_names,
 )
+from spillway.broker.services.admin.tenants import TenantHandlers
 from spillway.broker.services.admin.warnings.backlog_changes import BacklogChanges
 from spillway.broker.services.admin.warnings.setting_warnings import SettingWarnings
 from spillway.broker.services.auth.access import restricted
@@ -93,6 +96,7 @@ class TenantChanges:
         meta_leader: MetaLeader,
         shards: ShardLeaders,
         store: TenantStore,
+        tenants: TenantHandlers,
         sealer: Sealer,
         mappings: MappingChecks,
         backlogs: BacklogChanges,
@@ -101,6 +105,7 @@ class TenantChanges:
         self._meta_leader = meta_leader
         self._shards = shards
         self._store = store
+        self._tenants = tenants
         self._sealer = sealer
         self._mappings = mappings
         self._backlogs = backlogs
@@ -154,6 +159,7 @@ class TenantChanges:
                     count("places", place.checked_at, NUMBER_MAX),
                     place.refused,
                     backlog_end_ms=count("places", place.backlog_end_ms, TIME_MS_MAX),
+                    owner_hash_key=place.owner_hash_key,
                 )
             )
         if len({item.subject for item in items}) < len(items):
@@ -471,6 +477,8 @@ class TenantChanges:
                 item._replace(spare_secret=new_signing_secret()) if item.given.http.url else item
                 for item in items
             ]
+        if not self._shards.peer:
+            items = [await self._with_owner_key(item) for item in items]
 
         def describe(i: int, rows: RowChange) -> None:
             changes[i] = described(items[i], *rows, request.as_customer, self._sealer.roles)
@@ -520,6 +528,7 @@ class TenantChanges:
                         checked_at=item.checked_at,
                         refused=item.refused,
                         backlog_end_ms=item.backlog_end_ms,
+                        owner_hash_key=item.owner_hash_key,
                     )
                     for item in (items[i] for i in positions)
                 ]
@@ -555,6 +564,17 @@ class TenantChanges:
 
         await self._store.at_leaders([item.subject for item in items], here, there)
         return [changes[i] for i in range(len(items))]
+
+    async def _with_owner_key(self, item: TenantEdit) -> TenantEdit:
+        """Adds its tenant's key to an additional endpoint with field rules. The endpoint's leader
+        cannot look that up, as the tenant may have another home shard."""
+        if not (has_rules(item.given.http) and isinstance(item.place, Destination)):
+            return item
+        if (owner := owner_of(item.place.policy, item.given.name)) == item.given.name:
+            return item
+        request = pb.GetTenantRequest(destination=item.place.name, tenant=owner)
+        stored = await self._tenants.stored(request)
+        return item._replace(owner_hash_key=stored.tenant.http.hash_key)
 
     async def _check_mappings(self, items: list[TenantEdit], rows: list[RowChange]) -> None:
         """Raises RequestError if the new row of a tenant has a wrong mapping. A patch may have only

@@ -37,7 +37,11 @@ from spillway.broker.services.admin.convert.endpoints import (
     no_longer_signed,
     unreachable,
 )
-from spillway.broker.services.admin.convert.field_rules import keep_hash_key, settle_rules
+from spillway.broker.services.admin.convert.field_rules import (
+    has_rules,
+    keep_hash_key,
+    settle_rules,
+)
 from spillway.broker.services.admin.convert.http_target import http_proto
 from spillway.broker.services.admin.convert.inherited_credentials import (
     customer_url_warnings,
@@ -79,7 +83,7 @@ class TenantEdit(NamedTuple):
     # With `later_events_only`: all waiting messages of the tenant were stored before this time. It
     # is 0 if none waits.
     backlog_end_ms: int = 0
-    # For an additional endpoint that hashes fields: the stored key of its tenant.
+    # For an additional endpoint with field rules: the stored key of its tenant.
     owner_hash_key: str = ""
 
     @property
@@ -221,9 +225,14 @@ def new_settings(
         keep_marks(field, before.http, tenant.http, given.http)
     if place.http is not None:
         settle_rules(
-            f"{field}.http", before.http, tenant.http, given, paths, customer=request.as_customer
+            f"{field}.http",
+            before.http,
+            tenant.http,
+            given.http,
+            paths,
+            customer=request.as_customer,
         )
-        inherits = bool(tenant.http.hash_fields and http_proto(place.http, secrets=True).hash_key)
+        inherits = has_rules(tenant.http) and bool(http_proto(place.http, secrets=True).hash_key)
         keep_hash_key(before.http, tenant.http, inherits=inherits, owner_key=item.owner_hash_key)
     # A change that merely leaves out the signing secrets must not make a customer's URL unsigned.
     # They are removed only if the mask names them, or if an operator's etag shows that it has read

@@ -19,7 +19,7 @@ from spillway.contract.http.customers import is_rule_part, operator_paths, rule_
 from spillway.contract.http.fields import HIDDEN, RULE_LISTS
 from spillway.contract.http.sealed import clear_size
 from spillway.contract.http.secrets import used_in
-from spillway.v1.admin_service_pb2 import HttpTarget, Tenant
+from spillway.v1.admin_service_pb2 import HttpTarget
 from spillway.v1.http_pb2 import Endpoint
 
 # A receiver that knows one value and its hash could find a shorter key by trying.
@@ -48,6 +48,11 @@ def check_field_rules(field: str, http: Endpoint | HttpTarget) -> None:
         )
 
 
+def has_rules(http: Endpoint | HttpTarget) -> bool:
+    """Returns whether a key is needed. An ordering key that repeats a dropped value is hashed."""
+    return bool(http.drop_fields or http.hash_fields)
+
+
 def keep_hash_key(
     old: Endpoint | HttpTarget,
     new: Endpoint | HttpTarget,
@@ -64,7 +69,7 @@ def keep_hash_key(
         return
     if old.hash_key:
         new.hash_key = old.hash_key
-    elif (new.drop_fields or new.hash_fields) and not inherits:
+    elif has_rules(new) and not inherits:
         # Dropping needs it, too: an ordering key that repeats a dropped value is hashed.
         new.hash_key = owner_key or secrets.token_urlsafe(32)
     elif new.hash_key:
@@ -72,11 +77,17 @@ def keep_hash_key(
 
 
 def settle_rules(
-    field: str, old: Endpoint, new: Endpoint, given: Tenant, mask: Sequence[Path], *, customer: bool
+    field: str,
+    old: Endpoint,
+    new: Endpoint,
+    given: Endpoint,
+    mask: Sequence[Path],
+    *,
+    customer: bool,
 ) -> None:
     """Keeps the rules that a change merely leaves out, and lists the customer's in
     `set_by_customer`. Raises PermissionDenied."""
-    if customer and given.http.hash_key not in _NO_KEY:
+    if customer and given.hash_key not in _NO_KEY:
         raise PermissionDenied(f"{field}.hash_key: only an operator can set this; leave it out")
     marks = {part for part in new.set_by_customer if not is_rule_part(part)}
     for name in RULE_LISTS:
@@ -108,15 +119,15 @@ def _after_customer(field: str, name: str, old: Endpoint, new: Endpoint, named: 
 
 
 def _after_operator(
-    name: str, old: Endpoint, new: Endpoint, given: Tenant, named: bool
+    name: str, old: Endpoint, new: Endpoint, given: Endpoint, named: bool
 ) -> set[str]:
     """Returns the customer's paths in one list. An operator takes over each path that it sends
     without a mark, or a customer could keep control of a rule by setting it first."""
     paths = getattr(new, name)
     theirs = set(getattr(old, name)).difference(operator_paths(old, name))
-    # An operator's file knows nothing of the customer's rules. An etag shows that they were read.
-    if not named and not given.etag:
-        paths.extend([path for path in getattr(old, name) if path in theirs and path not in paths])
-    marked = set(given.http.set_by_customer)
-    theirs.difference_update(getattr(given.http, name))
+    marked = set(given.set_by_customer)
+    # An operator's file knows nothing of the customer's rules. A mark shows that its path was read.
+    unseen = set() if named else {path for path in theirs if rule_part(name, path) not in marked}
+    paths.extend([path for path in getattr(old, name) if path in unseen and path not in paths])
+    theirs.difference_update(getattr(given, name))
     return {path for path in paths if path in theirs or rule_part(name, path) in marked}

@@ -1,0 +1,138 @@
+"""Tests who may change the fields to drop or hash, and that the key for hashes stays the same."""
+
+from __future__ import annotations
+
+import io
+
+import pytest
+from spillway.broker.core.queue_names import encode_subject
+from spillway.cli.input.tenant_file import tenants_in
+from spillway.client import InvalidArgument, Tenant
+from spillway.client.files.field_texts import with_texts
+from spillway.contract.http.fields import HIDDEN, RULE_LISTS
+from spillway.contract.http.guard import GUARDS
+from spillway.contract.http.inheritance import effective
+from spillway.contract.http.sealed import HASH_KEY, Owner, is_sealed
+from spillway.contract.http.secrets import SEALED
+from spillway.v1 import admin_service_pb2 as pb
+from spillway.v1.http_pb2 import Endpoint
+
+from tests.unit.broker.node_world import Refused
+from tests.unit.broker.services.admin.test_customer_parts import OWN, manage, patch
+from tests.unit.broker.services.admin.test_secrets import KEY, OWNERS, URL, get, put, use_key
+
+HASHING = {"url": URL, "hash_fields": ["userId"]}
+each_list = pytest.mark.parametrize("name", RULE_LISTS)
+
+
+async def per_tenant(world, **http):
+    destination = {
+        "name": "d",
+        "policy": {"tenant_endpoints_max": 2},
+        "http": {"url_per_tenant": True, **http},
+    }
+    await world.admin("UpdateDestination", pb.UpdateDestinationRequest(destination=destination))
+
+
+def leased(world, tenant):
+    return Endpoint.FromString(world.node.settings.of(encode_subject("d", tenant)).endpoint)
+
+
+@OWNERS
+async def test_a_key_is_generated_sealed_and_kept(leader, tenant):
+    use_key(leader, KEY)
+    assert not (await put(leader, tenant, {"url": URL})).hash_key
+    first = await put(leader, tenant, {"url": URL, "drop_fields": ["a"]})
+    assert is_sealed(first.hash_key)
+    for http in (HASHING, first, {"url": URL}, HASHING | {"hash_key": HIDDEN}):
+        assert (await put(leader, tenant, http)).hash_key == first.hash_key
+    assert (await put(leader, tenant, HASHING | {"hash_key": "k" * 16})).hash_key != first.hash_key
+
+
+@pytest.mark.parametrize(("first", "second"), [(None, "t"), ("t", None)])
+async def test_rules_at_the_other_level_leave_the_key_alone(leader, first, second):
+    key = (await put(leader, first, HASHING)).hash_key
+    await put(leader, second, {"url": URL, "hash_fields": ["email", "userId"]})
+    target = effective(await get(leader, None), await get(leader, "t")).target
+    assert key and target.hash_key == key
+    assert sorted(target.hash_fields) == ["email", "userId"]
+
+
+@OWNERS
+@pytest.mark.parametrize(
+    "http",
+    [
+        {"drop_fields": ["a[0]"]},
+        {"hash_fields": [""]},
+        {"hash_key": "short"},
+        {"hash_key": "${a-name-of-some-length}"},
+    ],
+)
+async def test_bad_settings_are_refused_by_name(leader, tenant, http):
+    with pytest.raises(Refused, match=f"http.{next(iter(http))}"):
+        await put(leader, tenant, {"url": URL} | http)
+
+
+@each_list
+async def test_a_customer_removes_only_its_own_paths(leader, name):
+    await patch(leader, http={name: ["ip", "Home Address"]})
+    await leader.set_tenant(http={name: ["ip"]})  # the operator takes this one over
+    await patch(leader, "http", http={"url": OWN})
+    assert getattr(await get(leader, "t"), name) == ["ip", "Home Address"]
+    for http in ({}, {name: ["other"], "set_by_customer": [f"{name}.ip"]}):
+        with pytest.raises(Refused, match="'ip'"):
+            await patch(leader, f"http.{name}", "http.set_by_customer", http=http)
+
+    await put(leader, "t", await get(leader, "t"))
+    await patch(leader, f"http.{name}", http={name: ["ip"]})
+    assert getattr(await get(leader, "t"), name) == ["ip"]
+
+
+async def test_a_customer_neither_reads_nor_changes_the_key(leader):
+    await patch(leader, http={"hash_fields": ["a"]})
+    key = (await get(leader, "t")).hash_key
+    with pytest.raises(Refused, match="hash_key"):
+        await patch(leader, http={"hash_key": key})
+    await patch(leader, "http.hash_key", "http.hash_fields")
+    await patch(leader, http={"hash_fields": ["b"], "hash_key": HIDDEN})
+    assert (await get(leader, "t")).hash_key == key
+    manage("d")
+    shown = await get(leader, "t")
+    assert (shown.hash_fields, shown.hash_key) == (["b"], HIDDEN)
+
+
+async def test_an_additional_endpoint_gets_the_rules_of_the_operator_and_the_key(leader):
+    use_key(leader, KEY)
+    await per_tenant(leader)
+    key = (await put(leader, "t", HASHING)).hash_key
+    await patch(leader, http={"drop_fields": ["own"]})
+    await patch(leader, name="t#2", http={"url": OWN})
+    second = leased(leader, "t#2")
+    assert (second.hash_fields, second.drop_fields, second.hash_key) == (["userId"], [], key)
+    assert GUARDS[2] in second.secrets
+    assert SEALED.match(key)["place"] == Owner("d", "t#2").check(HASH_KEY)
+
+    await patch(leader, name="t#2", http={"hash_fields": ["more"]})
+    assert (await get(leader, "t#2")).hash_key == key
+
+
+async def test_the_url_of_a_customer_gets_the_rules_and_the_guard_of_its_destination(leader):
+    await per_tenant(leader)
+    await patch(leader, http={"url": OWN})
+    assert GUARDS[2] not in leased(leader, "t").secrets
+    await per_tenant(leader, hash_fields=["a"], omit_message_headers=True)
+    assert GUARDS[2] in leased(leader, "t").secrets
+    target = effective(await get(leader, None), leased(leader, "t")).target
+    assert target.hash_fields == ["a"] and target.hash_key and target.omit_message_headers
+
+
+def test_commas_separate_paths_in_cells_and_options():
+    def from_csv(cell):
+        (entry,) = tenants_in(io.BytesIO(f'name,http.drop_fields\nt,"{cell}"\n'.encode()))
+        return entry.tenant
+
+    text = r"a.b, c\,d,e\ f"
+    for tenant in (from_csv(text), with_texts(Tenant("t"), {"http.drop_fields": text})):
+        assert tenant.http.drop_fields == ("a.b", r"c\,d", r"e\ f")
+    with pytest.raises(InvalidArgument, match="commas"):
+        from_csv("userId context.ip")
