@@ -63,6 +63,8 @@ _TOO_MANY_REQUESTS: Final = 429
 # Headers that other origins do not get.
 _CREDENTIALS = frozenset(("authorization", "cookie", "x-amz-security-token"))
 _FOR_ANYBODY = frozenset(("content-type", "user-agent"))  # headers of targets that are no secret
+# Without these, a receiver could not read the body.
+_OF_BODY: Final = ("content-type", "content-encoding")
 _IN_LOWER_CASE: Final = {
     name: name.lower()
     for name in (  # the headers of every request
@@ -198,6 +200,7 @@ class Sender:
         """Holds its connections between requests. Senders of one destination may share one if they
         have the same certificates."""
         self._method = http.method
+        self._omits_headers = http.omit_message_headers
         self._gzip = http.compression == "gzip"
         self._response_bytes_max = BATCH_RESPONSE_BYTES_MAX if reads_body else BODY_BYTES_MAX
         self._wall = wall
@@ -286,6 +289,8 @@ class Sender:
             lower = _IN_LOWER_CASE.get(name)
             if lower is not None or alike(name) not in self._taken:
                 lines[lower or name.lower()] = f"{name}: {value}\r\n"
+        if self._omits_headers or (line is not None and line.omitted):
+            self._omit(lines, headers, line or RequestLine())
         own = self._own
         if line is not None and self._customer_headers:
             own = {
@@ -311,6 +316,20 @@ class Sender:
             ).items():
                 lines[name.lower()] = f"{name}: {value}\r\n"
         return lines
+
+    def _omit(self, lines: Lines, headers: Mapping[str, str], line: RequestLine) -> None:
+        """Removes the headers that the target or its mapping leaves out. The access token and the
+        mapping's headers come among the message's, and stay."""
+        kept = {*_OF_BODY, self._token_header, *[name.lower() for name in line.header_names]}
+        if self._omits_headers:
+            for name in {name.lower() for name in headers} - kept:
+                if name in self._defaults:
+                    lines[name] = self._defaults[name]
+                else:
+                    lines.pop(name, None)
+        for name in line.omitted:
+            if name not in kept:
+                lines.pop(name, None)
 
     async def _post_and_follow(
         self,

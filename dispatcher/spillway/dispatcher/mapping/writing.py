@@ -12,7 +12,7 @@ from typing import Any, Final
 from urllib.parse import quote, quote_plus
 
 from spillway.contract.http.customers import alike
-from spillway.contract.http.headers import HEADER_NAME, is_reserved
+from spillway.contract.http.headers import DEFAULT_HEADERS, HEADER_NAME, is_reserved
 from spillway.contract.limits import BATCH_BYTES_MAX, HTTP_HEADERS_BYTES_MAX
 from spillway.contract.mapping.errors import MappingError
 from spillway.contract.mapping.json_values import JSON
@@ -21,7 +21,6 @@ BODY_BYTES_MAX: Final = 2 * BATCH_BYTES_MAX  # the largest payload, with room fo
 FORM_BYTES_MAX: Final = 1 << 20
 URL_BYTES_MAX: Final = 8 << 10  # of the path, and of the query; web servers take no more
 METHODS: Final = ("POST", "PUT", "PATCH", "DELETE", "GET")
-_FREE: Final = ("content-type", "user-agent")  # the dispatcher only gives them a default
 _NO_ESCAPE = re.compile(r"%(?![0-9A-Fa-f]{2})")
 # Some servers decode a path before they resolve its dots, and some take a backslash or a semicolon
 # for the end of a segment.
@@ -77,7 +76,7 @@ def headers_of(value: Any) -> dict[str, str]:
     headers, size = {}, 0
     for name, field_value in _fields(value):
         if not HEADER_NAME.fullmatch(name) or (
-            is_reserved(alike(name)) and name.lower() not in _FREE
+            is_reserved(alike(name)) and name.lower() not in DEFAULT_HEADERS
         ):
             raise MappingError(
                 "returned a header name that is invalid, or reserved for the dispatcher"
@@ -94,6 +93,21 @@ def headers_of(value: Any) -> dict[str, str]:
     if size > HTTP_HEADERS_BYTES_MAX:
         raise MappingError(f"returned more than {HTTP_HEADERS_BYTES_MAX >> 10} KiB")
     return headers
+
+
+def omitted_by(headers: dict[str, Any], always_null: list[str]) -> tuple[str, ...]:
+    """Returns the names, in lower case, of the headers that null entries remove from a request.
+
+    A computed null removes only a `Spillway-*` header. For any other, it means that the message's
+    own header or the default applies, as in `has(event.id) ? event.id : null`.
+    """
+    return tuple(
+        [
+            name.lower()
+            for name, value in headers.items()
+            if value is None and (name in always_null or name.lower().startswith("spillway-"))
+        ]
+    )
 
 
 def _fields(value: Any) -> list[tuple[str, Any]]:

@@ -50,6 +50,8 @@ async def preview(
         compression="",
         redirects_max=0,
     )
+    # Settings that no node has stored have no key yet.
+    shown = replace(shown, hash_key=shown.hash_key or HIDDEN)
     keys: tuple[str, ...] = ()
     if http.signature is not None:
         shown, keys = (
@@ -59,10 +61,12 @@ async def preview(
     own = replace(with_placeholders(found.own, secrets), signing_secrets=keys)
     endpoint = tenant_to_pb("tenant", Tenant(tenant.name, own)).http.SerializeToString()
     leases = [Lease(name, tenant.name, key, endpoint, event) for event in events]
+    left_out = _left_out(found.target, keys)
+    hides = found.target.drop_fields or found.target.hash_fields
+    if hides and (own.hash_key or shown.hash_key) == HIDDEN:
+        left_out.append("hash key (the real hashes differ)")
     try:
-        return await rehearse(Target(name, shown), leases, reply, runner), _left_out(
-            found.target, keys
-        )
+        return await rehearse(Target(name, shown), leases, reply, runner), left_out
     except ValueError as error:
         raise InvalidArgument("", str(error)) from None
 

@@ -9,8 +9,10 @@ import json
 import sys
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
+from spillway.client.endpoints import Endpoint
 from spillway.client.errors import DestinationNotFound, InvalidArgument, SpillwayError
 from spillway.client.files.field_texts import with_texts
 from spillway.client.files.policy_file import load_destinations
@@ -20,6 +22,7 @@ from spillway.client.programs.connecting import add_arguments, connect, from_arg
 from spillway.client.programs.contexts import ContextError
 from spillway.client.programs.exit_codes import EXIT_FAILED, EXIT_USAGE, exit_code_of
 from spillway.contract.files.text import text_of
+from spillway.contract.http.inheritance import owner_name, under_owner
 from spillway.contract.limits import PAYLOAD_BYTES_CEILING
 from spillway.contract.trial import TEST_KEY_PREFIX, sample_payload
 from spillway.dispatcher.ports import Action
@@ -203,6 +206,11 @@ async def _settings(options: argparse.Namespace) -> tuple[Destination, Tenant]:
                 if options.tenant
                 else None
             )
+            owner = owner_name(destination.policy, options.tenant)
+            first = await client.admin.get_tenant(options.destination, owner) if owner else None
+            if first is not None and first.http is not None:
+                tenant = tenant or Tenant(options.tenant)
+                tenant = replace(tenant, http=under_owner(tenant.http or Endpoint(), first.http))
     texts = dict(options.fields) | {key: _text_in(Path(file)) for key, file in options.field_files}
     destination = with_texts(destination, texts)
     # No node has checked it.

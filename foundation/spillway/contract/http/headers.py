@@ -28,6 +28,7 @@ RESERVED_HEADERS = frozenset(
     )
 )
 RESERVED_PREFIXES = ("spillway-", "webhook-")
+DEFAULT_HEADERS = ("content-type", "user-agent")  # reserved, but a mapping may replace them
 STANDARD_HEADERS = ("webhook-id", "webhook-timestamp", "webhook-signature")  # of Standard Webhooks
 HEADER_NAME = re.compile(r"[!#$%&'*+\-.^_`|~0-9A-Za-z]+", re.ASCII)  # RFC 9110 5.6.2
 

@@ -36,6 +36,7 @@ from spillway.contract.http.fields import (
 )
 from spillway.contract.http.rotation import INHERITED
 from spillway.contract.http.secrets import has_values
+from spillway.contract.limits import ENDPOINT_SUFFIXES
 from spillway.contract.policy import TABLE
 
 T = TypeVar("T")  # an HttpTarget
@@ -104,6 +105,12 @@ def at_login_server(found: Effective[T, E]) -> Effective[T, E]:
     return effective(
         found.lent, type(own)(url=login.server_url, tls=tls, set_by_customer=(URL,) * by_customer)
     )
+
+
+def owner_name(policy: Any, tenant: str) -> str:
+    """Returns the tenant of an additional endpoint such as `acme#2`, or "" for any other name."""
+    is_additional = policy.tenant_endpoints_max and tenant.endswith(ENDPOINT_SUFFIXES)
+    return tenant.rpartition("#")[0] if is_additional else ""
 
 
 def under_owner(endpoint: E, owner: E) -> E:

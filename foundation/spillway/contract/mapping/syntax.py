@@ -30,7 +30,7 @@ _MESSAGES = {  # name -> field -> (number, type); "*" marks lists
         "map": (8, "Map"),
         "loop": (9, "Loop"),
     },
-    "Constant": {"number": (3, "int"), "text": (6, "string")},
+    "Constant": {"null": (1, "int"), "number": (3, "int"), "text": (6, "string")},
     "Ident": {"name": (1, "string")},
     "Select": {"operand": (1, "Expr"), "field": (2, "string")},
     "Call": {"target": (1, "Expr"), "function": (2, "string"), "args": (3, "*Expr")},
@@ -111,6 +111,23 @@ def members(node: Node) -> list[Node]:
         optional = set(node.list.optional)
         return [element for at, element in enumerate(node.list.elements) if at not in optional]
     return [entry.value for entry in node.map.entries if not entry.optional]
+
+
+def literal_entries(root: Node) -> dict[str, Node]:
+    """Returns the values by their keys, if an expression always returns the same map literal.
+    Leaves out optional entries and computed keys."""
+    while root.HasField("loop"):  # as of cel.bind
+        root = root.loop.result
+    return {
+        entry.key.constant.text: entry.value
+        for entry in root.map.entries
+        if entry.key.constant.HasField("text") and not entry.optional
+    }
+
+
+def is_null(node: Node) -> bool:
+    """Returns whether a node is the literal `null`."""
+    return bool(node.constant.HasField("null"))
 
 
 def walk(root: Node) -> Iterator[Node]:

@@ -30,6 +30,7 @@ from spillway.client.files.recipes.applying import (
     worded_kept,
 )
 from spillway.client.model import Destination
+from spillway.contract.http.inheritance import owner_name, under_owner
 from spillway.contract.limits import PAYLOAD_BYTES_CEILING
 from spillway.contract.mapping.preview import Question
 from spillway.v1 import admin_service_pb2 as pb
@@ -210,15 +211,16 @@ class Forms:
             await self._try(destination, token)
         tenant = pb.Tenant(name=asked.tenant or "")
         if asked.tenant:
-            request = pb.GetTenantRequest(
-                destination=asked.destination, tenant=asked.tenant
-            ).SerializeToString()
-            tenant.MergeFrom(
-                pb.GetTenantResponse.FromString(
-                    await self._nodes.call("AdminService/GetTenant", request, token)
-                ).tenant
-            )
+            tenant.MergeFrom(await self._tenant(asked.destination, asked.tenant, token))
+        if owner := owner_name(destination.policy, tenant.name):
+            first = await self._tenant(asked.destination, owner, token)
+            tenant.http.CopyFrom(under_owner(tenant.http, first.http))
         return destination, tenant
+
+    async def _tenant(self, destination: str, name: str, token: str) -> pb.Tenant:
+        request = pb.GetTenantRequest(destination=destination, tenant=name).SerializeToString()
+        response = await self._nodes.call("AdminService/GetTenant", request, token)
+        return pb.GetTenantResponse.FromString(response).tenant
 
     async def _read(self, name: str, token: str, needed: bool) -> pb.Destination | None:
         try:
