@@ -189,6 +189,10 @@ class Tracing:
             )
         )
 
+    def replace_message_id(self, message_id: str) -> None:
+        """Changes the id in the current `process` span, as the original may have a hidden value."""
+        trace.get_current_span().set_attribute(names.MESSAGE_ID, message_id)
+
     def process_batch(
         self, run: Any, headers: Iterable[Mapping[str, str]], count: int
     ) -> Processing | None:

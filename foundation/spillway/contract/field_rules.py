@@ -8,6 +8,7 @@ from __future__ import annotations
 import hmac
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
+from urllib.parse import unquote_plus
 
 from spillway.contract import exact_json
 from spillway.contract.field_paths import Path, covers, parse_path
@@ -126,6 +127,11 @@ def _collect(value: Any, values: list[str]) -> None:
 
 
 def _repeats(text: str, values: list[str]) -> bool:
+    # A header such as Referer has its values percent-encoded.
+    return _contains(text, values) or ("%" in text and _contains(unquote_plus(text), values))
+
+
+def _contains(text: str, values: list[str]) -> bool:
     for value in values:
         if value in text and (len(value) >= PART_LENGTH_MIN or len(value) == len(text)):
             return True

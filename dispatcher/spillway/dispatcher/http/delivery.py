@@ -47,7 +47,7 @@ from spillway.dispatcher.ports import (
     delivered,
     message_of,
 )
-from spillway.system.telemetry.context import TRACEPARENT, TRACESTATE
+from spillway.system.telemetry.context import TRACEPARENT, TRACESTATE, of_headers
 from spillway.system.telemetry.names import STATUS
 
 if TYPE_CHECKING:
@@ -142,6 +142,8 @@ class HttpDelivery:
             if (cleaned := mapping.cleaned) is not None:
                 message = cleaned
                 shared_headers = {**shared_headers, "Spillway-Key": encode(cleaned.key)}
+                if traced and cleaned.id and channel.tracing is not None:
+                    channel.tracing.replace_message_id(cleaned.id)
             if not sender.has_mapping:
                 mapping = None
         body = message.payload
@@ -262,6 +264,8 @@ class HttpBatchDelivery:
             headers[TRACESTATE] = state.to_header()
         if sender.hide_step is not None:  # it is the producer's text, and has not been cleaned
             headers.pop(TRACESTATE, None)
+            if of_headers(headers) is None:
+                headers.pop(TRACEPARENT, None)
         try:
             line = None if frame is None else line_of(frame)
             result = (
