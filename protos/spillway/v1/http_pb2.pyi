@@ -134,7 +134,7 @@ class Endpoint(_message.Message):
     plan_tenant: _builtins.str
     """The tenant to name in GetPlan. For an additional endpoint, it is the owner."""
     hash_key: _builtins.str
-    """Replaces the destination's `hash_key`. Nodes generate it if the tenant hashes fields and the
+    """Replaces the destination's `hash_key`. Nodes generate it if the tenant has field rules and the
     destination has no key. A customer can neither set nor read it. Since 0.7.0.
     """
     @_builtins.property
