@@ -65,7 +65,7 @@ async def test_older_programs_neither_ignore_nor_drop_field_rules(
         await asyncio.to_thread(processes.start)
         async with receiver.server, Client(processes.addresses) as client:
             await configure(client, str(receiver.server.make_url("/")))
-            refused = await old("destination", "apply", "drops", "--with", "attempts_max=3")
+            refused = await old("destination", "apply", "drops", "--with", "weight=3")
             assert refused.returncode and b"drop_fields" in refused.stderr
             export.write_bytes((await old("tenant", "export", "open")).stdout)
             refused = await old("tenant", "apply", "open", "-f", str(export))
