@@ -41,6 +41,7 @@ HEADINGS: dict[str, dict[str, str | Group]] = {  # heading -> command -> its mod
         "attempts": "past_deliveries",
         "counts": "past_deliveries",
         "usage": "usage",
+        "violations": "violations",
     },
     "Control deliveries": {
         "pause": "operations",

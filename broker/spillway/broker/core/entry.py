@@ -56,6 +56,7 @@ EXTEND: Final = 7
 DISCARD: Final = 8  # a REJECT in a destination that keeps no dead letters
 EXPIRED: Final = 9  # the outcome of an expired lease; no entry contains it
 SKIP: Final = 10  # has another number in the public protocol; from `features.SKIPS` on
+HOLD: Final = 11  # likewise; from `features.VIOLATIONS` on
 # The fates of a message: it stays, goes to the dead letters, is discarded, counts as
 # acknowledged, or is filtered out.
 KEEP, DEAD, GONE, DONE, FILTERED = range(5)
@@ -80,7 +81,8 @@ class Settle(Operation):
     position: int
     sequence: int  # of the message that the consumer named; 0: it named none
     outcome: int
-    until_ms: int  # RETRY: not before; THROTTLED, DOWN: parked until; EXTEND: new deadline; else 0
+    # RETRY, HOLD: not before; THROTTLED, DOWN: parked until; EXTEND: new deadline; else 0.
+    until_ms: int
     reason: str  # for people; empty for ACK, RELEASE and EXTEND
 
 
@@ -283,6 +285,8 @@ class Notes(Operation):
     # `acme#2` count as usage of `acme`.
     with_endpoints: list[DestinationName] = []
     storage: StorageSample | None = None
+    # The `Quarantine.endpoint` of each queue that this entry settles with HOLD.
+    quarantines: list[tuple[QueueName, Number]] = []
 
 
 class Enqueue(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):

@@ -20,6 +20,7 @@ from spillway.broker.core.entry import (
     EXTEND,
     FILTERED,
     GONE,
+    HOLD,
     KEEP,
     REJECT,
     RELEASE,
@@ -68,4 +69,7 @@ OUTCOMES = {
     # failed. If the policy allows no more attempts, `entry.Expire` has another fate than this.
     EXPIRED: Outcome("expired", 0, KEEP, is_failure=True, is_attempt=True),
     SKIP: Outcome("skip", 8, FILTERED),  # the destination has not seen the message
+    HOLD: Outcome("hold", 9, KEEP),  # nor has it seen this one, whose queue is quarantined
 }
+# The outcomes whose public numbers mean something else in the log, by those numbers.
+RENUMBERED = {OUTCOMES[outcome].public: outcome for outcome in (SKIP, HOLD)}

@@ -10,6 +10,7 @@ from __future__ import annotations
 from spillway.broker.core.message import Gap, Message
 from spillway.broker.core.meter import Meter
 from spillway.broker.core.queue_names import DestinationName, QueueName, Subject, is_holding
+from spillway.broker.core.row_values import Quarantine
 
 
 class TenantCounters:
@@ -146,6 +147,7 @@ class Queue:
         "lease_size",
         "not_before",
         "persisted",
+        "quarantine",
         "size",
         "stored",
         "tail",
@@ -169,6 +171,9 @@ class Queue:
 
         self.attempts = 0  # how often the head has failed
         self.not_before = 0  # ms since 1970, before which the head may not be leased
+        # Set from a settlement with HOLD until the head leaves or really fails. So it stays while
+        # the head is offered again.
+        self.quarantine: Quarantine | None = None
         # Messages that were dead-lettered or discarded before the head. Consumers are notified of
         # them until a message behind the whole gap is acknowledged.
         self.gap: Gap | None = None

@@ -39,6 +39,26 @@ class QueueRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     gap_since: int = 0  # index of the entry with which the gap began
 
 
+class Quarantine(NamedTuple):
+    """Says that the head of a queue waits because it violates its tenant's tracking plan."""
+
+    since_ms: Time
+    reason: str
+    # CRC-32 of the tenant's endpoint in the lease that ended with HOLD, and so of its plan. It is 0
+    # without an endpoint, and if an earlier leader granted the lease.
+    endpoint: Number = 0
+
+
+QUARANTINED_VERSION = 2
+
+
+class QuarantinedRow(QueueRow):
+    """The row of a quarantined queue. All others keep the shape that older nodes read."""
+
+    version: Annotated[int, msgspec.Meta(ge=QUARANTINED_VERSION, le=QUARANTINED_VERSION)]
+    quarantine: Quarantine | None = None
+
+
 class StatsRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     """Counters of a destination in a shard. `queues`, `messages`, `dead` and `size` say what is
     there, and the others are running totals; see `queue.Counters`."""
@@ -231,8 +251,8 @@ class RecordRow(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields
     key: bytes  # the last part of the queue's name, with its lane
     message_id: bytes
     name: bytes  # the event name
-    # From DELIVERED to DISCARDED in `shard.deliveries.records`.
-    outcome: Annotated[int, msgspec.Meta(ge=1, le=5)]
+    # From DELIVERED to QUARANTINED in `shard.deliveries.records`.
+    outcome: Annotated[int, msgspec.Meta(ge=1, le=6)]
     attempt: Count  # the attempt's number; 0 if no request was made
     status: Count  # of the response; 0: none is known
     reason: str

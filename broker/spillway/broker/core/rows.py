@@ -83,6 +83,7 @@ from spillway.broker.core.queue_names import (
     join_subject,
     prefix_of,
 )
+from spillway.broker.core.row_values import QUARANTINED_VERSION, Quarantine
 from spillway.broker.core.row_values import VERSION as VERSION
 from spillway.broker.core.row_values import AccountRow as AccountRow
 from spillway.broker.core.row_values import AttemptsRow as AttemptsRow
@@ -101,6 +102,7 @@ from spillway.broker.core.row_values import KeptTenantRow as KeptTenantRow
 from spillway.broker.core.row_values import PlacedRow as PlacedRow
 from spillway.broker.core.row_values import PlanRow as PlanRow
 from spillway.broker.core.row_values import ProducerRow as ProducerRow
+from spillway.broker.core.row_values import QuarantinedRow as QuarantinedRow
 from spillway.broker.core.row_values import QueueRow as QueueRow
 from spillway.broker.core.row_values import StatsRow as StatsRow
 from spillway.broker.core.row_values import TenantRow as TenantRow
@@ -199,6 +201,7 @@ _decoders: dict[type, Callable[[bytes], Any]] = {
     kind: msgspec.msgpack.Decoder(kind).decode
     for kind in (
         QueueRow,
+        QuarantinedRow,
         StatsRow,
         TenantRow,
         ProducerRow,
@@ -256,12 +259,23 @@ def decode_queue_row(value: bytes) -> QueueRow:
     try:
         return _decode_queue(value)
     except (msgspec.DecodeError, UnicodeDecodeError) as e:
+        if version_of(value) == QUARANTINED_VERSION:
+            return decode_row(QuarantinedRow, value)
         raise _decoding_error(QueueRow, value, e) from e
+
+
+def with_quarantine(row: QueueRow, quarantine: Quarantine) -> QuarantinedRow:
+    """Returns the row of a quarantined queue."""
+    fields = msgspec.structs.asdict(row)
+    fields.update(version=QUARANTINED_VERSION, quarantine=quarantine)
+    return QuarantinedRow(**fields)
 
 
 def _decoding_error(kind: type, value: bytes, error: Exception) -> CorruptEntry:
     version = version_of(value)
     newest = _SETTINGS_VERSION if kind is TenantSettings else VERSION
+    if kind is QuarantinedRow:
+        newest = QUARANTINED_VERSION
     if version is not None and not VERSION <= version <= newest:
         return CorruptEntry(
             f"a {kind.__name__} has version {version}; this node reads "

@@ -36,6 +36,7 @@ from spillway.broker.runtime.jobs.history import HistoryUpkeep
 from spillway.broker.runtime.jobs.id_indexes import IdIndexes
 from spillway.broker.runtime.jobs.moves.driver import Mover
 from spillway.broker.runtime.jobs.moves.steps import MoveSteps
+from spillway.broker.runtime.jobs.quarantine_release import QuarantineRelease
 from spillway.broker.runtime.jobs.reclaimer import Reclaimer
 from spillway.broker.runtime.jobs.upkeep import Upkeep
 from spillway.broker.runtime.leasing.granting import Granter
@@ -184,6 +185,7 @@ class Node:
             scheduler,
             self.timers,
             shards.deliveries,
+            shards.quarantine_endpoints,
             shards.history,
             gates,
             self.checkpoints,
@@ -202,6 +204,7 @@ class Node:
         self.settings = scheduler.settings = TenantCache(
             context, shards, scheduler, gates, members, leaders, links
         )
+        self.quarantine_release = QuarantineRelease(context, shards, self.settings)
         self.on_demand = OnDemand(
             scheduler,
             meta.get,
@@ -418,6 +421,7 @@ class Node:
             self.reports.run(),
             self.balance.run(),
             self.settings.run(),
+            self.quarantine_release.run(),
             self.freshness.run(),
             self.erasures.run(),
             self.lender.run(),

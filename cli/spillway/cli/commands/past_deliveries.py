@@ -60,6 +60,7 @@ class Outcome(enum.StrEnum):
     FAILED = "failed"
     DEAD_LETTER = "dead_letter"
     DISCARDED = "discarded"
+    HELD = "held"
 
 
 @command(

@@ -19,6 +19,7 @@ from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.message import Message
 from spillway.broker.core.queue import Queue
 from spillway.broker.core.queue_names import DestinationName, QueueName, end_of, prefix_of
+from spillway.broker.core.row_values import Quarantine
 from spillway.broker.core.shard.queues import Queues
 from spillway.broker.core.view import View
 
@@ -52,16 +53,16 @@ class Heads:
     # Queues
 
     def ready_queues(
-        self, failed: Callable[[QueueName], None] = lambda name: None
+        self, failed: Callable[[QueueName, Quarantine | None], None] = lambda *_: None
     ) -> Iterator[tuple[QueueName, int]]:
         """Yields (name, not before) of every queue that has messages and no lease: what a new
-        leader schedules. `failed` is called with the names of those whose head has failed, leased
-        or not.
+        leader schedules. `failed` is called with the names of those whose head has failed or is
+        quarantined, leased or not.
 
         Entries may be applied between two steps: they report queues that become ready meanwhile.
 
         A queue that is left out here is not delivered in this term. `failed` only fills the
-        leader's list of stuck queues.
+        leader's lists of stuck queues.
         """
         queues = self._queues.memory
         in_memory = [
@@ -69,8 +70,9 @@ class Heads:
             for loaded in queues.values()
             if not loaded.token and not loaded.granting
         ]
-        for name in [loaded.key for loaded in queues.values() if loaded.attempts]:
-            failed(name)
+        for loaded in list(queues.values()):
+            if loaded.attempts or loaded.quarantine:
+                failed(loaded.key, loaded.quarantine)
         reported = set(queues)
         yield from in_memory
 
@@ -84,11 +86,16 @@ class Heads:
             if queue is None:
                 row = rows.decode_queue_row(value)
                 check_queue(name)
-                if row.attempts:
-                    failed(name)
+                if isinstance(row, rows.QuarantinedRow):
+                    failed(name, row.quarantine)
+                elif row.attempts:
+                    failed(name, None)
                 if not row.token:
                     yield name, row.not_before
-            elif not queue.token and not queue.granting:
+                continue
+            if queue.attempts or queue.quarantine:
+                failed(name, queue.quarantine)
+            if not queue.token and not queue.granting:
                 yield name, queue.not_before
 
     def queue_names(self, prefix: bytes, start: bytes, limit: int) -> list[QueueName]:

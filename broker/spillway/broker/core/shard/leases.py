@@ -19,6 +19,7 @@ from spillway.broker.core.entry import (
     EXPIRED,
     EXTEND,
     GONE,
+    HOLD,
     KEEP,
     SKIP,
     VERSION_OF_ACCOUNTS,
@@ -30,6 +31,7 @@ from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.outcomes import OUTCOMES
 from spillway.broker.core.queue import Counters, Queue
 from spillway.broker.core.queue_names import QueueName
+from spillway.broker.core.row_values import Quarantine
 from spillway.broker.core.shard.dead_letters import DeadLetters
 from spillway.broker.core.shard.deliveries import records
 from spillway.broker.core.shard.deliveries.log import DeliveryLog
@@ -317,7 +319,11 @@ class Leases:
             self._gates.close(rules.closes(queue.key), settle.until_ms, effects)
         elif rules.fate != KEEP:
             self._drop_head(queue, rules.fate, settle.reason, effects)
+        elif outcome == HOLD:
+            self._quarantine(queue, settle, effects)
         if rules.is_failure:
+            # The head has passed the tracking plan, or it would not have been sent.
+            queue.quarantine = None
             # This is not only for diagnosis. The leader reads from it whether the receiver was
             # tried at all, and for how long a key has been failing, which may set its backoff.
             self._failures.note(
@@ -335,12 +341,37 @@ class Leases:
         # Only this saves the queue, and hands it back to the scheduler or to a timer.
         self._queues.head_changed(queue, effects)
 
+    def _quarantine(self, queue: Queue, settle: Settle, effects: Effects) -> None:
+        """Makes a queue wait because its head violates the tracking plan. That is no failure."""
+        before = queue.quarantine
+        # A head is offered again many times, and only news gets a record.
+        if before is None or before.reason != settle.reason:
+            self._log.add(
+                queue.key, settle.sequence, records.QUARANTINED, queue.attempts, settle.reason
+            )
+        since_ms = effects.wall_ms if before is None else before.since_ms
+        queue.quarantine = Quarantine(since_ms, settle.reason)
+        queue.not_before = settle.until_ms
+
+    def note_endpoint(self, name: QueueName, endpoint: int) -> None:
+        """Completes a quarantine with its endpoint, for which a settlement has no field."""
+        queue = self._queues.open(name)
+        if queue is not None and queue.quarantine is not None:
+            queue.quarantine = queue.quarantine._replace(endpoint=endpoint)
+            self._queues.touch(queue)
+
     def expire(self, expire: Expire, effects: Effects) -> None:
         """Ends an expired lease, unless it was settled or extended meanwhile."""
         queue = self.live.get(expire.token)
         if queue is None or queue.deadline > effects.now_ms:
             return
         queue.counters.expired += 1
+        if queue.quarantine is not None:
+            # The head was only offered to be checked again. If this counted as an attempt, crashes
+            # of dispatchers would make a dead letter of it.
+            self.end(queue, EXPIRED, effects)
+            self._queues.head_changed(queue, effects)
+            return
         queue.counters.retried += 1
         if expire.fate == KEEP:
             # `LeaseTracker` gives a message up by this count, such as one that crashes every

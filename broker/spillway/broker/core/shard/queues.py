@@ -117,6 +117,8 @@ class Queues:
                 (name, queue.size, queue.attempts, queue.not_before, queue.gap, queue.gap_since),
                 (queue.token, queue.lease_size, queue.lease_acked, queue.deadline),
             ]
+            if queue.quarantine is not None:
+                items.append(tuple(queue.quarantine))
             for message in self.messages(queue):
                 times = (message.enqueue_ms, message.deliver_ms, message.expire_ms)
                 items.append((message.sequence, times, crc32(message.body)))
@@ -217,6 +219,8 @@ class Queues:
         queue.persisted = ALL_PERSISTED
         queue.attempts = row.attempts
         queue.not_before = row.not_before
+        if isinstance(row, rows.QuarantinedRow):
+            queue.quarantine = row.quarantine
         queue.token = queue.lease_row = row.token
         queue.lease_size = row.lease_size
         queue.lease_acked = row.lease_acked
@@ -403,6 +407,7 @@ class Queues:
         queue.floor = front[0].sequence
         if queue.floor != old_head_sequence:
             queue.attempts = queue.not_before = 0
+            queue.quarantine = None
 
         # `persisted` is one boundary, and cannot say that an early message lacks a row while later
         # ones have theirs. So `_revived` lists these messages for the next checkpoint.
@@ -455,6 +460,7 @@ class Queues:
         # and would be delivered again. `Leases` also recognises repeated settlements by it.
         queue.floor = sequence + 1
         queue.attempts = queue.not_before = queue.head_ms = 0
+        queue.quarantine = None
         # A gap is over once a message behind it is gone. A redriven one may come before it.
         if queue.gap is not None and queue.gap.last < sequence:
             queue.gap = None
@@ -485,6 +491,7 @@ class Queues:
             # `Shard.is_purging` recognises the rest by a backoff without a failed attempt.
             queue.not_before = min(TIME_MS_MAX, effects.now_ms + PURGING_MS)
             queue.attempts = 0
+            queue.quarantine = None
             queue.gap = None
             self.head_changed(queue, effects)
         else:
@@ -643,6 +650,8 @@ class Queues:
             queue.size,
             queue.gap_since,
         )
+        if queue.quarantine is not None:
+            row = rows.with_quarantine(row, queue.quarantine)
         puts.append((rows.QUEUE + name, rows.encode_row(row)))
         queue.stored = True
         queue.dirty = False

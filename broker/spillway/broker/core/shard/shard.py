@@ -264,8 +264,13 @@ class Shard:
         """
         counters = self.counters.get(destination_of(name))
         queue = self.open(name) if counters is not None and counters.shares else None
-        # Only a partial purge leaves a backoff without a failed attempt.
-        return queue is not None and queue.not_before > 0 and not queue.attempts
+        # Only a partial purge leaves a backoff without a failed attempt or a quarantine.
+        return (
+            queue is not None
+            and queue.not_before > 0
+            and not queue.attempts
+            and queue.quarantine is None
+        )
 
     def stored_bytes(self, subject: Subject) -> StoredBytes:
         """Returns the bytes of a destination or tenant: of the bodies in its backlog, of their keys
@@ -448,6 +453,8 @@ class Shard:
             self.skips.mark_reported(subject, hour_ms)
         for attempted in notes.attempts:
             self.attempts.add(attempted, self.now_ms, spare_tests=version >= VERSION_OF_SHARES)
+        for name, endpoint in notes.quarantines:
+            self._leases.note_endpoint(name, endpoint)
         for violated in notes.violations:
             self.violations.add(violated, self.now_ms)
         if notes.storage is not None and version >= VERSION_OF_DROPS:

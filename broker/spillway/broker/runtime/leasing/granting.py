@@ -281,7 +281,7 @@ class Granter:
         )
         if queue is None:
             return False
-        if queue.attempts:
+        if queue.attempts or queue.quarantine is not None:
             return True
         # `due_ms` reads the head, which may be cold.
         if not queue.front:

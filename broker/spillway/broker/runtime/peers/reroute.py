@@ -17,8 +17,9 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
-from spillway.broker.core.entry import SKIP, Option
+from spillway.broker.core.entry import Option
 from spillway.broker.core.features import PARCELS
+from spillway.broker.core.outcomes import RENUMBERED
 from spillway.broker.core.queue_names import decode_queue, is_bulk
 from spillway.broker.runtime.base.calls import Call, RecordBatch, ReleaseCall
 from spillway.broker.runtime.base.context import Context
@@ -34,7 +35,6 @@ from spillway.v1.message_pb2 import ERROR_CODE_UNAVAILABLE, ItemError
 from spillway.v1.queue_service_pb2 import (
     LANE_BULK,
     OUTCOME_RELEASE,
-    OUTCOME_SKIP,
     SETTLEMENT_RESULT_REFUSED,
     AckRequest,
     AckResponse,
@@ -226,8 +226,7 @@ class Reroute:
                     delay = (
                         settlement.delay.ToMilliseconds() if settlement.HasField("delay") else -1
                     )
-                    # The API's number for a skip means DISCARD in the log, so it is translated.
-                    outcome = SKIP if settlement.outcome == OUTCOME_SKIP else settlement.outcome
+                    outcome = RENUMBERED.get(settlement.outcome, settlement.outcome)
                     own_leader.settlements.add(
                         call,
                         index,

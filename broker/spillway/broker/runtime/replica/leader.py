@@ -115,6 +115,7 @@ class Leader:
         )
 
         self.stuck = StuckQueueIndex(state.failures, context.now_ms)
+        self.quarantined = StuckQueueIndex(state.failures, context.now_ms)
         self.ages = MessageAges(
             state, self.leads, context.now_ms, context.spare_time, context.age_search
         )
@@ -158,7 +159,14 @@ class Leader:
         self._gate_openings = GateOpenings()
         self._labeller = Labeller(state, context, self.erasures.blocks, process.disk_spare)
         self._scheduler_feed = SchedulerFeed(
-            number, state, process, self.leases, self.stuck, self.copier, self.led_since_ms
+            number,
+            state,
+            process,
+            self.leases,
+            self.stuck,
+            self.quarantined,
+            self.copier,
+            self.led_since_ms,
         )
 
         # Every step goes through this list in order. `side_rows` reads the settlements that are in
@@ -180,7 +188,7 @@ class Leader:
         ]
 
         self.inherited_queues: Iterator[tuple[QueueName, int]] = state.ready_queues(
-            self.stuck.failed
+            self._scheduler_feed.list_as_stuck
         )
         """Yields each queue that earlier leaders left, with the time from which it may be leased.
         There may be millions, so `runtime.leasing` hands them to the scheduler over many turns."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from spillway.broker.core.diagnosis.history import History
 from spillway.broker.core.diagnosis.last_deliveries import RecentDeliveries
-from spillway.broker.core.queue_names import DestinationName
+from spillway.broker.core.queue_names import DestinationName, Subject
 from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.runtime.base.calls import Expansions, Reroutes
 from spillway.broker.runtime.base.context import Context
@@ -26,6 +26,7 @@ class ProcessParts:
     scheduler: Scheduler
     timers: Timers
     deliveries: RecentDeliveries
+    quarantine_endpoints: dict[Subject, set[int]]
     history: History
     gates: Gates
     checkpoints: Checkpoints

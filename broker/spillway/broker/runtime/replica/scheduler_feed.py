@@ -13,6 +13,7 @@ from spillway.broker.core import entry as e
 from spillway.broker.core.erasure import Remove
 from spillway.broker.core.outcomes import OUTCOMES
 from spillway.broker.core.queue_names import OUTBOX, QueueName, is_internal, tenant_subject_of
+from spillway.broker.core.row_values import Quarantine
 from spillway.broker.core.scheduler import Pick
 from spillway.broker.core.shard import Effects, Shard
 from spillway.broker.runtime.replica.leases import LeaseTracker
@@ -32,6 +33,7 @@ class SchedulerFeed:
         process: ProcessParts,
         leases: LeaseTracker,
         stuck: StuckQueueIndex,
+        quarantined: StuckQueueIndex,
         copier: Copier,
         led_since_ms: int,
     ) -> None:
@@ -41,6 +43,7 @@ class SchedulerFeed:
         self._scheduler = process.scheduler
         self._picks = leases.picks
         self._stuck = stuck
+        self._quarantined = quarantined
         self._copier = copier
         self._led_since_ms = led_since_ms
 
@@ -52,6 +55,21 @@ class SchedulerFeed:
             self._copier.wake()
         else:
             self._process.expansions.add(self._number, name)
+
+    def list_as_stuck(self, name: QueueName, quarantine: Quarantine | None) -> None:
+        """Puts a queue on the list of failing or of quarantined ones, and takes it off the other."""
+        if quarantine is None:
+            self._stuck.failed(name)
+            self._quarantined.recovered(name)
+        else:
+            self._stuck.recovered(name)
+            self._quarantined.failed(name, quarantine.since_ms)
+            endpoints = self._process.quarantine_endpoints
+            endpoints.setdefault(tenant_subject_of(name), set()).add(quarantine.endpoint)
+
+    def _unlist(self, name: QueueName) -> None:
+        self._stuck.recovered(name)
+        self._quarantined.recovered(name)
 
     def follow(
         self, entry: e.HeadsEntry, effects: Effects, predicted: Container[QueueName]
@@ -85,21 +103,21 @@ class SchedulerFeed:
         """Returns the queues whose failure has closed the gate of their tenant or destination."""
         now_ms = self._process.context.now_ms()
         # As long as no queue is stuck, a success need not be looked up in their list.
-        any_stuck = bool(self._stuck)
+        any_stuck = bool(self._stuck) or bool(self._quarantined)
         parked: set[QueueName] = set()
         for token, name, outcome in effects.ended_leases:
             rules = OUTCOMES[outcome]
-            if any_stuck or rules.is_attempt:
+            if any_stuck or rules.is_attempt or outcome == e.HOLD:
                 any_stuck = True
                 queue = self._state.queues.get(name)
                 # Scheduling does not use this list. Statistics, the checks for failing tenants, and
                 # calls that list or retry stuck queues do.
-                if queue is not None and queue.attempts:
-                    self._stuck.failed(name)
+                if queue is not None and (queue.attempts or queue.quarantine is not None):
+                    self.list_as_stuck(name, queue.quarantine)
                 else:
-                    self._stuck.recovered(name)
+                    self._unlist(name)
 
-            unsent = outcome == e.SKIP
+            unsent = outcome == e.SKIP or outcome == e.HOLD
             # An expired lease may be the consumer's fault, so it says nothing about the receiver.
             if rules.is_failure and outcome != e.EXPIRED:
                 failure = self._state.failures.of(name)
@@ -124,7 +142,7 @@ class SchedulerFeed:
     ) -> None:
         """`unsent` means that the lease's last message never reached the receiver."""
         scheduler = self._scheduler
-        if outcome == e.RELEASE and pick.group.on_demand:
+        if outcome == e.HOLD or (outcome == e.RELEASE and pick.group.on_demand):
             # Dispatchers lease ahead. What they give back unsent must not use up a rate limit.
             queue = self._state.queues.get(name)
             if queue is not None:
@@ -168,8 +186,8 @@ class SchedulerFeed:
             queue = self._state.queues.get(name)
             if queue is None:
                 self._process.gates.queue_removed(name)
-            if queue is None or not queue.attempts:
-                self._stuck.recovered(name)
+            if queue is None or (not queue.attempts and queue.quarantine is None):
+                self._unlist(name)
             if (
                 queue is None
                 or max(queue.not_before, queue.front[0].deliver_ms if queue.front else 0)

@@ -11,6 +11,7 @@ import asyncio
 import time
 from collections.abc import Callable
 from typing import Final
+from zlib import crc32
 
 from msgspec.structs import replace
 from spillway.broker.core import entry as e
@@ -59,6 +60,9 @@ SETTLE_BYTES: Final = 64
 LABEL_BYTES: Final = 192
 # The position in a settlement whose lease is not known here. It is greater than any real one.
 BEYOND = 1 << 20
+# A quarantined head is offered again after once to twice this time, so 100,000 of them take fewer
+# than 20 leases a second. `jobs.quarantine_release` does not wait for that if the plan changes.
+QUARANTINE_MS: Final = 3_600_000
 
 SettlementCaller = tuple[Call, int]
 """Who settles: a call, and which of its settlements this is."""
@@ -142,6 +146,12 @@ class PendingSettlements(EntrySource):
             # for each lease of a failed batch.
             if 0 < settle.until_ms <= now_ms and OUTCOMES[settle.outcome].closes is not None:
                 self.settles[taken] = replace(settle, until_ms=now_ms + 1)
+            if (
+                settle.outcome == e.HOLD
+                and (pick := self._leases.picks.get(settle.token)) is not None
+            ):
+                proposal.notes().quarantines.append((pick.queue, crc32(pick.endpoint)))
+                size += len(pick.queue)
             taken += 1
         proposal.entry.settles = self.settles[:taken]
         # Beside `applied` and `lost`, `Labeller` reads these, for the HTTP status of each
@@ -198,6 +208,10 @@ class PendingSettlements(EntrySource):
         # Some node is too old to apply a skip. An acknowledgement removes the message, too.
         if outcome == e.SKIP and not self._context.feature(features.SKIPS):
             outcome, reason = e.ACK, ""
+        if outcome == e.HOLD and not self._context.feature(features.VIOLATIONS):
+            why = f"HOLD needs feature level {features.VIOLATIONS}; upgrade all nodes"
+            _refuse(call, index, ERROR_CODE_INVALID_ARGUMENT, "outcome", why)
+            return
         queue = self._state.leases.get(token)
         if queue is None:
             self._add_unknown(call, index, token, sequence, outcome, delay_ms, reason)
@@ -361,6 +375,9 @@ class PendingSettlements(EntrySource):
                     int(min(policy.backoff_cap_ms, failing_ms) * (1 + context.random()) / 2),
                 )
             return outcome, position, now + wait_ms, reason[:REASON_CHARACTERS_MAX]
+        if outcome == e.HOLD:
+            until = now + int(QUARANTINE_MS * (1 + context.random()))
+            return outcome, position, until, reason[:REASON_CHARACTERS_MAX]
         if outcome == e.DOWN and context.tenancy(queue.counters.name).traits & URLS:
             # Tenants have their own URLs here, so only this tenant's gate closes, and not the
             # destination's.
@@ -472,7 +489,7 @@ def _forward(
             reason=settle.reason,
             status=call.statuses[index] if call.statuses else 0,
         )
-        # The log has outcomes that the API lacks, and another number for a skip.
+        # The log has outcomes that the API lacks, and other numbers for SKIP and HOLD.
         forwarded.outcome = OUTCOMES[settle.outcome].public  # type: ignore[assignment]
         if settle.until_ms:
             forwarded.delay.FromMilliseconds(max(0, settle.until_ms - now))

@@ -25,6 +25,9 @@ class Shards(dict[int, Replica]):
         self._wake = wake
         self.timers = Timers()
         self.deliveries = RecentDeliveries(started_ms)
+        self.quarantine_endpoints: dict[Subject, set[int]] = {}
+        """The values of `Quarantine.endpoint` among each tenant's queues. Leaders add to them, and
+        `jobs.quarantine_release` removes them."""
         self.reporters = Reporters()
         self.history = History(started_ms)
         self.stopping = False
@@ -87,6 +90,10 @@ class Shards(dict[int, Replica]):
     def has_stuck(self, subject: Subject) -> bool:
         """Returns whether the first message of any queue has failed."""
         return any(shard.stuck.has(subject) for shard in self.led())
+
+    def has_quarantined(self, subject: Subject) -> bool:
+        """Returns whether the first message of any queue violates its tracking plan."""
+        return any(shard.quarantined.has(subject) for shard in self.led())
 
     def delayed(self, subject: Subject) -> int:
         """Returns how many queues wait for the end of a backoff or a delay.

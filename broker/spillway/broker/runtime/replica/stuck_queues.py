@@ -4,11 +4,14 @@ queues for them.
 Ends of leases put queues on the list and take them off. So does whatever else removes or replaces a
 head: a purge, a time to live, a filter, an operator, a redrive. But a queue stays on the list while
 its lease lasts, even if its head is acknowledged meanwhile.
+
+A leader has a second such list for quarantined queues. They say nothing about a receiver's health,
+and one tenant's must not crowd the failing queues of others out of the first list.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import NamedTuple
 
@@ -19,10 +22,12 @@ from spillway.broker.core.queue_names import (
     QueueName,
     Subject,
     destination_of,
+    just_after,
     number_of,
     plain_queue_of,
     tenant_subject_of,
 )
+from spillway.broker.core.shard import Shard
 
 # At most this many queues of a shard are listed, which bounds the memory. Beyond it, `complete`
 # turns false.
@@ -53,8 +58,8 @@ class StuckQueueIndex:
     def __bool__(self) -> bool:
         return self._count > 0
 
-    def failed(self, queue: QueueName) -> None:
-        """Notes that the head of a queue has failed."""
+    def failed(self, queue: QueueName, since_ms: int = 0) -> None:
+        """Notes that the head of a queue has failed, or has been quarantined since a time."""
         if queue == OUTBOX:
             return
         failure = self._failures.of(queue)
@@ -66,11 +71,11 @@ class StuckQueueIndex:
                 self.complete = False
                 return
             self._add_to_counts(queue, 1)
-        elif failure is None:
+        elif failure is None and not since_ms:
             return
         # The failure may no longer be known, as after a restart. Then the queue counts as stuck
         # from now on.
-        stuck[queue] = self._now_ms() if failure is None else failure.since_ms
+        stuck[queue] = since_ms or (self._now_ms() if failure is None else failure.since_ms)
 
     def recovered(self, queue: QueueName) -> None:
         """Notes that the head of a queue has not failed, or that the queue is empty."""
@@ -98,6 +103,10 @@ class StuckQueueIndex:
         `services.admin.stuck_queues` leaves the shard out of its list if not.
         """
         return subject in self._tenant_counts or self.count(DestinationName(subject)) > 0
+
+    def may_have(self, subject: Subject) -> bool:
+        """Is like `has`, but also true if the list is too long to know."""
+        return not self.complete or self.has(subject)
 
     def longest(self, destination: DestinationName) -> int:
         """Returns since when a destination has had a stuck queue, in ms since 1970; 0 without
@@ -134,6 +143,22 @@ class StuckQueueIndex:
         """Returns a copy of the list of a destination: when the head of each stuck queue first
         failed."""
         return self._since.get(destination, {}).copy()
+
+
+def candidate_pages(
+    state: Shard, indexes: list[StuckQueueIndex], prefix: bytes, size: int, exact: bool = False
+) -> Iterator[list[QueueName]]:
+    """Yields the names of queues that may be stuck, in pages. These are the listed ones, or all
+    queues with the prefix if the lists are not complete."""
+    if all(index.complete for index in indexes):
+        names = [name for index in indexes for name in index.names(prefix, exact)]
+        for i in range(0, len(names), size):
+            yield names[i : i + size]
+        return
+    start = b""
+    while names := state.queue_names(prefix, start, size):
+        yield [name for name in names if not exact or name == prefix]
+        start = just_after(names[-1])
 
 
 def place_of(since: int, queue: QueueName) -> Place:

@@ -16,7 +16,7 @@ from spillway.broker.runtime.base.spare_time import SCAN_PAGE
 from spillway.broker.runtime.peers.all_leaders import RequiredShards
 from spillway.broker.runtime.replica.leader import Leader
 from spillway.broker.services.auth.audit import note
-from spillway.broker.services.rpc.failures import failure_proto
+from spillway.broker.services.rpc.failures import failure_of_head, failure_proto
 from spillway.broker.services.rpc.fields import count
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
@@ -176,6 +176,7 @@ def _add_messages(
             )
         if message.expire_ms:
             peeked.expire_time.FromMilliseconds(message.expire_ms)
-        if peeked.attempts and (failure := state.failures.of(name)) is not None:
+        is_stuck = i == 0 and (queue.attempts or queue.quarantine)
+        if is_stuck and (failure := failure_of_head(state, queue)) is not None:
             peeked.last_failure.CopyFrom(failure_proto(failure))
     return bytes_left

@@ -21,7 +21,6 @@ from spillway.broker.core.queue_names import (
     decode_queue,
     encode_destination,
     encode_queue,
-    just_after,
     prefix_of,
 )
 from spillway.broker.errors import PermissionDenied, RequestError, Unavailable
@@ -29,11 +28,11 @@ from spillway.broker.runtime.membership.feature_levels import Levels
 from spillway.broker.runtime.peers.all_leaders import RequiredShards
 from spillway.broker.runtime.replica.gates import Gates
 from spillway.broker.runtime.replica.leader import Leader
-from spillway.broker.runtime.replica.stuck_queues import Place, place_of
+from spillway.broker.runtime.replica.stuck_queues import Place, candidate_pages, place_of
 from spillway.broker.services.admin.messages import PAGE
 from spillway.broker.services.auth.access import restricted
 from spillway.broker.services.auth.audit import note
-from spillway.broker.services.rpc.failures import failure_proto, reason_of_failure
+from spillway.broker.services.rpc.failures import failure_of_head, failure_proto, reason_of_failure
 from spillway.broker.services.rpc.fields import check_reason, duration_ms
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
@@ -101,7 +100,11 @@ class StuckQueueHandlers:
         response = pb.ListStuckQueuesResponse()
         pager = _pager(request, local.seen)
         since, sequence, queue = token_place(LAYOUT, request.page_token)
-        led = {leader.number: leader for leader in local.part if leader.stuck.has(gate_of(request))}
+        led = {
+            leader.number: leader
+            for leader in local.part
+            if leader.stuck.has(gate_of(request)) or leader.quarantined.has(gate_of(request))
+        }
         found: list[pb.StuckQueue] = []
         if led:
             # One more than fits shows whether there are others.
@@ -283,8 +286,8 @@ class StuckQueueHandlers:
         self, leader: Leader, request: Any, attempts_min: int, stuck_ms: int
     ) -> AsyncIterator[list[Queue]]:
         """Yields the stuck queues of a shard that match a request, in pages. They have failed at
-        least `attempts_min` times, and for at least `stuck_ms`. Raises Unavailable once another
-        node leads."""
+        least `attempts_min` times, and for at least `stuck_ms`. A quarantine counts as one time.
+        Raises Unavailable once another node leads."""
 
         def stuck_among(names: list[QueueName]) -> list[Queue]:
             if not leader.leading:
@@ -294,11 +297,11 @@ class StuckQueueHandlers:
                 queue
                 for name in names
                 if (queue := leader.state.peek(name)) is not None
-                and queue.attempts >= attempts_min
-                and _since(leader, name, now) <= now - stuck_ms
+                and max(queue.attempts, queue.quarantine is not None) >= attempts_min
+                and _since(leader, queue, now) <= now - stuck_ms
             ]
 
-        async for names in _candidate_names(leader, request):
+        for names in _candidate_names(leader, request):
             async with self._shards.page():
                 found = stuck_among(names)
             # Other work may have run at the end of `page`, so the queues are checked again.
@@ -306,19 +309,11 @@ class StuckQueueHandlers:
                 yield found
 
 
-async def _candidate_names(leader: Leader, request: Any) -> AsyncIterator[list[QueueName]]:
-    """Yields the names of queues that may be stuck, in pages. These are the known ones, or all
-    queues if not all stuck ones are known."""
+def _candidate_names(leader: Leader, request: Any) -> Iterator[list[QueueName]]:
     for prefix, exact in prefixes_of(request):
-        if leader.stuck.complete:
-            names = leader.stuck.names(prefix, exact)
-            for i in range(0, len(names), PAGE):
-                yield names[i : i + PAGE]
-            continue
-        start = b""
-        while names := leader.state.queue_names(prefix, start, PAGE):
-            yield [name for name in names if not exact or name == prefix]
-            start = just_after(names[-1])
+        yield from candidate_pages(
+            leader.state, [leader.stuck, leader.quarantined], prefix, PAGE, exact
+        )
 
 
 def _list(
@@ -332,12 +327,15 @@ def _list(
     """Fills `found` with the first `size` stuck queues after a place, a little with each step. A
     place is the list's sort key, and `seen` has the tenants that the caller may see."""
     prefix = prefix_of(gate_of(request))
+    destination = encode_destination(request.destination)
     # Some queues turn out to have recovered when they are described. Then the search goes on for as
     # many others.
     while (wanted := size - len(found)) > 0:
         first: FirstKeys[tuple[Place, QueueName, int]] = FirstKeys(wanted)
         for number, leader in led.items():
-            for chunk in chunks(leader.stuck.of(encode_destination(request.destination)).items()):
+            listed = leader.quarantined.of(destination)
+            listed.update(leader.stuck.of(destination))
+            for chunk in chunks(listed.items()):
                 for name, since in chunk:
                     if (
                         since >= after.since_ms
@@ -367,10 +365,11 @@ def _described(leader: Leader, name: QueueName, since_ms: int) -> pb.StuckQueue 
     """Returns a queue as clients see it, or None if it is no longer stuck."""
     state = leader.state
     queue = state.peek(name)
-    if queue is None or not queue.attempts:
+    if queue is None or not (queue.attempts or queue.quarantine):
         # This changes no queue. It removes an outdated entry from the leader's index, which
         # `destination_stats` would go on counting as stuck.
         leader.stuck.recovered(name)
+        leader.quarantined.recovered(name)
         return None
     _, tenant, key = decode_queue(name)
     stuck = pb.StuckQueue(
@@ -380,21 +379,22 @@ def _described(leader: Leader, name: QueueName, since_ms: int) -> pb.StuckQueue 
         sequence=state.head_sequence(queue),
         attempts=queue.attempts,
         leased=queue.token > 0,
+        held=queue.quarantine is not None,
     )
     # `Pager` merges the leaders' lists by this time, and makes the page token from it. Without it,
     # each page would begin at the start again.
     stuck.since_time.FromMilliseconds(since_ms)
     if queue.not_before > state.now_ms and not queue.token:
         stuck.retry_time.FromMilliseconds(queue.not_before)
-    if (failure := state.failures.of(name)) is not None:
+    if (failure := failure_of_head(state, queue)) is not None:
         stuck.last_failure.CopyFrom(failure_proto(failure))
     return stuck
 
 
-def _since(leader: Leader, name: QueueName, now: int) -> int:
+def _since(leader: Leader, queue: Queue, now: int) -> int:
     """Returns when the first message of a queue first failed; `now` if that is not known."""
-    failure = leader.state.failures.of(name)
-    return leader.stuck.since(name) or (failure.since_ms if failure is not None else now)
+    failure = failure_of_head(leader.state, queue)
+    return leader.stuck.since(queue.key) or (failure.since_ms if failure is not None else now)
 
 
 def _is_head(leader: Leader, name: QueueName, sequence: int) -> bool:
@@ -404,7 +404,8 @@ def _is_head(leader: Leader, name: QueueName, sequence: int) -> bool:
 
 def _dead_letter_reason(leader: Leader, name: QueueName, reason: str) -> str:
     """Returns the reason that the dead letter gets."""
-    last = leader.state.failures.of(name)
+    queue = leader.state.peek(name)
+    last = None if queue is None else failure_of_head(leader.state, queue)
     failure = reason_of_failure(last)
     if last is not None and (OUTCOMES[last.outcome].closes is not None or is_for_key(failure)):
         # The receiver's response may be about a whole batch, and so quote other users' data. Their

@@ -308,7 +308,7 @@ def _check(request: pb.ListDeliveriesRequest) -> None:
     for i, name in enumerate(request.destinations):
         check_destination(f"destinations[{i}]", name)
     for i, outcome in enumerate(request.outcomes):
-        if not records.DELIVERED <= outcome <= records.DISCARDED:
+        if not records.DELIVERED <= outcome <= records.QUARANTINED:
             raise RequestError(f"outcomes[{i}]", f"{outcome} is not a valid outcome")
     start, end = _span(request)
     if end <= start and request.HasField("end_time"):

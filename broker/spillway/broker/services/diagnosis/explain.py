@@ -27,7 +27,7 @@ from spillway.broker.services.diagnosis.cluster_status import resource_problems
 from spillway.broker.services.diagnosis.explain_syncs import add_syncs
 from spillway.broker.services.diagnosis.explain_text import Cause, Causes, command_words, counted
 from spillway.broker.services.diagnosis.progress import DeliveryProgress
-from spillway.broker.services.rpc.failures import failure_proto, later
+from spillway.broker.services.rpc.failures import failure_of_head, failure_proto, later
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.redaction import redact_fields
@@ -74,7 +74,7 @@ class _QueueParts:
             self.cause = Causes.waiting_head(leader, queue, now)
         self.messages += queue.count
         self.failed |= queue.attempts > 0
-        if (failure := leader.state.failures.of(queue.key)) is not None:
+        if (failure := failure_of_head(leader.state, queue)) is not None:
             self.failures.append(failure)
 
 
@@ -311,6 +311,8 @@ class Explainer:
             own.queues_stuck = sum(leader.stuck.count(destination) for leader in leading)
         elif (admission := self._causes.at_admission(tenant)) is not None:
             own.problems.add(what=admission.why, remedy=admission.remedy)
+        if (quarantined := self._causes.quarantined(subject)) is not None:
+            own.problems.add(what=quarantined.why, remedy=quarantined.remedy)
         if any(
             leader.holding.has(destination, None if tenant is None else tenant.encode())
             for leader in leading
@@ -395,6 +397,9 @@ def merged(
         )
         if later(response.last_failure, total.last_failure):
             total.last_failure.CopyFrom(response.last_failure)
+    # What is the cause need not be repeated as another problem.
+    for problem in [problem for problem in total.problems if problem.what == total.why]:
+        total.problems.remove(problem)
     if total.why:  # a node of an older version gives the whole sentence only
         total.sentence = _sentence(request, total, now)
     return total

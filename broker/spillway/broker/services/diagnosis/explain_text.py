@@ -516,7 +516,19 @@ class Causes:
                 f"list the failing queues: spillway stuck {command_words(subject)}; retry now: "
                 f"spillway retry {command_words(subject)}",
             )
-        return Cause(pb.STALL_CAUSE_DELAYED, "all queues are waiting for a delay to end")
+        return self.quarantined(subject) or Cause(
+            pb.STALL_CAUSE_DELAYED, "all queues are waiting for a delay to end"
+        )
+
+    def quarantined(self, subject: Subject) -> Cause | None:
+        """Returns a cause if any queue of a destination or a tenant is quarantined."""
+        if not self._shards.has_quarantined(subject):
+            return None
+        return Cause(
+            pb.STALL_CAUSE_HELD,
+            "queues are held because their first message violates the tracking plan",
+            f"list the held queues: spillway stuck {command_words(subject)}",
+        )
 
     @staticmethod
     def waiting_head(leader: Leader, queue: Queue, now: int) -> Cause | None:
@@ -534,6 +546,14 @@ class Causes:
             )
         head = leader.state.first_messages(queue, 1, 0)[0]
         sequence, deliver = head.sequence, head.deliver_ms
+        if queue.not_before > now and queue.quarantine is not None:
+            return Cause(
+                pb.STALL_CAUSE_HELD,
+                f"the first message (sequence {sequence}) has been held since "
+                f"{moment(queue.quarantine.since_ms)}{in_brackets(queue.quarantine.reason)}",
+                "correct the tracking plan; or skip this message: spillway dead-letter add "
+                f"{command_words(queue.key)}",
+            )
         if queue.not_before > now:
             words = command_words(queue.key)
             return Cause(

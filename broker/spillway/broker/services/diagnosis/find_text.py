@@ -47,6 +47,10 @@ _LOGGED = {  # by a copy's fate, and the outcome of its last record
         "is no longer stored. Its last known attempt failed at {}. After that, the message was "
         "removed or the delivery log was turned off"
     ),
+    (pb.MESSAGE_FATE_GONE, deliveries_pb2.DELIVERY_OUTCOME_HELD): (
+        "is no longer stored. It was held at {}. After that, the message was removed or the "
+        "delivery log was turned off"
+    ),
 }
 _PURGES = {pb.WAY_OUT_KIND_PURGED, pb.WAY_OUT_KIND_DEAD_LETTER_PURGED}
 _IF_IT_LASTS = "if this persists, check the cluster: spillway cluster status"

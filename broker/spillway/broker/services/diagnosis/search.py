@@ -49,7 +49,7 @@ from spillway.broker.services.rpc.shard_leaders import ShardLeaders, copy_with
 from spillway.contract.hashing import shard_of_tenant
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1 import deliveries_pb2
-from spillway.v1.queue_service_pb2 import OUTCOME_ACK
+from spillway.v1.queue_service_pb2 import OUTCOME_ACK, OUTCOME_HOLD
 
 # The time for the two phases of a page. Together they take a tenth of a second.
 SWEEP_SECONDS, DESCRIBE_SECONDS = 0.085, 0.015
@@ -436,7 +436,11 @@ def _finished(description: pb.FoundMessage, shard_missing: bool) -> pb.FoundMess
         # The attempt that delivered the copy is not a failed one.
         logged = last.attempts - (last.outcome == deliveries_pb2.DELIVERY_OUTCOME_DELIVERED)
         description.failed_attempts = max(
-            logged, sum(attempt.outcome != OUTCOME_ACK for attempt in description.attempts)
+            logged,
+            sum(
+                attempt.outcome not in (OUTCOME_ACK, OUTCOME_HOLD)
+                for attempt in description.attempts
+            ),
         )
         description.sentence, description.remedy = words_of_copy(description)
     # Leaders have only marked what concerns other tenants. `redact_fields` does not enter nested

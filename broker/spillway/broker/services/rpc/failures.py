@@ -9,8 +9,10 @@ from spillway.broker.core import entry as operations
 from spillway.broker.core.bounds import TIME_MS_MAX
 from spillway.broker.core.diagnosis.last_failures import Failure
 from spillway.broker.core.outcomes import OUTCOMES
+from spillway.broker.core.queue import Queue
 from spillway.broker.core.queue_names import Subject, decode_queue, tenant_of
 from spillway.broker.core.rows import DeadRow, sequence_of
+from spillway.broker.core.shard import Shard
 from spillway.contract.text import printable
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.history_pb2 import Attempt
@@ -25,6 +27,13 @@ def failure_proto(failure: Failure) -> pb.Failure:
     # Statistics and explanations pick the last failure of all leaders by this time; see `later`.
     converted.fail_time.FromMilliseconds(failure.at_ms)
     return converted
+
+
+def failure_of_head(state: Shard, queue: Queue) -> Failure | None:
+    """Returns a queue's last failure. The public API shows a quarantine as one, too."""
+    if (quarantine := queue.quarantine) is None:
+        return state.failures.of(queue.key)
+    return Failure(quarantine.since_ms, operations.HOLD, quarantine.reason, quarantine.since_ms)
 
 
 def later(failure: pb.Failure, other: pb.Failure) -> bool:

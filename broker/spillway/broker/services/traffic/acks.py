@@ -19,6 +19,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 from spillway.broker.core import entry as operations
 from spillway.broker.core.access import Permissions, of_patterns
+from spillway.broker.core.outcomes import RENUMBERED
 from spillway.broker.errors import RequestError
 from spillway.broker.runtime.base.calls import Call
 from spillway.broker.runtime.base.context import Context
@@ -31,7 +32,6 @@ from spillway.contract.limits import DELAY_MS_MAX, SETTLEMENTS_PER_REQUEST_MAX, 
 from spillway.peer.v1.queue_view_pb2 import AckScope
 from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT, ERROR_CODE_UNAVAILABLE
 from spillway.v1.queue_service_pb2 import (
-    OUTCOME_SKIP,
     SETTLEMENT_RESULT_REFUSED,
     AckRequest,
     Settlement,
@@ -170,10 +170,9 @@ class Acks:
                 call.statuses = [0] * len(call.results)
             call.statuses[i] = status
         # ACK, RETRY, THROTTLED, DOWN, REJECT, RELEASE and EXTEND are 1 to 7, both in the API and in
-        # entries. Only SKIP, by which a consumer's filter discards a message, needs translating.
-        if outcome == OUTCOME_SKIP:
-            # In an entry, the API's number for a skip would mean DISCARD.
-            outcome, reason = operations.SKIP, settlement.reason
+        # entries. Only SKIP and HOLD need translating.
+        if outcome > operations.EXTEND and outcome in RENUMBERED:
+            outcome, reason = RENUMBERED[outcome], settlement.reason
         elif outcome != operations.ACK:
             try:
                 # The leader does not check outcomes. It would take a higher number for an internal

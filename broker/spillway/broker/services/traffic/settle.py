@@ -22,6 +22,7 @@ from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT, ERROR_CODE_STAL
 from spillway.v1.queue_service_pb2 import (
     OUTCOME_ACK,
     OUTCOME_EXTEND,
+    OUTCOME_HOLD,
     OUTCOME_REJECT,
     OUTCOME_SKIP,
     Settlement,
@@ -107,7 +108,7 @@ class Settlements:
             # SettleAndReceive then settles first, so that a failure can close its circuit breaker
             # before more is leased.
             self.only_acks = False
-            if not OUTCOME_ACK < outcome <= OUTCOME_SKIP:
+            if not OUTCOME_ACK < outcome <= OUTCOME_HOLD:
                 raise RequestError(self._path(i, "outcome"), f"{outcome} is not a valid outcome")
         # `Acks` checks the status and the delay again, but refuses only single settlements. Here
         # the whole call fails before anything is settled.

@@ -25,6 +25,7 @@ SKIPPED: Final = 2
 FAILED: Final = 3  # an attempt; the copy stays
 DEAD_LETTER: Final = 4
 DISCARDED: Final = 5
+QUARANTINED: Final = 6  # the copy violates the tracking plan, and stays
 # DELIVERED and SKIPPED go to a tenant's list of successes, the others to that of failures.
 SUCCESSES: Final = b"s"
 FAILURES: Final = b"f"

@@ -1,0 +1,61 @@
+"""Shows how a tenant's events have violated its tracking plan: violations."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+from spillway.cli.frame.running import command
+from spillway.cli.options.shared import Format, Output
+from spillway.cli.output.formatting import silent_shards, when
+from spillway.cli.output.long_lists import LeftOut
+from spillway.cli.output.printing import print_list
+from spillway.contract.text import quoted
+
+if TYPE_CHECKING:
+    from spillway.client import Admin, Violation
+
+app = typer.Typer()
+
+
+@command(app, examples=("spillway violations acme", "spillway violations acme -o json"))
+async def violations(
+    admin: Admin,
+    tenant: Annotated[str, typer.Argument(help="The tenant's name.")],
+    output: Format = Output.TABLE,
+) -> int:
+    """Lists how a tenant's events have violated its tracking plan.
+
+    Each destination checks its own copy of an event, so the count is the highest of any
+    destination. It expires seven days after it last grew. Exit code 4 if some shards did not
+    respond."""
+    found = await admin.violations(tenant)
+    rows = [
+        (
+            kind.event or "(no name)",
+            kind.field or "(whole event)",
+            kind.rule,
+            kind.action,
+            *_counts(kind),
+        )
+        for kind in found.violations
+    ]
+    if found.overflow is not None:
+        rows.append(("(other violations)", "", "", "", *_counts(found.overflow)))
+    print_list(
+        found,
+        output,
+        ("event", "field", "rule", "action", "count", "first", "last", "destinations"),
+        rows,
+        f"tenant {quoted(tenant)} has no recent violations",
+    )
+    return LeftOut(0, silent_shards(found.shards_missing)).told()
+
+
+def _counts(violation: Violation) -> tuple[str, ...]:
+    return (
+        str(violation.count),
+        when(violation.first_time),
+        when(violation.last_time),
+        ", ".join(f"{part.destination} ({part.count})" for part in violation.destinations),
+    )
