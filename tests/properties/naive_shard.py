@@ -23,6 +23,7 @@ from spillway.broker.core.entry import (
     FILTER_FAILED,
     FILTERED,
     GONE,
+    HOLD,
     NOT_CHOSEN,
     REJECT,
     RELEASE,
@@ -70,6 +71,7 @@ class NaiveQueue:
     left: list[Message] = field(default_factory=list)  # what is not finished, by sequence
     attempts: int = 0
     not_before: int = 0
+    quarantine: str | None = None  # why the head is held
     # Dropped since a message behind all of them was finished.
     missing: set[int] = field(default_factory=set)
     # Everything that is missing is between these two, both included.
@@ -94,6 +96,7 @@ class NaiveQueue:
         )
         self.missing.add(head.sequence)
         self.attempts = self.not_before = 0
+        self.quarantine = None
         return head
 
 
@@ -212,6 +215,9 @@ class NaiveShard:
             if lease and lease.deadline <= self.now:
                 queue = self.queues[lease.queue]
                 self._count(lease.queue, "expired")
+                if queue.quarantine is not None:
+                    self._end(lease, EXPIRED, out)
+                    continue
                 self._count(lease.queue, "failed")
                 self._count(lease.queue, "retried")
                 if expire.fate:
@@ -491,7 +497,10 @@ class NaiveShard:
             destination, tenant, _ = lease.queue.split(b"\0")
             if outcome in (RETRY, THROTTLED, DOWN, REJECT, DISCARD):
                 self._count(lease.queue, "failed")
-            if outcome == RETRY:
+                queue.quarantine = None
+            if outcome == HOLD:
+                queue.quarantine, queue.not_before = settle.reason, argument
+            elif outcome == RETRY:
                 queue.attempts += not (
                     queue.attempts
                     and self.version >= 5
@@ -518,6 +527,7 @@ class NaiveShard:
         last = queue.left[count - 1].sequence
         del queue.left[:count]
         queue.attempts = queue.not_before = 0
+        queue.quarantine = None
         if last > queue.between[1]:
             queue.missing.clear()
 
@@ -527,6 +537,7 @@ class NaiveShard:
         self.excused.update(m.sequence for m in queue.left[:count])
         del queue.left[:count]
         queue.attempts = queue.not_before = 0
+        queue.quarantine = None
         self._count(name, "discarded", count)
         self._count_drop(name, reason, count)
 
@@ -628,6 +639,7 @@ class NaiveShard:
         )
         if queue.left[0].sequence == message.sequence:
             queue.attempts = queue.not_before = 0
+            queue.quarantine = None
         if message.sequence in queue.missing:
             queue.missing.remove(message.sequence)
             back.setdefault(name, set()).add(message.sequence)
@@ -652,6 +664,7 @@ class NaiveShard:
     def _tidy(self, queue: NaiveQueue) -> None:
         if not queue.left:  # an empty queue keeps neither attempts nor a gap
             queue.attempts, queue.not_before = 0, 0
+            queue.quarantine = None
             queue.missing.clear()
 
     def _gate(self, subject: bytes, until: int, step: int, out: Outcome) -> None:

@@ -81,7 +81,7 @@ class _OutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Outcome.Value
     """
     OUTCOME_HOLD: _Outcome.ValueType  # 9
     """The message violates its tenant's tracking plan, so its queue waits. It is offered again when
-    the plan or the endpoint changes, on RetryStuckQueues, and otherwise at growing intervals. No
+    the plan or the endpoint changes, on RetryStuckQueues, and otherwise after 1 to 2 hours. No
     attempt is counted, and no circuit breaker trips. Since 0.7.0; refused below feature level 7.
     """
 
@@ -117,7 +117,7 @@ is treated as ACK.
 """
 OUTCOME_HOLD: Outcome.ValueType  # 9
 """The message violates its tenant's tracking plan, so its queue waits. It is offered again when
-the plan or the endpoint changes, on RetryStuckQueues, and otherwise at growing intervals. No
+the plan or the endpoint changes, on RetryStuckQueues, and otherwise after 1 to 2 hours. No
 attempt is counted, and no circuit breaker trips. Since 0.7.0; refused below feature level 7.
 """
 Global___Outcome: _TypeAlias = Outcome  # noqa: Y015

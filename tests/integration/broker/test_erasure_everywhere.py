@@ -35,6 +35,7 @@ from spillway.client import (
 from spillway.contract import snapshot
 from spillway.system.backup import META_GROUP, read_chunks, read_manifest
 from spillway.system.stores import open_store
+from spillway.v1.history_pb2 import RecordAttemptsRequest
 
 from tests.integration.http_receiver import Receiver
 from tests.markers import files_with, marker
@@ -67,6 +68,7 @@ PLANTED = {
     "DEAD",
     "KEPT",
     "ATTEMPTS",
+    "VIOLATIONS",
     "TENANT",
     "GATE",
     "SETTINGS",
@@ -284,6 +286,9 @@ async def plant(client, session, workers):
         return len(answers) == 3 and (await admin.destination_stats("batches")).messages == 1
 
     await until(delivered, "the dispatcher has reported its attempts")
+    violation = {"field": REASON, "rule": "unplanned_field", "action": "report", "count": 1}
+    report = {"destination": "hooks", "tenant": TENANT, "violations": [violation]}
+    await admin.record(RecordAttemptsRequest(tenants=[report]), 10)
     await admin.replay("batches", TENANT)
     await (await workers.next_run(60)).reject(REASON)
     return await workers.next_run(60)

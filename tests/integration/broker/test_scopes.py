@@ -230,7 +230,7 @@ def request_of(name: str) -> Any:
             request.ClearField("key")
         case "ListAttempts" | "ListDeliveryCounts":
             request.tenant = "acme"
-        case "ListEventNames":
+        case "ListEventNames" | "ListViolations":
             request.tenant = "acme"
         case "ListSettingWarnings":
             request.tenant = "acme"
@@ -404,7 +404,7 @@ FOR_LINKS = {  # decide for a new call after you have read what it answers
         ListDeliveries
         ListQueues ListRoutes ListStuckQueues ListTopTenants PatchTenants PeekMessages RedriveDeadLetters ReplayMessages RetryStuckQueues
         RotateSigningSecret SearchMessages SendTestEvent SummarizeDeadLetters
-        DeadLetterStuckQueues ListEventNames ListSettingWarnings BeginLogin FinishLogin""",  # noqa: E501
+        DeadLetterStuckQueues ListEventNames ListViolations ListSettingWarnings BeginLogin FinishLogin""",  # noqa: E501
     False: """Ack Backup ColocateRoute
         CreateDestination CreatePortalLink CreateRoute CreateToken DeleteDestination DeleteRoute DemoteNode PromoteNode
         DeleteTenants DrainNode Erase FindMessage GetClusterStatus GetDestination GetDestinationStats GetErasures GetNodeStatus GetRoute

@@ -3,14 +3,16 @@ Each cause is tried on real nodes."""
 
 from __future__ import annotations
 
+import asyncio
 import re
 import shutil
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from spillway.client import DeliveryPolicy, Destination, HttpTarget, Limit, Record, sync
+from spillway.client import Client, DeliveryPolicy, Destination, HttpTarget, Limit, Record, sync
 from spillway.contract.hashing import queue_key, shard_of
+from spillway.v1.history_pb2 import RecordAttemptsRequest
 
 from tests.golden import golden
 from tests.integration.cluster_process import ClusterProcesses
@@ -260,3 +262,33 @@ def test_a_new_leader_knows_what_failed(
     leader.kill()
     you.reads(re.escape(before.strip()), "stuck", "d", "-o", "json")
     you.reads(r"failed 1 time \(HTTP 500\)", "explain", "d", "acme", "k")
+
+
+def test_held_events_and_their_violations_are_shown(
+    cluster: Make, command_line: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`violations`, `stuck`, `explain` and `deliveries` say what a tracking plan holds, and why."""
+    you = Operator(cluster().addresses[0], command_line, monkeypatch)
+    you.reads("(tenant .* violations)", "violations", "acme")
+    you.send("d", "k", http=HttpTarget("https://127.0.0.1:9/"))
+
+    async def hold() -> None:
+        violation = {
+            "event": "Paid",
+            "field": "price",
+            "rule": "type",
+            "action": "hold",
+            "count": 3,
+        }
+        report = {"destination": "d", "tenant": "acme", "violations": [violation]}
+        async with Client(you.node) as client, client.consumer("d") as consumer:
+            run = await consumer.next_run(SECONDS_MAX)
+            await run.hold("violates the tracking plan: price (type)")
+            await client.admin.record(RecordAttemptsRequest(tenants=[report]), SECONDS_MAX)
+
+    asyncio.run(hold())
+    you.reads(r"Paid +price +type +hold +3 .* d \(3\)", "violations", "acme")
+    you.reads('"count": 3', "violations", "acme", "-o", "json")
+    you.reads("acme +k +2 +held .*price", "stuck", "d")
+    you.reads("held since .*price", "explain", "d", "acme", "k")
+    you.reads("held .*price", "deliveries", "d", "acme", "--outcome", "held")

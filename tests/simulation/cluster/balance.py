@@ -5,6 +5,9 @@
 The left side is counted from the records in the shards' logs, of which `World.acknowledged` knows
 that they include all that senders were told. The right side is what ListDeliveryCounts tells an
 operator. What it calls delivered must have reached a consumer or a receiver.
+
+Events that violate a tracking plan wait or are dead-lettered. ListStuckQueues must show all that
+wait in held queues, and ListViolations every violation whose report was committed.
 """
 
 from __future__ import annotations
@@ -15,10 +18,12 @@ from collections import Counter
 from typing import TYPE_CHECKING
 
 from spillway.broker.core import drops
-from spillway.broker.core.entry import VERSION_OF_DROPS, CopyPlan, Enqueue, Entry
+from spillway.broker.core.entry import VERSION_OF_DROPS, CopyPlan, Enqueue, Entry, HeadsEntry
 from spillway.broker.core.erasure import DROPPED
 from spillway.broker.core.queue_names import INTERNAL_DESTINATION
+from spillway.v1.admin_service_pb2 import ListStuckQueuesRequest
 from spillway.v1.counts_pb2 import DeliveryCount, ListDeliveryCountsRequest
+from spillway.v1.violations_pb2 import ListViolationsRequest
 
 from tests.properties.naive_shard import Outcome, fans_of, subject_of_target
 from tests.simulation.cluster.clients import Operator
@@ -37,6 +42,7 @@ class Ledger:
         # To a destination or to the source of a route.
         self.records: list[tuple[Subject, CopyPlan | None]] = []
         self.redriven: Counter[Subject] = Counter()
+        self.violations: Counter[tuple[Subject, str]] = Counter()  # by subject and action
         self.too_early = False  # a record came before the feature level at which drops are counted
 
     def follow(self, entry: Entry, out: Outcome) -> None:
@@ -48,6 +54,10 @@ class Ledger:
                 self._note(
                     batch, fans_of(entry, number), out.enqueued[number], out.sequences[number], out
                 )
+        if isinstance(entry, HeadsEntry) and entry.notes is not None:
+            for report in entry.notes.violations:
+                for kind, count in report.counts:
+                    self.violations[report.subject, kind.action] += count
         self.redriven.update(
             key[1:-9] for key, done in zip(entry.redrives, out.redriven, strict=True) if done
         )
@@ -68,8 +78,8 @@ class Ledger:
 class Auditor(Operator):
     """Reads the counts once the world is at rest, and compares them."""
 
-    def __init__(self, world: World) -> None:
-        super().__init__(world, "auditor", random.Random(f"auditor {world.seed}"))
+    def __init__(self, world: World, name: str = "auditor") -> None:
+        super().__init__(world, name, random.Random(f"auditor {world.seed}"))
 
     async def run(self) -> None:
         """Checks the balance. A record that was stored late may come while it reads; then it reads
@@ -77,15 +87,21 @@ class Auditor(Operator):
         world = self.world
         while True:
             before = self._state()
+            violations = self._violations()
             counts = {
                 subject: one
                 for name in sorted({subject.partition(b"\0")[0] for subject in before[0]})
                 for subject, one in (await self._counts_of(name.decode())).items()
             }
-            if self._state() == before:
+            shown = await self._violations_shown({subject for subject, _ in violations})
+            if shown is not None and (self._state(), self._violations()) == (before, violations):
                 break
             await asyncio.sleep(1.0)
 
+        if shown != violations:
+            raise Violation("balance", f"violations are shown as {shown}, and are {violations}")
+        if violations:
+            world.counts["violations balanced"] += violations.total()
         taken_in, waiting, _ = before
         received = world.received()
         reached = Counter(
@@ -125,6 +141,35 @@ class Auditor(Operator):
             waiting,
             sum(len(observer.history) for observer in self.world.observers.values()),
         )
+
+    def _violations(self) -> Counter[tuple[Subject, str]]:
+        """Returns the violations by subject and action, and the messages of held queues."""
+        found: Counter[tuple[Subject, str]] = Counter()
+        for observer in self.world.observers.values():
+            found += observer.ledger.violations
+            for name, queue in observer.naive.queues.items():
+                if queue.quarantine is not None:
+                    found[_subject_of(name), "waiting"] += len(queue.left)
+        return found
+
+    async def _violations_shown(
+        self, subjects: set[Subject]
+    ) -> Counter[tuple[Subject, str]] | None:
+        """Returns the same as an operator sees it, or None if shards did not respond."""
+        shown: Counter[tuple[Subject, str]] = Counter()
+        for subject in sorted(subjects):
+            destination, tenant = subject.decode().split("\0")
+            listed = await self._call("ListViolations", ListViolationsRequest(tenant=tenant))
+            request = ListStuckQueuesRequest(destination=destination, tenant=tenant, page_size=1000)
+            stuck = await self._call("ListStuckQueues", request)
+            if listed.shards_missing or stuck.shards_missing:
+                return None
+            shown[subject, "waiting"] = sum(queue.messages for queue in stuck.queues if queue.held)
+            for violation in listed.violations:
+                for part in violation.destinations:
+                    if part.destination == destination:
+                        shown[subject, violation.action] += part.count
+        return shown
 
     def _meant_for(self, subject: Subject, copy_plan: CopyPlan | None) -> list[Subject]:
         """Returns where a record must have an outcome. The leader's word is taken only where the

@@ -273,6 +273,8 @@ class Consumer(Client):
     """Leases from some destinations, and settles with outcomes from the seed. Once the faults are
     over it acknowledges everything."""
 
+    ENDPOINTS = False
+
     def __init__(self, world: World, name: str, patterns: list[str], session: bool) -> None:
         super().__init__(world, name)
         self.patterns = patterns
@@ -304,6 +306,7 @@ class Consumer(Client):
             destinations=self.patterns,
             consumer=self.process.name,
             session=self.session,
+            endpoints=self.ENDPOINTS,
             credit=Credit(messages=200 if calm else rnd.choice((1, 5, 40)), bytes=CREDIT_BYTES),
             run_messages_max=0 if calm else rnd.choice((0, 0, 1, 3)),
         )

@@ -130,6 +130,11 @@ class Observer:
             for key in {*entry.redrives, *entry.dead_purges}
             if (found := naive.dead.get(key))
         }
+        quarantined = {
+            queue.left[0].sequence: queue.quarantine
+            for lease in self.live.values()
+            if (queue := naive.queues[lease.queue]).quarantine is not None
+        }
         out = naive.apply(index, entry)
         self.times[index] = naive.wall
         if (
@@ -143,7 +148,7 @@ class Observer:
         self.ledger.follow(entry, out)
         self.accepted.update(accepted_in(entry, out))
         self._enqueued(index, entry, out)
-        self._settled(entry, out, leases)
+        self._settled(entry, out, leases, quarantined)
         for name in there:
             there[name] += [m.sequence for queue, m in out.entered if queue == name]
         self._removed(entry, out, there, dead, leases)
@@ -206,7 +211,11 @@ class Observer:
             self.history.append(Over(lease.queue, lease.token))
 
     def _settled(
-        self, entry: Entry, out: Outcome, leases: dict[int, tuple[NaiveLease, int]]
+        self,
+        entry: Entry,
+        out: Outcome,
+        leases: dict[int, tuple[NaiveLease, int]],
+        quarantined: dict[int, str],
     ) -> None:
         over = {token for token, *_ in out.ended_leases}
         seen = {token: acked for token, (_, acked) in leases.items()}
@@ -231,6 +240,8 @@ class Observer:
                 seen[token] = done + 1
             elif outcome in (e.RETRY, e.THROTTLED, e.DOWN):
                 self._note([lease.run[done]], "failed")
+            elif outcome == e.HOLD and quarantined.get(lease.run[done]) != settle.reason:
+                self._note([lease.run[done]], "held")
             if (
                 token in over
                 and (outcome not in (e.ACK, e.SKIP) or position == len(lease.run))
@@ -247,7 +258,9 @@ class Observer:
                         [lease.run[seen[token]]],
                         "dead" if fate == e.DEAD else "discarded",
                     )
-                elif (token, lease.queue, e.EXPIRED) in out.ended_leases:
+                elif (token, lease.queue, e.EXPIRED) in out.ended_leases and lease.run[
+                    seen[token]
+                ] not in quarantined:
                     self._note([lease.run[seen[token]]], "failed")
                 self._end(lease)
 

@@ -21,6 +21,7 @@ OUTCOMES = {
     pb.DELIVERY_OUTCOME_FAILED: "failed",
     pb.DELIVERY_OUTCOME_DEAD_LETTER: "dead",
     pb.DELIVERY_OUTCOME_DISCARDED: "discarded",
+    pb.DELIVERY_OUTCOME_HELD: "held",
 }
 _SUCCESSES = ("acked", "skipped")
 _OF_RESPONSE = re.compile(r"HTTP \d|refused in a batch")

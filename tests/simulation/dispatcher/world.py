@@ -54,6 +54,7 @@ from tests.simulation.cluster.lease_limits import LimitsWorld, has_lease_limits
 from tests.simulation.cluster.node import START_MS
 from tests.simulation.cluster.notices import NoticeWorld, has_notices
 from tests.simulation.cluster.observer import Observer
+from tests.simulation.cluster.quarantines import QuarantineWorld, has_quarantines
 from tests.simulation.cluster.switches import Switcher
 from tests.simulation.cluster.tenants import TenantOperator
 from tests.simulation.cluster.violation import Violation
@@ -117,6 +118,8 @@ def world_of(seed: int, show: Callable[[str], None] | None = None, nodes: int = 
         if has_dispatcher(seed)
         else NoticeWorld
         if has_notices(seed) and not nodes
+        else QuarantineWorld
+        if has_quarantines(seed) and not nodes
         else World
     )(seed, show=show, nodes=nodes)
 

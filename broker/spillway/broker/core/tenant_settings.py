@@ -148,6 +148,14 @@ class SettingsSource:
         fetched."""
         return UNSET
 
+    def for_leases(self, subject: Subject, tenancy: Tenancy) -> TenantSettings | None:
+        """Returns the settings with the endpoint that a tenant's leases carry. Returns None while
+        they are being fetched."""
+        settings = self.of(subject) if tenancy.traits else UNSET
+        if settings is None or not tenancy.plans:
+            return settings
+        return self.with_plan(subject, settings)
+
     def with_plan(self, subject: Subject, settings: TenantSettings) -> TenantSettings | None:
         """Returns a tenant's settings with an endpoint that names its tracking plan, if it has one.
         Returns None while that is being fetched."""

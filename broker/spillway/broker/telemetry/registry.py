@@ -130,7 +130,7 @@ REDELIVERED = _counter(
 LEASES_ENDED = _counter(
     "spillway_leases_ended_total",
     "{lease}",
-    "Leases ended, by outcome: ack, skip, retry, throttled, down, reject, discard, release, "
+    "Leases ended, by outcome: ack, skip, hold, retry, throttled, down, reject, discard, release, "
     "expired.",
     "destination",
     "outcome",

@@ -127,7 +127,12 @@ async def grow(world, time, numbers):
             "RecordAttempts",
             RecordAttemptsRequest(
                 tenants=[
-                    {"destination": "d", "tenant": name, "attempts": [{"status": 500}]}
+                    {
+                        "destination": "d",
+                        "tenant": name,
+                        "attempts": [{"status": 500}],
+                        "violations": [{"rule": "type", "action": "report", "count": 1}],
+                    }
                     for name in some
                 ]
             ),

@@ -168,6 +168,7 @@ READS = [
     Read("DescribeTenant", "destinations", DIRECTORY, by=CUSTOMER, tenant="acme"),
     Read("DescribeTenant", "", DIRECTORY, tenant="n000"),
     Read("SearchTenants", "tenants", "the counts of the present hour"),
+    Read("ListViolations", "violations", tenant="n00001"),
     Read("ListEventNames", "names", DIRECTORY, by=CUSTOMER, tenant="acme"),
     Read("ListSettingWarnings", "", RANKS),
     Read("ListSettingWarnings", "", DIRECTORY, tenant="n00001", destinations=["d", "filtered"]),

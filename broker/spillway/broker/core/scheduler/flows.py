@@ -235,14 +235,12 @@ class Tenant(FlowAccount):
         destination = self.destination
         # Without traits, no tenant of this destination has ever had settings, so none are fetched.
         # None means that they are still being fetched.
+        tenancy = destination.tenancy
         settings = (
-            destination.source.of(join_subject(destination.name, self.name))
-            if destination.tenancy.traits
+            destination.source.for_leases(join_subject(destination.name, self.name), tenancy)
+            if tenancy.traits or tenancy.plans
             else UNSET
         )
-        if settings is not None and destination.tenancy.plans:
-            subject = join_subject(destination.name, self.name)
-            settings = destination.source.with_plan(subject, settings)
         # `Granter` takes the tenant's filter from here, and each `Pick` the endpoint that goes to
         # the dispatcher.
         self.settings = settings or UNSET

@@ -13,7 +13,7 @@ from zlib import crc32
 
 from spillway.broker.core.entry import KEEP, HeadAction
 from spillway.broker.core.queue_names import Subject, destination_of, prefix_of
-from spillway.broker.core.tenant_settings import UNSET, SettingsSource
+from spillway.broker.core.tenant_settings import SettingsSource
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.replica.leader import Leader
@@ -66,8 +66,8 @@ class QuarantineRelease:
 
     def _endpoint_of(self, subject: Subject) -> int | None:
         """Returns the checksum of what a lease would carry now; None while that is fetched."""
-        has_settings = self._settings.tenancy(destination_of(subject)).traits
-        settings = self._settings.of(subject) if has_settings else UNSET
+        tenancy = self._settings.tenancy(destination_of(subject))
+        settings = self._settings.for_leases(subject, tenancy)
         return None if settings is None else crc32(settings.endpoint)
 
     async def _release(self, subject: Subject, current: int) -> None:

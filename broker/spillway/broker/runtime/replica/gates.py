@@ -36,6 +36,7 @@ from spillway.broker.core.queue_names import (
 from spillway.broker.core.scheduler import Pick, Scheduler
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.timers import Timers
+from spillway.broker.runtime.replica.stuck_queues import StuckQueueIndex
 
 # Marks a timer as that of a gate. Other timers have a shard's number here, which is at least 1.
 GATE = 0
@@ -88,6 +89,8 @@ class GateShard(Protocol):
     """A shard, as far as gates need one."""
 
     number: int
+    stuck: StuckQueueIndex
+    quarantined: StuckQueueIndex
 
     @property
     def gates(self) -> Mapping[Subject, tuple[int, int]]:
@@ -280,8 +283,8 @@ class Gates:
         return was_closed
 
     def queue_removed(self, queue: QueueName) -> None:
-        """Notes that a queue is gone without a delivery, so that its gates may have no messages
-        left.
+        """Notes that a queue is gone without a delivery, or is quarantined, so that its gates may
+        have no messages left.
 
         Without this, `failing` would go on reporting a purged tenant to `jobs.failing_tenants`
         until `open_unused` opens its gate.
@@ -306,6 +309,13 @@ class Gates:
 
     def _has_messages(self, subject: Subject) -> bool:
         led = self._led_shards()
+        # Quarantined messages are not sent, so they cannot show that a receiver has recovered. If
+        # only they are left, it would count as failing until its tenant is disabled.
+        if any(shard.quarantined.has(subject) for shard in led):
+            waiting = self._scheduler.waiting(subject)
+            return bool(waiting.ready or waiting.leased) or any(
+                shard.stuck.has(subject) for shard in led
+            )
         # A shard that closed the gate nearly always has some, and to ask the others may cost a read
         # each.
         return any(shard.has_messages(subject) for shard in led if subject in shard.gates) or any(

@@ -57,7 +57,7 @@ class SchedulerFeed:
             self._process.expansions.add(self._number, name)
 
     def list_as_stuck(self, name: QueueName, quarantine: Quarantine | None) -> None:
-        """Puts a queue on the list of failing or of quarantined ones, and takes it off the other."""
+        """Lists a queue as either failing or quarantined."""
         if quarantine is None:
             self._stuck.failed(name)
             self._quarantined.recovered(name)
@@ -117,6 +117,8 @@ class SchedulerFeed:
                 else:
                     self._unlist(name)
 
+            if outcome == e.HOLD:
+                self._process.gates.queue_removed(name)
             unsent = outcome == e.SKIP or outcome == e.HOLD
             # An expired lease may be the consumer's fault, so it says nothing about the receiver.
             if rules.is_failure and outcome != e.EXPIRED:
