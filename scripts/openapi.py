@@ -55,6 +55,8 @@ NEEDED = {
     "SetPlanRequest": "document",
     "GetPlanRequest": "",
     "CreateTokenRequest": "scopes",
+    "CreateWriteKeyRequest": "tenant source",
+    "RevokeWriteKeyRequest": "tenant token_id",
     "TokenScope": "action",
     "RevokeTokenRequest": "token_id",
     **{
@@ -99,6 +101,9 @@ ALWAYS_SET = {
     "GetRouteResponse": "route",
     "CreateTokenResponse": "token",
     "Token": "create_time",
+    "LiveEvent": "time",
+    "WriteKey": "create_time",
+    "CreateWriteKeyResponse": "key",
     "GetTopologyResponse": "topology",
     "NodeReport": "node",
 }
@@ -526,6 +531,40 @@ def form_paths() -> dict[str, dict[str, Any]]:
     }
 
 
+def source_paths(schemas: Schemas) -> dict[str, dict[str, Any]]:
+    """Returns the operations behind the source page, and adds their schemas."""
+
+    def list_of(name: str) -> dict[str, Any]:
+        return {"type": "array", "items": reference(name)}
+
+    flag = {"type": "boolean"}
+    schemas["LiveViolation"] = written({"field": TEXT, "rule": TEXT})
+    verdict = {"checked": flag, "violations": list_of("LiveViolation"), "action": TEXT}
+    schemas["CheckedEvent"] = written(schemas["LiveEvent"]["properties"] | verdict, "message")
+    checked = {"events": list_of("CheckedEvent"), "has_plan": flag}
+    schemas["CheckedEvents"] = written(
+        schemas["ListLiveEventsResponse"]["properties"] | checked, "has_plan"
+    )
+    schemas["Snippet"] = written(dict.fromkeys(("id", "title", "install", "code"), TEXT))
+    schemas["Snippets"] = written(
+        {"base_url": TEXT, "browser_origins": TEXT, "snippets": list_of("Snippet")}
+    )
+    return {
+        "/v1/live-events": operation(
+            "CheckLiveEvents",
+            "Does what ListLiveEvents does, and adds each event's violations of the tracking plan.",
+            content(reference("ListLiveEventsRequest")),
+            content(reference("CheckedEvents")),
+        ),
+        "/v1/snippets": operation(
+            "ListSnippets",
+            "Returns code that sends an event, with YOUR_BASE_URL and YOUR_WRITE_KEY to fill in.",
+            content({"type": "object"}),
+            content(reference("Snippets")),
+        ),
+    }
+
+
 def document() -> dict[str, Any]:
     """Returns the content of the file."""
     schemas, receipt = Schemas(), content(reference("Receipt"))
@@ -550,6 +589,7 @@ def document() -> dict[str, Any]:
         **form_paths(),
         **{f"/v1/admin/{name}": schemas.of_method(method) for name, method in METHODS.items()},
     }
+    paths |= source_paths(schemas)
 
     record, message = schemas["ProduceRecord"]["properties"], schemas["Message"]["properties"]
     # Only for nodes.

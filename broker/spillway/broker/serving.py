@@ -45,6 +45,7 @@ from spillway.broker.services.admin.warnings.backlog_changes import BacklogChang
 from spillway.broker.services.admin.warnings.examination import Examiner
 from spillway.broker.services.admin.warnings.setting_warnings import SettingWarnings
 from spillway.broker.services.admin.watermark import WatermarkHandler
+from spillway.broker.services.admin.write_keys import WriteKeyHandlers
 from spillway.broker.services.auth.audit import Audit
 from spillway.broker.services.diagnosis.dead_letter_summary import DeadLetterSummary
 from spillway.broker.services.diagnosis.deliveries import Deliveries
@@ -53,6 +54,7 @@ from spillway.broker.services.diagnosis.explain import Explainer
 from spillway.broker.services.diagnosis.explain_text import Causes
 from spillway.broker.services.diagnosis.find import ReceiptSearch
 from spillway.broker.services.diagnosis.history import Histories
+from spillway.broker.services.diagnosis.live_events import LiveEvents
 from spillway.broker.services.diagnosis.missed_targets import MissedTargets
 from spillway.broker.services.diagnosis.progress import DeliveryProgress
 from spillway.broker.services.diagnosis.search import MessageIdSearch
@@ -241,6 +243,8 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         UsageHandler(meta_leader, shards, now_ms),
         GateHandlers(meta_leader, shards, gates, now_ms),
         RouteHandlers(meta_leader, tenants.exist, node.mover, node.context.spare_time),
+        LiveEvents(node.context, node.meta, shards, node.settings),
+        WriteKeyHandlers(meta_leader, now_ms),
         TokenHandlers(meta_leader, now_ms, node.context.spare_time),
         tenants,
         changes,

@@ -33,6 +33,7 @@ HEADINGS: dict[str, dict[str, str | Group]] = {  # heading -> command -> its mod
         "check": "check.command",
         "explain": "operations",
         "find": "find",
+        "tail": "tail",
         "gates": "operations",
         "stuck": "stuck",
         "queues": "queues",

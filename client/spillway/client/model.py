@@ -749,6 +749,66 @@ class MissedTarget:
     sentence: str  # A human-readable explanation.
 
 
+@dataclass(frozen=True, slots=True)
+class LiveTarget:
+    """Says whether a destination got a copy of a live event."""
+
+    destination: str
+    tenant: str  # The tenant, with a suffix such as "#2" for an additional endpoint.
+    copied: bool
+    search_id: str  # The id by which `search_messages` finds the copy; empty if it has none.
+    reason: DropReason  # Why there is no copy.
+    sentence: str  # The same as human-readable text.
+
+
+@dataclass(frozen=True, slots=True)
+class LiveViolation:
+    """Says how a live event breaks the tracking plan or Segment's specification."""
+
+    field: str  # A path such as "properties.total"; empty for the whole event.
+    rule: str  # A keyword of JSON Schema, or a rule such as "unplanned_event".
+
+
+@dataclass(frozen=True, slots=True)
+class LiveEvent:
+    """An event that a tenant has just sent."""
+
+    time: datetime
+    source: str  # The route or destination that it was sent to.
+    key: str
+    message_id: str
+    event_name: str
+    shard: int
+    sequence: int
+    payload_bytes: int
+    too_large: bool  # Its content was not kept, because of its size.
+    targets: tuple[LiveTarget, ...]
+    headers: dict[str, str] | None  # None if it is too large, or the token may not see it.
+    payload: bytes | None  # None in the same cases.
+    violations: tuple[LiveViolation, ...] | None  # None if it was not checked.
+    action: str  # What the plan does about its violations, such as "report" or "hold".
+
+
+@dataclass(frozen=True, slots=True)
+class LiveEvents:
+    """The result of `live_events`."""
+
+    events: tuple[LiveEvent, ...]  # Oldest first.
+    cursor: str  # Pass this to the next call.
+    left_out: bool  # The sample may lack some events. Their delivery is not affected.
+    shards_missing: tuple[int, ...]  # Shards that did not respond.
+
+
+@dataclass(frozen=True, slots=True)
+class WriteKey:
+    """Describes a write key, without its secret."""
+
+    token_id: str
+    source: str  # The route or destination to which it sends.
+    create_time: datetime
+    expire_time: datetime | None  # None unless it has been replaced.
+
+
 class _MessageSearch(NamedTuple):
     """The fields to which a `MessageSearch` unpacks."""
 

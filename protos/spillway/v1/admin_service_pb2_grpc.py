@@ -13,6 +13,7 @@ from spillway.v1 import names_pb2 as spillway_dot_v1_dot_names__pb2
 from spillway.v1 import plans_pb2 as spillway_dot_v1_dot_plans__pb2
 from spillway.v1 import portal_pb2 as spillway_dot_v1_dot_portal__pb2
 from spillway.v1 import signing_pb2 as spillway_dot_v1_dot_signing__pb2
+from spillway.v1 import source_pb2 as spillway_dot_v1_dot_source__pb2
 from spillway.v1 import token_pb2 as spillway_dot_v1_dot_token__pb2
 from spillway.v1 import usage_pb2 as spillway_dot_v1_dot_usage__pb2
 from spillway.v1 import violations_pb2 as spillway_dot_v1_dot_violations__pb2
@@ -225,6 +226,11 @@ class AdminServiceStub:
                 request_serializer=spillway_dot_v1_dot_names__pb2.ListEventNamesRequest.SerializeToString,
                 response_deserializer=spillway_dot_v1_dot_names__pb2.ListEventNamesResponse.FromString,
                 _registered_method=True)
+        self.ListLiveEvents = channel.unary_unary(
+                '/spillway.v1.AdminService/ListLiveEvents',
+                request_serializer=spillway_dot_v1_dot_source__pb2.ListLiveEventsRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_source__pb2.ListLiveEventsResponse.FromString,
+                _registered_method=True)
         self.ListSettingWarnings = channel.unary_unary(
                 '/spillway.v1.AdminService/ListSettingWarnings',
                 request_serializer=spillway_dot_v1_dot_warnings__pb2.ListSettingWarningsRequest.SerializeToString,
@@ -389,6 +395,21 @@ class AdminServiceStub:
                 '/spillway.v1.AdminService/CreatePortalLink',
                 request_serializer=spillway_dot_v1_dot_portal__pb2.CreatePortalLinkRequest.SerializeToString,
                 response_deserializer=spillway_dot_v1_dot_portal__pb2.CreatePortalLinkResponse.FromString,
+                _registered_method=True)
+        self.ListWriteKeys = channel.unary_unary(
+                '/spillway.v1.AdminService/ListWriteKeys',
+                request_serializer=spillway_dot_v1_dot_source__pb2.ListWriteKeysRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_source__pb2.ListWriteKeysResponse.FromString,
+                _registered_method=True)
+        self.CreateWriteKey = channel.unary_unary(
+                '/spillway.v1.AdminService/CreateWriteKey',
+                request_serializer=spillway_dot_v1_dot_source__pb2.CreateWriteKeyRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_source__pb2.CreateWriteKeyResponse.FromString,
+                _registered_method=True)
+        self.RevokeWriteKey = channel.unary_unary(
+                '/spillway.v1.AdminService/RevokeWriteKey',
+                request_serializer=spillway_dot_v1_dot_source__pb2.RevokeWriteKeyRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_source__pb2.RevokeWriteKeyResponse.FromString,
                 _registered_method=True)
         self.ListTokens = channel.unary_unary(
                 '/spillway.v1.AdminService/ListTokens',
@@ -696,6 +717,14 @@ class AdminServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListLiveEvents(self, request, context):
+        """Lists a sample of the events that a tenant is sending. Sampling begins with the first call, and
+        ends 30 s after the last, so call it about once a second. Since 0.7.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListSettingWarnings(self, request, context):
         """Finds settings that probably drop events by mistake: selected event names or consent categories
         that a tenant never sends, and filters that match nothing. The cost of the call does not grow
@@ -975,6 +1004,28 @@ class AdminServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListWriteKeys(self, request, context):
+        """Lists a tenant's write keys, without their secrets. Since 0.7.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CreateWriteKey(self, request, context):
+        """Creates or rotates a write key. A tenant can have 10. The caller must be an admin of
+        everything, a portal link with `write_keys`, or a token that could make one. Since 0.7.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RevokeWriteKey(self, request, context):
+        """Revokes a write key at once. It needs the same permission as CreateWriteKey. Since 0.7.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListTokens(self, request, context):
         """Lists all tokens by id, in pages. Portal links are not included.
         """
@@ -1175,6 +1226,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     request_deserializer=spillway_dot_v1_dot_names__pb2.ListEventNamesRequest.FromString,
                     response_serializer=spillway_dot_v1_dot_names__pb2.ListEventNamesResponse.SerializeToString,
             ),
+            'ListLiveEvents': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListLiveEvents,
+                    request_deserializer=spillway_dot_v1_dot_source__pb2.ListLiveEventsRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_source__pb2.ListLiveEventsResponse.SerializeToString,
+            ),
             'ListSettingWarnings': grpc.unary_unary_rpc_method_handler(
                     servicer.ListSettingWarnings,
                     request_deserializer=spillway_dot_v1_dot_warnings__pb2.ListSettingWarningsRequest.FromString,
@@ -1339,6 +1395,21 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.CreatePortalLink,
                     request_deserializer=spillway_dot_v1_dot_portal__pb2.CreatePortalLinkRequest.FromString,
                     response_serializer=spillway_dot_v1_dot_portal__pb2.CreatePortalLinkResponse.SerializeToString,
+            ),
+            'ListWriteKeys': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListWriteKeys,
+                    request_deserializer=spillway_dot_v1_dot_source__pb2.ListWriteKeysRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_source__pb2.ListWriteKeysResponse.SerializeToString,
+            ),
+            'CreateWriteKey': grpc.unary_unary_rpc_method_handler(
+                    servicer.CreateWriteKey,
+                    request_deserializer=spillway_dot_v1_dot_source__pb2.CreateWriteKeyRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_source__pb2.CreateWriteKeyResponse.SerializeToString,
+            ),
+            'RevokeWriteKey': grpc.unary_unary_rpc_method_handler(
+                    servicer.RevokeWriteKey,
+                    request_deserializer=spillway_dot_v1_dot_source__pb2.RevokeWriteKeyRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_source__pb2.RevokeWriteKeyResponse.SerializeToString,
             ),
             'ListTokens': grpc.unary_unary_rpc_method_handler(
                     servicer.ListTokens,
@@ -2315,6 +2386,33 @@ class AdminService:
             _registered_method=True)
 
     @staticmethod
+    def ListLiveEvents(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/ListLiveEvents',
+            spillway_dot_v1_dot_source__pb2.ListLiveEventsRequest.SerializeToString,
+            spillway_dot_v1_dot_source__pb2.ListLiveEventsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
     def ListSettingWarnings(request,
             target,
             options=(),
@@ -3195,6 +3293,87 @@ class AdminService:
             '/spillway.v1.AdminService/CreatePortalLink',
             spillway_dot_v1_dot_portal__pb2.CreatePortalLinkRequest.SerializeToString,
             spillway_dot_v1_dot_portal__pb2.CreatePortalLinkResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListWriteKeys(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/ListWriteKeys',
+            spillway_dot_v1_dot_source__pb2.ListWriteKeysRequest.SerializeToString,
+            spillway_dot_v1_dot_source__pb2.ListWriteKeysResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CreateWriteKey(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/CreateWriteKey',
+            spillway_dot_v1_dot_source__pb2.CreateWriteKeyRequest.SerializeToString,
+            spillway_dot_v1_dot_source__pb2.CreateWriteKeyResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RevokeWriteKey(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/RevokeWriteKey',
+            spillway_dot_v1_dot_source__pb2.RevokeWriteKeyRequest.SerializeToString,
+            spillway_dot_v1_dot_source__pb2.RevokeWriteKeyResponse.FromString,
             options,
             channel_credentials,
             insecure,

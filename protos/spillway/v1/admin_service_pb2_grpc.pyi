@@ -15,6 +15,7 @@ from spillway.v1 import names_pb2 as _names_pb2
 from spillway.v1 import plans_pb2 as _plans_pb2
 from spillway.v1 import portal_pb2 as _portal_pb2
 from spillway.v1 import signing_pb2 as _signing_pb2
+from spillway.v1 import source_pb2 as _source_pb2
 from spillway.v1 import token_pb2 as _token_pb2
 from spillway.v1 import usage_pb2 as _usage_pb2
 from spillway.v1 import violations_pb2 as _violations_pb2
@@ -180,6 +181,10 @@ class AdminServiceStub:
     received. After a restart or a leader change, the list has only the names from the newest
     delivery log records, until the tenant sends the others again. Since 0.6.0.
     """
+    ListLiveEvents: _grpc.UnaryUnaryMultiCallable[_source_pb2.ListLiveEventsRequest, _source_pb2.ListLiveEventsResponse]
+    """Lists a sample of the events that a tenant is sending. Sampling begins with the first call, and
+    ends 30 s after the last, so call it about once a second. Since 0.7.0.
+    """
     ListSettingWarnings: _grpc.UnaryUnaryMultiCallable[_warnings_pb2.ListSettingWarningsRequest, _warnings_pb2.ListSettingWarningsResponse]
     """Finds settings that probably drop events by mistake: selected event names or consent categories
     that a tenant never sends, and filters that match nothing. The cost of the call does not grow
@@ -318,6 +323,14 @@ class AdminServiceStub:
     permission that the link grants, for all tenants of the link's destinations. A tenant can have
     100 links. After that, a new link replaces the link that would expire first. Since 0.5.0.
     """
+    ListWriteKeys: _grpc.UnaryUnaryMultiCallable[_source_pb2.ListWriteKeysRequest, _source_pb2.ListWriteKeysResponse]
+    """Lists a tenant's write keys, without their secrets. Since 0.7.0."""
+    CreateWriteKey: _grpc.UnaryUnaryMultiCallable[_source_pb2.CreateWriteKeyRequest, _source_pb2.CreateWriteKeyResponse]
+    """Creates or rotates a write key. A tenant can have 10. The caller must be an admin of
+    everything, a portal link with `write_keys`, or a token that could make one. Since 0.7.0.
+    """
+    RevokeWriteKey: _grpc.UnaryUnaryMultiCallable[_source_pb2.RevokeWriteKeyRequest, _source_pb2.RevokeWriteKeyResponse]
+    """Revokes a write key at once. It needs the same permission as CreateWriteKey. Since 0.7.0."""
     ListTokens: _grpc.UnaryUnaryMultiCallable[_token_pb2.ListTokensRequest, _token_pb2.ListTokensResponse]
     """Lists all tokens by id, in pages. Portal links are not included."""
     RevokeToken: _grpc.UnaryUnaryMultiCallable[_token_pb2.RevokeTokenRequest, _token_pb2.RevokeTokenResponse]
@@ -466,6 +479,10 @@ class AdminServiceAsyncStub(AdminServiceStub):
     received. After a restart or a leader change, the list has only the names from the newest
     delivery log records, until the tenant sends the others again. Since 0.6.0.
     """
+    ListLiveEvents: _aio.UnaryUnaryMultiCallable[_source_pb2.ListLiveEventsRequest, _source_pb2.ListLiveEventsResponse]  # type: ignore[assignment]
+    """Lists a sample of the events that a tenant is sending. Sampling begins with the first call, and
+    ends 30 s after the last, so call it about once a second. Since 0.7.0.
+    """
     ListSettingWarnings: _aio.UnaryUnaryMultiCallable[_warnings_pb2.ListSettingWarningsRequest, _warnings_pb2.ListSettingWarningsResponse]  # type: ignore[assignment]
     """Finds settings that probably drop events by mistake: selected event names or consent categories
     that a tenant never sends, and filters that match nothing. The cost of the call does not grow
@@ -604,6 +621,14 @@ class AdminServiceAsyncStub(AdminServiceStub):
     permission that the link grants, for all tenants of the link's destinations. A tenant can have
     100 links. After that, a new link replaces the link that would expire first. Since 0.5.0.
     """
+    ListWriteKeys: _aio.UnaryUnaryMultiCallable[_source_pb2.ListWriteKeysRequest, _source_pb2.ListWriteKeysResponse]  # type: ignore[assignment]
+    """Lists a tenant's write keys, without their secrets. Since 0.7.0."""
+    CreateWriteKey: _aio.UnaryUnaryMultiCallable[_source_pb2.CreateWriteKeyRequest, _source_pb2.CreateWriteKeyResponse]  # type: ignore[assignment]
+    """Creates or rotates a write key. A tenant can have 10. The caller must be an admin of
+    everything, a portal link with `write_keys`, or a token that could make one. Since 0.7.0.
+    """
+    RevokeWriteKey: _aio.UnaryUnaryMultiCallable[_source_pb2.RevokeWriteKeyRequest, _source_pb2.RevokeWriteKeyResponse]  # type: ignore[assignment]
+    """Revokes a write key at once. It needs the same permission as CreateWriteKey. Since 0.7.0."""
     ListTokens: _aio.UnaryUnaryMultiCallable[_token_pb2.ListTokensRequest, _token_pb2.ListTokensResponse]  # type: ignore[assignment]
     """Lists all tokens by id, in pages. Portal links are not included."""
     RevokeToken: _aio.UnaryUnaryMultiCallable[_token_pb2.RevokeTokenRequest, _token_pb2.RevokeTokenResponse]  # type: ignore[assignment]
@@ -961,6 +986,16 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """
 
     @_abc_1.abstractmethod
+    def ListLiveEvents(
+        self,
+        request: _source_pb2.ListLiveEventsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_source_pb2.ListLiveEventsResponse, _abc.Awaitable[_source_pb2.ListLiveEventsResponse]]:
+        """Lists a sample of the events that a tenant is sending. Sampling begins with the first call, and
+        ends 30 s after the last, so call it about once a second. Since 0.7.0.
+        """
+
+    @_abc_1.abstractmethod
     def ListSettingWarnings(
         self,
         request: _warnings_pb2.ListSettingWarningsRequest,
@@ -1295,6 +1330,32 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         permission that the link grants, for all tenants of the link's destinations. A tenant can have
         100 links. After that, a new link replaces the link that would expire first. Since 0.5.0.
         """
+
+    @_abc_1.abstractmethod
+    def ListWriteKeys(
+        self,
+        request: _source_pb2.ListWriteKeysRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_source_pb2.ListWriteKeysResponse, _abc.Awaitable[_source_pb2.ListWriteKeysResponse]]:
+        """Lists a tenant's write keys, without their secrets. Since 0.7.0."""
+
+    @_abc_1.abstractmethod
+    def CreateWriteKey(
+        self,
+        request: _source_pb2.CreateWriteKeyRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_source_pb2.CreateWriteKeyResponse, _abc.Awaitable[_source_pb2.CreateWriteKeyResponse]]:
+        """Creates or rotates a write key. A tenant can have 10. The caller must be an admin of
+        everything, a portal link with `write_keys`, or a token that could make one. Since 0.7.0.
+        """
+
+    @_abc_1.abstractmethod
+    def RevokeWriteKey(
+        self,
+        request: _source_pb2.RevokeWriteKeyRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_source_pb2.RevokeWriteKeyResponse, _abc.Awaitable[_source_pb2.RevokeWriteKeyResponse]]:
+        """Revokes a write key at once. It needs the same permission as CreateWriteKey. Since 0.7.0."""
 
     @_abc_1.abstractmethod
     def ListTokens(

@@ -33,6 +33,7 @@ class CreatePortalLinkRequest(_message.Message):
     TTL_FIELD_NUMBER: _builtins.int
     READ_ONLY_FIELD_NUMBER: _builtins.int
     BASE_URL_FIELD_NUMBER: _builtins.int
+    WRITE_KEYS_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     """The customer's tenant, with its additional endpoints. It may not be empty, or have a '*'."""
     read_only: _builtins.bool
@@ -40,6 +41,11 @@ class CreatePortalLinkRequest(_message.Message):
     base_url: _builtins.str
     """Where customers reach `spillway web`, such as "https://example.com/spillway". If empty, the
     link is only a path.
+    """
+    write_keys: _builtins.bool
+    """Lets the customer create and revoke write keys for the routes that the link covers now. Such a
+    key outlasts the link. So the caller must be an admin of everything, or have no expiry, no
+    limits, and a `produce` scope for all tenants of the route. Since 0.7.0.
     """
     @_builtins.property
     def destinations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -60,10 +66,11 @@ class CreatePortalLinkRequest(_message.Message):
         ttl: _duration_pb2.Duration | None = ...,
         read_only: _builtins.bool = ...,
         base_url: _builtins.str = ...,
+        write_keys: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_url", b"base_url", "destinations", b"destinations", "read_only", b"read_only", "tenant", b"tenant", "ttl", b"ttl"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_url", b"base_url", "destinations", b"destinations", "read_only", b"read_only", "tenant", b"tenant", "ttl", b"ttl", "write_keys", b"write_keys"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

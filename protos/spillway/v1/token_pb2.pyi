@@ -385,6 +385,7 @@ class GetCallerResponse(_message.Message):
     LINK_TENANT_FIELD_NUMBER: _builtins.int
     OFFERED_ONLY_FIELD_NUMBER: _builtins.int
     UNENFORCED_SCOPES_FIELD_NUMBER: _builtins.int
+    WRITE_KEY_TENANT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Who the caller is, as the audit log says."""
     messages_per_second: _builtins.int
@@ -395,6 +396,8 @@ class GetCallerResponse(_message.Message):
     """Whether the scopes cover only those of their destinations that are offered to customers; see
     CreatePortalLinkRequest. Since 0.5.0.
     """
+    write_key_tenant: _builtins.str
+    """The tenant, if CreateWriteKey has made the caller's token. Since 0.7.0."""
     @_builtins.property
     def scopes(self) -> _containers.RepeatedCompositeFieldContainer[Global___TokenScope]:
         """What it may do. Empty if the cluster has no authentication; the caller may then do everything."""
@@ -419,10 +422,11 @@ class GetCallerResponse(_message.Message):
         link_tenant: _builtins.str = ...,
         offered_only: _builtins.bool = ...,
         unenforced_scopes: _abc.Iterable[Global___TokenScope] | None = ...,
+        write_key_tenant: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_messages_per_second", b"_messages_per_second", "expire_time", b"expire_time", "messages_per_second", b"messages_per_second"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_messages_per_second", b"_messages_per_second", "expire_time", b"expire_time", "link_tenant", b"link_tenant", "messages_per_second", b"messages_per_second", "name", b"name", "offered_only", b"offered_only", "scopes", b"scopes", "unenforced_scopes", b"unenforced_scopes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_messages_per_second", b"_messages_per_second", "expire_time", b"expire_time", "link_tenant", b"link_tenant", "messages_per_second", b"messages_per_second", "name", b"name", "offered_only", b"offered_only", "scopes", b"scopes", "unenforced_scopes", b"unenforced_scopes", "write_key_tenant", b"write_key_tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__messages_per_second: _TypeAlias = _typing.Literal["messages_per_second"]  # noqa: Y015
     _WhichOneofArgType__messages_per_second: _TypeAlias = _typing.Literal["_messages_per_second", b"_messages_per_second"]  # noqa: Y015

@@ -59,13 +59,14 @@ UNFILLED = {
     "init",
 }
 # These run until they are ended.
-GOES_ON = re.compile(r"spillway (serve|dev|dispatch|web|archive|load|ingest)\b|--watch")
+GOES_ON = re.compile(r"spillway (serve|dev|dispatch|web|archive|load|ingest|tail)\b|--watch")
 # Printed once it works.
 SAYS = {
     "web": "the console",
     "archive": "archiving ",
     "load": "loading warehouses ",
     "ingest": "ingesting ",
+    "tail": "watching ",
     "serve": "serves ",
     "dev": "serves ",
     "dispatch": "destinations=",

@@ -8,7 +8,7 @@ import os
 
 import pytest
 from spillway.contract.mapping.preview import Question
-from spillway.web.api import previewer
+from spillway.web.api import child_line, previewer
 from spillway.web.errors import Refusal
 
 PROGRAM = """
@@ -35,7 +35,7 @@ async def made(monkeypatch, tmp_path):
     (tmp_path / "small_child.py").write_text(PROGRAM)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     monkeypatch.setattr(previewer, "NICENESS", 0)
-    monkeypatch.setattr(previewer, "WAIT_SECONDS", 250)
+    monkeypatch.setattr(child_line, "WAIT_SECONDS", 250)
     found = previewer.Previewer()
     yield found
     await found.close()
@@ -43,7 +43,7 @@ async def made(monkeypatch, tmp_path):
 
 @pytest.fixture
 def ask(made, monkeypatch):
-    monkeypatch.setattr(previewer, "MODULE", "small_child")
+    monkeypatch.setattr(made._line, "_module", "small_child")
 
     async def asking(key=""):
         pid, _, said = (await made.ask(Question(b"", b"", key, b""))).decode().partition(" ")
@@ -79,7 +79,7 @@ async def test_a_question_beyond_a_limit_fails_alone(ask):
 
 
 async def test_an_idle_child_ends(ask, monkeypatch):
-    monkeypatch.setattr(previewer, "IDLE_SECONDS", 0)
+    monkeypatch.setattr(child_line, "IDLE_SECONDS", 0)
     pid = await ask()
     with pytest.raises(ProcessLookupError):
         while True:

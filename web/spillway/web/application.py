@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 
 from aiohttp import web
 from spillway.web import static_files
@@ -10,9 +11,11 @@ from spillway.web.api.admin import Administration
 from spillway.web.api.coalescing import RequestCoalescer
 from spillway.web.api.forms import Forms
 from spillway.web.api.leaders import Leaders
+from spillway.web.api.live_events import LiveEvents
 from spillway.web.api.messages import Messages
 from spillway.web.api.previewer import Previewer
 from spillway.web.api.receive_sharing import ReceiveCoalescer
+from spillway.web.api.snippets import Snippets
 from spillway.web.errors import Refusal, invalid, json_response
 from spillway.web.guards.bodies import Bodies
 from spillway.web.guards.connections import note_head
@@ -60,6 +63,13 @@ def application(
     )
     administration, previewer = Administration(nodes), Previewer()
     forms = Forms(nodes, administration.recent.forget, previewer)
+    live_events = LiveEvents(nodes)
+    portal = portal or Portal()
+    for_links: dict[str, Handler] = {
+        "/v1/admin/{method}": administration.call,
+        "/v1/live-events": live_events.call,
+        "/v1/snippets": Snippets(portal.events_url, origins).call,
+    }
 
     def check(request: web.Request, for_pages: bool = False) -> None:
         if hosts is not None:
@@ -126,7 +136,9 @@ def application(
             cors.opened(web.route("*", path, serve)) if for_pages else web.route("*", path, serve)
         )
 
-    async def call_by_link(request: web.Request, body: bytes, work: Work) -> web.StreamResponse:
+    async def call_by_link(
+        handler: Handler, request: web.Request, body: bytes, work: Work
+    ) -> web.StreamResponse:
         """The nodes' table of rules says which calls a link may make. Any other token is of no use
         here, even a stolen one."""
         if not tokens.is_link(token_of(request)):
@@ -135,7 +147,7 @@ def application(
                 f"{PREFIX} accepts only the tokens of portal links, so the cluster must require "
                 "tokens",
             )
-        return await administration.call(request, body, work)
+        return await handler(request, body, work)
 
     async def probe(request: web.Request) -> web.Response:
         return (
@@ -153,6 +165,7 @@ def application(
     app[STOP] = receiving.stop
     app.on_cleanup.append(lambda _: leaders.close())
     app.on_cleanup.append(lambda _: previewer.close())
+    app.on_cleanup.append(lambda _: live_events.close())
     app.add_routes(
         [
             post("/v1/send", messages.send, for_pages=True),
@@ -165,8 +178,11 @@ def application(
             post("/v1/receive", messages.receive),
             post("/v1/settle", messages.settle),
             post("/v1/settle-and-receive", messages.settle_and_receive),
-            post("/v1/admin/{method}", administration.call),
-            post(PREFIX + "/v1/admin/{method}", call_by_link),
+            *(post(path, handler) for path, handler in for_links.items()),
+            *(
+                post(PREFIX + path, partial(call_by_link, handler))
+                for path, handler in for_links.items()
+            ),
             post("/v1/apply-destination", forms.apply_destination),
             post("/v1/map", forms.map),
             *(
@@ -186,7 +202,7 @@ def application(
             ),
             web.get("/livez", probe),
             web.get("/readyz", probe),
-            *static_files.routes(portal or Portal()),
+            *static_files.routes(portal),
             web.route("*", "/{rest:(?s:.*)}", unknown),
         ]
     )

@@ -28,6 +28,8 @@ CONTRAST = 5.0  # WCAG asks 4.5 of text, and some stands on a tinted background
 _BACKGROUNDS = {"light": (0xF4, 0xF6, 0xF8), "dark": (0x18, 0x1F, 0x28)}
 _BLACK, _WHITE = (0, 0, 0), (255, 255, 255)
 _ORIGIN = re.compile(r"https?://(\*\.)?[a-z0-9-]+(\.[a-z0-9-]+)*(:\d{1,5})?")
+# Snippets have the URL between the quotes of several languages.
+_EVENTS_URL = re.compile(r"https?://[\w.:\[\]-]+(/[\w.~%/-]*)?", re.ASCII)
 
 Colour = tuple[int, ...]
 
@@ -40,6 +42,7 @@ class Portal(NamedTuple):
     logo: bytes = b""
     logo_type: str = ""
     embedders: tuple[str, ...] = ()
+    events_url: str = ""
 
     def page(self, template: str) -> str:
         """Returns the page's HTML."""
@@ -86,6 +89,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--portal-logo", metavar="FILE", type=Path, help="your logo: SVG, PNG, JPEG or WebP"
     )
     group.add_argument(
+        "--portal-events-url",
+        metavar="URL",
+        default="",
+        help="the URL to which code snippets send events (default: where the page came from)",
+    )
+    group.add_argument(
         "--portal-embed",
         metavar="ORIGIN",
         action="append",
@@ -109,8 +118,14 @@ def from_arguments(options: argparse.Namespace) -> Portal:
             )
     if not (options.portal_name.strip() and options.portal_name.isprintable()):
         raise InvalidArgument("--portal-name", "must be a single line of text")
+    events_url = options.portal_events_url.rstrip("/")
+    if events_url and not _EVENTS_URL.fullmatch(events_url):
+        raise InvalidArgument(
+            "--portal-events-url",
+            "must be a URL such as https://events.example.com, without credentials or query",
+        )
     colour = None if options.portal_color is None else _colour(options.portal_color)
-    return Portal(options.portal_name, colour, *_logo(options.portal_logo), embedders)
+    return Portal(options.portal_name, colour, *_logo(options.portal_logo), embedders, events_url)
 
 
 def _colour(text: str) -> Colour:

@@ -56,6 +56,9 @@ TOKENS_MAX = 100_000  # each costs about 800 bytes in every process
 # Every replica checks the limit when it applies a command, and all must agree. So tokens of version
 # 1 keep the limit that they were released with.
 TOKENS_V1_MAX = 10_000
+# Replicas check these two as well. Customers' keys must leave room for the operator's tokens.
+TOKENS_MAX_FOR_WRITE_KEYS = 90_000
+TENANT_WRITE_KEYS_MAX = 10
 SCOPES_MAX = 64  # scopes in one token
 DIGEST_BYTES = 32
 # The longest valid destination and tenant together.
@@ -94,6 +97,28 @@ class TokenV2(Token, frozen=True, tag=2):
     and to resend."""
 
 
+class WriteKey(TokenV2, frozen=True, tag=3):
+    """A token that its tenant may rotate and revoke. It has one scope, which is to produce."""
+
+    def __post_init__(self) -> None:
+        if [scope.action for scope in self.scopes] != [PRODUCE]:
+            raise ValueError("a write key must have one scope, to produce")
+
+    @property
+    def source(self) -> str:
+        """The route or destination to which it sends."""
+        return self.scopes[0].destinations
+
+    @property
+    def tenant(self) -> str:
+        """The tenant as which it sends."""
+        return self.scopes[0].tenants
+
+    def has_expired(self, now_ms: int) -> bool:
+        """Returns whether it was replaced, and its grace period is over."""
+        return 0 < self.expires_ms <= now_ms
+
+
 class Link(
     msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True, tag=1
 ):
@@ -122,6 +147,11 @@ class Link(
             for action in ((READ,) if self.read_only else (MANAGE, RESEND))
         )
 
+    @property
+    def key_sources(self) -> tuple[str, ...]:
+        """The sources for which the customer may create and revoke write keys."""
+        return self.sources if isinstance(self, LinkV2) else ()
+
     def scopes_within(self, maker: Permissions) -> tuple[Scope, ...]:
         """Returns those of the link's scopes that the token which made it could still give away.
         For that, the maker must be allowed the same action for all tenants of the destinations.
@@ -136,6 +166,12 @@ class Link(
                 scope.action, ANY if scope.destinations == OFFERED else scope.destinations
             )
         )
+
+
+class LinkV2(Link, frozen=True, tag=2):
+    """A link that also manages write keys."""
+
+    sources: tuple[Name, ...] = ()
 
 
 class Pattern:

@@ -123,6 +123,8 @@ WRAPPER_NOTES = 7  # the names of the values that a sealed batch wrapper reads, 
 VIOLATIONS = 7  # the outcome HOLD, the rows of quarantined queues, and counts of violations
 PERMITS = 7  # Borrow and WakeBorrower, and the rank of probers in reports
 PLANS = 7  # the meta group's command 21 and its row, and the rows of `shard.plans`
+LIVE_EVENTS = 7  # older leaders do not know ListLiveEvents
+WRITE_KEYS = 7  # the meta group's commands 22 and 23, tokens of version 3 and links of version 2
 DEMOTIONS = 7  # the meta group's command 20, and its rows
 # Page tokens of SearchMessages that name an owner in the log of deliveries; older leaders would
 # skip its records.

@@ -220,6 +220,10 @@ async def link(
     read_only: Annotated[
         bool, typer.Option("--read-only", help="Show no payloads, and allow no changes.")
     ] = False,
+    write_keys: Annotated[
+        bool,
+        typer.Option("--write-keys", help="Let the customer create and rotate its write keys."),
+    ] = False,
     web_url: Annotated[
         str | None,
         typer.Option(
@@ -241,7 +245,12 @@ async def link(
         web_url = connection.web_url or WEB_URL
     async with admin_of(connection) as admin:
         link = await admin.create_portal_link(
-            tenant, destinations or (), ttl=expires, read_only=read_only, base_url=web_url
+            tenant,
+            destinations or (),
+            ttl=expires,
+            read_only=read_only,
+            base_url=web_url,
+            write_keys=write_keys,
         )
     for warning in link.warnings:
         remark(f"warning: {warning}")

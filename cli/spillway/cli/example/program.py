@@ -109,7 +109,9 @@ async def _live(node: asyncio.subprocess.Process, stand_ins: str) -> None:
         aiohttp.ClientSession(greeting.console) as session,
     ):
         warehouse = await set_up(client.admin, stand_ins)
-        portal = await client.admin.create_portal_link(UNLUCKY, base_url=greeting.console)
+        portal = await client.admin.create_portal_link(
+            UNLUCKY, base_url=greeting.console, write_keys=True
+        )
         await wait_for_console(session)
 
         archiver = Archiver(client, ARCHIVE, Archive(open_store(str(STORE))), ARCHIVE_SECONDS)

@@ -40,6 +40,7 @@ from spillway.client.admin.plans import PlanCalls
 from spillway.client.admin.portal import PortalCalls
 from spillway.client.admin.search import SearchCalls
 from spillway.client.admin.signing import SigningCalls
+from spillway.client.admin.source import SourceCalls
 from spillway.client.admin.tenants import TenantCalls
 from spillway.client.admin.usage import UsageCalls
 from spillway.client.errors import (
@@ -103,6 +104,7 @@ class Admin(
     OverviewCalls,
     PlanCalls,
     PortalCalls,
+    SourceCalls,
     SearchCalls,
     SigningCalls,
     TenantCalls,

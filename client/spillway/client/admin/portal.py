@@ -23,6 +23,7 @@ class PortalCalls(Calls):
         ttl: float | None = None,
         read_only: bool = False,
         base_url: str = "",
+        write_keys: bool = False,
         timeout: float = TIMEOUT_SECONDS,
     ) -> PortalLink:
         """Makes a link to a customer's own page, which is valid for `ttl` seconds, by default an
@@ -30,12 +31,14 @@ class PortalCalls(Calls):
 
         `destinations` are names or patterns; by default the link covers what is offered to
         customers: destinations with `url_per_tenant`, and targets by subscription. `base_url` is
-        where customers reach `spillway web`; without it the link is only a path."""
+        where customers reach `spillway web`; without it the link is only a path. With
+        `write_keys`, the customer may also create and revoke its write keys."""
         request = pb.CreatePortalLinkRequest(
             tenant=tenant,
             destinations=texts("destinations", destinations),
             read_only=read_only,
             base_url=base_url,
+            write_keys=write_keys,
             ttl=None if ttl is None else duration("ttl", ttl),
         )
         response = await self._call(request, timeout)

@@ -34,6 +34,7 @@ class _Known(NamedTuple):
     per_second: int | None
     rate: Rate | None
     link_tenant: str
+    write_key_tenant: str
 
 
 class Tokens:
@@ -50,12 +51,13 @@ class Tokens:
         return token in self._known and self._known[token].valid_until > time.monotonic()
 
     def account(self, token: str) -> str:
-        """Names those who share this token's part of the server: all links of a tenant do."""
-        return (
-            "\0" + known.link_tenant
-            if (known := self._known.get(token)) is not None and known.link_tenant
-            else token
-        )
+        """Names those who share this token's part of the server: all links of a tenant do, and so
+        do the write keys that it can make for itself."""
+        if (known := self._known.get(token)) is None:
+            return token
+        if known.write_key_tenant:
+            return "\1" + known.write_key_tenant
+        return "\0" + known.link_tenant if known.link_tenant else token
 
     def is_link(self, token: str) -> bool:
         """Returns whether a token is known to be that of a customer's link."""
@@ -90,7 +92,17 @@ class Tokens:
             else:
                 rate = Rate(per_second, time.monotonic) if per_second else None
             valid_until = time.monotonic() + min(VALID_SECONDS, seconds_left(caller))
-            self._known.put(token, _Known(valid_until, place, per_second, rate, caller.link_tenant))
+            self._known.put(
+                token,
+                _Known(
+                    valid_until,
+                    place,
+                    per_second,
+                    rate,
+                    caller.link_tenant,
+                    caller.write_key_tenant,
+                ),
+            )
         return self._known[token].place
 
 

@@ -99,7 +99,8 @@ class Segment:
 
     async def _customer(self, request: web.Request, key: str) -> Customer:
         place = await self._tokens.check(key)
-        return key, request.match_info.get("tenant") or (place.tenant if place else "")
+        tenant = request.match_info.get("tenant") or (place.tenant if place else "")
+        return self._tokens.account(key), tenant
 
     async def take(self, request: web.Request, body: bytes, work: Work) -> web.Response:
         """Stores each event as a message. An event that can never be stored is left out and listed,

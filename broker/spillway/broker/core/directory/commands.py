@@ -9,7 +9,7 @@ own (`core.features`).
 from __future__ import annotations
 
 import msgspec
-from spillway.broker.core.access import ADMIN, Link, Token, TokenV2
+from spillway.broker.core.access import ADMIN, Link, LinkV2, Token, TokenV2, WriteKey
 from spillway.broker.core.bounds import Count, Name, Time, check_subject
 from spillway.broker.core.directory.records import (
     ColocationRecord,
@@ -193,6 +193,23 @@ class EnablePlans(BaseCommand, tag=21):
     """Makes all processes look for tracking plans from now on."""
 
 
+class ChangeWriteKeys(BaseCommand, tag=22):
+    """Adds a write key, ends one, or does both at once. It also removes the tenant's expired
+    keys."""
+
+    tenant: Name
+    now_ms: Time
+    new: WriteKey | None
+    old_id: str  # empty if no key ends
+    old_expires_ms: Time
+
+
+class PutLinkV2(BaseCommand, tag=23):
+    """PutLink with a link of version 2."""
+
+    link: LinkV2
+
+
 Command = (
     PutV1
     | PutV2
@@ -214,8 +231,10 @@ Command = (
     | Move
     | PutDemotion
     | EnablePlans
+    | ChangeWriteKeys
+    | PutLinkV2
 )
-_KINDS = range(1, 22)  # the tags of the commands that this version reads
+_KINDS = range(1, 24)  # the tags of the commands that this version reads
 
 
 class Change(msgspec.Struct):
@@ -255,6 +274,8 @@ def _in_oldest_shape(command: Command) -> Command:
         )
     if isinstance(command, PutToken) and isinstance(command.token, TokenV2):
         return PutTokenV2(command.origin, command.number, command.token)
+    if isinstance(command, PutLink) and isinstance(command.link, LinkV2):
+        return PutLinkV2(command.origin, command.number, command.link)
     if not isinstance(command, PutDestination):
         return command
     stored = command.destination.stored()
@@ -270,6 +291,8 @@ def _in_current_shape(command: Command) -> Command:
     `Directory` has no case for the other shapes. It would report success for them, and change
     nothing.
     """
+    if isinstance(command, PutLinkV2):
+        return PutLink(command.origin, command.number, command.link)
     if isinstance(command, PutTokenV2):
         return PutToken(command.origin, command.number, command.token)
     if isinstance(command, PutToken) and any(

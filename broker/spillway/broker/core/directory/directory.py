@@ -19,12 +19,15 @@ from typing import NamedTuple
 from msgspec.structs import replace
 from spillway.broker.core.access import (
     EVENTS,
+    TENANT_WRITE_KEYS_MAX,
     TOKENS_MAX,
+    TOKENS_MAX_FOR_WRITE_KEYS,
     TOKENS_V1_MAX,
     Link,
     Permissions,
     Token,
     TokenV2,
+    WriteKey,
 )
 from spillway.broker.core.directory.colocation import Colocation
 from spillway.broker.core.directory.commands import (
@@ -38,6 +41,7 @@ from spillway.broker.core.directory.commands import (
     TAKEN,
     UNKNOWN_TARGET,
     Change,
+    ChangeWriteKeys,
     Command,
     DropDestination,
     DropMember,
@@ -157,9 +161,10 @@ class Directory:
         self.tokens: dict[str, Token] = {}
         self.token_ids: list[str] = []
         """The keys of `tokens`, sorted."""
+        self._write_keys: dict[str, dict[str, WriteKey]] = {}  # by tenant and id
         self.links = PortalLinks()
         self.only_links = False
-        """Whether the last entry only made links, or removed some that had ended. That is frequent,
+        """Whether the last entry only changed links or write keys. Customers cause that often,
         so the meta group's runtime then keeps its caches and does not call `changed`."""
         self._offered: frozenset[str] | None = None
 
@@ -193,6 +198,17 @@ class Directory:
                         names += [route.source, target.destination]
             self._offered = frozenset(names)
         return self._offered
+
+    def entry_routes(self) -> list[str]:
+        """Returns the sources at which events come in, sorted. Sending to a route that is another's
+        target would bypass that one's filter."""
+        targets = {target.destination for route in self.routes.values() for target in route.targets}
+        return sorted(self.routes.keys() - targets - {EVENTS})
+
+    def write_keys_of(self, tenant: str) -> list[WriteKey]:
+        """Returns a tenant's write keys, oldest first. Some may have expired."""
+        keys = self._write_keys.get(tenant, {}).values()
+        return sorted(keys, key=lambda key: (key.revision, key.token_id))
 
     def inform(self, permissions: Permissions) -> Permissions:
         """Gives a caller's permissions the callbacks by which they read the current directory:
@@ -287,9 +303,12 @@ class Directory:
             case Home():
                 self.homes[record.shard] = record
             case Token():
-                self.tokens[record.token_id] = record
                 # ListTokens pages through this list, and looks each id up in `tokens`.
-                insort(self.token_ids, record.token_id)
+                if record.token_id not in self.tokens:
+                    insort(self.token_ids, record.token_id)
+                self.tokens[record.token_id] = record
+                if isinstance(record, WriteKey):
+                    self._write_keys.setdefault(record.tenant, {})[record.token_id] = record
             case PlansEnabled():
                 self.has_plans = True
             case Level():
@@ -314,7 +333,9 @@ class Directory:
         changes: list[Change] = []
         rows = _Rows()
         commands = decode_commands(entry)
-        self.only_links = all(isinstance(command, PutLink | ExpireLinks) for command in commands)
+        self.only_links = all(
+            isinstance(command, PutLink | ExpireLinks | ChangeWriteKeys) for command in commands
+        )
         if not self.only_links:
             # The permissions of portal links read this cache. If it stayed, they would miss new
             # destinations, and still cover those that are no longer offered.
@@ -355,6 +376,8 @@ class Directory:
                 self._put_token(command, index, change, rows)
             case DropToken():
                 self._drop_token(command, change, rows)
+            case ChangeWriteKeys():
+                self._change_write_keys(command, index, change, rows)
             case PutLink():
                 self._put_link(command.link, change, rows)
             case ExpireLinks():
@@ -564,20 +587,62 @@ class Directory:
             change.record = self._put(replace(command.token, revision=index), rows)
 
     def _drop_token(self, command: DropToken, change: Change, rows: _Rows) -> None:
-        old = self.tokens.pop(command.token_id, None) or self.links.by_id.get(command.token_id)
+        old = self.tokens.get(command.token_id) or self.links.by_id.get(command.token_id)
         if old is None:
             change.outcome = MISSING
             return
         if isinstance(old, Link):
             self.links.remove(old)
         else:
-            del self.token_ids[bisect_left(self.token_ids, command.token_id)]
+            self._remove_token(old)
             for link in self.links.remove_made_by(command.token_id):
                 rows.delete(link)
         # New calls fail without this, too. But only this makes each process end the token's open
         # streams.
         self.tokens_revision += 1
         rows.delete(old)
+
+    def _remove_token(self, token: Token) -> None:
+        del self.tokens[token.token_id], self.token_ids[bisect_left(self.token_ids, token.token_id)]
+        if isinstance(token, WriteKey):
+            del self._write_keys[token.tenant][token.token_id]
+            if not self._write_keys[token.tenant]:
+                del self._write_keys[token.tenant]
+
+    def _change_write_keys(
+        self, command: ChangeWriteKeys, index: int, change: Change, rows: _Rows
+    ) -> None:
+        new = command.new
+        before = self.write_keys_of(command.tenant)
+        after = {key.token_id: key for key in before if not key.has_expired(command.now_ms)}
+        if command.old_id:
+            old = after.pop(command.old_id, None)
+            if old is None or (new is not None and new.source != old.source):
+                change.outcome = MISSING
+                return
+            # A second rotation must not prolong a grace period.
+            expires_ms = min(command.old_expires_ms, old.expires_ms or command.old_expires_ms)
+            if expires_ms > command.now_ms:
+                after[old.token_id] = replace(old, expires_ms=expires_ms)
+        if new is not None:
+            after[new.token_id] = replace(new, revision=index)
+            if new.token_id in self.tokens:
+                change.outcome = EXISTS
+            elif len(after) > TENANT_WRITE_KEYS_MAX or (
+                len(after) > len(before) and len(self.tokens) >= TOKENS_MAX_FOR_WRITE_KEYS
+            ):
+                change.outcome = FULL
+        if change.outcome != OK:
+            return
+
+        self.tokens_revision += 1
+        for key in before:
+            if key.token_id not in after:
+                self._remove_token(key)
+                rows.delete(key)
+        for key in after.values():
+            if key not in before:
+                self._put(key, rows)
 
     def _put_link(self, link: Link, change: Change, rows: _Rows) -> None:
         if link.token_id in self.links.by_id or link.token_id in self.tokens:

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 
 from spillway.broker.config import NodeConfig
 from spillway.broker.core.diagnosis.left_out_sample import LeftOutSample
+from spillway.broker.core.diagnosis.live_samples import LiveSamples
 from spillway.broker.core.diagnosis.sent_names import SentNames
 from spillway.broker.core.directory.colocation import Colocation
 from spillway.broker.core.policy import Policy
@@ -66,6 +67,7 @@ class Context:
     """Returns whether the cluster is at a feature level."""
     colocation: Colocation = field(default_factory=Colocation)
     sent_names: SentNames = field(default_factory=SentNames)
+    live_samples: LiveSamples = field(default_factory=LiveSamples)
     left_out_sample: LeftOutSample = field(default_factory=LeftOutSample)
     has_only_events: Callable[[Subject], bool] = lambda subject: False
     """Returns whether a subject has only Spillway's notifications. They have no key, and stay when

@@ -15,7 +15,16 @@ from contextlib import suppress
 
 from msgspec.structs import astuple
 from spillway.broker.core import directory, features
-from spillway.broker.core.access import ADMIN, EVENTS, Link, Token, TokenV2
+from spillway.broker.core.access import (
+    ADMIN,
+    EVENTS,
+    TENANT_WRITE_KEYS_MAX,
+    TOKENS_MAX_FOR_WRITE_KEYS,
+    Link,
+    Token,
+    TokenV2,
+    WriteKey,
+)
 from spillway.broker.core.directory import (
     Change,
     Command,
@@ -391,6 +400,25 @@ class MetaRuntime:
             )
         assert isinstance(change.record, Token)
         return change.record
+
+    async def change_write_keys(
+        self, tenant: str, now_ms: int, new: WriteKey | None, old_id: str, old_expires_ms: int
+    ) -> None:
+        """Adds a write key, ends one, or both. Raises RequestError, Unavailable."""
+        self.require(features.WRITE_KEYS)
+        change = await self._change(
+            lambda number: directory.ChangeWriteKeys(
+                self.node_id, number, tenant, now_ms, new, old_id, old_expires_ms
+            )
+        )
+        field = "token_id" if new is None else "replaces"
+        _raise_if_refused(change.outcome, f"write key {old_id!r}", field, field, 0)
+        if change.outcome == directory.FULL:
+            raise RequestError(
+                "tenant",
+                f"may have {TENANT_WRITE_KEYS_MAX} write keys, and all tenants together "
+                f"{TOKENS_MAX_FOR_WRITE_KEYS:,}; revoke one first",
+            )
 
     async def put_link(self, link: Link) -> None:
         """Stores a portal link. Raises RequestError, Unavailable."""

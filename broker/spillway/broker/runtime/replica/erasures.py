@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from math import inf
 
 from spillway.broker.core import rows
+from spillway.broker.core.diagnosis.live_samples import LiveSamples
 from spillway.broker.core.diagnosis.sent_names import SentNames
 from spillway.broker.core.entry import VERSION_OF_DROPS, AddAttempts, Enqueue, HeadsEntry, Option
 from spillway.broker.core.erasure import DROPPED, Block, Mark, Step, Unblock
@@ -57,12 +58,14 @@ class PendingErasures(EntrySource):
         policy: Callable[[DestinationName], Policy],
         has_only_events: Callable[[Subject], bool],
         sent_names: SentNames,
+        live_samples: LiveSamples,
     ) -> None:
         self._state = state
         self._erasures = state.erasures
         self._policy = policy
         self._has_only_events = has_only_events
         self._sent_names = sent_names
+        self._live_samples = live_samples
         self.waiting: deque[tuple[list[Step], asyncio.Future[None]]] = deque()
         self._ending_tenants: list[bytes] = []
 
@@ -77,9 +80,10 @@ class PendingErasures(EntrySource):
 
     def abort(self) -> None:
         fail_waiters([waiter for _, waiter in self.waiting])
-        # The remembered event names may name users. Only a leader hears of erasures, and this
+        # Event names and live events may name users. Only a leader hears of erasures, and this
         # process may lead nothing now, so it forgets them all.
         self._sent_names.clear()
+        self._live_samples.watched.clear()
 
     @contextmanager
     def ending(self, tenant: bytes) -> Iterator[None]:
@@ -102,6 +106,7 @@ class PendingErasures(EntrySource):
             for step in notes.erasures:
                 if isinstance(step, Block | Unblock):
                     self._sent_names.forget(step.tenant.decode())
+                    self._live_samples.forget(step.tenant.decode())
 
     def screen(self, entry: HeadsEntry, batches: list[RecordBatch]) -> None:
         """Takes blocked messages and redrives out of an entry. All keep their places, so that their

@@ -46,6 +46,7 @@ from spillway.broker.runtime.replica.holding import HeldMessages
 from spillway.broker.runtime.replica.id_index import IdIndex
 from spillway.broker.runtime.replica.labelling import Labeller
 from spillway.broker.runtime.replica.leases import LeaseTracker
+from spillway.broker.runtime.replica.live_tap import LiveTap
 from spillway.broker.runtime.replica.maintenance import ExpiryScan, PendingMaintenance
 from spillway.broker.runtime.replica.message_ages import MessageAges
 from spillway.broker.runtime.replica.outbox_copier import Copier
@@ -133,7 +134,7 @@ class Leader:
         self.side_rows = SideRows(state, context)
         self.usage_notes = UsageNotes(state, context)
         self.erasures = PendingErasures(
-            state, context.policy, context.has_only_events, context.sent_names
+            state, context.policy, context.has_only_events, context.sent_names, context.live_samples
         )
         self.copy_planner = CopyPlanner(
             number, state, context, self.erasures.blocks, process.expansions
@@ -145,7 +146,13 @@ class Leader:
             number, term, state, self.maintenance, context, process.reroute, self.wake
         )
         self.records = PendingRecords(
-            number, state, process, self.copy_planner, self.copier, self.maintenance
+            number,
+            state,
+            process,
+            self.copy_planner,
+            self.copier,
+            self.maintenance,
+            LiveTap(number, context, self.erasures.blocks),
         )
         self.inbox = self.records.inbox
         self.leases = LeaseTracker(state, context, process.scheduler)

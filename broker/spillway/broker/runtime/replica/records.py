@@ -18,6 +18,7 @@ from spillway.broker.runtime.base.calls import REPETITION, Call, RecordBatch, jo
 from spillway.broker.runtime.replica.copy_planner import CopyPlanner
 from spillway.broker.runtime.replica.entry_source import EntrySource, Proposal
 from spillway.broker.runtime.replica.inbox import Inbox
+from spillway.broker.runtime.replica.live_tap import LiveTap
 from spillway.broker.runtime.replica.maintenance import PendingMaintenance
 from spillway.broker.runtime.replica.outbox_copier import Copier
 from spillway.broker.runtime.replica.process_parts import ProcessParts
@@ -35,6 +36,7 @@ class PendingRecords(EntrySource):
         copy_planner: CopyPlanner,
         copier: Copier,
         maintenance: PendingMaintenance,
+        live_tap: LiveTap,
     ) -> None:
         self.inbox = Inbox()
         self.staged: list[RecordBatch] = []
@@ -46,6 +48,7 @@ class PendingRecords(EntrySource):
         self._copy_planner = copy_planner
         self._copier = copier
         self._maintenance = maintenance
+        self._live_tap = live_tap
         self._calls_with_unknown_outcome: set[Call] = set()
 
     def stage(self, batches: list[RecordBatch]) -> None:
@@ -106,6 +109,7 @@ class PendingRecords(EntrySource):
         batches = self.in_flight
         self.in_flight = []
         tracing = self._context.instruments.tracing
+        is_watched = len(self._context.live_samples.watched) > 0
         next_sequence = effects.base
         for position, batch in enumerate(batches):
             # There is one sequence for each record, and then the first one of the next batch.
@@ -120,6 +124,8 @@ class PendingRecords(EntrySource):
                 continue
 
             self._report_sequences(effects, batch, repeated, sequences)
+            if is_watched:
+                self._live_tap.stored(batch, entry.enqueues[position].queues)
             if batch.copy_plans and (
                 self._follow_copy_plans(batch, batch.copy_plans)
                 or self._original_may_be_in_outbox(effects, batch, repeated)

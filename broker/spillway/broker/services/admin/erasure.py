@@ -73,10 +73,13 @@ class ErasureHandlers:
         if request.whole_tenant:
             await asyncio.gather(
                 *(
-                    self._end_link(link.token_id)
+                    self._revoke(link.token_id)
                     for link in self._meta.directory.links.of(request.tenant)
                 )
             )
+            # Its write keys follow, now that no link can make another.
+            for key in self._meta.directory.write_keys_of(request.tenant):
+                await self._revoke(key.token_id)
         number = self._home_number(tenant)
         return await self._shards.ask(
             await self._shards.find(number), [number], self.EraseHere, request
@@ -182,8 +185,8 @@ class ErasureHandlers:
         self._meta.require(features.ERASURE)
         return [key.encode() for key in request.keys] or [erasure.WHOLE]
 
-    async def _end_link(self, token_id: str) -> None:
-        """Revokes a portal link, unless it has ended meanwhile."""
+    async def _revoke(self, token_id: str) -> None:
+        """Revokes a portal link or a write key, unless it has ended meanwhile."""
         with tolerating(NotFound):
             await self._meta_leader.revoke(token_id)
 

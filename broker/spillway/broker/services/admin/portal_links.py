@@ -11,7 +11,7 @@ from urllib.parse import quote, urlencode, urlsplit
 
 from spillway.broker.core.access import ANY, MANAGE, SCOPES_MAX, Pattern
 from spillway.broker.core.directory import Directory
-from spillway.broker.errors import RequestError
+from spillway.broker.errors import PermissionDenied, RequestError
 from spillway.broker.services.auth.access import denied
 from spillway.broker.services.rpc.fields import check_name, duration_ms
 from spillway.broker.services.rpc.principal import current
@@ -27,6 +27,10 @@ DESTINATIONS_MAX = SCOPES_MAX // 2
 # Every process keeps every link in memory, with its destinations.
 DESTINATIONS_BYTES_MAX = 1024
 BASE_URL_BYTES_MAX = 2048
+MAY_ISSUE_KEYS = (
+    "an admin token, or one without expiry and limits that has the manage and produce scopes for "
+    "all tenants of the source"
+)
 NO_TOKENS = (
     "the cluster has no authentication, so the link has no token and never expires. Anybody who "
     "can reach the server can see and change everything; start the nodes with --auth tokens"
@@ -54,6 +58,8 @@ def checked_ttl_ms(request: CreatePortalLinkRequest, now_ms: int) -> int:
     for i, pattern in enumerate(request.destinations):
         check_name(f"destinations[{i}]", pattern)
     _check_base_url(request.base_url)
+    if request.write_keys and request.read_only:
+        raise RequestError("write_keys", "cannot be given to a read-only link; leave one out")
     ttl_ms = (
         duration_ms("ttl", request.ttl, TTL_MS_MIN, TTL_MS_MAX)
         if request.HasField("ttl")
@@ -76,6 +82,35 @@ def checked_ttl_ms(request: CreatePortalLinkRequest, now_ms: int) -> int:
                 "ttl", f"cannot outlast {caller.name}, which is about to expire; use a new token"
             )
     return ttl_ms
+
+
+def key_sources_of(request: CreatePortalLinkRequest, directory: Directory) -> list[str]:
+    """Returns the sources for which the link's holder may manage write keys. Raises RequestError,
+    PermissionDenied."""
+    if not request.write_keys:
+        return []
+    patterns = [Pattern(text) for text in request.destinations]
+    covered = [
+        source
+        for source in directory.entry_routes()
+        if any(pattern.covers(source) for pattern in patterns)
+        or (not patterns and source in directory.offered())
+    ]
+    caller = current()
+    sources = [source for source in covered if caller.may_issue_keys(source, request.tenant)]
+    if covered and not sources:
+        raise PermissionDenied(f"{caller.name} may not give out write keys; use {MAY_ISSUE_KEYS}")
+    if (
+        not 0 < len(sources) <= DESTINATIONS_MAX
+        or len("".join(sources).encode()) > DESTINATIONS_BYTES_MAX
+    ):
+        raise RequestError(
+            "write_keys",
+            f"needs a link that covers 1 to {DESTINATIONS_MAX} routes, with names of up to "
+            f"{DESTINATIONS_BYTES_MAX} bytes in all, but it covers {len(sources)}; name the "
+            "customer's route among the link's destinations",
+        )
+    return sources
 
 
 def _check_base_url(url: str) -> None:

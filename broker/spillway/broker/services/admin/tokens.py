@@ -10,7 +10,9 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Callable
 from typing import Any
+from urllib.parse import quote, unquote
 
+from msgspec.structs import asdict
 from spillway.broker.core import features
 from spillway.broker.core.access import (
     ANY,
@@ -18,6 +20,7 @@ from spillway.broker.core.access import (
     OFFERED,
     SCOPES_MAX,
     Link,
+    LinkV2,
     Scope,
     Token,
     described,
@@ -28,6 +31,7 @@ from spillway.broker.runtime.base.spare_time import SpareTime
 from spillway.broker.services.admin.portal_links import (
     NO_TOKENS,
     checked_ttl_ms,
+    key_sources_of,
     url_of,
     warnings_of,
 )
@@ -51,6 +55,8 @@ LIMITS_MAX = {
 # The leader does not know who asked for a link, so the forwarding node identifies the caller's
 # token or signing key under this key of the metadata. The link ends when that does.
 MAKER = "spillway-link-maker"
+# For the same reason, it sends the sources of the link's write keys, URL-encoded between spaces.
+KEY_SOURCES = "spillway-link-sources"
 
 
 class TokenHandlers:
@@ -89,23 +95,29 @@ class TokenHandlers:
         self, request: CreatePortalLinkRequest, context: Any
     ) -> CreatePortalLinkResponse:
         """See admin_service.proto."""
-        # This node does not require tokens, so the link gets none. The request is still checked.
+        checked_ttl_ms(request, self._now_ms())
+        # This node does not require tokens, so the link gets none.
         if current().permissions is None:
-            checked_ttl_ms(request, self._now_ms())
             return CreatePortalLinkResponse(
                 url=url_of(request, ""),
                 warnings=[NO_TOKENS, *warnings_of(request, self._meta.directory)],
             )
-        return await self._create_link(request, current().credential, context)
+        sources = key_sources_of(request, self._meta.directory)
+        return await self._create_link(request, current().credential, sources, context)
 
     async def CreatePortalLinkHere(
         self, request: CreatePortalLinkRequest, local: LocalShards
     ) -> CreatePortalLinkResponse:
         """Stores the link, as the meta group's leader."""
-        return await self._create_link(request, local.metadata.get(MAKER, ""), local.context)
+        sources = [unquote(name) for name in local.metadata.get(KEY_SOURCES, "").split()]
+        for source in sources:
+            check_name(KEY_SOURCES, source)
+        return await self._create_link(
+            request, local.metadata.get(MAKER, ""), sources, local.context
+        )
 
     async def _create_link(
-        self, request: CreatePortalLinkRequest, maker: str, context: Any
+        self, request: CreatePortalLinkRequest, maker: str, sources: list[str], context: Any
     ) -> CreatePortalLinkResponse:
         """Creates a portal link, or has the meta group's leader do so."""
         now = self._now_ms()
@@ -121,6 +133,10 @@ class TokenHandlers:
             now + ttl_ms,
             maker,
         )
+        if sources:
+            self._meta.require(features.WRITE_KEYS)
+            link = LinkV2(**asdict(link), sources=tuple(sources))
+            note(write_keys_for=sources)
         note(scopes=[described(scope) for scope in link.scopes])
         # A link must not outlast the caller's token. Another node does not know when that ends, so
         # a forwarded request carries the time that was worked out here. (`MetaLeader.link` is the
@@ -128,7 +144,9 @@ class TokenHandlers:
         if await self._meta_leader.link() is not None:
             request.ttl.FromMilliseconds(ttl_ms)
         response = await self._meta_leader.forward(
-            request, CreatePortalLinkResponse, metadata=((MAKER, maker),)
+            request,
+            CreatePortalLinkResponse,
+            metadata=((MAKER, maker), (KEY_SOURCES, " ".join(map(quote, sources)))),
         )
         if response is None:
             await self._meta.put_link(link)
@@ -192,6 +210,7 @@ class TokenHandlers:
             scopes=map(_scope_proto, permissions.scopes if permissions else ()),
             messages_per_second=caller.limits.messages_per_second,
             link_tenant=link.tenant if link else "",
+            write_key_tenant=caller.write_key_tenant,
             offered_only=permissions is not None and permissions.offer is not None,
         )
         if (

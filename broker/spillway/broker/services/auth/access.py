@@ -114,10 +114,15 @@ class Sessions:
         session = _Session(principal, task)
         self._open.add(session)
         if principal.expires:
-            session.timer = asyncio.get_running_loop().call_later(
-                max(0.0, principal.expires - self._wall()), session.end, "the token has expired"
-            )
+            self._end_at(session, principal.expires)
         return session
+
+    def _end_at(self, session: _Session, expires: float) -> None:
+        if session.timer is not None:
+            session.timer.cancel()
+        session.timer = asyncio.get_running_loop().call_later(
+            max(0.0, expires - self._wall()), session.end, "the token has expired"
+        )
 
     def close(self, session: _Session) -> None:
         """Removes a stream that has ended."""
@@ -135,6 +140,11 @@ class Sessions:
         for session in list(self._open):
             if why := self._authenticator.refusal(session.principal):
                 session.end(why)
+            # A rotation gives a write key an expiry that it did not have when the stream began.
+            elif session.principal.write_key_tenant and (
+                expires := self._authenticator.stored_expiry(session.principal)
+            ):
+                self._end_at(session, expires)
 
 
 class AuthenticationGuard:

@@ -21,6 +21,7 @@ from spillway.broker.core.access import ADMIN, LEASE, MANAGE, PRODUCE, READ, RES
 from spillway.broker.errors import RequestError
 from spillway.broker.services.auth.rules import Rule
 from spillway.contract.http.sealed import listed_secrets
+from spillway.v1.source_pb2 import CreateWriteKeyRequest, RevokeWriteKeyRequest
 
 
 @dataclass(frozen=True, eq=False)
@@ -68,6 +69,8 @@ STORED_FILTERS_COST = 10
 # A call that has messages sent costs this many changes, as it involves several shards or a
 # receiver.
 RESENDING = 2
+# A change of write keys costs this many changes, as every process applies it.
+WRITE_KEY_COST = 5
 # A call that scans or changes something costs this many plain reads.
 LOOKUP_COST = 4
 # A call that reads all shards or the whole directory (`Rule.wide`) costs this many plain reads.
@@ -127,6 +130,8 @@ def cost_of_change(request: Any) -> int:
     size: int = request.ByteSize()
     tenants = getattr(request, "tenants", ())
     _at_most(size, REQUEST_BYTES_MAX, "bytes")
+    if isinstance(request, CreateWriteKeyRequest | RevokeWriteKeyRequest):
+        return WRITE_KEY_COST
     _at_most(len(tenants), ROWS_MAX, "tenants")
     subscriptions = [settings for tenant in tenants for settings in tenant.subscriptions.values()]
     rows: int = len(tenants) + sum(settings.HasField("http") for settings in subscriptions)

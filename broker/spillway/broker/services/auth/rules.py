@@ -175,6 +175,9 @@ _SERVICES = {
         "FindMessage": Rule(_tenant, READ, reads=True, scans=True, links=False),
         # The handler checks the permission for each copy, and for its payload.
         "SearchMessages": Rule(None, READ, reads=True, secrets=True, scans=True, wide=True),
+        # The handler checks the permission for each event, and for its payload. It waits for a
+        # round, and so must not take one of the caller's few places for scans.
+        "ListLiveEvents": Rule(None, READ, reads=True, secrets=True, wide=True),
         "PeekMessages": Rule(_tenant, RESEND, scans=True),
         "PurgeMessages": Rule(_tenant),
         "RetryStuckQueues": Rule(_tenant, RESEND),
@@ -247,6 +250,10 @@ _SERVICES = {
         "CreateToken": EVERYTHING,
         # The handler checks the right to manage.
         "CreatePortalLink": Rule(_whole(lambda request: request.destinations), RESEND),
+        # The handlers of these three check the tenant and the source.
+        "ListWriteKeys": _ANY_READER,
+        "CreateWriteKey": Rule(None, MANAGE),
+        "RevokeWriteKey": Rule(None, MANAGE),
         "RevokeToken": EVERYTHING,
         "ListTokens": Rule(_everything, reads=True),
         "GetCaller": _ANY_TOKEN,

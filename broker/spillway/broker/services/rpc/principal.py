@@ -21,7 +21,18 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
-from spillway.broker.core.access import ADMIN, Link, Permissions, Scope, Token
+from msgspec.structs import replace
+from spillway.broker.core.access import (
+    ADMIN,
+    MANAGE,
+    PRODUCE,
+    Link,
+    LinkV2,
+    Permissions,
+    Scope,
+    Token,
+    WriteKey,
+)
 from spillway.broker.core.directory import Directory
 from spillway.broker.errors import ConfigError, Unauthenticated
 from spillway.contract.files.changes import stamp_of
@@ -79,11 +90,14 @@ class Principal:
     expires: float = 0.0  # seconds since 1970; 0: never
     limits: Limits = Limits()  # noqa: RUF009  # it cannot be changed
     link: Link | None = None  # if the token is that of a portal link
+    write_key_tenant: str = ""  # if the token is a `WriteKey`
 
     @property
     def account(self) -> str:
         """The name under which rates and limits are counted. All links of a tenant share one, or a
-        customer could multiply its limits by asking for more links."""
+        customer could multiply its limits by asking for more links. So do its write keys."""
+        if self.write_key_tenant:
+            return f"write keys of {self.write_key_tenant}"
         return f"links of {self.link.tenant}" if self.link is not None else self.key or self.name
 
     @property
@@ -102,6 +116,27 @@ class Principal:
             case str(key):
                 return f"key:{key}"
         return ""
+
+    def may_issue_keys(self, source: str, tenant: str) -> bool:
+        """Returns whether it may create and revoke a tenant's write keys for a source.
+
+        A key has no expiry and no limits, so a token that has either could shed them by making one.
+        """
+        permissions = self.permissions
+        if permissions is None or permissions.everything[ADMIN]:
+            return True
+        if self.link is not None:
+            return (
+                tenant == self.link.tenant
+                and source in self.link.key_sources
+                and permissions.allows(MANAGE, source, tenant)
+            )
+        return (
+            not self.expires
+            and not any(self.limits)
+            and permissions.allows(MANAGE, source)
+            and permissions.allows(PRODUCE, source)
+        )
 
     def __repr__(self) -> str:
         return f"<Principal {self.name}>"
@@ -343,7 +378,7 @@ class Authenticator:
                 token_id,
                 row.digest,
                 row.expires_ms / 1000,
-                link=row,
+                link=self._with_present_sources(row),
             )
         cached = self._known.get(token_id)
         if cached is None or cached[0] is not row:
@@ -355,7 +390,25 @@ class Authenticator:
             row.digest,
             row.expires_ms / 1000,
             Limits(row.streams_max, row.messages_per_second, row.bytes_in_flight_max),
+            write_key_tenant=row.tenant if isinstance(row, WriteKey) else "",
         )
+
+    def _with_present_sources(self, link: Link) -> Link:
+        """Returns a link without the sources for which its maker may no longer issue write keys.
+        Only a token from the file of tokens can lose that right."""
+        kind, _, name = link.maker.rpartition(":")
+        if not isinstance(link, LinkV2) or kind != "file" or self._declared is None:
+            return link
+        maker = self._declared.principal(bytes.fromhex(name))
+        if maker is None:  # It is the admin token, or `_row` would have refused the link.
+            return link
+        sources = [source for source in link.sources if maker.may_issue_keys(source, link.tenant)]
+        return replace(link, sources=tuple(sources))
+
+    def stored_expiry(self, principal: Principal) -> float:
+        """Returns when a stored token now expires, in seconds since 1970; 0 for never."""
+        row = self._row(principal.key)
+        return row.expires_ms / 1000 if row else 0.0
 
     def refusal(self, principal: Principal) -> str:
         """Returns why a caller that was let in earlier would be refused now, or "".

@@ -64,7 +64,10 @@ _TOKENS = {
         ARCHIVER,
     ),
     "sender": _Token("For your backend, to send the events of any tenant.", {"produce": ROUTE}),
-    "links": _Token("For your backend, to create portal links.", {"manage": "*", "resend": "*"}),
+    "links": _Token(
+        "For your backend, to create portal links. `produce` lets them offer write keys.",
+        {"manage": "*", "resend": "*", "produce": ROUTE},
+    ),
     "monitor": _Token("For `spillway check`.", {"read": "*"}),
 }
 

@@ -1,0 +1,23 @@
+"""Checks a few live events against a whole plan, for the web server and the client. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from functools import cache
+
+from spillway.contract.plans.checker import NOT_JSON, VALID, Checked, Checker, Violation
+from spillway.contract.plans.plan import Plan, parse_plan
+
+
+def check_each(document: str, events: Iterable[tuple[str, bytes]]) -> Iterator[Checked]:
+    """Yields the result for each name and payload. Without a plan's `document`, only Segment's
+    specification applies. Raises ValueError for a plan that this version cannot use."""
+    plan = parse_plan(document.encode()) if document else Plan()
+    checker_for = cache(lambda name: Checker(plan.rule_for(name)))
+    for name, payload in events:
+        checked = checker_for(name).check(payload)
+        # Without a plan, nothing says that a payload must be JSON.
+        if not document and checked.violations == [Violation("", NOT_JSON)]:
+            yield VALID
+        else:
+            yield Checked(checked.violations, checked.action)

@@ -1,0 +1,110 @@
+"""Serves /v1/live-events: a tenant's live events, each with its violations of the tracking plan.
+
+A schema may be expensive, so a child process does the checks. A tenant has only one place in the
+child's line, however many viewers it has. An event that cannot be checked in time is shown as
+unchecked.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Any
+from weakref import WeakValueDictionary
+
+import msgspec
+from aiohttp import web
+from spillway.contract.plans.checker import Checked
+from spillway.v1.plans_pb2 import GetPlanRequest, GetPlanResponse
+from spillway.v1.source_pb2 import ListLiveEventsRequest, ListLiveEventsResponse
+from spillway.web.api.child_line import ChildEnded, ChildLine
+from spillway.web.api.json_form import parse, plain, wants_base64
+from spillway.web.errors import Refusal, json_response
+from spillway.web.guards.parse_time import Work
+from spillway.web.guards.requests import token_of
+from spillway.web.nodes import Nodes
+
+log = logging.getLogger("spillway.web")
+
+MODULE = "spillway.web.api.plan_child"
+LINE_MAX = 64  # tenants that wait, each with up to 3 MiB
+NICENESS = 10
+CHECK_SECONDS = 15.0  # Nodes stop sampling for a viewer who stays away twice as long.
+TENANT_WAITING_MAX = 16  # Each of these requests holds up to 1 MiB of events.
+
+
+class _Turns(asyncio.Lock):
+    """Lets the requests of one tenant take turns, and counts them."""
+
+    requests = 0
+
+
+class LiveEvents:
+    """Gets live events from a node, and has them checked."""
+
+    def __init__(self, nodes: Nodes) -> None:
+        self._nodes = nodes
+        self._line = ChildLine(MODULE, "check", LINE_MAX, NICENESS)
+        self._turns: WeakValueDictionary[str, _Turns] = WeakValueDictionary()
+
+    async def close(self) -> None:
+        """Ends the child."""
+        await self._line.close()
+
+    async def call(self, request: web.Request, body: bytes, work: Work) -> web.Response:
+        """Handles a request. Raises Refusal."""
+        token, wanted = token_of(request), ListLiveEventsRequest()
+        with work:
+            parse(body, wanted)
+        encoded = await self._nodes.call(
+            "AdminService/ListLiveEvents", wanted.SerializeToString(), token
+        )
+        found = ListLiveEventsResponse.FromString(encoded)
+        readable = {
+            place: (event.event_name, event.message.payload)
+            for place, event in enumerate(found.events)
+            if event.HasField("message")
+        }
+        has_plan, results = await self._check(wanted.tenant, token, list(readable.values()))
+
+        with work.continued():
+            content = plain(found, wants_base64(request.headers))
+            by_place = dict(zip(readable, results, strict=False))
+            for place, event in enumerate(content["events"]):
+                event.update(_verdict(by_place.get(place)))
+            if results:
+                content["has_plan"] = has_plan
+            return json_response(content)
+
+    async def _check(
+        self, tenant: str, token: str, events: list[tuple[str, bytes]]
+    ) -> tuple[bool, list[Checked]]:
+        """Returns whether the tenant has a plan, and the results of the first events, or of all."""
+        turns = self._turns.setdefault(tenant, _Turns())
+        if not events or turns.requests >= TENANT_WAITING_MAX:
+            return False, []
+        turns.requests += 1
+        try:
+            async with asyncio.timeout(CHECK_SECONDS), turns:
+                document = await self._document(tenant, token)
+                response = await self._line.ask(msgspec.msgpack.encode((document, events)))
+            return bool(document), msgspec.msgpack.decode(response, type=list[Checked])
+        except ChildEnded as end:
+            log.warning("the process that checks live events exited with code %d", end.code)
+            return False, []
+        except (Refusal, TimeoutError):
+            return False, []
+        finally:
+            turns.requests -= 1
+
+    async def _document(self, tenant: str, token: str) -> str:
+        request = GetPlanRequest(tenant=tenant).SerializeToString()
+        response = await self._nodes.call("AdminService/GetPlan", request, token)
+        return GetPlanResponse.FromString(response).plan.document
+
+
+def _verdict(checked: Checked | None) -> dict[str, Any]:
+    if checked is None:
+        return {"checked": False, "violations": [], "action": ""}
+    violations = [violation._asdict() for violation in checked.violations]
+    return {"checked": True, "violations": violations, "action": checked.action}
