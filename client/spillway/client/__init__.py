@@ -117,6 +117,10 @@ if TYPE_CHECKING:
         History,
         HistoryPoint,
         ListedErasure,
+        LiveEvent,
+        LiveEvents,
+        LiveTarget,
+        LiveViolation,
         LoginGrant,
         MessageCopy,
         MessageFate,
@@ -167,6 +171,7 @@ if TYPE_CHECKING:
         Watermark,
         WayOut,
         WayOutKind,
+        WriteKey,
     )
     from spillway.client.net.topology import Topology
     from spillway.client.outcomes import Down, Outcome, Reject, Release, Retry, Throttled
@@ -271,6 +276,10 @@ __all__ = [
     "LeasedRun",
     "Limit",
     "ListedErasure",
+    "LiveEvent",
+    "LiveEvents",
+    "LiveTarget",
+    "LiveViolation",
     "LoginGrant",
     "Manifest",
     "MessageCopy",
@@ -348,5 +357,6 @@ __all__ = [
     "Watermark",
     "WayOut",
     "WayOutKind",
+    "WriteKey",
     "verify_backup",
 ]

@@ -44,6 +44,7 @@ from spillway.client.model import (
     Gate,
     GivenUp,
     History,
+    LiveEvents,
     MessageSearch,
     Peek,
     PlanChange,
@@ -70,6 +71,7 @@ from spillway.client.model import (
     Violations,
     WaitingQueue,
     Watermark,
+    WriteKey,
 )
 from spillway.client.sync.loop_thread import LoopThread
 from spillway.system.backup import Manifest
@@ -801,6 +803,7 @@ class Admin:
         ttl: float | None = None,
         read_only: bool = False,
         base_url: str = "",
+        write_keys: bool = False,
         timeout: float = TIMEOUT_SECONDS,
     ) -> PortalLink:
         """Makes a link to a customer's own page, which is valid for `ttl` seconds, by default an
@@ -808,7 +811,8 @@ class Admin:
 
         `destinations` are names or patterns; by default the link covers what is offered to
         customers: destinations with `url_per_tenant`, and targets by subscription. `base_url` is
-        where customers reach `spillway web`; without it the link is only a path."""
+        where customers reach `spillway web`; without it the link is only a path. With `write_keys`,
+        the customer may also create and revoke its write keys."""
         return self._loop.run(
             self._admin.create_portal_link(
                 tenant,
@@ -816,6 +820,7 @@ class Admin:
                 ttl=ttl,
                 read_only=read_only,
                 base_url=base_url,
+                write_keys=write_keys,
                 timeout=timeout,
             )
         )
@@ -835,6 +840,51 @@ class Admin:
         return self._loop.run(
             self._admin.send_test_event(destination, tenant, text=text, timeout=timeout)
         )
+
+    def live_events(
+        self,
+        tenant: str,
+        cursor: str = "",
+        *,
+        check: bool = False,
+        timeout: float = TIMEOUT_SECONDS,
+    ) -> LiveEvents:
+        """Returns a sample of the events that a tenant has sent since the call that returned
+        `cursor`. Sampling begins with the first call and ends 30 s after the last, so call this
+        about once a second.
+
+        With `check`, each event whose payload the token may see comes with its violations of the
+        tenant's tracking plan and of Segment's specification. That needs the `cli` extra."""
+        return self._loop.run(self._admin.live_events(tenant, cursor, check=check, timeout=timeout))
+
+    def list_write_keys(self, tenant: str, *, timeout: float = TIMEOUT_SECONDS) -> list[WriteKey]:
+        """Returns the valid keys that `create_write_key` has made for a tenant, oldest first."""
+        return self._loop.run(self._admin.list_write_keys(tenant, timeout=timeout))
+
+    def create_write_key(
+        self,
+        source: str,
+        tenant: str,
+        *,
+        replaces: str = "",
+        grace: float | None = None,
+        timeout: float = TIMEOUT_SECONDS,
+    ) -> tuple[WriteKey, str]:
+        """Returns a new write key and its secret, which cannot be shown again.
+
+        To rotate a key, pass its id as `replaces`. It then works for `grace` more seconds, by
+        default for a day. Raises NotFound if there is no such source or key."""
+        return self._loop.run(
+            self._admin.create_write_key(
+                source, tenant, replaces=replaces, grace=grace, timeout=timeout
+            )
+        )
+
+    def revoke_write_key(
+        self, tenant: str, token_id: str, *, timeout: float = TIMEOUT_SECONDS
+    ) -> None:
+        """Revokes a tenant's write key at once. Raises NotFound."""
+        self._loop.run(self._admin.revoke_write_key(tenant, token_id, timeout=timeout))
 
     def search_messages(
         self,

@@ -70,6 +70,8 @@ READS = [
     Read("GetClusterStatus", "nodes"),
     Read("GetCaller", "scopes", by=CUSTOMER),
     Read("ListTokens", "tokens"),
+    Read("ListWriteKeys", "sources", DIRECTORY, tenant="acme"),
+    Read("ListLiveEvents", "cursor", by=CUSTOMER, tenant="acme"),
     Read(
         "GetDestination",
         "others",

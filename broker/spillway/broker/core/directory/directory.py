@@ -167,6 +167,7 @@ class Directory:
         """Whether the last entry only changed links or write keys. Customers cause that often,
         so the meta group's runtime then keeps its caches and does not call `changed`."""
         self._offered: frozenset[str] | None = None
+        self._entry_routes: list[str] | None = None
 
     @property
     def cluster_id(self) -> str:
@@ -199,11 +200,14 @@ class Directory:
             self._offered = frozenset(names)
         return self._offered
 
-    def entry_routes(self) -> list[str]:
+    def entry_routes(self) -> Sequence[str]:
         """Returns the sources at which events come in, sorted. Sending to a route that is another's
         target would bypass that one's filter."""
-        targets = {target.destination for route in self.routes.values() for target in route.targets}
-        return sorted(self.routes.keys() - targets - {EVENTS})
+        if self._entry_routes is None:
+            routes = self.routes.values()
+            targets = {target.destination for route in routes for target in route.targets}
+            self._entry_routes = sorted(self.routes.keys() - targets - {EVENTS})
+        return self._entry_routes
 
     def write_keys_of(self, tenant: str) -> list[WriteKey]:
         """Returns a tenant's write keys, oldest first. Some may have expired."""
@@ -340,6 +344,7 @@ class Directory:
             # The permissions of portal links read this cache. If it stayed, they would miss new
             # destinations, and still cover those that are no longer offered.
             self._offered = None
+            self._entry_routes = None
         for command in commands:
             change = Change(command.origin, command.number, OK)
             self._apply(command, index, change, rows)

@@ -11,10 +11,10 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Any
 
-from spillway.broker.core.access import ANY, EVENTS, MANAGE, PRODUCE, READ, Scope, WriteKey
+from spillway.broker.core.access import ADMIN, ANY, EVENTS, MANAGE, PRODUCE, READ, Scope, WriteKey
 from spillway.broker.errors import NotFound, PermissionDenied, RequestError
 from spillway.broker.services.admin.portal_links import DESTINATIONS_MAX, MAY_ISSUE_KEYS
-from spillway.broker.services.auth.access import denied
+from spillway.broker.services.auth.access import denied, restricted
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.rpc.fields import check_destination, check_name, duration_ms
 from spillway.broker.services.rpc.meta_leader import MetaLeader
@@ -46,10 +46,10 @@ class WriteKeyHandlers:
             for key in await self._keys_of(tenant)
             if permissions is None or permissions.allows(READ, key.source, tenant)
         ]
-        routes = caller.link.key_sources if caller.link else self._meta.directory.entry_routes()
-        allowed = (source for source in routes if caller.may_issue_keys(source, tenant))
         sources = {key.source for key in keys if caller.may_issue_keys(key.source, tenant)}
-        if caller.link or permissions is None or permissions.allows_all_tenants_somewhere(MANAGE):
+        if _may_issue_anywhere():
+            routes = caller.link.key_sources if caller.link else self._meta.directory.entry_routes()
+            allowed = (source for source in routes if caller.may_issue_keys(source, tenant))
             sources.update(islice(allowed, DESTINATIONS_MAX))
         return pb.ListWriteKeysResponse(
             keys=keys, sources=sorted(sources), enforced=permissions is not None
@@ -90,6 +90,8 @@ class WriteKeyHandlers:
     ) -> pb.RevokeWriteKeyResponse:
         """See admin_service.proto."""
         _check_tenant(request.tenant, MANAGE)
+        if not _may_issue_anywhere():
+            raise _not_an_issuer()
         check_name("token_id", request.token_id)
         sources = {key.token_id: key.source for key in await self._keys_of(request.tenant)}
         if request.token_id not in sources:
@@ -112,10 +114,22 @@ def _check_tenant(tenant: str, action: int) -> None:
 
 
 def _check_may_issue(source: str, tenant: str) -> None:
+    if not current().may_issue_keys(source, tenant):
+        raise _not_an_issuer()
+
+
+def _may_issue_anywhere() -> bool:
+    """Returns False for a caller that may issue no key, whatever its source."""
+    link, permissions = current().link, restricted(ADMIN)
+    if link is not None:
+        return bool(link.key_sources)
+    return permissions is None or permissions.allows_all_tenants_somewhere(PRODUCE)
+
+
+def _not_an_issuer() -> PermissionDenied:
     caller = current()
-    if not caller.may_issue_keys(source, tenant):
-        needed = "a link that was made with write_keys" if caller.link else MAY_ISSUE_KEYS
-        raise PermissionDenied(f"{caller.name} may not change these write keys; use {needed}")
+    needed = "a link that was made with write_keys" if caller.link else MAY_ISSUE_KEYS
+    return PermissionDenied(f"{caller.name} may not change these write keys; use {needed}")
 
 
 def _checked_grace_ms(request: pb.CreateWriteKeyRequest) -> int:

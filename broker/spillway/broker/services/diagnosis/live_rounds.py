@@ -13,7 +13,7 @@ from typing import Annotated, NamedTuple, TypeVar
 from zlib import crc32
 
 import msgspec
-from spillway.broker.core.bounds import Count, Number
+from spillway.broker.core.bounds import Number
 from spillway.broker.core.diagnosis.live_samples import EVENTS_MAX, TENANTS_MAX, WATCH_MS, Excerpt
 from spillway.broker.errors import RequestError, TooMuch
 from spillway.broker.runtime.base.context import Context
@@ -32,7 +32,7 @@ ROUND_BYTES = 2 << 20  # The leaders have equal shares of this.
 PROCESS_EVENTS_MIN = 10  # All events of one user are at one leader, however many there are.
 PROCESSES_MAX = 4096
 
-Positions = Annotated[dict[Count, Number], msgspec.Meta(max_length=PROCESSES_MAX)]
+Positions = Annotated[dict[Number, Number], msgspec.Meta(max_length=PROCESSES_MAX)]
 """A viewer's position at each process, by a hash of the process's id, which customers must not
 see."""
 Content = TypeVar("Content")

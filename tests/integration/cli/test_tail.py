@@ -1,0 +1,84 @@
+"""Tests write keys, snippets and live events on a production hub with two node processes, through
+the web server and `spillway tail`."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from tests.hub import production_hub
+from tests.waiting import block_until
+
+pytestmark = pytest.mark.xdist_group("tail")
+PLAN = {"events": {"Order Completed": {"properties": {"properties": {"required": ["currency"]}}}}}
+VIOLATIONS = [{"field": "properties.currency", "rule": "required"}]
+
+
+@pytest.fixture(scope="module")
+def hub(tmp_path_factory):
+    with production_hub(tmp_path_factory.mktemp("tail"), "--processes", "2") as hub:
+        for name in "archive", "crm":
+            hub.call("CreateDestination", destination={"name": name})
+        targets = [{"destination": "archive"}, {"destination": "crm", "by_subscription": True}]
+        hub.call("CreateRoute", route={"source": "events", "targets": targets})
+        yield hub
+
+
+def customer(hub, tenant, **fields):
+    """Returns a function that calls with a new link."""
+    _, link = hub.request(
+        "/v1/admin/CreatePortalLink", {"tenant": tenant, **fields}, token=hub.token_of("links")
+    )
+
+    def call(path, **body):
+        status, response = hub.request(
+            f"/customers/v1/{path}",
+            {"tenant": tenant, **body},
+            token=link["url"].rpartition("=")[2],
+        )
+        assert status == 200, response
+        return response
+
+    return call
+
+
+def test_a_customer_runs_its_snippets_and_sees_the_violations(hub):
+    call = customer(hub, "acme", write_keys=True)
+    hub.call("SetPlan", tenant="acme", document=json.dumps(PLAN))
+    (source,) = call("admin/ListWriteKeys")["sources"]
+    made = call("admin/CreateWriteKey", source=source)
+    snippets = {snippet["id"]: snippet["code"] for snippet in call("snippets")["snippets"]}
+    for name, program in ("curl", "sh"), ("python", sys.executable):
+        cursor = call("live-events")["cursor"]
+        code = snippets[name].replace("YOUR_BASE_URL", hub.url)
+        subprocess.run([program, "-c", code.replace("YOUR_WRITE_KEY", made["secret"])], check=True)
+        (event,) = call("live-events", cursor=cursor)["events"]
+        assert (event["violations"], event["action"]) == (VIOLATIONS, "report")
+        assert "user@example.com" in event["message"]["text"] and not event["targets"]
+
+    page = customer(hub, "acme", read_only=True)("live-events")
+    assert not page["events"][0]["checked"] and "user@example.com" not in json.dumps(page)
+    shown = json.loads(hub.run("tail", "acme", "--json", "--count", "1").splitlines()[-1])
+    assert shown["violations"] == VIOLATIONS and "user@example.com" in shown["payload"]
+    assert [target["destination"] for target in shown["targets"]] == ["archive"]
+    assert shown["targets"][0]["outcome"] in ("waiting", "copying")
+
+    call("admin/CreateWriteKey", source=source, replaces=made["key"]["token_id"], grace="0s")
+    block_until(lambda: hub.request("/v1/track", {"userId": "u"}, token=made["secret"])[0] == 401)
+
+
+def test_without_a_plan_the_specification_applies_and_text_stays_text(hub):
+    hub.run("subscribe", "events", "beta", "crm", "--event", "Other")
+    hub.call("live-events", tenant="beta")
+    hub.send("events", '{"type": "track", "userId": "u"}', "\x1b[2J\nforged", tenant="beta")
+    page = hub.call("live-events", tenant="beta")
+    nameless, text = page["events"]
+    assert nameless["violations"] == [{"field": "event", "rule": "required"}]
+    assert text["checked"] and not text["violations"] and not page["has_plan"]
+
+    said = hub.run("tail", "beta", "--count", "2")
+    assert "event (required)" in said and nameless["targets"][1]["sentence"] in said
+    assert "forged" in said and "\x1b" not in said and "\nforged" not in said

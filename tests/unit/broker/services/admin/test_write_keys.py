@@ -1,0 +1,150 @@
+"""Tests who may make write keys, how many, and how they end."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from spillway.broker.core import features
+from spillway.broker.core.access import (
+    MANAGE,
+    PRODUCE,
+    RESEND,
+    TENANT_WRITE_KEYS_MAX,
+    Permissions,
+    Scope,
+)
+from spillway.broker.errors import Unauthenticated
+from spillway.broker.services.auth.access import Sessions
+from spillway.broker.services.auth.tokens_file import TokensFile
+from spillway.broker.services.rpc.principal import TRUSTED, Authenticator, Limits, Principal, enter
+from spillway.broker.serving import admin_service
+from spillway.v1 import source_pb2, token_pb2
+from spillway.v1.erasure_pb2 import EraseRequest
+
+from tests.unit.broker.node_world import Context, Refused
+from tests.unit.broker.services.admin.test_portal_links import holder, make, route
+from tests.unit.broker.several_nodes import finish
+
+BACKEND = [Scope(MANAGE), Scope(RESEND), Scope(PRODUCE, "events")]
+
+
+@pytest.fixture
+async def world(leader):
+    await route(leader, {"destination": "d", "by_subscription": True})
+    return leader
+
+
+async def call(world, method, caller=TRUSTED, tenant="acme", **fields):
+    enter(caller)
+    try:
+        request = getattr(source_pb2, f"{method}Request")(tenant=tenant, **fields)
+        return await world.admin(method, request)
+    finally:
+        enter(TRUSTED)
+
+
+async def create(world, caller=TRUSTED, source="events", **fields):
+    return await call(world, "CreateWriteKey", caller, source=source, **fields)
+
+
+def authenticator(world, **files):
+    return Authenticator(True, lambda: world.node.meta.directory, lambda: world.now / 1000, **files)
+
+
+async def sender(world, made):
+    return await authenticator(world).by_header([f"Bearer {made.secret}"])
+
+
+async def test_a_rotated_key_works_for_its_grace_period_also_after_a_restart(world):
+    link = await make(world, Principal("backend", Permissions(BACKEND)), write_keys=True)
+    revision = world.node.meta.revision
+    old = await create(world, await holder(world, link))
+    new = await create(world, replaces=old.key.token_id, grace={"seconds": 60})
+    assert world.node.meta.revision == revision  # No process has to rebuild its caches.
+    world.node.meta.reload()
+    world.node.meta.directory.level = features.WRITE_KEYS  # The fixture does not store its level.
+    customer = await holder(world, link)
+    later = await create(world, customer, replaces=old.key.token_id)
+    assert (await sender(world, old)).permissions.scopes == (Scope(PRODUCE, "events", "acme"),)
+    assert (await sender(world, old)).account == (await sender(world, new)).account
+
+    world.now += 60_000
+    with pytest.raises(Unauthenticated, match="expired"):
+        await sender(world, old)
+    await call(world, "RevokeWriteKey", customer, token_id=later.key.token_id)
+    listed = await call(world, "ListWriteKeys", customer)
+    assert listed.keys == [new.key] and listed.sources == ["events"]
+    assert world.node.meta.directory.token_ids == [new.key.token_id]
+
+
+async def test_an_open_stream_ends_with_the_grace_period(world):
+    old = await create(world)
+    sessions = Sessions(authenticator(world), lambda: world.now / 1000)
+    session = sessions.open(await sender(world, old))
+    await create(world, replaces=old.key.token_id, grace={"seconds": 600})
+    sessions.recheck()
+    sessions.close(session)
+    assert not session.why and 0 < session.timer.when() - asyncio.get_running_loop().time() < 601
+
+
+async def test_a_link_reaches_only_its_own_keys_and_only_if_asked(world):
+    own, foreign = await create(world), await create(world, tenant="beta")
+    scope = {"action": token_pb2.TOKEN_ACTION_PRODUCE, "destinations": "events", "tenants": "acme"}
+    operators = await world.admin("CreateToken", token_pb2.CreateTokenRequest(scopes=[scope]))
+    plain = await holder(world, await make(world))
+    customer = await holder(world, await make(world, write_keys=True))
+    assert not (await call(world, "ListWriteKeys", plain)).sources
+    for caller, fields in (plain, {}), (customer, {"tenant": "beta"}), (customer, {"source": "d"}):
+        with pytest.raises(Refused, match="may not"):
+            await create(world, caller, **fields)
+    for caller, key in (plain, own.key), (customer, foreign.key), (customer, operators.token):
+        with pytest.raises(Refused):
+            await call(world, "RevokeWriteKey", caller, token_id=key.token_id)
+        with pytest.raises(Refused):
+            await create(world, caller, replaces=key.token_id)
+    for fields in {"tenant": "a*"}, {"source": "e*"}, {"source": "none"}, {"grace": {}}:
+        with pytest.raises(Refused, match=next(iter(fields))):
+            await create(world, **fields)
+
+
+async def test_a_link_has_no_right_that_its_maker_lacks(world, tmp_path):
+    for maker in (
+        Principal("cannot send", Permissions(BACKEND[:2])),
+        Principal("expires", Permissions(BACKEND), expires=1 << 33),
+        Principal("limited", Permissions(BACKEND), limits=Limits(messages_per_second=5)),
+    ):
+        with pytest.raises(Refused, match="may not"):
+            await make(world, maker, write_keys=True)
+    with pytest.raises(Refused, match="read-only"):
+        await make(world, read_only=True, write_keys=True)
+
+    def declare(*actions):
+        scopes = ", ".join(f'{{action = "{action}"}}' for action in actions)
+        (tmp_path / "tokens").write_text(
+            f'[[token]]\nname = "backend"\nfiles = ["text"]\nscopes = [{scopes}]'
+        )
+        return TokensFile(tmp_path / "tokens")
+
+    (tmp_path / "text").write_text("t" * 40)
+    declared = declare("manage", "resend", "produce")
+    maker = await authenticator(world, declared=declared).by_header([f"Bearer {'t' * 40}"])
+    link = await make(world, maker, write_keys=True)
+    await create(world, await holder(world, link, declared=declared))
+    with pytest.raises(Refused, match="may not"):
+        await create(world, await holder(world, link, declared=declare("manage", "resend")))
+
+
+async def test_a_tenant_has_few_keys_and_its_erasure_ends_them(world):
+    first, *_ = [await create(world) for _ in range(TENANT_WRITE_KEYS_MAX)]
+    with pytest.raises(Refused, match="revoke one"):
+        await create(world, replaces=first.key.token_id)
+    assert not (await sender(world, first)).expires
+    await create(world, replaces=first.key.token_id, grace={})
+    with pytest.raises(Unauthenticated):
+        await sender(world, first)
+
+    foreign = await create(world, tenant="beta")
+    request = EraseRequest(tenant="acme", whole_tenant=True)
+    await finish(world, admin_service(world.node).Erase(request, Context()))
+    assert list(world.node.meta.directory.tokens) == [foreign.key.token_id]
