@@ -220,6 +220,7 @@ def test_a_later_http_field_makes_the_round_trip(field: Field) -> None:
                 **{inner.name: value(inner) for inner in HTTP_FIELDS[field.kind]}
             )
         return {
+            "texts": ("a.b",),
             CHOICE: (field.choices or [""])[-1],
             CHOICES: field.choices,
             COUNT: 3,
