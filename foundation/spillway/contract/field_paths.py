@@ -38,6 +38,12 @@ def split_paths(text: str) -> tuple[str, ...]:
     return tuple(filter(None, items))
 
 
+def stands_for_items(key: str | None) -> bool:
+    """Returns whether a part of a path can mean the items of an array. An index means all of them,
+    since their order may change."""
+    return key is None or key.isdecimal()
+
+
 def path_text(keys: Iterable[str]) -> str:
     """Returns the path of the field that these keys lead to."""
     return ".".join([_SPECIAL.sub(r"\\\g<0>", key) for key in keys])
@@ -51,7 +57,7 @@ def covers(path: Path, field: str) -> bool:
         text = None if wanted is None else path_text([wanted])
         passed = {at + 1 for at in reached if at < len(keys) and text in (None, keys[at])}
         # A star may also stand for the items of an array, which `field` does not show.
-        reached = passed | (reached - {0}) if wanted is None else passed
+        reached = passed | (reached - {0}) if stands_for_items(wanted) else passed
         if not reached:
             return False
     return True

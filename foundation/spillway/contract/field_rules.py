@@ -11,7 +11,7 @@ from typing import Any, Final
 from urllib.parse import unquote_plus
 
 from spillway.contract import exact_json
-from spillway.contract.field_paths import Path, covers, parse_path
+from spillway.contract.field_paths import Path, covers, parse_path, stands_for_items
 from spillway.contract.hidden_message import Hidden
 
 UNREADABLE: Final = "the payload is not a JSON object or array, so its fields cannot be hidden"
@@ -58,6 +58,10 @@ class FieldRules:
             for parent, name in _fields(event, self._dropped):
                 _collect(parent.pop(name, None), values)
             self._hash(event, secret, values, hashes)
+            if _repeats(message_id, values):
+                original_id, message_id = message_id, hashed(secret, message_id)
+                if type(event) is dict and event.get("messageId") == original_id:
+                    event["messageId"] = message_id
             # Even if nothing was found: the original may have a key twice, with the value in the
             # one that was not read.
             payload = exact_json.encode(event)
@@ -66,8 +70,6 @@ class FieldRules:
 
         if key and (self._hides_user or _repeats(key, values)):
             key = hashes.get(key) or hashed(secret, key)
-        if _repeats(message_id, values):
-            message_id = hashed(secret, message_id)
         kept = {name: text for name, text in headers.items() if not _repeats(text, values)}
         return Hidden(payload, key, message_id, kept)
 
@@ -103,15 +105,17 @@ def _find(value: Any, path: Path, depth: int, found: list[tuple[dict[str, Any], 
     wanted, is_last = path[depth], depth + 1 == len(path)
     if type(value) is dict:
         for name in list(value) if wanted is None else [wanted] if wanted in value else []:
-            if is_last:
+            # A path that ends with the items of an array hides the array.
+            if is_last or (
+                type(value[name]) is list and all(map(stands_for_items, path[depth + 1 :]))
+            ):
                 found.append((value, name))
             else:
                 _find(value[name], path, depth + 1, found)
     elif type(value) is list:
-        # People also write products.*.sku, in which the star stands for the items.
-        stands_for_items = wanted is None and not is_last
+        step = int(not is_last and stands_for_items(wanted))
         for item in value:
-            _find(item, path, depth + stands_for_items, found)
+            _find(item, path, depth + step, found)
 
 
 def _collect(value: Any, values: list[str]) -> None:

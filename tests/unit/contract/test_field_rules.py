@@ -20,6 +20,8 @@ def digest(text):
         ("a.b", '{"a":{"b":1,"c":1.10},"b":1e400}', '{"a":{"c":1.10},"b":1e400}'),
         ("a.b", '[{"a":[[{"b":1}],2]}]', '[{"a":[[{}],2]}]'),
         ("a.*.b", '{"a":[{"b":1,"c":2}]}', '{"a":[{"c":2}]}'),
+        ("a.0.b", '{"a":[{"b":1},{"b":2}]}', '{"a":[{},{}]}'),
+        ("a.*", '{"a":["b"]}', "{}"),
         ("*.b", '{"a":{"b":1},"c":{"b":2},"d":3}', '{"a":{},"c":{},"d":3}'),
         (r"a\.b", '{"a.b":1,"a":{"b":2}}', '{"a":{"b":2}}'),
         ("a.b", '{"a":{"b":1},"a":{}}', '{"a":{}}'),
@@ -40,10 +42,12 @@ def test_each_value_is_hashed_once_and_dropping_wins():
 
 def test_key_id_and_headers_repeat_no_hidden_value():
     rules, mail = FieldRules(["traits"], []), "ada@example.com"
-    payload = json.dumps({"traits": {"mails": [mail], "grade": "a"}}).encode()
+    payload = json.dumps(
+        {"messageId": f"1-{mail}", "traits": {"mails": [mail], "grade": "a"}}
+    ).encode()
     hidden = rules.apply(SECRET, payload, mail, f"1-{mail}", {"from": f"<{mail}>", "type": "page"})
     assert (hidden.key, hidden.id) == (digest(mail), digest(f"1-{mail}"))
-    assert hidden.headers == {"type": "page"}
+    assert hidden.headers == {"type": "page"} and b"ada@" not in hidden.payload
     assert rules.apply(SECRET, payload, "ada", "", {}).key == "ada"
     assert FieldRules(["userId"], []).apply(SECRET, b"{}", "ada", "", {}).key == digest("ada")
     assert (rules.hides(path_text(["traits", mail])), rules.hides("traits2")) == ("traits", "")

@@ -83,6 +83,29 @@ def test_an_event_with_too_many_errors_is_not_sent_as_if_it_were_clean():
     assert (checked.violations, checked.action) == ([("", "too_expensive")], "dead_letter")
 
 
+def test_omitting_follows_generated_schemas_and_keeps_the_fields_of_a_call():
+    nullable = {"$id": "/a b", "anyOf": [{"$ref": "#/$defs/order"}, {"type": "null"}]}
+    schema = {"properties": {"properties": nullable}, "additionalProperties": False}
+    schema["$defs"] = {"order": {"properties": {"total": {}}}}
+    checked = check(paid(total=1, x=2) | {"y": 3}, on_violation="omit", events={"Paid": schema})
+    assert json.loads(checked.payload) == paid(total=1)
+
+
+@pytest.mark.parametrize(
+    ("schema", "event", "is_short"),
+    [
+        ({"uniqueItems": True}, [10**30 + n for n in range(100)], False),
+        ({"items": {"not": {"examples": [{"a": 1}] * 6000}}}, [1] * 50, False),
+        ({"pattern": r"^[0-9a-f]{8}-([0-9a-f]{4}-){3}\p{L}{1,5}$"}, "x" * 4000, True),
+        ({"items": {"properties": {str(n): {} for n in range(50)}}}, [{"1": 1}] * 300, True),
+    ],
+    ids=["long integers", "copied schema", "usual pattern", "many fields"],
+)
+def test_the_cost_tells_slow_checks_from_usual_ones(schema, event, is_short):
+    checker = Checker(accepted(events={"Paid": schema}).rule_for("Paid"))
+    assert checker.is_within(json.dumps(event).encode(), 4000) == is_short
+
+
 DOUBLING = {str(n): {"anyOf": [{"$ref": f"#/$defs/{n + 1}"}] * 9} for n in range(8)} | {"8": {}}
 
 
@@ -93,7 +116,7 @@ DOUBLING = {str(n): {"anyOf": [{"$ref": f"#/$defs/{n + 1}"}] * 9} for n in range
         ({"$dynamicRef": "#a"}, "own parts"),
         ({"$schema": "file:///missing/schema.json"}, "schema"),
         ({"items": {"$ref": "#"}}, "itself"),
-        ({"items": {"$id": "a", "$ref": "#/x"}}, "inner"),
+        ({"items": {"$id": "a", "$ref": "#/x", "x": {}}}, "nowhere"),
         ({"$ref": "#/$defs/0", "$defs": DOUBLING}, "too large"),
         ({"$ref": "#/x"}, "nowhere"),
         ({"pattern": "(?!a)"}, "lookaround"),

@@ -14,7 +14,7 @@ from spillway.contract.hidden_message import Hidden
 from spillway.contract.plans.checker import TOO_EXPENSIVE, VALID, concealed, unchecked
 from spillway.contract.plans.plan import DEAD_LETTER, HOLD
 from spillway.contract.plans.results import Checked
-from spillway.contract.trial import TEST_HEADER
+from spillway.contract.trial import TEST_HEADER, TEST_KEY_PREFIX
 from spillway.dispatcher.http.plans import PlanSteps
 from spillway.dispatcher.http.tenant_senders import TenantSender
 from spillway.dispatcher.mapping.cleaning_steps import rule_of
@@ -70,7 +70,7 @@ class Cleaner:
             step = self._plan.by_name.get(name, self._plan.unplanned)
             result = await runner.evaluate(self._subject, step, payload, _NO_VARIABLES)
             # A test event tries the connection, and is in nobody's plan.
-            if result is not VALID and TEST_HEADER not in message.headers:
+            if result is not VALID and not _is_test(run, message):
                 if (outcome := self._judge(run, message, name, step, result)) is not None:
                     return outcome
                 if isinstance(result, Checked) and result.payload is not None:
@@ -113,6 +113,10 @@ class Cleaner:
         self._shared.note_violations(run, message, name, checked)
         action = _STOPPING.get(checked.action)
         return None if action is None else Outcome(action, reason=checked.reason)
+
+
+def _is_test(run: Run, message: Message) -> bool:
+    return run.key.startswith(TEST_KEY_PREFIX) and TEST_HEADER in message.headers
 
 
 def _parked(failure: Failed) -> Outcome:

@@ -5,6 +5,7 @@ A violation names a field and a rule, and never quotes a value.
 
 from __future__ import annotations
 
+import re
 from codecs import BOM_UTF8
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -19,8 +20,8 @@ from spillway.contract.field_paths import path_text
 from spillway.contract.field_rules import FieldRules
 from spillway.contract.plans.plan import ACTIONS, ALLOW, DEAD_LETTER, OMIT, Plan, Rule
 from spillway.contract.plans.results import Checked, Violation
-from spillway.contract.plans.schema_cost import PATTERN_BYTES_MAX, Cost, cost_of
-from spillway.contract.plans.segment import faults_of
+from spillway.contract.plans.schema_cost import PATTERN_BYTES_MAX, Cost, cost_of, target_of
+from spillway.contract.plans.segment import CALL_FIELDS, faults_of
 from spillway.contract.text import cut, printable
 
 # The rules that are no keyword of JSON Schema.
@@ -33,14 +34,17 @@ SCHEMA_BYTES_MAX: Final = 64 << 10
 PLAN_SIZE_MAX: Final = 100_000  # the sum of `Cost.size`
 VIOLATIONS_MAX: Final = 20  # that are listed for one event
 FIELD_BYTES_MAX: Final = 200
-# Each of these keeps an event under a second: one for validating it, one for listing its errors.
+# Each of these keeps an event within seconds: one for validating it, one for listing its errors.
 VALIDATING_STEPS_MAX: Final = 5_000_000
-LISTING_STEPS_MAX: Final = 100_000
+LISTING_STEPS_MAX: Final = 300_000
 _PATTERN_CACHE_BYTES: Final = 64 << 10
 # With one of these, `properties` may not list all fields that a schema allows.
 _OPENING: Final = frozenset(
     ("additionalProperties", "unevaluatedProperties", "allOf", "anyOf", "oneOf", "if", "$ref")
 )
+# The validator compares integers beyond 64 bits slowly, and each with all others in `uniqueItems`.
+_LONG_INTEGER: Final = re.compile(rb"[:,\[]\s*-?\d{19}")
+_COMPARISON_STEPS: Final = 8
 _decode: Final = msgspec.json.Decoder().decode
 
 Location = Sequence[str | int]
@@ -52,7 +56,7 @@ VALID: Final = Checked()
 def unchecked(rule: Rule, why: str) -> Checked:
     """Returns the result for an event that cannot be checked. Its unplanned fields are not known,
     so it must not go out as if they had been omitted."""
-    action = DEAD_LETTER if rule.on_violation == OMIT else rule.on_violation
+    action = DEAD_LETTER if rule.on_violation == OMIT and rule.schema else rule.on_violation
     return Checked([Violation("", why)], _stricter(action, rule.on_unplanned))
 
 
@@ -75,12 +79,14 @@ class Checker:
     def __init__(self, rule: Rule) -> None:
         """Raises ValueError for a schema that `check_schemas` refuses."""
         self._rule = rule
-        self.cost = cost_of(self._schema()) if rule.schema else Cost()
+        self.cost = self._schema()[1] if rule.schema else Cost()
         self._validator: Any = None
 
     def is_within(self, payload: bytes, steps: int) -> bool:
         """Returns whether checking a payload takes at most so many steps."""
         size = len(payload)
+        if self.cost.comparisons and (long_integers := len(_LONG_INTEGER.findall(payload))):
+            steps -= _COMPARISON_STEPS * self.cost.comparisons * long_integers**2
         # The first bound saves counting.
         return (
             self.cost.steps(size, size // 2) <= steps
@@ -122,7 +128,7 @@ class Checker:
 
             try:
                 self._validator = jsonschema_rs.validator_for(
-                    self._schema(),
+                    self._schema()[0],
                     offline=True,  # otherwise a reference could read a URL or a file
                     validate_formats=True,
                     formats={"regex": lambda _: True},  # compiling an event's text has no bound
@@ -142,18 +148,19 @@ class Checker:
                 raise ValueError("has an unknown $schema or $ref; use draft 7 or 2020-12") from None
         return self._validator
 
-    def _schema(self) -> Any:
+    def _schema(self) -> tuple[Any, Cost]:
         schema = _decode(self._rule.schema)
         if not isinstance(schema, dict | bool):
             raise ValueError('must be a JSON Schema, such as {"required": ["userId"]}')
+        cost = cost_of(schema)  # first, because it refuses references that go in a circle
         if self._rule.on_violation == OMIT:
             # As in Segment, a property or trait is unplanned unless the plan lists it.
             for name in ("properties", "traits"):
                 with suppress(LookupError, TypeError):
-                    part: Any = reduce(getitem, ("properties", name), schema)
+                    part = _followed(_followed(schema, schema)["properties"][name], schema)
                     if "properties" in part and _OPENING.isdisjoint(part):
                         part["additionalProperties"] = False
-        return schema
+        return schema, cost
 
     def _errors(self, event: Any, payload: bytes) -> list[tuple[Location, str]] | None:
         """Returns the location and the rule of each error, or None if that may take too long."""
@@ -192,6 +199,18 @@ def check_schemas(plan: Plan) -> Iterator[None]:
         yield
 
 
+def _followed(schema: Any, root: Any) -> Any:
+    """Returns the schema behind references and behind "or null", which generators write."""
+    while "properties" not in schema:
+        if "$ref" in schema:
+            schema = target_of(schema["$ref"], root)
+        elif len(choices := [one for one in schema["anyOf"] if one != {"type": "null"}]) == 1:
+            schema = choices[0]
+        else:
+            break
+    return schema
+
+
 def _stricter(action: str, on_unplanned: str) -> str:
     return action if on_unplanned == ALLOW else max(action, on_unplanned, key=ACTIONS.index)
 
@@ -200,6 +219,15 @@ def _located(error: Any) -> list[tuple[Location, str]]:
     kind, location = error.kind, error.instance_path
     if kind.name in ("additionalProperties", "unevaluatedProperties"):
         return [([*location, key], UNPLANNED_FIELD) for key in kind.unexpected]
+    if kind.name in ("anyOf", "oneOf"):
+        # If only one choice has the value's type, its errors say more.
+        fitting = [
+            errors
+            for errors in kind.context
+            if not any(one.kind.name == "type" and one.instance_path == location for one in errors)
+        ]
+        if len(fitting) == 1:
+            return [found for one in fitting[0] for found in _located(one)]
     if kind.name == "required":
         return [([*location, kind.property], kind.name)]
     if kind.name == "falseSchema":
@@ -216,6 +244,8 @@ def _field_at(location: Location) -> str:
 def _without(locations: list[Location], payload: bytes) -> bytes:
     event = exact_json.decode(payload)
     for location in locations:
+        if len(location) == 1 and location[0] in CALL_FIELDS:
+            continue  # without it, a call could not be recognized or deduplicated
         with suppress(KeyError):  # it was inside a field that is omitted, too
             del reduce(getitem, location[:-1], event)[location[-1]]
     return exact_json.encode(event)

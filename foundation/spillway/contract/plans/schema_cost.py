@@ -8,7 +8,6 @@ A *step* is one check of one value. It takes about 6 µs if it fails, and far le
 
 from __future__ import annotations
 
-import math
 import re
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
@@ -23,29 +22,29 @@ _PATTERN_SIZE: Final = 100  # of even the simplest pattern
 
 # Keywords whose value is a schema or a list of schemas, and those with an object of schemas.
 _SINGLE: Final = ("allOf", "anyOf", "oneOf", "not", "if", "then", "else", "prefixItems")
-_BY_NAME: Final = ("properties", "patternProperties", "dependentSchemas", "dependencies")
+_BY_NAME: Final = ("patternProperties", "dependentSchemas", "dependencies")
 # These apply to each item or field of a value.
 _UNEVALUATED: Final = ("unevaluatedItems", "unevaluatedProperties")
 _REPEATED: Final = (
     *("items", "additionalItems", "contains", "propertyNames"),
     *("additionalProperties", "patternProperties", *_UNEVALUATED),
 )
-_REPETITION: Final = re.compile(r"\{\s*(?:\d*\s*,\s*)?(\d+)\s*,?\s*\}")
+# An escape, a class, a counted repetition with its highest count, or any other character.
+_TOKEN: Final = re.compile(
+    r"\\[pPxu]\{[^}]*\}|\\.|\[(?:\\.|[^\]\\])*\]|\{\s*(?:\d*\s*,\s*)?(\d+)\s*,?\s*\}|.", re.DOTALL
+)
 _FLAGS: Final = re.compile(r"\(\?[a-z-]", re.IGNORECASE)
 
 
 class Cost(NamedTuple):
     """Says how much work a schema can be."""
 
+    size: int = 0  # a measure of the time to compile it, and of its memory
     once: int = 0  # steps for an event
-    repeated: int = 0  # steps that may be taken for each value in an event
-    patterns: int = 0
+    widest: int = 0  # the most of those steps that concern one value
+    repeated: int = 0  # further steps that may be taken for each value in an event
     states: int = 0  # of all patterns; each may be visited for each byte of a text
-
-    @property
-    def size(self) -> int:
-        """A measure of the time to compile it, and of its memory."""
-        return self.once + self.repeated + self.patterns * _PATTERN_SIZE + self.states // 10
+    comparisons: int = 0  # of one value with numbers of the schema, or with all its neighbours
 
     def steps(self, payload_bytes: int, values: int) -> int:
         """Returns the most steps for an event. An error copies its value, so bytes count, too."""
@@ -54,8 +53,47 @@ class Cost(NamedTuple):
 
 
 def cost_of(schema: Any) -> Cost:
-    """Raises ValueError if a schema is too large, or has a reference that is not allowed."""
+    """Raises ValueError if a schema is too large, or has a reference that is not allowed.
+
+    It removes the schema's ids, which could lead the validator's references elsewhere than those
+    that were counted. Exports from Segment have many, and also empty lists that draft 4 refuses.
+    """
     return _Counter(schema).count(schema, 1)
+
+
+def target_of(reference: Any, root: Any) -> Any:
+    """Returns the part of a schema that a `$ref` names. Raises ValueError."""
+    if not isinstance(reference, str) or reference.partition("/")[0] != "#":
+        raise ValueError(
+            'can only refer to its own parts, as in "$ref": "#/$defs/product"; copy the other '
+            "schema into $defs"
+        )
+    found = root
+    for part in unquote(reference).split("/")[1:]:
+        key = part.replace("~1", "/").replace("~0", "~")
+        try:
+            found = found[int(key) if isinstance(found, list) else key]
+        except (LookupError, TypeError, ValueError):
+            raise ValueError(f"$ref {reference[:100]!r} leads nowhere; define it") from None
+        if isinstance(found, dict):
+            _tidy(found)
+    return found
+
+
+def _tidy(schema: dict[str, Any]) -> None:
+    for name in ("$id", "id"):
+        if isinstance(schema.get(name), str):
+            del schema[name]
+    if schema.get("required") == []:
+        del schema["required"]
+
+
+def _plain(steps: int) -> Cost:
+    return Cost(steps, steps, steps)
+
+
+def _sum(*parts: Cost) -> Cost:
+    return Cost(*map(sum, zip(*parts, strict=True)))
 
 
 class _Counter:
@@ -73,14 +111,14 @@ class _Counter:
         if isinstance(schema, list):
             parts = [self.count(one, depth + 1) for one in schema]
         elif isinstance(schema, dict):
-            self._check_base(schema)
-            parts = [self._keyword(name, value, depth + 1) for name, value in schema.items()]
+            _tidy(schema)
+            parts = [self._keyword(name, value, depth + 1) for name, value in list(schema.items())]
             # To learn what is unevaluated, the validator goes through the other keywords again.
             if any(name in schema for name in _UNEVALUATED):
                 parts *= 3
         else:
-            return Cost(1)
-        total = Cost(*map(sum, zip(Cost(1), *parts, strict=True)))
+            return _plain(1)
+        total = _sum(_plain(1), *parts)
         if max(total.size, self._visits) > SIZE_MAX:
             raise ValueError(
                 f"is too large: with each $ref expanded, it has more than {SIZE_MAX:,} checks, "
@@ -90,18 +128,22 @@ class _Counter:
 
     def _keyword(self, name: str, value: Any, depth: int) -> Cost:
         if name in ("$ref", "$dynamicRef", "$recursiveRef"):
-            return self.count(self._target(value if name == "$ref" else None), depth)
+            return self.count(target_of(value if name == "$ref" else None, self._root), depth)
         if name == "pattern" and isinstance(value, str):
-            return Cost(patterns=1, states=_states_of(value))
-        if name == "required" and isinstance(value, list):
-            return Cost(len(value))
+            return _cost_of_pattern(value)
+        if name in ("required", "dependentRequired"):
+            return _plain((text := repr(value)).count(",") + 1 + len(text) // 100)
         if name in ("enum", "const"):
-            return Cost(len(repr(value)) // 200)
-        if name == "dependentRequired":
-            return Cost(repr(value).count(",") + 1)
-        if name in ("uniqueItems", "multipleOf"):  # may compare many values, or long numbers
-            return Cost(repeated=1)
+            members = value if isinstance(value, list) else [value]
+            others = [one for one in members if not isinstance(one, str | bool | None)]
+            numbers = repr(others).count(",") + bool(others)
+            return _plain(len(repr(value)) // 200 + numbers // 4)._replace(comparisons=numbers)
+        if name in ("uniqueItems", "multipleOf"):
+            return Cost(size=1, repeated=1, comparisons=1)
 
+        if name == "properties" and isinstance(value, dict):
+            parts = [self.count(one, depth) for one in value.values()]
+            return _sum(*parts)._replace(widest=max((one.widest for one in parts), default=0))
         if name in _BY_NAME and isinstance(value, dict):
             patterns = [{"pattern": key} for key in value] if name == "patternProperties" else []
             cost = self.count([*value.values(), *patterns], depth - 1)
@@ -109,46 +151,34 @@ class _Counter:
             cost = self.count(value, depth)
         else:
             return Cost()
-        return (
-            cost._replace(once=0, repeated=cost.once + cost.repeated) if name in _REPEATED else cost
-        )
-
-    def _target(self, reference: Any) -> Any:
-        if not isinstance(reference, str) or reference.partition("/")[0] != "#":
-            raise ValueError(
-                'can only refer to its own parts, as in "$ref": "#/$defs/product"; copy the other '
-                "schema into $defs"
-            )
-        found = self._root
-        for part in unquote(reference).split("/")[1:]:
-            key = part.replace("~1", "/").replace("~0", "~")
-            try:
-                found = found[int(key) if isinstance(found, list) else key]
-            except (LookupError, TypeError, ValueError):
-                raise ValueError(f"$ref {reference[:100]!r} leads nowhere; define it") from None
-            if isinstance(found, dict):
-                self._check_base(found)
-        return found
-
-    def _check_base(self, schema: dict[str, Any]) -> None:
-        """An inner id would change what the references below it mean. Exports from Segment have
-        many such ids, but no references."""
-        has_id = isinstance(schema.get("$id"), str) or isinstance(schema.get("id"), str)
-        if has_id and schema is not self._root and "'$ref'" in repr(schema):
-            raise ValueError("has a $ref below an inner $id; remove that id")
+        if name == "not":  # its error has a copy of the schema
+            return _sum(cost, _plain(len(repr(value)) // 20))
+        if name in _REPEATED:
+            return cost._replace(once=0, widest=0, repeated=cost.widest + cost.repeated)
+        return cost
 
 
-def _states_of(pattern: str) -> int:
-    """Estimates the size of a pattern's automaton."""
+def _cost_of_pattern(pattern: str) -> Cost:
     if len(pattern) > PATTERN_LENGTH_MAX:
         raise ValueError(f"has a pattern of more than {PATTERN_LENGTH_MAX} characters; shorten it")
     unicode_classes = pattern.lower().count("\\p")
     # Compiling one wide class without regard to case takes 20 ms.
     if _FLAGS.search(pattern) and ("[" in pattern or unicode_classes):
         raise ValueError("has a pattern with both flags and classes; write [a-zA-Z] without (?i)")
-    counts = [int(count) + 1 for count in _REPETITION.findall(pattern)]
-    plain = len(pattern) + 1000 * unicode_classes
-    may_nest = unicode_classes or re.search(r"[)}*+?]\s*\{", pattern)
-    return min(
-        _PATTERN_STATES_MAX, plain * math.prod(counts) if may_nest else plain + 4 * sum(counts)
-    )
+
+    # For each open group, the states of its parts so far.
+    groups: list[list[int]] = [[1]]
+    for token in _TOKEN.finditer(pattern):
+        if token[1]:
+            groups[-1][-1] *= max(1, int(token[1]))
+        elif token[0] == "(":
+            groups.append([1])
+        elif token[0] == ")" and len(groups) > 1:
+            inner = sum(groups.pop())
+            groups[-1].append(inner)
+        elif token[0] not in "*+?":
+            groups[-1].append(1)
+    states = min(_PATTERN_STATES_MAX, sum(map(sum, groups)))
+    # A class such as \p{L} has about a thousand states, but only one of them is active.
+    stored = min(_PATTERN_STATES_MAX, states * (1000 if unicode_classes else 4))
+    return Cost(size=_PATTERN_SIZE + stored // 10, states=states)

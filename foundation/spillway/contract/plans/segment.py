@@ -5,6 +5,16 @@ from __future__ import annotations
 from typing import Any, Final
 
 CALL_TYPES: Final = ("track", "identify", "page", "screen", "group", "alias")
+# The fields that say which call this is, and whose.
+CALL_FIELDS: Final = (
+    "type",
+    "event",
+    "messageId",
+    "userId",
+    "anonymousId",
+    "groupId",
+    "previousId",
+)
 _REQUIRED: Final = {"track": ("event",), "group": ("groupId",), "alias": ("previousId", "userId")}
 _OBJECTS: Final = ("properties", "traits", "context")
 

@@ -5,7 +5,7 @@ import json
 import pytest
 from spillway.client import Batch, HttpMapping, TrackingPlan, Unavailable
 from spillway.contract.field_rules import hashed, tenant_secret
-from spillway.contract.trial import TEST_HEADER
+from spillway.contract.trial import TEST_HEADER, TEST_KEY_PREFIX
 from spillway.dispatcher.http.plans import Plans
 
 from tests.unit.dispatcher.http import test_mapped
@@ -88,8 +88,11 @@ async def test_nothing_is_sent_without_the_plan(api, form):
 
 
 async def test_a_test_event_passes_any_plan(api):
-    await api.deliver([paid("one")], own=with_plan(api, "hold"), headers={TEST_HEADER: "true"})
-    assert received(api) == [paid("one")]
+    for prefix in ("k", TEST_KEY_PREFIX):
+        await api.deliver(
+            [paid(prefix)], own=with_plan(api, "hold"), headers={TEST_HEADER: "true"}, prefix=prefix
+        )
+    assert received(api) == [paid(TEST_KEY_PREFIX)]
 
 
 async def test_a_violation_names_no_key_inside_a_hidden_field(api):

@@ -45,13 +45,16 @@ class Api:
         )
 
     async def deliver(
-        self, *queues, own=None, gap=None, headers=None, path="/v1?fixed=1", **fields
+        self, *queues, own=None, gap=None, headers=None, prefix="k", path="/v1?fixed=1", **fields
     ):
         """Delivers one lease of each queue. Returns the settlements without their tenant."""
         broker = self.broker = FakeBroker()
         for key, payloads in enumerate(queues):
             broker.put(
-                "d", *(json.dumps(one).encode() for one in payloads), key=f"k{key}", headers=headers
+                "d",
+                *(json.dumps(one).encode() for one in payloads),
+                key=f"{prefix}{key}",
+                headers=headers,
             )
         runs = [broker._lease(queue, 1000, 300.0) for queue in list(broker.queues.values())]
         runs[0].endpoint, runs[0].gap = guarded(pb.Endpoint(**own or {})), gap
