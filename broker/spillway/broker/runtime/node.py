@@ -18,6 +18,7 @@ from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.runtime.base.admission import Admission
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.disk import Disk
+from spillway.broker.runtime.base.field_rules import hides_fields
 from spillway.broker.runtime.base.idle_timer import IdleTimer
 from spillway.broker.runtime.base.load import Load
 from spillway.broker.runtime.base.mapping_checks import MappingChecks
@@ -140,6 +141,7 @@ class Node:
             tenancy=meta.tenancy,
             feature=meta.feature,
             colocation=meta.directory.colocation,
+            hides_fields=lambda name, endpoint: hides_fields(self.meta.get(name), endpoint),
             is_warehouse=lambda name: bool(warehouse_of(self.meta.get(name))),
             has_only_events=meta.directory.has_only_events,
             revision_of=meta.revision_of,

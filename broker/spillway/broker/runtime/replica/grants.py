@@ -15,6 +15,7 @@ from spillway.broker.core.queue_names import QueueName
 from spillway.broker.core.scheduler import Pick
 from spillway.broker.core.shard import Effects, Shard
 from spillway.broker.core.urgency import NONE, NOW, Urgency
+from spillway.broker.runtime.base.field_rules import RULES_IGNORED
 from spillway.broker.runtime.base.lease_buffers import LeaseBuffer
 from spillway.broker.runtime.base.lease_frames import extend_run, run_parts
 from spillway.broker.runtime.base.plan_leases import PLAN_GUARD, PLAN_IGNORED
@@ -102,8 +103,8 @@ class PendingGrants(EntrySource):
                 # Without this, the lease would not expire, and the scheduler would never hear of
                 # its end.
                 self._leases.granted(queue, pick)
-                if pick.endpoint and self._would_ignore_plan(pick, queue):
-                    self._withhold(pick, queue)
+                if reason := self._would_ignore(pick, queue):
+                    self._withhold(pick, queue, reason)
                 # The lease is committed, so without a release its queue would be blocked until it
                 # expires.
                 elif not self.deliver(pick, queue):
@@ -117,20 +118,25 @@ class PendingGrants(EntrySource):
             if remaining is not None and not remaining.token:
                 self._scheduler.add(pick.queue)
 
-    def _would_ignore_plan(self, pick: Pick, queue: Queue) -> bool:
-        """Returns whether a consumer would not learn of its tenant's tracking plan. Dispatchers
-        before 0.4 are such, and look like any other consumer. The loader asks for plans itself."""
+    def _would_ignore(self, pick: Pick, queue: Queue) -> str:
+        """Returns a reason if a consumer would not learn of a tracking plan or of field rules.
+        Dispatchers before 0.4 are such, and look like any other consumer. The loader reads both
+        itself."""
         sink = pick.consumer.sink
-        return (
-            isinstance(sink, LeaseBuffer)
-            and not sink.endpoints
-            and pick.endpoint.endswith(PLAN_GUARD)
-            and not self._context.is_warehouse(queue.counters.name.decode())
-        )
+        if not isinstance(sink, LeaseBuffer) or sink.endpoints:
+            return ""
+        destination = queue.counters.name.decode()
+        if pick.endpoint.endswith(PLAN_GUARD):
+            reason = PLAN_IGNORED
+        elif self._context.hides_fields(destination, pick.endpoint):
+            reason = RULES_IGNORED
+        else:
+            return ""
+        return "" if self._context.is_warehouse(destination) else reason
 
-    def _withhold(self, pick: Pick, queue: Queue) -> None:
+    def _withhold(self, pick: Pick, queue: Queue, reason: str) -> None:
         """Parks a lease's tenant, and lets the consumer use its credit for other tenants."""
-        self._settlements.release(queue.token, PLAN_IGNORED)
+        self._settlements.release(queue.token, reason)
         self._scheduler.credit(pick.consumer, pick.credit, pick.bytes)
         if isinstance(pick.bundle, Bundle):
             pick.bundle.count_one()
