@@ -18,8 +18,8 @@ from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.runtime.base.admission import Admission
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.disk import Disk
-from spillway.broker.runtime.base.field_rules import hides_fields
 from spillway.broker.runtime.base.idle_timer import IdleTimer
+from spillway.broker.runtime.base.ignored_rules import hides_fields
 from spillway.broker.runtime.base.load import Load
 from spillway.broker.runtime.base.mapping_checks import MappingChecks
 from spillway.broker.runtime.base.meta_group import MetaRuntime

@@ -1,29 +1,39 @@
-"""Recognizes stored settings that drop or hash fields, so that `replica.grants` can keep their
-leases from consumers that would ignore them."""
+"""Completes the endpoint in a tenant's leases, so that no dispatcher misses a field rule."""
 
 from __future__ import annotations
 
-from functools import lru_cache
-
-from spillway.broker.core.policy import Destination
-from spillway.v1.admin_service_pb2 import HttpTarget
+from msgspec.structs import replace
+from spillway.broker.core.directory import Destination
+from spillway.broker.core.tenant_settings import TenantSettings
+from spillway.contract.http.fields import RULE_LISTS
+from spillway.contract.http.guard import add_guard, guard_of, guard_reference, needs
+from spillway.contract.http.inheritance import under_owner
 from spillway.v1.http_pb2 import Endpoint
 
-RULES_IGNORED = (
-    "fields must be dropped or hashed, which this consumer cannot do; deliver with a dispatcher of "
-    "0.7.0 or newer"
-)
+_ENTRY = guard_of(RULE_LISTS[0])
+_GUARD = Endpoint(secrets={_ENTRY: guard_reference(["field_rules"])}).SerializeToString()
 
 
-def hides_fields(destination: Destination | None, endpoint: bytes) -> bool:
-    """Returns whether a destination or a tenant's serialized endpoint has field rules."""
-    if destination is None or destination.http is None:
-        return False
-    own = Endpoint.FromString(endpoint)
-    return bool(own.drop_fields or own.hash_fields) or _has_rules(destination.http.delivery)
+def is_guarded(destination: Destination) -> bool:
+    """Returns whether a destination has the guard of the feature level that brought field rules."""
+    return destination.http is not None and _ENTRY.encode() in destination.http.delivery
 
 
-@lru_cache(maxsize=256)
-def _has_rules(delivery: bytes) -> bool:
-    target = HttpTarget.FromString(delivery)
-    return bool(target.drop_fields or target.hash_fields)
+def with_guard(settings: TenantSettings) -> TenantSettings:
+    """Repeats that guard in a tenant's endpoint.
+
+    The guard is one of the destination's `secrets`, which an older dispatcher does not read for a
+    URL that gets no credentials. It would send whole events there.
+    """
+    # Concatenating encoded messages merges them.
+    return replace(settings, endpoint=_GUARD + settings.endpoint)
+
+
+def with_rules_of(owner: TenantSettings, settings: TenantSettings) -> TenantSettings:
+    """Returns the settings of an additional endpoint with the field rules that it inherits."""
+    tenant = Endpoint.FromString(owner.endpoint)
+    if not (tenant.drop_fields or tenant.hash_fields or tenant.hash_key):
+        return settings
+    endpoint = under_owner(Endpoint.FromString(settings.endpoint), tenant)
+    add_guard(endpoint, needs(endpoint))
+    return replace(settings, endpoint=endpoint.SerializeToString(deterministic=True))

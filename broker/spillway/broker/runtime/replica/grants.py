@@ -15,7 +15,7 @@ from spillway.broker.core.queue_names import QueueName
 from spillway.broker.core.scheduler import Pick
 from spillway.broker.core.shard import Effects, Shard
 from spillway.broker.core.urgency import NONE, NOW, Urgency
-from spillway.broker.runtime.base.field_rules import RULES_IGNORED
+from spillway.broker.runtime.base.ignored_rules import RULES_IGNORED
 from spillway.broker.runtime.base.lease_buffers import LeaseBuffer
 from spillway.broker.runtime.base.lease_frames import extend_run, run_parts
 from spillway.broker.runtime.base.plan_leases import PLAN_GUARD, PLAN_IGNORED
