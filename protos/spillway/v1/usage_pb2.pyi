@@ -52,7 +52,7 @@ class GetUsageRequest(_message.Message):
 
     @_builtins.property
     def end_time(self) -> _timestamp_pb2.Timestamp:
-        """Selects only hours that begin before this time. By default, the present hour is the last."""
+        """Selects only hours that begin before this time."""
 
     def __init__(
         self,

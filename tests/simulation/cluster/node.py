@@ -17,7 +17,7 @@ from unittest.mock import patch
 from spillway.broker.config import NodeConfig
 from spillway.broker.core.admission import accounts, controller
 from spillway.broker.core.features import LEVEL_MIN, PROCESSES
-from spillway.broker.core.shard import counts, erasure_changes
+from spillway.broker.core.shard import counts, erasure_changes, metering
 from spillway.broker.core.shard import queues as queues_module
 from spillway.broker.runtime.base import disk, rounds
 from spillway.broker.runtime.jobs import expansion_job, id_indexes, upkeep
@@ -29,6 +29,7 @@ from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.replica import id_index
 from spillway.broker.runtime.replica import shard as shard_module
 from spillway.broker.runtime.replica.shard import Replica
+from spillway.broker.services.admin import usage
 from spillway.broker.services.auth.freshness_check import FreshnessCheck
 from spillway.broker.services.peer.erasure import ErasureService
 from spillway.broker.services.peer.moves import MoveService
@@ -74,6 +75,7 @@ if TYPE_CHECKING:
     from tests.simulation.cluster.world import World
 
 START_MS = 1_700_000_000_000
+WITH_HOURS = (counts, metering, usage)
 FREE_BYTES = 1 << 40
 HANG_SECONDS_MAX = 10_000.0
 # Until keepalives end the connections of nodes, and of clients, to a node that hangs.
@@ -723,7 +725,10 @@ def underneath(world: World) -> Iterator[None]:
         stack.enter_context(patch.object(pacing, "TURN_BYTES", options.turn_bytes))
         stack.enter_context(patch.object(rounds, "FULL_RATE", 1.0))
         stack.enter_context(patch.object(produce, "BATCH_BYTES_MAX", options.piece_bytes))
-        stack.enter_context(patch.object(counts, "HOUR_MS", 500))  # so that hours and days pass
+        for module in WITH_HOURS:  # so that hours and days pass
+            stack.enter_context(patch.object(module, "HOUR_MS", 500))
+        # With such hours, no shard would ever rest. test_usage.py measures storage in real ones.
+        stack.enter_context(patch.object(upkeep, "STORAGE_CHECK_MS", 1 << 62))
         stack.enter_context(patch.object(queues_module, "CACHE_BYTES_MAX", options.cache_bytes))
         stack.enter_context(patch.object(shard_module, "UNSAVED_BYTES_MAX", options.unsaved_bytes))
         stack.enter_context(patch.object(shard_module, "LOG_BYTES_MAX", options.unsaved_bytes * 2))

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 
 from spillway.broker.core.shard.counts import HOUR_MS
+from spillway.broker.runtime.jobs import upkeep
 from spillway.broker.runtime.replica import usage_notes
 from spillway.v1.simple_service_pb2 import SendRequest
 from spillway.v1.simple_service_pb2_grpc import SimpleServiceStub
 from spillway.v1.usage_pb2 import GetUsageRequest
 
+from tests.simulation.cluster.node import WITH_HOURS
 from tests.simulation.cluster.test_freshness import Scene
 
 TENANTS = [f"t{number:02}" for number in range(30)]
@@ -19,6 +21,13 @@ def test_the_next_leader_completes_a_measurement(monkeypatch):
     monkeypatch.setattr(usage_notes, "SUBJECTS_PER_ENTRY", 1)
 
     async def script(scene):
+        with monkeypatch.context() as real_time:
+            real_time.setattr(upkeep, "STORAGE_CHECK_MS", 60_000)
+            for module in WITH_HOURS:
+                real_time.setattr(module, "HOUR_MS", HOUR_MS)
+            await fail_over(scene)
+
+    async def fail_over(scene):
         def skip(ms):
             for node in scene.nodes.values():
                 node.skew_ms += ms

@@ -12,10 +12,12 @@ from spillway.broker.core.entry import VERSION_OF_DROPS, Entry
 from spillway.broker.core.erasure import DROPPED
 from spillway.broker.core.outbox import decode_outbox_record
 from spillway.broker.core.queue_names import OUTBOX
+from spillway.broker.core.shard import counts
 from spillway.v1.usage_pb2 import GetUsageRequest
 
 from tests.properties.naive_shard import Outcome
 from tests.simulation.cluster.clients import Operator
+from tests.simulation.cluster.node import START_MS
 from tests.simulation.cluster.violation import Violation
 
 if TYPE_CHECKING:
@@ -40,6 +42,7 @@ def accepted_in(entry: Entry, out: Outcome) -> Bill:
                 sequences[position] not in out.duplicates
                 and not name.startswith((DROPPED, NOTIFICATIONS))
                 and b"spillway-replay" not in body
+                and (body or not name.endswith(b"\0spillway-sync"))
             ):
                 bill[_tenant_of(name), "events"] += 1
                 bill[_tenant_of(name), "event_bytes"] += len(body)
@@ -82,6 +85,9 @@ class Accountant(Operator):
         request = GetUsageRequest(
             hourly=self.rnd.random() < 0.5, page_size=self.rnd.choice((2, 1000))
         )
+        # Simulated hours are short, so the default period may not cover the run.
+        now_ms = START_MS + int(self.world.loop.now * 1000)
+        request.start_time.FromMilliseconds(now_ms - counts.KEPT_HOURS * counts.HOUR_MS)
         bill = Bill()
         while True:
             page = await self._call("GetUsage", request)

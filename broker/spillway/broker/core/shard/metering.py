@@ -41,7 +41,7 @@ class Metering(StoredPart):
 
     def load(self, view: View) -> None:
         self._table.load(view)
-        self.tally.hour = -1
+        self.tally.start_ms = self.tally.end_ms = 0
         self.tally.accepted.clear()
         self.tally.delivered.clear()
         self._saved_progress = view.get(rows.USAGE_SAMPLED) or b""
@@ -64,10 +64,11 @@ class Metering(StoredPart):
         """Removes nothing. An erased tenant's usage stays until it expires, as its other counts
         do."""
 
-    def begin_hour(self, hour: int) -> None:
+    def begin_hour(self, now_ms: int) -> None:
         """Makes the tally count for another hour."""
         self.table()
-        self.tally.hour = hour
+        hour = now_ms // HOUR_MS
+        self.tally.start_ms, self.tally.end_ms = hour * HOUR_MS, (hour + 1) * HOUR_MS
         # Measuring begins with the next hour. It also begins anew after a clock was far ahead, or
         # it would rest until that time. A small step back must not repeat a measurement.
         if not self.sampled_hour or hour < self.sampled_hour - 1:
@@ -81,7 +82,7 @@ class Metering(StoredPart):
         self._add(STORED_BYTES, sizes, sample.time_ms)
         self.sampled_hour, self.sampled_to = sample.time_ms // HOUR_MS, sample.last
         # A restarted replica calls this with its next entry, which must then change nothing.
-        self.begin_hour(self.tally.hour)
+        self.begin_hour(self.tally.start_ms)
 
     def table(self) -> Counts:
         """Moves the tally into the table, and returns that. Read it before the next entry."""
@@ -94,7 +95,7 @@ class Metering(StoredPart):
         self.tally.accepted.clear()
         self.tally.delivered.clear()
         for kind, counts in ((EVENTS, events), (EVENT_BYTES, sizes), (DELIVERIES, deliveries)):
-            self._add(kind, counts, self.tally.hour * HOUR_MS)
+            self._add(kind, counts, self.tally.start_ms)
         return self._table
 
     def _add(self, kind: int, counts: dict[Subject, int], time_ms: int) -> None:

@@ -36,7 +36,7 @@ from spillway.broker.core.queue_names import (
 )
 from spillway.broker.core.shard.accounts import ROWS_BYTES
 from spillway.broker.core.shard.attempts import Attempts
-from spillway.broker.core.shard.counts import HOUR_MS, Counts
+from spillway.broker.core.shard.counts import Counts
 from spillway.broker.core.shard.dead_letters import DeadLetters
 from spillway.broker.core.shard.dedup import DedupIds
 from spillway.broker.core.shard.deliveries.log import DeliveryLog
@@ -330,8 +330,8 @@ class Shard:
             # A new leader that does not know the feature level yet reads this, so that it does not
             # go back to an older version of entries.
             self.version = max(self.version, entry.version)
-            if wall_ms // HOUR_MS != self._tally.hour:
-                self.metering.begin_hour(wall_ms // HOUR_MS)
+            if not self._tally.start_ms <= wall_ms < self._tally.end_ms:
+                self.metering.begin_hour(wall_ms)
         # Only these two calls free the quota of expired dedup ids, and delete the expired part of
         # the delivery log. While either is due, `SideRows` keeps proposing entries.
         if self.accounts.lapse_ms <= wall_ms:

@@ -48,7 +48,9 @@ class Tally:
     """The sums of one hour that are not in the table of usage yet."""
 
     def __init__(self) -> None:
-        self.hour = -1  # since 1970; -1 before the first entry
+        # The hour. It is empty before the first entry.
+        self.start_ms = 0
+        self.end_ms = 0
         self.accepted: dict[bytes, Accepted] = {}  # by tenant
         self.delivered: dict[Subject, int] = {}
 

@@ -37,6 +37,8 @@ EXPIRES_PER_TICK_MAX = 64
 SOON_MS = 1_100
 # Sampling yields to other work after a shard with more destinations than this.
 COUNTERS_AT_ONCE = 256
+# A new leader takes up the hourly measurement of storage within this time.
+STORAGE_CHECK_MS = 60_000
 CHECKPOINT_SECONDS = 5.0  # a shard with unsaved changes is saved about this often, or sooner
 # A shard whose log grows by this much in CHECKPOINT_SECONDS is saved only at the limits in
 # `replica.shard`. Most of its present messages will be delivered by then, and need never be
@@ -182,8 +184,8 @@ class Upkeep:
 
     def _measure_storage(self, now: int) -> None:
         """Lets each leader check, once a minute, whether its hourly measurement is due."""
-        if now // 60_000 != self._storage_minute:
-            self._storage_minute = now // 60_000
+        if now // STORAGE_CHECK_MS != self._storage_minute:
+            self._storage_minute = now // STORAGE_CHECK_MS
             for shard in self._shards.led():
                 if shard.usage_notes.sweep(now):
                     self._context.wake(shard.number)

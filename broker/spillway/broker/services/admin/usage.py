@@ -30,7 +30,7 @@ from spillway.v1 import usage_pb2 as pb
 # A page reads about this many rows in each shard. A row has one day of one tenant.
 ROWS_MAX = 1024
 DEFAULT_DAYS = 30
-HOUR_SECONDS = 3600
+END_MS_MAX = 253_402_300_799_000  # a Timestamp ends with the year 9999
 # The fields of a period, in the order of the kinds in `metering`.
 _FIGURES = ("events", "event_bytes", "deliveries", "stored_byte_hours")
 
@@ -63,14 +63,15 @@ class UsageHandler:
             combine=_combine,
             key_in=token_bytes,
         )
-        hours = _selected_hours(request, self._now_ms() // HOUR_MS)
+        present = self._now_ms() // HOUR_MS
+        hours = _selected_hours(request, present)
         self._meta_leader.meta.require(features.USAGE)
 
         # All leaders must take the same hours, whatever their clocks say.
         asked = pb.GetUsageRequest()
         asked.CopyFrom(request)
-        asked.start_time.FromSeconds(hours.start * HOUR_SECONDS)
-        asked.end_time.FromSeconds(hours.stop * HOUR_SECONDS)
+        asked.start_time.FromMilliseconds(hours.start * HOUR_MS)
+        asked.end_time.FromMilliseconds(hours.stop * HOUR_MS)
         parts, _ = await self._shards.ask_all(
             self.GetUsageHere, asked, RequiredShards.ALL, LEADER_SECONDS
         )
@@ -79,8 +80,9 @@ class UsageHandler:
             response.next_page_token = after_empty_page
         periods = chain.from_iterable(used.periods for used in response.tenants)
         async for period in self._shards.sliced(periods):
-            length = len(_period_of(period.start_time.seconds // HOUR_SECONDS, request, hours))
-            period.stored_bytes = period.stored_byte_hours // length
+            span = _period_of(period.start_time.ToMilliseconds() // HOUR_MS, request, hours)
+            begun = max(1, min(span.stop, present + 1) - span.start)
+            period.stored_bytes = period.stored_byte_hours // begun
         return response
 
     async def GetUsageHere(
@@ -88,7 +90,8 @@ class UsageHandler:
     ) -> pb.GetUsageResponse:
         """Adds up the shards of this process."""
         hours = range(
-            request.start_time.seconds // HOUR_SECONDS, request.end_time.seconds // HOUR_SECONDS
+            request.start_time.ToMilliseconds() // HOUR_MS,
+            request.end_time.ToMilliseconds() // HOUR_MS,
         )
         after = token_bytes(request.page_token)
         tenants: defaultdict[Subject, _Periods] = defaultdict(dict)
@@ -144,26 +147,28 @@ def _check_access(request: pb.GetUsageRequest) -> None:
 
 
 def _selected_hours(request: pb.GetUsageRequest, present: int) -> range:
-    """Returns the hours since 1970 that a request asks for and that have begun. Raises
-    RequestError, also if some have expired: their sum would look complete."""
+    """Returns the hours since 1970 that a request asks for. Raises RequestError, also if some
+    have expired: their sum would look complete."""
     oldest = max(0, present - KEPT_DAYS * 24)
     start_ns, end_ns = (
         time.seconds * 10**9 + time.nanos for time in (request.start_time, request.end_time)
     )
-    hour_ns = HOUR_SECONDS * 10**9
-    stop = present + 1
+    hour_ns = HOUR_MS * 10**6
+    # A leader whose clock is ahead counts in hours that have not begun here.
+    stop = END_MS_MAX // HOUR_MS
     if request.HasField("end_time"):
         if end_ns <= start_ns:
             raise RequestError("end_time", "must be after the start")
         stop = min(stop, -(-end_ns // hour_ns))  # rounded up
+    last = min(stop - 1, present)
     if request.HasField("start_time"):
         start = start_ns // hour_ns
     elif request.hourly:
-        start = max(0, stop - 24)
+        start = max(0, last - 23)
     else:
-        start = max(0, (stop - 1) // 24 + 1 - DEFAULT_DAYS) * 24
+        start = max(0, last // 24 + 1 - DEFAULT_DAYS) * 24
     if start < oldest:
-        earliest = datetime.fromtimestamp(oldest * HOUR_SECONDS, UTC)
+        earliest = datetime.fromtimestamp(oldest * HOUR_MS / 1000, UTC)
         raise RequestError(
             "start_time",
             f"must be {earliest:%Y-%m-%dT%H:%M:%SZ} or later, since usage is kept for "
@@ -190,17 +195,17 @@ def _described(subject: Subject, periods: _Periods) -> pb.TenantUsage:
     used = pb.TenantUsage(tenant=tenant_of(subject).decode())
     for hour, figures in sorted(periods.items()):
         period = used.periods.add(**dict(zip(_FIGURES, figures, strict=True)))
-        period.start_time.seconds = hour * HOUR_SECONDS
+        period.start_time.FromMilliseconds(hour * HOUR_MS)
     return used
 
 
 def _combine(total: pb.TenantUsage, part: pb.TenantUsage) -> None:
     """Adds another leader's part of a tenant's usage."""
-    known = {period.start_time.seconds: period for period in total.periods}
+    known = {period.start_time.ToMilliseconds(): period for period in total.periods}
     for period in part.periods:
-        if (same := known.get(period.start_time.seconds)) is None:
+        if (same := known.get(period.start_time.ToMilliseconds())) is None:
             total.periods.append(period)
         else:
             for figure in _FIGURES:
                 setattr(same, figure, getattr(same, figure) + getattr(period, figure))
-    total.periods.sort(key=lambda period: period.start_time.seconds)
+    total.periods.sort(key=lambda period: period.start_time.ToMilliseconds())

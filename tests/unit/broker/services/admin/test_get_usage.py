@@ -42,15 +42,15 @@ async def test_an_event_counts_once_however_many_copies_it_has(hub, time):
         await send(hub, time, b"12345678", destination=destination)
         for _ in range(2):
             await send(hub, time, b"12345678", destination=destination, dedup_id="once")
-    await time.finish(hub.drain(hub.consumer(100)))
+    await time.finish(hub.drain(hub.consumer(100, 1 << 20, "*")))
     assert await used(hub, "events", "event_bytes", "deliveries") == [("t", 8, 80, 10)]
 
 
 async def test_what_spillway_sends_itself_is_no_event(hub, time):
     await send(hub, time, b"a user with this id", destination="a", key=SYNC_KEY)
-    consumer = hub.consumer(100)
+    consumer = hub.consumer(100, 1 << 20, "*")
     await time.finish(hub.drain(consumer))
-    await time.advance(1)
+    await time.run(1)
     await hub.ask("ReplayMessages", ReplayMessagesRequest(destination="a", tenant="t"))
     await time.finish(hub.drain(consumer))
     await send(hub, time, b"", destination="a", key=SYNC_KEY, dedup_id="1")
@@ -63,16 +63,16 @@ async def test_only_an_additional_endpoint_delivers_for_its_owner(hub, time):
     await policy(hub, "plain", tenant_endpoints_max=0)
     await send(hub, time, b"x", destination="a", tenant="t#2")
     await send(hub, time, b"x", b"y", destination="plain", tenant="t#2")
-    await time.finish(hub.drain(hub.consumer(100)))
+    await time.finish(hub.drain(hub.consumer(100, 1 << 20, "*")))
     assert await used(hub, "deliveries") == [("t", 1), ("t#2", 2)]
 
 
 async def test_usage_outlasts_its_destination_and_an_erasure(hub, time):
     await send(hub, time, b"x", destination="gone")
-    await time.finish(hub.drain(hub.consumer(100)))
+    await time.finish(hub.drain(hub.consumer(100, 1 << 20, "*")))
     await hub.ask("DeleteDestination", pb.DeleteDestinationRequest(name="gone"))
     await hub.ask("Erase", EraseRequest(tenant="t", whole_tenant=True))
-    await time.advance(5)
+    await time.run(5)
     assert await used(hub, "events", "deliveries") == [("t", 1, 1)]
 
 
@@ -110,20 +110,22 @@ async def test_pages_and_periods(hub, time, monkeypatch):
 async def test_storage_is_measured_once_an_hour_without_any_traffic(hub, time, monkeypatch):
     monkeypatch.setattr(usage_notes, "SUBJECTS_PER_ENTRY", 1)
     await send(hub, time, b"x" * 997, destination="a", tenant="retained")
-    await time.finish(hub.drain(hub.consumer(1)))
+    await time.finish(hub.drain(hub.consumer(1, 1 << 20, "*")))
     await policy(hub, "c")
     await hub.ask("PauseDelivery", pb.PauseDeliveryRequest(destination="c"))
     await send(hub, time, b"x" * 997, destination="c", tenant="dead", ttl={"seconds": 1})
     for tenant in ("t", "t#2"):
         await send(hub, time, b"x" * 997, destination="c", tenant=tenant)
     await policy(hub, "a", keep_delivered={"seconds": 86400})
-    await time.advance(10)
+    await time.run(2)
+    hub.tick(0)
     for shard in hub.node.shards.values():
         shard.checkpoint()
     first = (hub.now // HOUR_MS + 1) * HOUR_MS
     for minutes in (0, 30, 60):
         hub.now = first + minutes * 60_000
-        await time.advance(2)
+        hub.tick(0)
+        await time.run(1)
     dead, retained, waiting = await used(
         hub, "stored_byte_hours", "stored_bytes", total=True, start_time={"seconds": first // 1000}
     )
