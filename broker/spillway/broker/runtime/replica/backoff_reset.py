@@ -2,6 +2,7 @@
 
 The failures were those of the old endpoint. Without this, a customer who has repaired a URL would
 wait for the rest of a long backoff. `TenantCache` calls it, for the shards that this process leads.
+Queues that a tracking plan stops are left to `jobs.quarantine_release`.
 """
 
 from __future__ import annotations
