@@ -64,6 +64,7 @@ HEADINGS: dict[str, dict[str, str | Group]] = {  # heading -> command -> its mod
         "destination": Group("destinations"),
         "tenant": Group("tenants"),
         "route": Group("routes.command"),
+        "plan": Group("plans.command"),
         "token": Group("tokens"),
         "subscribe": "routes.subscriptions",
         "unsubscribe": "routes.subscriptions",

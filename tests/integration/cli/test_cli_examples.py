@@ -21,6 +21,7 @@ from spillway.client import AlreadyExists, Record, sync
 from spillway.contract.http.seal_keys import new_key
 
 from testkit.ports import free_ports
+from tests.integration.cli.test_plan_commands import write_archive
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.ingest.mock_kafka import mock_kafka
 from tests.scripts import load
@@ -55,6 +56,7 @@ UNFILLED = {
     "context",
     "completion",
     "archive",
+    "plan",
     "scrub",
     "init",
 }
@@ -261,6 +263,9 @@ def test_examples_of_help_work(world: World, group: str) -> None:
             world.directory / "spillway-archive",
             dirs_exist_ok=True,
         )
+    if group == "plan":
+        shutil.rmtree(world.directory / "spillway-archive", ignore_errors=True)
+        write_archive(world.directory / "spillway-archive", ("beta", "user-9", {"total": 3}))
     if group in ("cluster", "check"):
         world.type("spillway cluster status --until-healthy --timeout 60s")
     if group == "backup":

@@ -101,12 +101,12 @@ async def scrub(
             param_hint="--expire-after",
         )
 
-    async with _opened(store, "STORE") as archive:
+    async with opened_archive(store, "STORE") as archive:
         from spillway.archive import scrub
         from spillway.system.stores import Bucket
 
         report = scrub.Report()
-        async with _progress(
+        async with progress_lines(
             lambda: f"{plural(report.objects, 'object')} read, {report.rewritten} rewritten"
         ):
             if verify:
@@ -194,7 +194,7 @@ async def replay_from(
     if since and until and since.moment >= until.moment:
         raise typer.BadParameter("must be before --until", param_hint="--since")
 
-    async with _opened(store, "--from") as archive:
+    async with opened_archive(store, "--from", " to resume the replay") as archive:
         from spillway.archive import bookmark
         from spillway.archive.events import ms_of, time_text
         from spillway.archive.replay import QUEUED_MAX, Replay
@@ -244,7 +244,7 @@ async def replay_from(
                 f"{time_text(mark.until_ms)} to {what}?",
                 yes or dry_run,
             )
-            async with _progress(
+            async with progress_lines(
                 lambda: (
                     f"{plural(mark.queued, 'event')}, up to "
                     f"{time_text(max(mark.place[0], mark.since_ms))} of "
@@ -301,7 +301,8 @@ async def may_be_skipped(admin: Admin, destination: str, tenant: str | None) -> 
 
 
 @asynccontextmanager
-async def _opened(url: str, hint: str) -> AsyncIterator[Archive]:
+async def opened_archive(url: str, hint: str, remedy: str = "") -> AsyncIterator[Archive]:
+    """Opens the archive that the option `hint` names. An error of its store ends the command."""
     from spillway.system.stores import StoreError, open_store
 
     try:
@@ -316,12 +317,12 @@ async def _opened(url: str, hint: str) -> AsyncIterator[Archive]:
     try:
         yield archive
     except StoreError as error:
-        remark(f"spillway: {error}; run the same command again to resume the replay")
+        remark(f"spillway: {error}; run the same command again{remedy}")
         raise typer.Exit(EXIT_FAILED) from None
 
 
 @asynccontextmanager
-async def _progress(line: Callable[[], str]) -> AsyncIterator[None]:
+async def progress_lines(line: Callable[[], str]) -> AsyncIterator[None]:
     """Prints a line on standard error now and then."""
     import asyncio
 

@@ -50,7 +50,8 @@ async def export(
     """Prints destinations and routes as a policy file.
 
     The file includes secrets. To restore from it, run `destination apply -f` and `route apply -f`,
-    in either order. Tenant settings are exported separately, by `tenant export`."""
+    in either order. Tenant settings are exported separately, by `tenant export`, and tracking plans
+    by `plan show`."""
     from spillway.client.files.policy_export import as_tables
 
     patterns = pattern or ["*"]

@@ -1,0 +1,44 @@
+"""Reads a tracking plan from a file, as editors and shells save it."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections import Counter
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Any
+
+from spillway.client.errors import InvalidArgument
+from spillway.contract.files.text import parse_json, text_of
+
+# Nodes limit a plan without its white space. Indented, or in UTF-16, it is several times as large.
+FILE_BYTES_MAX = 32 << 20
+
+
+def read_plan(path: Path) -> str:
+    """Returns a file's JSON without white space; "-" is standard input. Raises InvalidArgument."""
+    try:
+        with nullcontext(sys.stdin.buffer) if str(path) == "-" else path.open("rb") as file:
+            content = file.read(FILE_BYTES_MAX + 1)
+        if len(content) > FILE_BYTES_MAX:
+            raise ValueError(f"has more than {FILE_BYTES_MAX >> 20} MiB, so it cannot be a plan")
+        plan = parse_json(text_of(content), object_pairs_hook=_without_repeats)
+        text = json.dumps(plan, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+        text.encode()  # fails for half a surrogate pair, which no request can carry
+    except OSError as error:
+        raise InvalidArgument(str(path), f"cannot be read: {error.strerror}") from None
+    except json.JSONDecodeError as error:
+        raise InvalidArgument(str(path), f"must be one JSON object: {error}") from None
+    except (ValueError, RecursionError) as error:
+        raise InvalidArgument(str(path), str(error)) from None
+    return text
+
+
+def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Otherwise the second schema of an event would silently replace the first."""
+    found = dict(pairs)
+    if len(found) < len(pairs):
+        [(key, _)] = Counter(key for key, _ in pairs).most_common(1)
+        raise ValueError(f"the key {key[:100]!r} appears twice in one object; remove one")
+    return found

@@ -1,0 +1,102 @@
+"""Runs `spillway plan` against a real node and an archive."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+import pytest
+from spillway.archive.events import Event, line_of, time_text
+from spillway.archive.objects import Archive
+from spillway.system.stores import open_store
+
+from tests.integration.cluster_process import ClusterProcesses
+
+pytestmark = pytest.mark.xdist_group("plan-commands")
+THEN_MS = 1_700_000_000_000
+
+
+def write_archive(folder, *calls):
+    """Archives track calls, which are given as (tenant, user, properties)."""
+    lines = []
+    for sequence, (tenant, user, properties) in enumerate(calls):
+        call = {"type": "track", "event": "Paid", "userId": user, "properties": properties}
+        event = Event(time_text(THEN_MS), 1, sequence, tenant, user)
+        lines.append((tenant, THEN_MS, line_of(event, json.dumps(call).encode())))
+    archive = Archive(open_store(str(folder)))
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+        runner.run(archive.claim("archive"))
+        runner.run(archive.write(lines))
+
+
+@pytest.fixture(scope="module")
+def address(tmp_path_factory):
+    nodes = ClusterProcesses(tmp_path_factory.mktemp("plans"), 1, ["--shards", "2"])
+    try:
+        nodes.start()
+        yield nodes.addresses[0]
+    finally:
+        nodes.end()
+
+
+@pytest.fixture
+def run(address, command_line):
+    def run(*words, code=0):
+        found, printed, errors = command_line(*map(str, words), "--address", address)
+        assert found == code, errors
+        return printed or errors
+
+    return run
+
+
+def test_a_plan_is_inferred_tried_applied_and_deleted(run, tmp_path):
+    archive, file = tmp_path / "archive", tmp_path / "plan.json"
+    write_archive(
+        archive,
+        ("acme", "ada", {"sum": 1}),
+        ("acme", "bob", {}),
+        ("acme", "erased", {"private": 1}),
+        ("other", "", {"foreign": 1}),
+    )
+    run("erase", "acme", "--key=erased", "--yes")
+    plan = json.loads(run("plan", "infer", "acme", "--from", archive))
+    properties = plan["events"]["Paid"]["properties"]["properties"]
+    assert list(properties["properties"]) == ["sum"]
+    file.write_text(json.dumps(plan))
+    run("plan", "check", "acme", "--from", archive, "-f", file)
+
+    properties["required"] = ["sum"]
+    file.write_text(json.dumps(plan, indent=2), encoding="utf-16")
+    assert "events.Paid" in run("plan", "apply", "acme", "-f", file, "--dry-run")
+    run("plan", "show", "acme", code=3)
+    run("plan", "apply", "acme", "-f", file)
+    assert json.loads(run("plan", "show", "acme")) == plan
+    assert "acme" in run("plan", "list")
+    violation = {"event": "Paid", "field": "properties.sum", "rule": "required", "action": "report"}
+    assert json.loads(run("plan", "check", "acme", "--from", archive, "--json", code=1)) == {
+        "events": 2,
+        "violating_events": 1,
+        "violations": [{**violation, "count": 1}],
+    }
+    assert "userId" in run("plan", "check", "other", "--from", archive, code=1)
+    run("plan", "check", "acme", "--from", archive, "--since", "1d", code=3)
+
+    run("plan", "delete", "acme", "--yes")
+    assert json.loads(run("plan", "list", "-o", "json")) == []
+
+
+@pytest.mark.parametrize(
+    ("text", "named"),
+    [
+        ('{\n"events": }', "line 2"),
+        ('{"events": {"A": {}, "A": {}}}', "twice"),
+        ('{"on_violation": "drop"}', "on_violation"),
+        ('{"events": {"A": {"type": "text"}}}', "events.A"),
+        ('{"events": {"\\ud800": {}}}', "surrogates"),
+    ],
+)
+def test_a_wrong_file_is_named_with_its_fault(run, tmp_path, text, named):
+    (file := tmp_path / "plan.json").write_text(text)
+    for words in (["apply"], ["check", "--from", tmp_path]):
+        error = run("plan", *words, "wrong", "-f", file, code=2)
+        assert named in error and file.name in error
