@@ -147,6 +147,7 @@ class Requests:
             "redirect_uri": URL,
             "ticket": "1." + "a" * 43,
             "state": "s",
+            "document": "{}",
             "code": "c",
             "destination": self._destination,
             "name": self._destination,

@@ -72,6 +72,7 @@ PLANTED = {
     "TENANT",
     "GATE",
     "SETTINGS",
+    "PLAN",
     "LOGIN",
     "LOG",
     "KEPT_TENANT_ORDER",
@@ -114,6 +115,7 @@ NAMELESS = {
     "meta_IDENTITY",
     "meta_COLOCATED",
     "meta_MOVING",
+    "meta_PLANS_ENABLED",
     "meta_DEMOTION",
     "LOG_IDS",
     "ENTRY_VERSION",
@@ -225,6 +227,7 @@ async def configure(admin, url):
     )
     for target in ("hooks", "hooks#2"):
         await admin.subscribe("track", TENANT, target)
+    await admin.set_plan(TENANT, json.dumps({"events": {SETTING: {}}, "unplanned_events": "allow"}))
     await admin.pause("unordered", TENANT, reason=PAUSE)
 
 

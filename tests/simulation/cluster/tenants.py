@@ -4,12 +4,15 @@ messages sent again."""
 from __future__ import annotations
 
 import asyncio
+import itertools
+import json
 import random
 import re
 from typing import TYPE_CHECKING
 
 from spillway.v1 import admin_service_pb2 as admin
 from spillway.v1 import history_pb2 as history
+from spillway.v1 import plans_pb2 as plans
 from spillway.v1.queue_service_pb2 import LeasedRun
 
 from tests.simulation.cluster.clients import Operator
@@ -19,6 +22,7 @@ if TYPE_CHECKING:
     from tests.simulation.cluster.world import World
 
 TENANTS = ("t0", "t1", "t2")
+PLANNED = "planned"  # a tenant that nobody erases
 FILTERS = ("", "", 'key != "k1"', "false", 'headers["missing"] == "x"')
 LATER_FILTERS = ('key != "k0"', 'key != "k1"', 'key != "k0" && key != "k1"', 'key != "k2"', "")
 SPREAD_SECONDS = 2.0  # within which the first settings hold on all nodes
@@ -41,6 +45,10 @@ class TenantOperator(Operator):
         self.careful: tuple[str, str] | None = None  # destination and tenant
         # Key -> how many records were acknowledged when a filter first left it out.
         self._unwanted_from: dict[str, int] = {}
+        self._plan_numbers = itertools.count()
+        # Documents of changes without a response, which may still be applied; "" is a deletion.
+        self._unsure_plans: set[str] = set()
+        self._plan = ""  # the last that was confirmed
 
     async def prepare(self) -> None:
         """Bars the tenant."""
@@ -113,11 +121,36 @@ class TenantOperator(Operator):
                 await self.choose_for_later(rnd.choice(LATER_FILTERS), disabled=rnd.random() < 0.5)
             elif not self._is_barred(destination, tenant):
                 await act(destination, tenant)
+            if rnd.random() < 0.3:
+                await self._change_plan()
 
         self.barred = None
         for destination in world.destinations:
             await self._delete(destination.name, *TENANTS)
+        await self._check_plan()
         self.finished = True
+
+    async def _change_plan(self) -> None:
+        if self.rnd.random() < 0.3:
+            document = ""
+            response = await self._call("DeletePlan", plans.DeletePlanRequest(tenant=PLANNED))
+        else:
+            document = json.dumps({"events": {next(self._plan_numbers): {}}}, separators=(",", ":"))
+            response = await self._call(
+                "SetPlan", plans.SetPlanRequest(tenant=PLANNED, document=document)
+            )
+        if response is None:
+            self._unsure_plans.add(document)
+        else:
+            self._plan = document
+            self.world.counts["tracking plans changed"] += 1
+        await self._check_plan()
+
+    async def _check_plan(self) -> None:
+        """Checks that no node returns a plan from before the last confirmed change."""
+        read = await self._call("GetPlan", plans.GetPlanRequest(tenant=PLANNED))
+        if read is not None and read.plan.document not in {self._plan, *self._unsure_plans}:
+            raise Violation("plans", f"{read.plan.document!r} is read after {self._plan!r} was set")
 
     async def _update(self, destination: str, name: str) -> None:
         rnd = self.rnd

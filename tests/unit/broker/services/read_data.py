@@ -12,6 +12,7 @@ from spillway.primitives.chunks import chunks
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1 import queue_service_pb2 as q
 from spillway.v1.history_pb2 import RecordAttemptsRequest
+from spillway.v1.plans_pb2 import SetPlanRequest
 
 from tests.unit.broker.runtime.jobs.test_erasure_feed import erase
 
@@ -114,6 +115,9 @@ async def grow(world, time, numbers):
     await send("log", of_keys, "repeated", q.OUTCOME_ACK)
     await send("purged", [*of_keys, ("last", "k")])
     await world.ask("PurgeMessages", pb.PurgeMessagesRequest(destination="purged", tenant="acme"))
+
+    for name in names[::3]:
+        await world.ask("SetPlan", SetPlanRequest(tenant=f"planned-{name}", document="{}"))
 
     meta = world.node.meta
     for some in chunks(names):

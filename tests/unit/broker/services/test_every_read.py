@@ -166,6 +166,8 @@ READS = [
     Read("ListDeadLetters", "dead_letters", destination="dead"),
     Read("SummarizeDeadLetters", "groups", COUNTS, destination="dead"),
     Read("GetTenant", "tenant", destination="d", tenant="n00001"),
+    Read("GetPlan", "plan", tenant="planned-n00000"),
+    Read("ListPlans", "plans"),
     Read("ListTenants", "tenants", destination="d"),
     Read("DescribeTenant", "destinations", DIRECTORY, by=CUSTOMER, tenant="acme"),
     Read("DescribeTenant", "", DIRECTORY, tenant="n000"),

@@ -8,13 +8,17 @@ import json
 import pytest
 from spillway.broker.core.access import EVENTS, LEASE, PRODUCE, READ, Permissions, Scope
 from spillway.broker.core.directory import Directory, is_restored
+from spillway.broker.core.entry import VERSION_OF_DROPS, Enqueue, HeadsEntry
 from spillway.broker.runtime.base.meta_group import DIRECTORY_ROWS
+from spillway.broker.runtime.replica.entry_source import Proposal
+from spillway.broker.runtime.replica.plans import PlanChanges
 from spillway.broker.services.rpc.principal import Principal, enter
 from spillway.contract.http.guard import TRACKING_PLANS, says
+from spillway.contract.limits import PAYLOAD_BYTES_CEILING
 from spillway.contract.plans.plan import PLAN_BYTES_MAX
 from spillway.v1 import plans_pb2 as pb
 from spillway.v1.http_pb2 import Endpoint
-from spillway.v1.queue_service_pb2 import OUTCOME_RETRY
+from spillway.v1.queue_service_pb2 import OUTCOME_HOLD, OUTCOME_RETRY
 
 from tests.unit.broker.node_world import Refused, payloads
 
@@ -124,6 +128,15 @@ async def test_the_largest_plan_is_stored(leader):
     assert json.loads((await get(leader)).document) == plan
 
 
+async def test_a_large_plan_does_not_share_an_entry_with_the_largest_payload():
+    changes = PlanChanges()
+    changes.put(b"subject", bytes(PLAN_BYTES_MAX))
+    for size, fits in ((PAYLOAD_BYTES_CEILING, False), (1 << 20, True)):
+        entry = HeadsEntry(VERSION_OF_DROPS, 0, [Enqueue("", 0, [b"queue"], [bytes(size)])])
+        changes.fill(Proposal(entry))
+        assert (entry.notes is not None) == fits
+
+
 async def test_pages_list_each_plan_once(leader):
     tenants = ["", *"abcdefg"]
     for tenant in tenants:
@@ -165,13 +178,14 @@ async def test_leases_name_the_plan_of_their_owner(leader):
     assert [found[subject] for subject in others] == [Endpoint()] * len(others)
 
 
-async def test_a_changed_or_deleted_plan_ends_backoffs(leader):
+@pytest.mark.parametrize("outcome", [OUTCOME_RETRY, OUTCOME_HOLD])
+async def test_a_changed_or_deleted_plan_ends_backoffs(leader, outcome):
     await put(leader)
     consumer = dispatcher(leader)
     await leader.put("d", b"{}")
     [run] = await leased(leader, consumer)
     for change in (lambda: put(leader, STRICT), lambda: delete(leader)):
-        leader.settle(run, OUTCOME_RETRY, delay_ms=3_600_000)
+        leader.settle(run, outcome, delay={"seconds": 3600})
         # The cache forgets tenants without work, and must keep this one.
         for _ in range(3):
             leader.tick(60_000)
