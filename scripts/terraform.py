@@ -29,7 +29,7 @@ from spillway.contract.http.secrets import SEALED_PREFIX, STRUCTURE
 from spillway.contract.limits import NAME_BYTES_MAX
 from spillway.contract.policy import Field
 from spillway.v1 import admin_service_pb2 as pb
-from spillway.v1 import token_pb2
+from spillway.v1 import plans_pb2, token_pb2
 
 ROOT = Path(__file__).resolve().parents[1]
 SCHEMA, PAGE = ROOT / "terraform/provider/schema.json", ROOT / "docs/reference/terraform.md"
@@ -518,6 +518,20 @@ def resources() -> dict[str, Attribute]:
                     *secrets,
                     force_destroy("its messages and its dead letters"),
                 ],
+            ),
+            attribute(
+                "tracking_plan",
+                OBJECT,
+                "A tenant's tracking plan, for all its destinations. Import it by its tenant",
+                attributes=from_protocol(
+                    plans_pb2.SetPlanRequest.DESCRIPTOR,
+                    {
+                        "tenant": key,
+                        "document": {"required": True, "json": True},
+                        "etag": [],
+                        "validate_only": [],
+                    },
+                ),
             ),
             attribute(
                 "token",

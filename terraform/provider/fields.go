@@ -224,6 +224,9 @@ func (a *attribute) normal(value any, siblings object) any {
 	if a.Proto == "" || value == nil || !known(value) {
 		return value
 	}
+	if a.JSON {
+		return normalJSON(textOf(value))
+	}
 	message := a.owner.New()
 	if a.set(message, value) != nil {
 		return value // validation reports it

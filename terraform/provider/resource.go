@@ -47,7 +47,9 @@ type sealing interface {
 	unchanged(ctx context.Context, c *cluster, values object, present, inClear proto.Message) (bool, error)
 }
 
-var apis = map[string]api{"destination": destinations{}, "route": routes{}, "tenant": tenants{}, "token": tokens{}}
+var apis = map[string]api{
+	"destination": destinations{}, "route": routes{}, "tenant": tenants{}, "token": tokens{}, "tracking_plan": trackingPlans{},
+}
 
 // stored is what a node has of a resource.
 type stored struct {

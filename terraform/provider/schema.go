@@ -54,6 +54,7 @@ type attribute struct {
 	EmptyIsUnset   bool     `json:"empty_is_unset"`   // nodes do not tell {} from null
 	NodeEntries    []string `json:"node_entries"`     // entries that nodes add to a table for older programs
 
+	JSON      bool   // of a text: its formatting has no meaning
 	Unordered bool   // of a list: neither order nor repetition has a meaning
 	YieldsTo  string `json:"yields_to"` // a recipe's value is left out if this sibling is true
 

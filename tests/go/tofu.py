@@ -146,6 +146,7 @@ class Tofu:
         ids = {
             address: one.get("id")
             or one.get("source")
+            or one.get("tenant")
             or "/".join(filter(None, (one.get("destination"), one["name"])))
             for address, one in self.state().items()
         }

@@ -100,7 +100,10 @@ def test_the_providers_pages_have_its_name_and_links_that_work(copy: Path, tmp_p
     }
     assert pages.keys() == {
         "index.md",
-        *(f"resources/{name}.md" for name in ("destination", "route", "tenant", "token")),
+        *(
+            f"resources/{name}.md"
+            for name in ("destination", "route", "tenant", "token", "tracking_plan")
+        ),
     }
     assert (
         f'source = "{named["provider"]}"' in pages["index.md"]

@@ -1,0 +1,87 @@
+package provider
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"strings"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"spillway.example/go/spillway"
+	pb "spillway.example/go/spillwayv1"
+)
+
+const (
+	noTrackingPlan = "none" // the etag of a tenant without one
+	byteOrderMark  = "\ufeff"
+)
+
+type trackingPlans struct{}
+
+func (trackingPlans) message() proto.Message { return &pb.SetPlanRequest{Etag: noTrackingPlan} }
+
+func (trackingPlans) identify(id string) (object, error) { return object{"tenant": id}, nil }
+
+func (trackingPlans) get(ctx context.Context, c *cluster, values object) (*stored, error) {
+	tenant := textOf(values["tenant"])
+	response, err := c.admin.GetPlan(ctx, &pb.GetPlanRequest{Tenant: tenant})
+	plan := response.GetPlan()
+	if err == nil && plan == nil {
+		err = status.Errorf(codes.NotFound, "%q has no tracking plan", tenant)
+	}
+	return &stored{message: &pb.SetPlanRequest{Tenant: tenant, Document: plan.GetDocument(), Etag: plan.GetDigest()}}, err
+}
+
+func (p trackingPlans) create(ctx context.Context, c *cluster, values object, message proto.Message) (*stored, error) {
+	made, err := p.update(ctx, c, values, message)
+	if status.Code(err) == codes.Aborted {
+		err = status.Errorf(codes.AlreadyExists, "%q already has a tracking plan", values["tenant"])
+	}
+	return made, err
+}
+
+func (trackingPlans) update(ctx context.Context, c *cluster, _ object, message proto.Message) (*stored, error) {
+	_, err := c.admin.SetPlan(ctx, compacted(message))
+	return &stored{message: message}, err
+}
+
+func (trackingPlans) try(ctx context.Context, c *cluster, t trial) error {
+	request := compacted(t.message)
+	request.Etag, request.ValidateOnly = "", true
+	_, err := c.admin.SetPlan(ctx, request)
+	if status.Code(err) == codes.InvalidArgument {
+		return &refused{spillway.Field(err), refusal(err)}
+	}
+	return err
+}
+
+func (trackingPlans) remove(ctx context.Context, c *cluster, values object) error {
+	_, err := c.admin.DeletePlan(ctx, &pb.DeletePlanRequest{Tenant: textOf(values["tenant"])})
+	return err
+}
+
+// compacted returns a copy of a request without the document's white space, which would count towards the limit on its size.
+func compacted(message proto.Message) *pb.SetPlanRequest {
+	request := proto.Clone(message).(*pb.SetPlanRequest)
+	var compact bytes.Buffer
+	if json.Compact(&compact, []byte(strings.TrimPrefix(request.Document, byteOrderMark))) == nil {
+		request.Document = compact.String()
+	}
+	return request
+}
+
+// normalJSON returns the same text for all spacings, escapes and orders of keys. It leaves other text than JSON for a node to refuse.
+func normalJSON(text string) string {
+	text = strings.TrimPrefix(text, byteOrderMark)
+	decoder := json.NewDecoder(strings.NewReader(text))
+	decoder.UseNumber() // as floats, large integers that differ would be equal
+	var value any
+	if !json.Valid([]byte(text)) || decoder.Decode(&value) != nil {
+		return text
+	}
+	normal, _ := json.Marshal(value)
+	return string(normal)
+}
