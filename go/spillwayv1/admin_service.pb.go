@@ -581,6 +581,8 @@ const (
 	StallCause_STALL_CAUSE_NO_CREDIT StallCause = 10
 	// Its shard has no leader.
 	StallCause_STALL_CAUSE_NO_QUORUM StallCause = 11
+	// Its first message violates the tracking plan, and is held. Since 0.7.0.
+	StallCause_STALL_CAUSE_HELD StallCause = 12
 )
 
 // Enum value maps for StallCause.
@@ -598,6 +600,7 @@ var (
 		9:  "STALL_CAUSE_NO_CONSUMER",
 		10: "STALL_CAUSE_NO_CREDIT",
 		11: "STALL_CAUSE_NO_QUORUM",
+		12: "STALL_CAUSE_HELD",
 	}
 	StallCause_value = map[string]int32{
 		"STALL_CAUSE_UNSPECIFIED": 0,
@@ -612,6 +615,7 @@ var (
 		"STALL_CAUSE_NO_CONSUMER": 9,
 		"STALL_CAUSE_NO_CREDIT":   10,
 		"STALL_CAUSE_NO_QUORUM":   11,
+		"STALL_CAUSE_HELD":        12,
 	}
 )
 
@@ -859,7 +863,10 @@ type DeliveryPolicy struct {
 	SampleEvent string `protobuf:"bytes,33,opt,name=sample_event,json=sampleEvent,proto3" json:"sample_event,omitempty"`
 	// Up to 32 settings that each tenant provides, unless the destination sets them: "url", "oauth2",
 	// "aws", "headers.NAME" or "values.NAME". Requires an HTTP target. Since 0.6.0.
-	Needs         map[string]*Need `protobuf:"bytes,34,rep,name=needs,proto3" json:"needs,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Needs map[string]*Need `protobuf:"bytes,34,rep,name=needs,proto3" json:"needs,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// The picture that customers see beside the title: an SVG document, or a base64 data URL of an
+	// SVG, PNG, JPEG or WebP file; up to 32 KiB. Since 0.7.0.
+	Icon          string `protobuf:"bytes,35,opt,name=icon,proto3" json:"icon,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1130,6 +1137,13 @@ func (x *DeliveryPolicy) GetNeeds() map[string]*Need {
 		return x.Needs
 	}
 	return nil
+}
+
+func (x *DeliveryPolicy) GetIcon() string {
+	if x != nil {
+		return x.Icon
+	}
+	return ""
 }
 
 // A rate limit and a concurrency limit for deliveries.
@@ -1544,9 +1558,21 @@ type HttpTarget struct {
 	// loads each tenant's archived events into tables at the tenant's URL, and dispatchers ignore the
 	// destination. Requires `url_per_tenant`, and cannot be changed later. Returns UNAVAILABLE while
 	// a node of the cluster is older than 0.7.0.
-	Warehouse     string `protobuf:"bytes,29,opt,name=warehouse,proto3" json:"warehouse,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Warehouse string `protobuf:"bytes,29,opt,name=warehouse,proto3" json:"warehouse,omitempty"`
+	// Up to 100 paths of fields, such as "context.traits.email", that are removed from each event
+	// before it is mapped, sent or loaded. They apply to all tenants, whatever their URLs. This field
+	// and the following ones exist since 0.7.0. Older dispatchers send nothing for such a target.
+	DropFields []string `protobuf:"bytes,30,rep,name=drop_fields,json=dropFields,proto3" json:"drop_fields,omitempty"`
+	// Up to 100 paths of fields whose values are replaced with their keyed hashes.
+	HashFields []string `protobuf:"bytes,31,rep,name=hash_fields,json=hashFields,proto3" json:"hash_fields,omitempty"`
+	// The secret for those hashes, 16 to 256 bytes. Nodes generate one when it is first needed, and
+	// updates that omit this field preserve it. ListDestinations omits this field.
+	HashKey string `protobuf:"bytes,32,opt,name=hash_key,json=hashKey,proto3" json:"hash_key,omitempty"`
+	// Sends neither the `Spillway-*` headers nor the message's own, except for Content-Type and
+	// Content-Encoding.
+	OmitMessageHeaders bool `protobuf:"varint,33,opt,name=omit_message_headers,json=omitMessageHeaders,proto3" json:"omit_message_headers,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *HttpTarget) Reset() {
@@ -1745,6 +1771,34 @@ func (x *HttpTarget) GetWarehouse() string {
 		return x.Warehouse
 	}
 	return ""
+}
+
+func (x *HttpTarget) GetDropFields() []string {
+	if x != nil {
+		return x.DropFields
+	}
+	return nil
+}
+
+func (x *HttpTarget) GetHashFields() []string {
+	if x != nil {
+		return x.HashFields
+	}
+	return nil
+}
+
+func (x *HttpTarget) GetHashKey() string {
+	if x != nil {
+		return x.HashKey
+	}
+	return ""
+}
+
+func (x *HttpTarget) GetOmitMessageHeaders() bool {
+	if x != nil {
+		return x.OmitMessageHeaders
+	}
+	return false
 }
 
 // Request of CreateDestination.
@@ -3103,9 +3157,9 @@ type Failure struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// When the attempt failed.
 	FailTime *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=fail_time,json=failTime,proto3" json:"fail_time,omitempty"`
-	// The outcome that the consumer reported: RETRY, THROTTLED, DOWN or REJECT. Unspecified if the
-	// lease expired. A dispatcher reports THROTTLED whenever it trips a tenant's circuit breaker, and
-	// `reason` gives the cause.
+	// The outcome that the consumer reported: RETRY, THROTTLED, DOWN, REJECT or HOLD. Unspecified if
+	// the lease expired. A dispatcher reports THROTTLED whenever it trips a tenant's circuit breaker,
+	// and `reason` gives the cause.
 	Outcome Outcome `protobuf:"varint,2,opt,name=outcome,proto3,enum=spillway.v1.Outcome" json:"outcome,omitempty"`
 	// The consumer's reason, on one line, up to 256 characters. May be empty.
 	Reason        string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
@@ -4744,7 +4798,9 @@ type StuckQueue struct {
 	// The first message is being tried right now.
 	Leased bool `protobuf:"varint,8,opt,name=leased,proto3" json:"leased,omitempty"`
 	// The last failed attempt; unset if none is known.
-	LastFailure   *Failure `protobuf:"bytes,9,opt,name=last_failure,json=lastFailure,proto3" json:"last_failure,omitempty"`
+	LastFailure *Failure `protobuf:"bytes,9,opt,name=last_failure,json=lastFailure,proto3" json:"last_failure,omitempty"`
+	// The first message violates the tracking plan, and `last_failure` says how. Since 0.7.0.
+	Held          bool `protobuf:"varint,10,opt,name=held,proto3" json:"held,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4840,6 +4896,13 @@ func (x *StuckQueue) GetLastFailure() *Failure {
 		return x.LastFailure
 	}
 	return nil
+}
+
+func (x *StuckQueue) GetHeld() bool {
+	if x != nil {
+		return x.Held
+	}
+	return false
 }
 
 // Request of RetryStuckQueues.
@@ -4973,7 +5036,8 @@ type DeadLetterStuckQueuesRequest struct {
 	Key *string `protobuf:"bytes,3,opt,name=key,proto3,oneof" json:"key,omitempty"`
 	// Selects only messages that first failed at least this long ago. If unset, all.
 	StuckMin *durationpb.Duration `protobuf:"bytes,4,opt,name=stuck_min,json=stuckMin,proto3" json:"stuck_min,omitempty"`
-	// Selects only messages that failed at least this often; 0 means once.
+	// Selects only messages that failed at least this often; 0 means once. With 0 or 1, held
+	// messages are selected, too.
 	AttemptsMin uint32 `protobuf:"varint,5,opt,name=attempts_min,json=attemptsMin,proto3" json:"attempts_min,omitempty"`
 	// A human-readable reason; up to 1024 bytes. The dead letters show it before the last failure.
 	Reason string `protobuf:"bytes,6,opt,name=reason,proto3" json:"reason,omitempty"`
@@ -8190,7 +8254,9 @@ type TenantPlace struct {
 	Refused map[string]string `protobuf:"bytes,4,rep,name=refused,proto3" json:"refused,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// With `later_events_only`: all of the tenant's waiting messages were stored before this time, in
 	// ms since 1970. 0: none waits.
-	BacklogEndMs  uint64 `protobuf:"varint,5,opt,name=backlog_end_ms,json=backlogEndMs,proto3" json:"backlog_end_ms,omitempty"`
+	BacklogEndMs uint64 `protobuf:"varint,5,opt,name=backlog_end_ms,json=backlogEndMs,proto3" json:"backlog_end_ms,omitempty"`
+	// For an additional endpoint: the stored `hash_key` of its tenant.
+	OwnerHashKey  string `protobuf:"bytes,6,opt,name=owner_hash_key,json=ownerHashKey,proto3" json:"owner_hash_key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -8258,6 +8324,13 @@ func (x *TenantPlace) GetBacklogEndMs() uint64 {
 		return x.BacklogEndMs
 	}
 	return 0
+}
+
+func (x *TenantPlace) GetOwnerHashKey() string {
+	if x != nil {
+		return x.OwnerHashKey
+	}
+	return ""
 }
 
 // Response of PatchTenants.
@@ -9949,12 +10022,12 @@ var File_spillway_v1_admin_service_proto protoreflect.FileDescriptor
 
 const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1fspillway/v1/admin_service.proto\x12\vspillway.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a!spillway/v1/cluster_service.proto\x1a\x18spillway/v1/counts.proto\x1a\x1dspillway/v1/declaration.proto\x1a\x1cspillway/v1/deliveries.proto\x1a\x19spillway/v1/erasure.proto\x1a\x19spillway/v1/history.proto\x1a\x16spillway/v1/http.proto\x1a\x18spillway/v1/logins.proto\x1a\x19spillway/v1/message.proto\x1a\x17spillway/v1/names.proto\x1a\x18spillway/v1/portal.proto\x1a\x1fspillway/v1/queue_service.proto\x1a\x19spillway/v1/signing.proto\x1a\x17spillway/v1/token.proto\x1a\x1aspillway/v1/warnings.proto\"\x97\x01\n" +
+	"\x1fspillway/v1/admin_service.proto\x12\vspillway.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a!spillway/v1/cluster_service.proto\x1a\x18spillway/v1/counts.proto\x1a\x1dspillway/v1/declaration.proto\x1a\x1cspillway/v1/deliveries.proto\x1a\x19spillway/v1/erasure.proto\x1a\x19spillway/v1/history.proto\x1a\x16spillway/v1/http.proto\x1a\x18spillway/v1/logins.proto\x1a\x19spillway/v1/message.proto\x1a\x17spillway/v1/names.proto\x1a\x17spillway/v1/plans.proto\x1a\x18spillway/v1/portal.proto\x1a\x1fspillway/v1/queue_service.proto\x1a\x19spillway/v1/signing.proto\x1a\x18spillway/v1/source.proto\x1a\x17spillway/v1/token.proto\x1a\x17spillway/v1/usage.proto\x1a\x1cspillway/v1/violations.proto\x1a\x1aspillway/v1/warnings.proto\"\x97\x01\n" +
 	"\vDestination\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x123\n" +
 	"\x06policy\x18\x02 \x01(\v2\x1b.spillway.v1.DeliveryPolicyR\x06policy\x12+\n" +
 	"\x04http\x18\x03 \x01(\v2\x17.spillway.v1.HttpTargetR\x04http\x12\x12\n" +
-	"\x04etag\x18\x04 \x01(\tR\x04etag\"\xff\x0e\n" +
+	"\x04etag\x18\x04 \x01(\tR\x04etag\"\x93\x0f\n" +
 	"\x0eDeliveryPolicy\x12(\n" +
 	"\x10run_messages_max\x18\x01 \x01(\rR\x0erunMessagesMax\x12@\n" +
 	"\x0elease_duration\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\rleaseDuration\x12.\n" +
@@ -9992,7 +10065,8 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x05title\x18\x1f \x01(\tR\x05title\x12 \n" +
 	"\vdescription\x18  \x01(\tR\vdescription\x12!\n" +
 	"\fsample_event\x18! \x01(\tR\vsampleEvent\x12<\n" +
-	"\x05needs\x18\" \x03(\v2&.spillway.v1.DeliveryPolicy.NeedsEntryR\x05needs\x1aU\n" +
+	"\x05needs\x18\" \x03(\v2&.spillway.v1.DeliveryPolicy.NeedsEntryR\x05needs\x12\x12\n" +
+	"\x04icon\x18# \x01(\tR\x04icon\x1aU\n" +
 	"\fTenantsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12/\n" +
 	"\x05value\x18\x02 \x01(\v2\x19.spillway.v1.TenantPolicyR\x05value:\x028\x01\x1aK\n" +
@@ -10021,7 +10095,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x03cap\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x03cap\x12\x16\n" +
 	"\x06factor\x18\x03 \x01(\x01R\x06factor\x12\x1b\n" +
 	"\x06jitter\x18\x04 \x01(\x01H\x00R\x06jitter\x88\x01\x01B\t\n" +
-	"\a_jitter\"\xcb\v\n" +
+	"\a_jitter\"\xda\f\n" +
 	"\n" +
 	"HttpTarget\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x123\n" +
@@ -10048,7 +10122,13 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x06values\x18\x15 \x03(\v2#.spillway.v1.HttpTarget.ValuesEntryR\x06values\x12'\n" +
 	"\x03aws\x18\x16 \x01(\v2\x15.spillway.v1.AwsLoginR\x03aws\x124\n" +
 	"\tsignature\x18\x1c \x01(\v2\x16.spillway.v1.SignatureR\tsignature\x12\x1c\n" +
-	"\twarehouse\x18\x1d \x01(\tR\twarehouse\x1a:\n" +
+	"\twarehouse\x18\x1d \x01(\tR\twarehouse\x12\x1f\n" +
+	"\vdrop_fields\x18\x1e \x03(\tR\n" +
+	"dropFields\x12\x1f\n" +
+	"\vhash_fields\x18\x1f \x03(\tR\n" +
+	"hashFields\x12\x19\n" +
+	"\bhash_key\x18  \x01(\tR\ahashKey\x120\n" +
+	"\x14omit_message_headers\x18! \x01(\bR\x12omitMessageHeaders\x1a:\n" +
 	"\fHeadersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1aW\n" +
@@ -10290,7 +10370,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x17ListStuckQueuesResponse\x12/\n" +
 	"\x06queues\x18\x01 \x03(\v2\x17.spillway.v1.StuckQueueR\x06queues\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12%\n" +
-	"\x0eshards_missing\x18\x03 \x03(\rR\rshardsMissing\"\xd1\x02\n" +
+	"\x0eshards_missing\x18\x03 \x03(\rR\rshardsMissing\"\xe5\x02\n" +
 	"\n" +
 	"StuckQueue\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x10\n" +
@@ -10303,7 +10383,9 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\n" +
 	"retry_time\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\tretryTime\x12\x16\n" +
 	"\x06leased\x18\b \x01(\bR\x06leased\x127\n" +
-	"\flast_failure\x18\t \x01(\v2\x14.spillway.v1.FailureR\vlastFailure\"\x82\x01\n" +
+	"\flast_failure\x18\t \x01(\v2\x14.spillway.v1.FailureR\vlastFailure\x12\x12\n" +
+	"\x04held\x18\n" +
+	" \x01(\bR\x04held\"\x82\x01\n" +
 	"\x17RetryStuckQueuesRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x1b\n" +
 	"\x06tenant\x18\x02 \x01(\tH\x00R\x06tenant\x88\x01\x01\x12\x15\n" +
@@ -10592,14 +10674,15 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\rexisting_only\x18\x06 \x01(\bR\fexistingOnly\x12&\n" +
 	"\x0fkeep_shared_url\x18\a \x01(\bR\rkeepSharedUrl\x12*\n" +
 	"\x11later_events_only\x18\b \x01(\bR\x0flaterEventsOnly\x120\n" +
-	"\x06places\x18\x0f \x03(\v2\x18.spillway.v1.TenantPlaceR\x06places\"\x87\x02\n" +
+	"\x06places\x18\x0f \x03(\v2\x18.spillway.v1.TenantPlaceR\x06places\"\xad\x02\n" +
 	"\vTenantPlace\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x14\n" +
 	"\x05field\x18\x02 \x01(\tR\x05field\x12\x1d\n" +
 	"\n" +
 	"checked_at\x18\x03 \x01(\x04R\tcheckedAt\x12?\n" +
 	"\arefused\x18\x04 \x03(\v2%.spillway.v1.TenantPlace.RefusedEntryR\arefused\x12$\n" +
-	"\x0ebacklog_end_ms\x18\x05 \x01(\x04R\fbacklogEndMs\x1a:\n" +
+	"\x0ebacklog_end_ms\x18\x05 \x01(\x04R\fbacklogEndMs\x12$\n" +
+	"\x0eowner_hash_key\x18\x06 \x01(\tR\fownerHashKey\x1a:\n" +
 	"\fRefusedEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"K\n" +
@@ -10768,7 +10851,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x16GATE_CAUSE_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11GATE_CAUSE_PAUSED\x10\x01\x12\x15\n" +
 	"\x11GATE_CAUSE_PARKED\x10\x02\x12\x17\n" +
-	"\x13GATE_CAUSE_FAILURES\x10\x03*\xba\x02\n" +
+	"\x13GATE_CAUSE_FAILURES\x10\x03*\xd0\x02\n" +
 	"\n" +
 	"StallCause\x12\x1b\n" +
 	"\x17STALL_CAUSE_UNSPECIFIED\x10\x00\x12\x14\n" +
@@ -10783,12 +10866,13 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x17STALL_CAUSE_NO_CONSUMER\x10\t\x12\x19\n" +
 	"\x15STALL_CAUSE_NO_CREDIT\x10\n" +
 	"\x12\x19\n" +
-	"\x15STALL_CAUSE_NO_QUORUM\x10\v*W\n" +
+	"\x15STALL_CAUSE_NO_QUORUM\x10\v\x12\x14\n" +
+	"\x10STALL_CAUSE_HELD\x10\f*W\n" +
 	"\n" +
 	"OverBudget\x12\x1b\n" +
 	"\x17OVER_BUDGET_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12OVER_BUDGET_REFUSE\x10\x01\x12\x14\n" +
-	"\x10OVER_BUDGET_SKIP\x10\x022\xda-\n" +
+	"\x10OVER_BUDGET_SKIP\x10\x022\x8e4\n" +
 	"\fAdminService\x12b\n" +
 	"\x11CreateDestination\x12%.spillway.v1.CreateDestinationRequest\x1a&.spillway.v1.CreateDestinationResponse\x12b\n" +
 	"\x11UpdateDestination\x12%.spillway.v1.UpdateDestinationRequest\x1a&.spillway.v1.UpdateDestinationResponse\x12e\n" +
@@ -10797,7 +10881,12 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x0eGetDestination\x12\".spillway.v1.GetDestinationRequest\x1a#.spillway.v1.GetDestinationResponse\x12_\n" +
 	"\x10ListDestinations\x12$.spillway.v1.ListDestinationsRequest\x1a%.spillway.v1.ListDestinationsResponse\x12h\n" +
 	"\x13GetDestinationStats\x12'.spillway.v1.GetDestinationStatsRequest\x1a(.spillway.v1.GetDestinationStatsResponse\x12S\n" +
-	"\fGetWatermark\x12 .spillway.v1.GetWatermarkRequest\x1a!.spillway.v1.GetWatermarkResponse\x12k\n" +
+	"\fGetWatermark\x12 .spillway.v1.GetWatermarkRequest\x1a!.spillway.v1.GetWatermarkResponse\x12D\n" +
+	"\aSetPlan\x12\x1b.spillway.v1.SetPlanRequest\x1a\x1c.spillway.v1.SetPlanResponse\x12D\n" +
+	"\aGetPlan\x12\x1b.spillway.v1.GetPlanRequest\x1a\x1c.spillway.v1.GetPlanResponse\x12M\n" +
+	"\n" +
+	"DeletePlan\x12\x1e.spillway.v1.DeletePlanRequest\x1a\x1f.spillway.v1.DeletePlanResponse\x12J\n" +
+	"\tListPlans\x12\x1d.spillway.v1.ListPlansRequest\x1a\x1e.spillway.v1.ListPlansResponse\x12k\n" +
 	"\x14ListDestinationStats\x12(.spillway.v1.ListDestinationStatsRequest\x1a).spillway.v1.ListDestinationStatsResponse\x12\\\n" +
 	"\x0fListDeadLetters\x12#.spillway.v1.ListDeadLettersRequest\x1a$.spillway.v1.ListDeadLettersResponse\x12k\n" +
 	"\x14SummarizeDeadLetters\x12(.spillway.v1.SummarizeDeadLettersRequest\x1a).spillway.v1.SummarizeDeadLettersResponse\x12_\n" +
@@ -10821,7 +10910,8 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x0eListTopTenants\x12\".spillway.v1.ListTopTenantsRequest\x1a#.spillway.v1.ListTopTenantsResponse\x12Y\n" +
 	"\x0eDescribeTenant\x12\".spillway.v1.DescribeTenantRequest\x1a#.spillway.v1.DescribeTenantResponse\x12V\n" +
 	"\rSearchTenants\x12!.spillway.v1.SearchTenantsRequest\x1a\".spillway.v1.SearchTenantsResponse\x12Y\n" +
-	"\x0eListEventNames\x12\".spillway.v1.ListEventNamesRequest\x1a#.spillway.v1.ListEventNamesResponse\x12h\n" +
+	"\x0eListEventNames\x12\".spillway.v1.ListEventNamesRequest\x1a#.spillway.v1.ListEventNamesResponse\x12Y\n" +
+	"\x0eListLiveEvents\x12\".spillway.v1.ListLiveEventsRequest\x1a#.spillway.v1.ListLiveEventsResponse\x12h\n" +
 	"\x13ListSettingWarnings\x12'.spillway.v1.ListSettingWarningsRequest\x1a(.spillway.v1.ListSettingWarningsResponse\x12S\n" +
 	"\fPatchTenants\x12 .spillway.v1.PatchTenantsRequest\x1a!.spillway.v1.PatchTenantsResponse\x12V\n" +
 	"\rUpdateTenants\x12!.spillway.v1.UpdateTenantsRequest\x1a\".spillway.v1.UpdateTenantsResponse\x12V\n" +
@@ -10835,10 +10925,12 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\vFinishLogin\x12\x1f.spillway.v1.FinishLoginRequest\x1a .spillway.v1.FinishLoginResponse\x12e\n" +
 	"\x12ExchangeLoginCodes\x12&.spillway.v1.ExchangeLoginCodesRequest\x1a'.spillway.v1.ExchangeLoginCodesResponse\x12S\n" +
 	"\fListAttempts\x12 .spillway.v1.ListAttemptsRequest\x1a!.spillway.v1.ListAttemptsResponse\x12Y\n" +
+	"\x0eListViolations\x12\".spillway.v1.ListViolationsRequest\x1a#.spillway.v1.ListViolationsResponse\x12Y\n" +
 	"\x0eListDeliveries\x12\".spillway.v1.ListDeliveriesRequest\x1a#.spillway.v1.ListDeliveriesResponse\x12e\n" +
 	"\x12ListDeliveryCounts\x12&.spillway.v1.ListDeliveryCountsRequest\x1a'.spillway.v1.ListDeliveryCountsResponse\x12M\n" +
 	"\n" +
-	"GetHistory\x12\x1e.spillway.v1.GetHistoryRequest\x1a\x1f.spillway.v1.GetHistoryResponse\x12Y\n" +
+	"GetHistory\x12\x1e.spillway.v1.GetHistoryRequest\x1a\x1f.spillway.v1.GetHistoryResponse\x12G\n" +
+	"\bGetUsage\x12\x1c.spillway.v1.GetUsageRequest\x1a\x1d.spillway.v1.GetUsageResponse\x12Y\n" +
 	"\x0eReplayMessages\x12\".spillway.v1.ReplayMessagesRequest\x1a#.spillway.v1.ReplayMessagesResponse\x12V\n" +
 	"\rSendTestEvent\x12!.spillway.v1.SendTestEventRequest\x1a\".spillway.v1.SendTestEventResponse\x12>\n" +
 	"\x05Erase\x12\x19.spillway.v1.EraseRequest\x1a\x1a.spillway.v1.EraseResponse\x12P\n" +
@@ -10855,7 +10947,10 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x13ValidateDefinitions\x12'.spillway.v1.ValidateDefinitionsRequest\x1a(.spillway.v1.ValidateDefinitionsResponse\x12h\n" +
 	"\x13RotateSigningSecret\x12'.spillway.v1.RotateSigningSecretRequest\x1a(.spillway.v1.RotateSigningSecretResponse\x12P\n" +
 	"\vCreateToken\x12\x1f.spillway.v1.CreateTokenRequest\x1a .spillway.v1.CreateTokenResponse\x12_\n" +
-	"\x10CreatePortalLink\x12$.spillway.v1.CreatePortalLinkRequest\x1a%.spillway.v1.CreatePortalLinkResponse\x12M\n" +
+	"\x10CreatePortalLink\x12$.spillway.v1.CreatePortalLinkRequest\x1a%.spillway.v1.CreatePortalLinkResponse\x12V\n" +
+	"\rListWriteKeys\x12!.spillway.v1.ListWriteKeysRequest\x1a\".spillway.v1.ListWriteKeysResponse\x12Y\n" +
+	"\x0eCreateWriteKey\x12\".spillway.v1.CreateWriteKeyRequest\x1a#.spillway.v1.CreateWriteKeyResponse\x12Y\n" +
+	"\x0eRevokeWriteKey\x12\".spillway.v1.RevokeWriteKeyRequest\x1a#.spillway.v1.RevokeWriteKeyResponse\x12M\n" +
 	"\n" +
 	"ListTokens\x12\x1e.spillway.v1.ListTokensRequest\x1a\x1f.spillway.v1.ListTokensResponse\x12P\n" +
 	"\vRevokeToken\x12\x1f.spillway.v1.RevokeTokenRequest\x1a .spillway.v1.RevokeTokenResponse\x12J\n" +
@@ -11033,54 +11128,74 @@ var file_spillway_v1_admin_service_proto_goTypes = []any{
 	(*Endpoint)(nil),                      // 154: spillway.v1.Endpoint
 	(*SettingWarning)(nil),                // 155: spillway.v1.SettingWarning
 	(*Need)(nil),                          // 156: spillway.v1.Need
-	(*SearchTenantsRequest)(nil),          // 157: spillway.v1.SearchTenantsRequest
-	(*ListEventNamesRequest)(nil),         // 158: spillway.v1.ListEventNamesRequest
-	(*ListSettingWarningsRequest)(nil),    // 159: spillway.v1.ListSettingWarningsRequest
-	(*RecordAttemptsRequest)(nil),         // 160: spillway.v1.RecordAttemptsRequest
-	(*SwapLoginStateRequest)(nil),         // 161: spillway.v1.SwapLoginStateRequest
-	(*BeginLoginRequest)(nil),             // 162: spillway.v1.BeginLoginRequest
-	(*FinishLoginRequest)(nil),            // 163: spillway.v1.FinishLoginRequest
-	(*ExchangeLoginCodesRequest)(nil),     // 164: spillway.v1.ExchangeLoginCodesRequest
-	(*ListAttemptsRequest)(nil),           // 165: spillway.v1.ListAttemptsRequest
-	(*ListDeliveriesRequest)(nil),         // 166: spillway.v1.ListDeliveriesRequest
-	(*ListDeliveryCountsRequest)(nil),     // 167: spillway.v1.ListDeliveryCountsRequest
-	(*GetHistoryRequest)(nil),             // 168: spillway.v1.GetHistoryRequest
-	(*ReplayMessagesRequest)(nil),         // 169: spillway.v1.ReplayMessagesRequest
-	(*SendTestEventRequest)(nil),          // 170: spillway.v1.SendTestEventRequest
-	(*EraseRequest)(nil),                  // 171: spillway.v1.EraseRequest
-	(*GetErasuresRequest)(nil),            // 172: spillway.v1.GetErasuresRequest
-	(*ListErasuresRequest)(nil),           // 173: spillway.v1.ListErasuresRequest
-	(*LiftSuppressionsRequest)(nil),       // 174: spillway.v1.LiftSuppressionsRequest
-	(*RotateSigningSecretRequest)(nil),    // 175: spillway.v1.RotateSigningSecretRequest
-	(*CreateTokenRequest)(nil),            // 176: spillway.v1.CreateTokenRequest
-	(*CreatePortalLinkRequest)(nil),       // 177: spillway.v1.CreatePortalLinkRequest
-	(*ListTokensRequest)(nil),             // 178: spillway.v1.ListTokensRequest
-	(*RevokeTokenRequest)(nil),            // 179: spillway.v1.RevokeTokenRequest
-	(*GetCallerRequest)(nil),              // 180: spillway.v1.GetCallerRequest
-	(*SearchTenantsResponse)(nil),         // 181: spillway.v1.SearchTenantsResponse
-	(*ListEventNamesResponse)(nil),        // 182: spillway.v1.ListEventNamesResponse
-	(*ListSettingWarningsResponse)(nil),   // 183: spillway.v1.ListSettingWarningsResponse
-	(*RecordAttemptsResponse)(nil),        // 184: spillway.v1.RecordAttemptsResponse
-	(*SwapLoginStateResponse)(nil),        // 185: spillway.v1.SwapLoginStateResponse
-	(*BeginLoginResponse)(nil),            // 186: spillway.v1.BeginLoginResponse
-	(*FinishLoginResponse)(nil),           // 187: spillway.v1.FinishLoginResponse
-	(*ExchangeLoginCodesResponse)(nil),    // 188: spillway.v1.ExchangeLoginCodesResponse
-	(*ListAttemptsResponse)(nil),          // 189: spillway.v1.ListAttemptsResponse
-	(*ListDeliveriesResponse)(nil),        // 190: spillway.v1.ListDeliveriesResponse
-	(*ListDeliveryCountsResponse)(nil),    // 191: spillway.v1.ListDeliveryCountsResponse
-	(*GetHistoryResponse)(nil),            // 192: spillway.v1.GetHistoryResponse
-	(*ReplayMessagesResponse)(nil),        // 193: spillway.v1.ReplayMessagesResponse
-	(*SendTestEventResponse)(nil),         // 194: spillway.v1.SendTestEventResponse
-	(*EraseResponse)(nil),                 // 195: spillway.v1.EraseResponse
-	(*GetErasuresResponse)(nil),           // 196: spillway.v1.GetErasuresResponse
-	(*ListErasuresResponse)(nil),          // 197: spillway.v1.ListErasuresResponse
-	(*LiftSuppressionsResponse)(nil),      // 198: spillway.v1.LiftSuppressionsResponse
-	(*RotateSigningSecretResponse)(nil),   // 199: spillway.v1.RotateSigningSecretResponse
-	(*CreateTokenResponse)(nil),           // 200: spillway.v1.CreateTokenResponse
-	(*CreatePortalLinkResponse)(nil),      // 201: spillway.v1.CreatePortalLinkResponse
-	(*ListTokensResponse)(nil),            // 202: spillway.v1.ListTokensResponse
-	(*RevokeTokenResponse)(nil),           // 203: spillway.v1.RevokeTokenResponse
-	(*GetCallerResponse)(nil),             // 204: spillway.v1.GetCallerResponse
+	(*SetPlanRequest)(nil),                // 157: spillway.v1.SetPlanRequest
+	(*GetPlanRequest)(nil),                // 158: spillway.v1.GetPlanRequest
+	(*DeletePlanRequest)(nil),             // 159: spillway.v1.DeletePlanRequest
+	(*ListPlansRequest)(nil),              // 160: spillway.v1.ListPlansRequest
+	(*SearchTenantsRequest)(nil),          // 161: spillway.v1.SearchTenantsRequest
+	(*ListEventNamesRequest)(nil),         // 162: spillway.v1.ListEventNamesRequest
+	(*ListLiveEventsRequest)(nil),         // 163: spillway.v1.ListLiveEventsRequest
+	(*ListSettingWarningsRequest)(nil),    // 164: spillway.v1.ListSettingWarningsRequest
+	(*RecordAttemptsRequest)(nil),         // 165: spillway.v1.RecordAttemptsRequest
+	(*SwapLoginStateRequest)(nil),         // 166: spillway.v1.SwapLoginStateRequest
+	(*BeginLoginRequest)(nil),             // 167: spillway.v1.BeginLoginRequest
+	(*FinishLoginRequest)(nil),            // 168: spillway.v1.FinishLoginRequest
+	(*ExchangeLoginCodesRequest)(nil),     // 169: spillway.v1.ExchangeLoginCodesRequest
+	(*ListAttemptsRequest)(nil),           // 170: spillway.v1.ListAttemptsRequest
+	(*ListViolationsRequest)(nil),         // 171: spillway.v1.ListViolationsRequest
+	(*ListDeliveriesRequest)(nil),         // 172: spillway.v1.ListDeliveriesRequest
+	(*ListDeliveryCountsRequest)(nil),     // 173: spillway.v1.ListDeliveryCountsRequest
+	(*GetHistoryRequest)(nil),             // 174: spillway.v1.GetHistoryRequest
+	(*GetUsageRequest)(nil),               // 175: spillway.v1.GetUsageRequest
+	(*ReplayMessagesRequest)(nil),         // 176: spillway.v1.ReplayMessagesRequest
+	(*SendTestEventRequest)(nil),          // 177: spillway.v1.SendTestEventRequest
+	(*EraseRequest)(nil),                  // 178: spillway.v1.EraseRequest
+	(*GetErasuresRequest)(nil),            // 179: spillway.v1.GetErasuresRequest
+	(*ListErasuresRequest)(nil),           // 180: spillway.v1.ListErasuresRequest
+	(*LiftSuppressionsRequest)(nil),       // 181: spillway.v1.LiftSuppressionsRequest
+	(*RotateSigningSecretRequest)(nil),    // 182: spillway.v1.RotateSigningSecretRequest
+	(*CreateTokenRequest)(nil),            // 183: spillway.v1.CreateTokenRequest
+	(*CreatePortalLinkRequest)(nil),       // 184: spillway.v1.CreatePortalLinkRequest
+	(*ListWriteKeysRequest)(nil),          // 185: spillway.v1.ListWriteKeysRequest
+	(*CreateWriteKeyRequest)(nil),         // 186: spillway.v1.CreateWriteKeyRequest
+	(*RevokeWriteKeyRequest)(nil),         // 187: spillway.v1.RevokeWriteKeyRequest
+	(*ListTokensRequest)(nil),             // 188: spillway.v1.ListTokensRequest
+	(*RevokeTokenRequest)(nil),            // 189: spillway.v1.RevokeTokenRequest
+	(*GetCallerRequest)(nil),              // 190: spillway.v1.GetCallerRequest
+	(*SetPlanResponse)(nil),               // 191: spillway.v1.SetPlanResponse
+	(*GetPlanResponse)(nil),               // 192: spillway.v1.GetPlanResponse
+	(*DeletePlanResponse)(nil),            // 193: spillway.v1.DeletePlanResponse
+	(*ListPlansResponse)(nil),             // 194: spillway.v1.ListPlansResponse
+	(*SearchTenantsResponse)(nil),         // 195: spillway.v1.SearchTenantsResponse
+	(*ListEventNamesResponse)(nil),        // 196: spillway.v1.ListEventNamesResponse
+	(*ListLiveEventsResponse)(nil),        // 197: spillway.v1.ListLiveEventsResponse
+	(*ListSettingWarningsResponse)(nil),   // 198: spillway.v1.ListSettingWarningsResponse
+	(*RecordAttemptsResponse)(nil),        // 199: spillway.v1.RecordAttemptsResponse
+	(*SwapLoginStateResponse)(nil),        // 200: spillway.v1.SwapLoginStateResponse
+	(*BeginLoginResponse)(nil),            // 201: spillway.v1.BeginLoginResponse
+	(*FinishLoginResponse)(nil),           // 202: spillway.v1.FinishLoginResponse
+	(*ExchangeLoginCodesResponse)(nil),    // 203: spillway.v1.ExchangeLoginCodesResponse
+	(*ListAttemptsResponse)(nil),          // 204: spillway.v1.ListAttemptsResponse
+	(*ListViolationsResponse)(nil),        // 205: spillway.v1.ListViolationsResponse
+	(*ListDeliveriesResponse)(nil),        // 206: spillway.v1.ListDeliveriesResponse
+	(*ListDeliveryCountsResponse)(nil),    // 207: spillway.v1.ListDeliveryCountsResponse
+	(*GetHistoryResponse)(nil),            // 208: spillway.v1.GetHistoryResponse
+	(*GetUsageResponse)(nil),              // 209: spillway.v1.GetUsageResponse
+	(*ReplayMessagesResponse)(nil),        // 210: spillway.v1.ReplayMessagesResponse
+	(*SendTestEventResponse)(nil),         // 211: spillway.v1.SendTestEventResponse
+	(*EraseResponse)(nil),                 // 212: spillway.v1.EraseResponse
+	(*GetErasuresResponse)(nil),           // 213: spillway.v1.GetErasuresResponse
+	(*ListErasuresResponse)(nil),          // 214: spillway.v1.ListErasuresResponse
+	(*LiftSuppressionsResponse)(nil),      // 215: spillway.v1.LiftSuppressionsResponse
+	(*RotateSigningSecretResponse)(nil),   // 216: spillway.v1.RotateSigningSecretResponse
+	(*CreateTokenResponse)(nil),           // 217: spillway.v1.CreateTokenResponse
+	(*CreatePortalLinkResponse)(nil),      // 218: spillway.v1.CreatePortalLinkResponse
+	(*ListWriteKeysResponse)(nil),         // 219: spillway.v1.ListWriteKeysResponse
+	(*CreateWriteKeyResponse)(nil),        // 220: spillway.v1.CreateWriteKeyResponse
+	(*RevokeWriteKeyResponse)(nil),        // 221: spillway.v1.RevokeWriteKeyResponse
+	(*ListTokensResponse)(nil),            // 222: spillway.v1.ListTokensResponse
+	(*RevokeTokenResponse)(nil),           // 223: spillway.v1.RevokeTokenResponse
+	(*GetCallerResponse)(nil),             // 224: spillway.v1.GetCallerResponse
 }
 var file_spillway_v1_admin_service_proto_depIdxs = []int32{
 	11,  // 0: spillway.v1.Destination.policy:type_name -> spillway.v1.DeliveryPolicy
@@ -11247,130 +11362,150 @@ var file_spillway_v1_admin_service_proto_depIdxs = []int32{
 	29,  // 161: spillway.v1.AdminService.ListDestinations:input_type -> spillway.v1.ListDestinationsRequest
 	34,  // 162: spillway.v1.AdminService.GetDestinationStats:input_type -> spillway.v1.GetDestinationStatsRequest
 	31,  // 163: spillway.v1.AdminService.GetWatermark:input_type -> spillway.v1.GetWatermarkRequest
-	38,  // 164: spillway.v1.AdminService.ListDestinationStats:input_type -> spillway.v1.ListDestinationStatsRequest
-	42,  // 165: spillway.v1.AdminService.ListDeadLetters:input_type -> spillway.v1.ListDeadLettersRequest
-	45,  // 166: spillway.v1.AdminService.SummarizeDeadLetters:input_type -> spillway.v1.SummarizeDeadLettersRequest
-	48,  // 167: spillway.v1.AdminService.PurgeDeadLetters:input_type -> spillway.v1.PurgeDeadLettersRequest
-	51,  // 168: spillway.v1.AdminService.RedriveDeadLetters:input_type -> spillway.v1.RedriveDeadLettersRequest
-	53,  // 169: spillway.v1.AdminService.ListQueues:input_type -> spillway.v1.ListQueuesRequest
-	56,  // 170: spillway.v1.AdminService.ListStuckQueues:input_type -> spillway.v1.ListStuckQueuesRequest
-	59,  // 171: spillway.v1.AdminService.RetryStuckQueues:input_type -> spillway.v1.RetryStuckQueuesRequest
-	61,  // 172: spillway.v1.AdminService.DeadLetterStuckQueues:input_type -> spillway.v1.DeadLetterStuckQueuesRequest
-	63,  // 173: spillway.v1.AdminService.PeekMessages:input_type -> spillway.v1.PeekMessagesRequest
-	66,  // 174: spillway.v1.AdminService.FindMessage:input_type -> spillway.v1.FindMessageRequest
-	68,  // 175: spillway.v1.AdminService.SearchMessages:input_type -> spillway.v1.SearchMessagesRequest
-	73,  // 176: spillway.v1.AdminService.PurgeMessages:input_type -> spillway.v1.PurgeMessagesRequest
-	75,  // 177: spillway.v1.AdminService.PauseDelivery:input_type -> spillway.v1.PauseDeliveryRequest
-	77,  // 178: spillway.v1.AdminService.ResumeDelivery:input_type -> spillway.v1.ResumeDeliveryRequest
-	79,  // 179: spillway.v1.AdminService.ParkDelivery:input_type -> spillway.v1.ParkDeliveryRequest
-	81,  // 180: spillway.v1.AdminService.UnparkDelivery:input_type -> spillway.v1.UnparkDeliveryRequest
-	83,  // 181: spillway.v1.AdminService.ListGates:input_type -> spillway.v1.ListGatesRequest
-	86,  // 182: spillway.v1.AdminService.Explain:input_type -> spillway.v1.ExplainRequest
-	91,  // 183: spillway.v1.AdminService.ListTopTenants:input_type -> spillway.v1.ListTopTenantsRequest
-	88,  // 184: spillway.v1.AdminService.DescribeTenant:input_type -> spillway.v1.DescribeTenantRequest
-	157, // 185: spillway.v1.AdminService.SearchTenants:input_type -> spillway.v1.SearchTenantsRequest
-	158, // 186: spillway.v1.AdminService.ListEventNames:input_type -> spillway.v1.ListEventNamesRequest
-	159, // 187: spillway.v1.AdminService.ListSettingWarnings:input_type -> spillway.v1.ListSettingWarningsRequest
-	96,  // 188: spillway.v1.AdminService.PatchTenants:input_type -> spillway.v1.PatchTenantsRequest
-	99,  // 189: spillway.v1.AdminService.UpdateTenants:input_type -> spillway.v1.UpdateTenantsRequest
-	103, // 190: spillway.v1.AdminService.DeleteTenants:input_type -> spillway.v1.DeleteTenantsRequest
-	105, // 191: spillway.v1.AdminService.GetTenant:input_type -> spillway.v1.GetTenantRequest
-	107, // 192: spillway.v1.AdminService.ListTenants:input_type -> spillway.v1.ListTenantsRequest
-	160, // 193: spillway.v1.AdminService.RecordAttempts:input_type -> spillway.v1.RecordAttemptsRequest
-	161, // 194: spillway.v1.AdminService.SwapLoginState:input_type -> spillway.v1.SwapLoginStateRequest
-	162, // 195: spillway.v1.AdminService.BeginLogin:input_type -> spillway.v1.BeginLoginRequest
-	163, // 196: spillway.v1.AdminService.FinishLogin:input_type -> spillway.v1.FinishLoginRequest
-	164, // 197: spillway.v1.AdminService.ExchangeLoginCodes:input_type -> spillway.v1.ExchangeLoginCodesRequest
-	165, // 198: spillway.v1.AdminService.ListAttempts:input_type -> spillway.v1.ListAttemptsRequest
-	166, // 199: spillway.v1.AdminService.ListDeliveries:input_type -> spillway.v1.ListDeliveriesRequest
-	167, // 200: spillway.v1.AdminService.ListDeliveryCounts:input_type -> spillway.v1.ListDeliveryCountsRequest
-	168, // 201: spillway.v1.AdminService.GetHistory:input_type -> spillway.v1.GetHistoryRequest
-	169, // 202: spillway.v1.AdminService.ReplayMessages:input_type -> spillway.v1.ReplayMessagesRequest
-	170, // 203: spillway.v1.AdminService.SendTestEvent:input_type -> spillway.v1.SendTestEventRequest
-	171, // 204: spillway.v1.AdminService.Erase:input_type -> spillway.v1.EraseRequest
-	172, // 205: spillway.v1.AdminService.GetErasures:input_type -> spillway.v1.GetErasuresRequest
-	173, // 206: spillway.v1.AdminService.ListErasures:input_type -> spillway.v1.ListErasuresRequest
-	174, // 207: spillway.v1.AdminService.LiftSuppressions:input_type -> spillway.v1.LiftSuppressionsRequest
-	111, // 208: spillway.v1.AdminService.CreateRoute:input_type -> spillway.v1.CreateRouteRequest
-	113, // 209: spillway.v1.AdminService.UpdateRoute:input_type -> spillway.v1.UpdateRouteRequest
-	118, // 210: spillway.v1.AdminService.GetRoute:input_type -> spillway.v1.GetRouteRequest
-	120, // 211: spillway.v1.AdminService.ListRoutes:input_type -> spillway.v1.ListRoutesRequest
-	122, // 212: spillway.v1.AdminService.DeleteRoute:input_type -> spillway.v1.DeleteRouteRequest
-	124, // 213: spillway.v1.AdminService.ColocateRoute:input_type -> spillway.v1.ColocateRouteRequest
-	115, // 214: spillway.v1.AdminService.ValidateDefinitions:input_type -> spillway.v1.ValidateDefinitionsRequest
-	175, // 215: spillway.v1.AdminService.RotateSigningSecret:input_type -> spillway.v1.RotateSigningSecretRequest
-	176, // 216: spillway.v1.AdminService.CreateToken:input_type -> spillway.v1.CreateTokenRequest
-	177, // 217: spillway.v1.AdminService.CreatePortalLink:input_type -> spillway.v1.CreatePortalLinkRequest
-	178, // 218: spillway.v1.AdminService.ListTokens:input_type -> spillway.v1.ListTokensRequest
-	179, // 219: spillway.v1.AdminService.RevokeToken:input_type -> spillway.v1.RevokeTokenRequest
-	180, // 220: spillway.v1.AdminService.GetCaller:input_type -> spillway.v1.GetCallerRequest
-	19,  // 221: spillway.v1.AdminService.CreateDestination:output_type -> spillway.v1.CreateDestinationResponse
-	21,  // 222: spillway.v1.AdminService.UpdateDestination:output_type -> spillway.v1.UpdateDestinationResponse
-	23,  // 223: spillway.v1.AdminService.UpdateDestinations:output_type -> spillway.v1.UpdateDestinationsResponse
-	26,  // 224: spillway.v1.AdminService.DeleteDestination:output_type -> spillway.v1.DeleteDestinationResponse
-	28,  // 225: spillway.v1.AdminService.GetDestination:output_type -> spillway.v1.GetDestinationResponse
-	30,  // 226: spillway.v1.AdminService.ListDestinations:output_type -> spillway.v1.ListDestinationsResponse
-	35,  // 227: spillway.v1.AdminService.GetDestinationStats:output_type -> spillway.v1.GetDestinationStatsResponse
-	32,  // 228: spillway.v1.AdminService.GetWatermark:output_type -> spillway.v1.GetWatermarkResponse
-	39,  // 229: spillway.v1.AdminService.ListDestinationStats:output_type -> spillway.v1.ListDestinationStatsResponse
-	43,  // 230: spillway.v1.AdminService.ListDeadLetters:output_type -> spillway.v1.ListDeadLettersResponse
-	46,  // 231: spillway.v1.AdminService.SummarizeDeadLetters:output_type -> spillway.v1.SummarizeDeadLettersResponse
-	50,  // 232: spillway.v1.AdminService.PurgeDeadLetters:output_type -> spillway.v1.PurgeDeadLettersResponse
-	52,  // 233: spillway.v1.AdminService.RedriveDeadLetters:output_type -> spillway.v1.RedriveDeadLettersResponse
-	54,  // 234: spillway.v1.AdminService.ListQueues:output_type -> spillway.v1.ListQueuesResponse
-	57,  // 235: spillway.v1.AdminService.ListStuckQueues:output_type -> spillway.v1.ListStuckQueuesResponse
-	60,  // 236: spillway.v1.AdminService.RetryStuckQueues:output_type -> spillway.v1.RetryStuckQueuesResponse
-	62,  // 237: spillway.v1.AdminService.DeadLetterStuckQueues:output_type -> spillway.v1.DeadLetterStuckQueuesResponse
-	64,  // 238: spillway.v1.AdminService.PeekMessages:output_type -> spillway.v1.PeekMessagesResponse
-	67,  // 239: spillway.v1.AdminService.FindMessage:output_type -> spillway.v1.FindMessageResponse
-	69,  // 240: spillway.v1.AdminService.SearchMessages:output_type -> spillway.v1.SearchMessagesResponse
-	74,  // 241: spillway.v1.AdminService.PurgeMessages:output_type -> spillway.v1.PurgeMessagesResponse
-	76,  // 242: spillway.v1.AdminService.PauseDelivery:output_type -> spillway.v1.PauseDeliveryResponse
-	78,  // 243: spillway.v1.AdminService.ResumeDelivery:output_type -> spillway.v1.ResumeDeliveryResponse
-	80,  // 244: spillway.v1.AdminService.ParkDelivery:output_type -> spillway.v1.ParkDeliveryResponse
-	82,  // 245: spillway.v1.AdminService.UnparkDelivery:output_type -> spillway.v1.UnparkDeliveryResponse
-	84,  // 246: spillway.v1.AdminService.ListGates:output_type -> spillway.v1.ListGatesResponse
-	87,  // 247: spillway.v1.AdminService.Explain:output_type -> spillway.v1.ExplainResponse
-	92,  // 248: spillway.v1.AdminService.ListTopTenants:output_type -> spillway.v1.ListTopTenantsResponse
-	89,  // 249: spillway.v1.AdminService.DescribeTenant:output_type -> spillway.v1.DescribeTenantResponse
-	181, // 250: spillway.v1.AdminService.SearchTenants:output_type -> spillway.v1.SearchTenantsResponse
-	182, // 251: spillway.v1.AdminService.ListEventNames:output_type -> spillway.v1.ListEventNamesResponse
-	183, // 252: spillway.v1.AdminService.ListSettingWarnings:output_type -> spillway.v1.ListSettingWarningsResponse
-	98,  // 253: spillway.v1.AdminService.PatchTenants:output_type -> spillway.v1.PatchTenantsResponse
-	100, // 254: spillway.v1.AdminService.UpdateTenants:output_type -> spillway.v1.UpdateTenantsResponse
-	104, // 255: spillway.v1.AdminService.DeleteTenants:output_type -> spillway.v1.DeleteTenantsResponse
-	106, // 256: spillway.v1.AdminService.GetTenant:output_type -> spillway.v1.GetTenantResponse
-	108, // 257: spillway.v1.AdminService.ListTenants:output_type -> spillway.v1.ListTenantsResponse
-	184, // 258: spillway.v1.AdminService.RecordAttempts:output_type -> spillway.v1.RecordAttemptsResponse
-	185, // 259: spillway.v1.AdminService.SwapLoginState:output_type -> spillway.v1.SwapLoginStateResponse
-	186, // 260: spillway.v1.AdminService.BeginLogin:output_type -> spillway.v1.BeginLoginResponse
-	187, // 261: spillway.v1.AdminService.FinishLogin:output_type -> spillway.v1.FinishLoginResponse
-	188, // 262: spillway.v1.AdminService.ExchangeLoginCodes:output_type -> spillway.v1.ExchangeLoginCodesResponse
-	189, // 263: spillway.v1.AdminService.ListAttempts:output_type -> spillway.v1.ListAttemptsResponse
-	190, // 264: spillway.v1.AdminService.ListDeliveries:output_type -> spillway.v1.ListDeliveriesResponse
-	191, // 265: spillway.v1.AdminService.ListDeliveryCounts:output_type -> spillway.v1.ListDeliveryCountsResponse
-	192, // 266: spillway.v1.AdminService.GetHistory:output_type -> spillway.v1.GetHistoryResponse
-	193, // 267: spillway.v1.AdminService.ReplayMessages:output_type -> spillway.v1.ReplayMessagesResponse
-	194, // 268: spillway.v1.AdminService.SendTestEvent:output_type -> spillway.v1.SendTestEventResponse
-	195, // 269: spillway.v1.AdminService.Erase:output_type -> spillway.v1.EraseResponse
-	196, // 270: spillway.v1.AdminService.GetErasures:output_type -> spillway.v1.GetErasuresResponse
-	197, // 271: spillway.v1.AdminService.ListErasures:output_type -> spillway.v1.ListErasuresResponse
-	198, // 272: spillway.v1.AdminService.LiftSuppressions:output_type -> spillway.v1.LiftSuppressionsResponse
-	112, // 273: spillway.v1.AdminService.CreateRoute:output_type -> spillway.v1.CreateRouteResponse
-	114, // 274: spillway.v1.AdminService.UpdateRoute:output_type -> spillway.v1.UpdateRouteResponse
-	119, // 275: spillway.v1.AdminService.GetRoute:output_type -> spillway.v1.GetRouteResponse
-	121, // 276: spillway.v1.AdminService.ListRoutes:output_type -> spillway.v1.ListRoutesResponse
-	123, // 277: spillway.v1.AdminService.DeleteRoute:output_type -> spillway.v1.DeleteRouteResponse
-	125, // 278: spillway.v1.AdminService.ColocateRoute:output_type -> spillway.v1.ColocateRouteResponse
-	116, // 279: spillway.v1.AdminService.ValidateDefinitions:output_type -> spillway.v1.ValidateDefinitionsResponse
-	199, // 280: spillway.v1.AdminService.RotateSigningSecret:output_type -> spillway.v1.RotateSigningSecretResponse
-	200, // 281: spillway.v1.AdminService.CreateToken:output_type -> spillway.v1.CreateTokenResponse
-	201, // 282: spillway.v1.AdminService.CreatePortalLink:output_type -> spillway.v1.CreatePortalLinkResponse
-	202, // 283: spillway.v1.AdminService.ListTokens:output_type -> spillway.v1.ListTokensResponse
-	203, // 284: spillway.v1.AdminService.RevokeToken:output_type -> spillway.v1.RevokeTokenResponse
-	204, // 285: spillway.v1.AdminService.GetCaller:output_type -> spillway.v1.GetCallerResponse
-	221, // [221:286] is the sub-list for method output_type
-	156, // [156:221] is the sub-list for method input_type
+	157, // 164: spillway.v1.AdminService.SetPlan:input_type -> spillway.v1.SetPlanRequest
+	158, // 165: spillway.v1.AdminService.GetPlan:input_type -> spillway.v1.GetPlanRequest
+	159, // 166: spillway.v1.AdminService.DeletePlan:input_type -> spillway.v1.DeletePlanRequest
+	160, // 167: spillway.v1.AdminService.ListPlans:input_type -> spillway.v1.ListPlansRequest
+	38,  // 168: spillway.v1.AdminService.ListDestinationStats:input_type -> spillway.v1.ListDestinationStatsRequest
+	42,  // 169: spillway.v1.AdminService.ListDeadLetters:input_type -> spillway.v1.ListDeadLettersRequest
+	45,  // 170: spillway.v1.AdminService.SummarizeDeadLetters:input_type -> spillway.v1.SummarizeDeadLettersRequest
+	48,  // 171: spillway.v1.AdminService.PurgeDeadLetters:input_type -> spillway.v1.PurgeDeadLettersRequest
+	51,  // 172: spillway.v1.AdminService.RedriveDeadLetters:input_type -> spillway.v1.RedriveDeadLettersRequest
+	53,  // 173: spillway.v1.AdminService.ListQueues:input_type -> spillway.v1.ListQueuesRequest
+	56,  // 174: spillway.v1.AdminService.ListStuckQueues:input_type -> spillway.v1.ListStuckQueuesRequest
+	59,  // 175: spillway.v1.AdminService.RetryStuckQueues:input_type -> spillway.v1.RetryStuckQueuesRequest
+	61,  // 176: spillway.v1.AdminService.DeadLetterStuckQueues:input_type -> spillway.v1.DeadLetterStuckQueuesRequest
+	63,  // 177: spillway.v1.AdminService.PeekMessages:input_type -> spillway.v1.PeekMessagesRequest
+	66,  // 178: spillway.v1.AdminService.FindMessage:input_type -> spillway.v1.FindMessageRequest
+	68,  // 179: spillway.v1.AdminService.SearchMessages:input_type -> spillway.v1.SearchMessagesRequest
+	73,  // 180: spillway.v1.AdminService.PurgeMessages:input_type -> spillway.v1.PurgeMessagesRequest
+	75,  // 181: spillway.v1.AdminService.PauseDelivery:input_type -> spillway.v1.PauseDeliveryRequest
+	77,  // 182: spillway.v1.AdminService.ResumeDelivery:input_type -> spillway.v1.ResumeDeliveryRequest
+	79,  // 183: spillway.v1.AdminService.ParkDelivery:input_type -> spillway.v1.ParkDeliveryRequest
+	81,  // 184: spillway.v1.AdminService.UnparkDelivery:input_type -> spillway.v1.UnparkDeliveryRequest
+	83,  // 185: spillway.v1.AdminService.ListGates:input_type -> spillway.v1.ListGatesRequest
+	86,  // 186: spillway.v1.AdminService.Explain:input_type -> spillway.v1.ExplainRequest
+	91,  // 187: spillway.v1.AdminService.ListTopTenants:input_type -> spillway.v1.ListTopTenantsRequest
+	88,  // 188: spillway.v1.AdminService.DescribeTenant:input_type -> spillway.v1.DescribeTenantRequest
+	161, // 189: spillway.v1.AdminService.SearchTenants:input_type -> spillway.v1.SearchTenantsRequest
+	162, // 190: spillway.v1.AdminService.ListEventNames:input_type -> spillway.v1.ListEventNamesRequest
+	163, // 191: spillway.v1.AdminService.ListLiveEvents:input_type -> spillway.v1.ListLiveEventsRequest
+	164, // 192: spillway.v1.AdminService.ListSettingWarnings:input_type -> spillway.v1.ListSettingWarningsRequest
+	96,  // 193: spillway.v1.AdminService.PatchTenants:input_type -> spillway.v1.PatchTenantsRequest
+	99,  // 194: spillway.v1.AdminService.UpdateTenants:input_type -> spillway.v1.UpdateTenantsRequest
+	103, // 195: spillway.v1.AdminService.DeleteTenants:input_type -> spillway.v1.DeleteTenantsRequest
+	105, // 196: spillway.v1.AdminService.GetTenant:input_type -> spillway.v1.GetTenantRequest
+	107, // 197: spillway.v1.AdminService.ListTenants:input_type -> spillway.v1.ListTenantsRequest
+	165, // 198: spillway.v1.AdminService.RecordAttempts:input_type -> spillway.v1.RecordAttemptsRequest
+	166, // 199: spillway.v1.AdminService.SwapLoginState:input_type -> spillway.v1.SwapLoginStateRequest
+	167, // 200: spillway.v1.AdminService.BeginLogin:input_type -> spillway.v1.BeginLoginRequest
+	168, // 201: spillway.v1.AdminService.FinishLogin:input_type -> spillway.v1.FinishLoginRequest
+	169, // 202: spillway.v1.AdminService.ExchangeLoginCodes:input_type -> spillway.v1.ExchangeLoginCodesRequest
+	170, // 203: spillway.v1.AdminService.ListAttempts:input_type -> spillway.v1.ListAttemptsRequest
+	171, // 204: spillway.v1.AdminService.ListViolations:input_type -> spillway.v1.ListViolationsRequest
+	172, // 205: spillway.v1.AdminService.ListDeliveries:input_type -> spillway.v1.ListDeliveriesRequest
+	173, // 206: spillway.v1.AdminService.ListDeliveryCounts:input_type -> spillway.v1.ListDeliveryCountsRequest
+	174, // 207: spillway.v1.AdminService.GetHistory:input_type -> spillway.v1.GetHistoryRequest
+	175, // 208: spillway.v1.AdminService.GetUsage:input_type -> spillway.v1.GetUsageRequest
+	176, // 209: spillway.v1.AdminService.ReplayMessages:input_type -> spillway.v1.ReplayMessagesRequest
+	177, // 210: spillway.v1.AdminService.SendTestEvent:input_type -> spillway.v1.SendTestEventRequest
+	178, // 211: spillway.v1.AdminService.Erase:input_type -> spillway.v1.EraseRequest
+	179, // 212: spillway.v1.AdminService.GetErasures:input_type -> spillway.v1.GetErasuresRequest
+	180, // 213: spillway.v1.AdminService.ListErasures:input_type -> spillway.v1.ListErasuresRequest
+	181, // 214: spillway.v1.AdminService.LiftSuppressions:input_type -> spillway.v1.LiftSuppressionsRequest
+	111, // 215: spillway.v1.AdminService.CreateRoute:input_type -> spillway.v1.CreateRouteRequest
+	113, // 216: spillway.v1.AdminService.UpdateRoute:input_type -> spillway.v1.UpdateRouteRequest
+	118, // 217: spillway.v1.AdminService.GetRoute:input_type -> spillway.v1.GetRouteRequest
+	120, // 218: spillway.v1.AdminService.ListRoutes:input_type -> spillway.v1.ListRoutesRequest
+	122, // 219: spillway.v1.AdminService.DeleteRoute:input_type -> spillway.v1.DeleteRouteRequest
+	124, // 220: spillway.v1.AdminService.ColocateRoute:input_type -> spillway.v1.ColocateRouteRequest
+	115, // 221: spillway.v1.AdminService.ValidateDefinitions:input_type -> spillway.v1.ValidateDefinitionsRequest
+	182, // 222: spillway.v1.AdminService.RotateSigningSecret:input_type -> spillway.v1.RotateSigningSecretRequest
+	183, // 223: spillway.v1.AdminService.CreateToken:input_type -> spillway.v1.CreateTokenRequest
+	184, // 224: spillway.v1.AdminService.CreatePortalLink:input_type -> spillway.v1.CreatePortalLinkRequest
+	185, // 225: spillway.v1.AdminService.ListWriteKeys:input_type -> spillway.v1.ListWriteKeysRequest
+	186, // 226: spillway.v1.AdminService.CreateWriteKey:input_type -> spillway.v1.CreateWriteKeyRequest
+	187, // 227: spillway.v1.AdminService.RevokeWriteKey:input_type -> spillway.v1.RevokeWriteKeyRequest
+	188, // 228: spillway.v1.AdminService.ListTokens:input_type -> spillway.v1.ListTokensRequest
+	189, // 229: spillway.v1.AdminService.RevokeToken:input_type -> spillway.v1.RevokeTokenRequest
+	190, // 230: spillway.v1.AdminService.GetCaller:input_type -> spillway.v1.GetCallerRequest
+	19,  // 231: spillway.v1.AdminService.CreateDestination:output_type -> spillway.v1.CreateDestinationResponse
+	21,  // 232: spillway.v1.AdminService.UpdateDestination:output_type -> spillway.v1.UpdateDestinationResponse
+	23,  // 233: spillway.v1.AdminService.UpdateDestinations:output_type -> spillway.v1.UpdateDestinationsResponse
+	26,  // 234: spillway.v1.AdminService.DeleteDestination:output_type -> spillway.v1.DeleteDestinationResponse
+	28,  // 235: spillway.v1.AdminService.GetDestination:output_type -> spillway.v1.GetDestinationResponse
+	30,  // 236: spillway.v1.AdminService.ListDestinations:output_type -> spillway.v1.ListDestinationsResponse
+	35,  // 237: spillway.v1.AdminService.GetDestinationStats:output_type -> spillway.v1.GetDestinationStatsResponse
+	32,  // 238: spillway.v1.AdminService.GetWatermark:output_type -> spillway.v1.GetWatermarkResponse
+	191, // 239: spillway.v1.AdminService.SetPlan:output_type -> spillway.v1.SetPlanResponse
+	192, // 240: spillway.v1.AdminService.GetPlan:output_type -> spillway.v1.GetPlanResponse
+	193, // 241: spillway.v1.AdminService.DeletePlan:output_type -> spillway.v1.DeletePlanResponse
+	194, // 242: spillway.v1.AdminService.ListPlans:output_type -> spillway.v1.ListPlansResponse
+	39,  // 243: spillway.v1.AdminService.ListDestinationStats:output_type -> spillway.v1.ListDestinationStatsResponse
+	43,  // 244: spillway.v1.AdminService.ListDeadLetters:output_type -> spillway.v1.ListDeadLettersResponse
+	46,  // 245: spillway.v1.AdminService.SummarizeDeadLetters:output_type -> spillway.v1.SummarizeDeadLettersResponse
+	50,  // 246: spillway.v1.AdminService.PurgeDeadLetters:output_type -> spillway.v1.PurgeDeadLettersResponse
+	52,  // 247: spillway.v1.AdminService.RedriveDeadLetters:output_type -> spillway.v1.RedriveDeadLettersResponse
+	54,  // 248: spillway.v1.AdminService.ListQueues:output_type -> spillway.v1.ListQueuesResponse
+	57,  // 249: spillway.v1.AdminService.ListStuckQueues:output_type -> spillway.v1.ListStuckQueuesResponse
+	60,  // 250: spillway.v1.AdminService.RetryStuckQueues:output_type -> spillway.v1.RetryStuckQueuesResponse
+	62,  // 251: spillway.v1.AdminService.DeadLetterStuckQueues:output_type -> spillway.v1.DeadLetterStuckQueuesResponse
+	64,  // 252: spillway.v1.AdminService.PeekMessages:output_type -> spillway.v1.PeekMessagesResponse
+	67,  // 253: spillway.v1.AdminService.FindMessage:output_type -> spillway.v1.FindMessageResponse
+	69,  // 254: spillway.v1.AdminService.SearchMessages:output_type -> spillway.v1.SearchMessagesResponse
+	74,  // 255: spillway.v1.AdminService.PurgeMessages:output_type -> spillway.v1.PurgeMessagesResponse
+	76,  // 256: spillway.v1.AdminService.PauseDelivery:output_type -> spillway.v1.PauseDeliveryResponse
+	78,  // 257: spillway.v1.AdminService.ResumeDelivery:output_type -> spillway.v1.ResumeDeliveryResponse
+	80,  // 258: spillway.v1.AdminService.ParkDelivery:output_type -> spillway.v1.ParkDeliveryResponse
+	82,  // 259: spillway.v1.AdminService.UnparkDelivery:output_type -> spillway.v1.UnparkDeliveryResponse
+	84,  // 260: spillway.v1.AdminService.ListGates:output_type -> spillway.v1.ListGatesResponse
+	87,  // 261: spillway.v1.AdminService.Explain:output_type -> spillway.v1.ExplainResponse
+	92,  // 262: spillway.v1.AdminService.ListTopTenants:output_type -> spillway.v1.ListTopTenantsResponse
+	89,  // 263: spillway.v1.AdminService.DescribeTenant:output_type -> spillway.v1.DescribeTenantResponse
+	195, // 264: spillway.v1.AdminService.SearchTenants:output_type -> spillway.v1.SearchTenantsResponse
+	196, // 265: spillway.v1.AdminService.ListEventNames:output_type -> spillway.v1.ListEventNamesResponse
+	197, // 266: spillway.v1.AdminService.ListLiveEvents:output_type -> spillway.v1.ListLiveEventsResponse
+	198, // 267: spillway.v1.AdminService.ListSettingWarnings:output_type -> spillway.v1.ListSettingWarningsResponse
+	98,  // 268: spillway.v1.AdminService.PatchTenants:output_type -> spillway.v1.PatchTenantsResponse
+	100, // 269: spillway.v1.AdminService.UpdateTenants:output_type -> spillway.v1.UpdateTenantsResponse
+	104, // 270: spillway.v1.AdminService.DeleteTenants:output_type -> spillway.v1.DeleteTenantsResponse
+	106, // 271: spillway.v1.AdminService.GetTenant:output_type -> spillway.v1.GetTenantResponse
+	108, // 272: spillway.v1.AdminService.ListTenants:output_type -> spillway.v1.ListTenantsResponse
+	199, // 273: spillway.v1.AdminService.RecordAttempts:output_type -> spillway.v1.RecordAttemptsResponse
+	200, // 274: spillway.v1.AdminService.SwapLoginState:output_type -> spillway.v1.SwapLoginStateResponse
+	201, // 275: spillway.v1.AdminService.BeginLogin:output_type -> spillway.v1.BeginLoginResponse
+	202, // 276: spillway.v1.AdminService.FinishLogin:output_type -> spillway.v1.FinishLoginResponse
+	203, // 277: spillway.v1.AdminService.ExchangeLoginCodes:output_type -> spillway.v1.ExchangeLoginCodesResponse
+	204, // 278: spillway.v1.AdminService.ListAttempts:output_type -> spillway.v1.ListAttemptsResponse
+	205, // 279: spillway.v1.AdminService.ListViolations:output_type -> spillway.v1.ListViolationsResponse
+	206, // 280: spillway.v1.AdminService.ListDeliveries:output_type -> spillway.v1.ListDeliveriesResponse
+	207, // 281: spillway.v1.AdminService.ListDeliveryCounts:output_type -> spillway.v1.ListDeliveryCountsResponse
+	208, // 282: spillway.v1.AdminService.GetHistory:output_type -> spillway.v1.GetHistoryResponse
+	209, // 283: spillway.v1.AdminService.GetUsage:output_type -> spillway.v1.GetUsageResponse
+	210, // 284: spillway.v1.AdminService.ReplayMessages:output_type -> spillway.v1.ReplayMessagesResponse
+	211, // 285: spillway.v1.AdminService.SendTestEvent:output_type -> spillway.v1.SendTestEventResponse
+	212, // 286: spillway.v1.AdminService.Erase:output_type -> spillway.v1.EraseResponse
+	213, // 287: spillway.v1.AdminService.GetErasures:output_type -> spillway.v1.GetErasuresResponse
+	214, // 288: spillway.v1.AdminService.ListErasures:output_type -> spillway.v1.ListErasuresResponse
+	215, // 289: spillway.v1.AdminService.LiftSuppressions:output_type -> spillway.v1.LiftSuppressionsResponse
+	112, // 290: spillway.v1.AdminService.CreateRoute:output_type -> spillway.v1.CreateRouteResponse
+	114, // 291: spillway.v1.AdminService.UpdateRoute:output_type -> spillway.v1.UpdateRouteResponse
+	119, // 292: spillway.v1.AdminService.GetRoute:output_type -> spillway.v1.GetRouteResponse
+	121, // 293: spillway.v1.AdminService.ListRoutes:output_type -> spillway.v1.ListRoutesResponse
+	123, // 294: spillway.v1.AdminService.DeleteRoute:output_type -> spillway.v1.DeleteRouteResponse
+	125, // 295: spillway.v1.AdminService.ColocateRoute:output_type -> spillway.v1.ColocateRouteResponse
+	116, // 296: spillway.v1.AdminService.ValidateDefinitions:output_type -> spillway.v1.ValidateDefinitionsResponse
+	216, // 297: spillway.v1.AdminService.RotateSigningSecret:output_type -> spillway.v1.RotateSigningSecretResponse
+	217, // 298: spillway.v1.AdminService.CreateToken:output_type -> spillway.v1.CreateTokenResponse
+	218, // 299: spillway.v1.AdminService.CreatePortalLink:output_type -> spillway.v1.CreatePortalLinkResponse
+	219, // 300: spillway.v1.AdminService.ListWriteKeys:output_type -> spillway.v1.ListWriteKeysResponse
+	220, // 301: spillway.v1.AdminService.CreateWriteKey:output_type -> spillway.v1.CreateWriteKeyResponse
+	221, // 302: spillway.v1.AdminService.RevokeWriteKey:output_type -> spillway.v1.RevokeWriteKeyResponse
+	222, // 303: spillway.v1.AdminService.ListTokens:output_type -> spillway.v1.ListTokensResponse
+	223, // 304: spillway.v1.AdminService.RevokeToken:output_type -> spillway.v1.RevokeTokenResponse
+	224, // 305: spillway.v1.AdminService.GetCaller:output_type -> spillway.v1.GetCallerResponse
+	231, // [231:306] is the sub-list for method output_type
+	156, // [156:231] is the sub-list for method input_type
 	156, // [156:156] is the sub-list for extension type_name
 	156, // [156:156] is the sub-list for extension extendee
 	0,   // [0:156] is the sub-list for field type_name
@@ -11391,10 +11526,14 @@ func file_spillway_v1_admin_service_proto_init() {
 	file_spillway_v1_logins_proto_init()
 	file_spillway_v1_message_proto_init()
 	file_spillway_v1_names_proto_init()
+	file_spillway_v1_plans_proto_init()
 	file_spillway_v1_portal_proto_init()
 	file_spillway_v1_queue_service_proto_init()
 	file_spillway_v1_signing_proto_init()
+	file_spillway_v1_source_proto_init()
 	file_spillway_v1_token_proto_init()
+	file_spillway_v1_usage_proto_init()
+	file_spillway_v1_violations_proto_init()
 	file_spillway_v1_warnings_proto_init()
 	file_spillway_v1_admin_service_proto_msgTypes[6].OneofWrappers = []any{}
 	file_spillway_v1_admin_service_proto_msgTypes[32].OneofWrappers = []any{}

@@ -27,6 +27,10 @@ const (
 	AdminService_ListDestinations_FullMethodName      = "/spillway.v1.AdminService/ListDestinations"
 	AdminService_GetDestinationStats_FullMethodName   = "/spillway.v1.AdminService/GetDestinationStats"
 	AdminService_GetWatermark_FullMethodName          = "/spillway.v1.AdminService/GetWatermark"
+	AdminService_SetPlan_FullMethodName               = "/spillway.v1.AdminService/SetPlan"
+	AdminService_GetPlan_FullMethodName               = "/spillway.v1.AdminService/GetPlan"
+	AdminService_DeletePlan_FullMethodName            = "/spillway.v1.AdminService/DeletePlan"
+	AdminService_ListPlans_FullMethodName             = "/spillway.v1.AdminService/ListPlans"
 	AdminService_ListDestinationStats_FullMethodName  = "/spillway.v1.AdminService/ListDestinationStats"
 	AdminService_ListDeadLetters_FullMethodName       = "/spillway.v1.AdminService/ListDeadLetters"
 	AdminService_SummarizeDeadLetters_FullMethodName  = "/spillway.v1.AdminService/SummarizeDeadLetters"
@@ -50,6 +54,7 @@ const (
 	AdminService_DescribeTenant_FullMethodName        = "/spillway.v1.AdminService/DescribeTenant"
 	AdminService_SearchTenants_FullMethodName         = "/spillway.v1.AdminService/SearchTenants"
 	AdminService_ListEventNames_FullMethodName        = "/spillway.v1.AdminService/ListEventNames"
+	AdminService_ListLiveEvents_FullMethodName        = "/spillway.v1.AdminService/ListLiveEvents"
 	AdminService_ListSettingWarnings_FullMethodName   = "/spillway.v1.AdminService/ListSettingWarnings"
 	AdminService_PatchTenants_FullMethodName          = "/spillway.v1.AdminService/PatchTenants"
 	AdminService_UpdateTenants_FullMethodName         = "/spillway.v1.AdminService/UpdateTenants"
@@ -62,9 +67,11 @@ const (
 	AdminService_FinishLogin_FullMethodName           = "/spillway.v1.AdminService/FinishLogin"
 	AdminService_ExchangeLoginCodes_FullMethodName    = "/spillway.v1.AdminService/ExchangeLoginCodes"
 	AdminService_ListAttempts_FullMethodName          = "/spillway.v1.AdminService/ListAttempts"
+	AdminService_ListViolations_FullMethodName        = "/spillway.v1.AdminService/ListViolations"
 	AdminService_ListDeliveries_FullMethodName        = "/spillway.v1.AdminService/ListDeliveries"
 	AdminService_ListDeliveryCounts_FullMethodName    = "/spillway.v1.AdminService/ListDeliveryCounts"
 	AdminService_GetHistory_FullMethodName            = "/spillway.v1.AdminService/GetHistory"
+	AdminService_GetUsage_FullMethodName              = "/spillway.v1.AdminService/GetUsage"
 	AdminService_ReplayMessages_FullMethodName        = "/spillway.v1.AdminService/ReplayMessages"
 	AdminService_SendTestEvent_FullMethodName         = "/spillway.v1.AdminService/SendTestEvent"
 	AdminService_Erase_FullMethodName                 = "/spillway.v1.AdminService/Erase"
@@ -81,6 +88,9 @@ const (
 	AdminService_RotateSigningSecret_FullMethodName   = "/spillway.v1.AdminService/RotateSigningSecret"
 	AdminService_CreateToken_FullMethodName           = "/spillway.v1.AdminService/CreateToken"
 	AdminService_CreatePortalLink_FullMethodName      = "/spillway.v1.AdminService/CreatePortalLink"
+	AdminService_ListWriteKeys_FullMethodName         = "/spillway.v1.AdminService/ListWriteKeys"
+	AdminService_CreateWriteKey_FullMethodName        = "/spillway.v1.AdminService/CreateWriteKey"
+	AdminService_RevokeWriteKey_FullMethodName        = "/spillway.v1.AdminService/RevokeWriteKey"
 	AdminService_ListTokens_FullMethodName            = "/spillway.v1.AdminService/ListTokens"
 	AdminService_RevokeToken_FullMethodName           = "/spillway.v1.AdminService/RevokeToken"
 	AdminService_GetCaller_FullMethodName             = "/spillway.v1.AdminService/GetCaller"
@@ -119,6 +129,15 @@ type AdminServiceClient interface {
 	// Returns for some tenants the time up to which their messages have left a destination. Returns
 	// UNAVAILABLE unless all shards respond. Since 0.7.0.
 	GetWatermark(ctx context.Context, in *GetWatermarkRequest, opts ...grpc.CallOption) (*GetWatermarkResponse, error)
+	// Creates or replaces a tenant's tracking plan. Deliveries follow it within 5 s. This call and the
+	// next three exist since 0.7.0.
+	SetPlan(ctx context.Context, in *SetPlanRequest, opts ...grpc.CallOption) (*SetPlanResponse, error)
+	// Returns a tenant's tracking plan. It is never older than one that a lease has named.
+	GetPlan(ctx context.Context, in *GetPlanRequest, opts ...grpc.CallOption) (*GetPlanResponse, error)
+	// Removes a tenant's tracking plan, and so releases the events that it holds.
+	DeletePlan(ctx context.Context, in *DeletePlanRequest, opts ...grpc.CallOption) (*DeletePlanResponse, error)
+	// Lists the tracking plans, shard by shard, in pages.
+	ListPlans(ctx context.Context, in *ListPlansRequest, opts ...grpc.CallOption) (*ListPlansResponse, error)
 	// Returns statistics for many destinations. Sorting by name returns all of them, in pages. Any
 	// other order returns only the top entries.
 	ListDestinationStats(ctx context.Context, in *ListDestinationStatsRequest, opts ...grpc.CallOption) (*ListDestinationStatsResponse, error)
@@ -140,7 +159,8 @@ type AdminServiceClient interface {
 	// NOT_FOUND if the destination does not exist.
 	ListQueues(ctx context.Context, in *ListQueuesRequest, opts ...grpc.CallOption) (*ListQueuesResponse, error)
 	// Lists stuck queues, in pages, starting with the queue that has been stuck longest. A queue is
-	// stuck if its first message has failed and has not been delivered since.
+	// stuck if its first message has failed and has not been delivered since, or is held because it
+	// violates the tracking plan.
 	ListStuckQueues(ctx context.Context, in *ListStuckQueuesRequest, opts ...grpc.CallOption) (*ListStuckQueuesResponse, error)
 	// Retries failed messages immediately. This ends the backoff of stuck queues, and resets circuit
 	// breakers that THROTTLED or DOWN tripped. Deliveries that an operator paused or parked stay
@@ -192,6 +212,9 @@ type AdminServiceClient interface {
 	// received. After a restart or a leader change, the list has only the names from the newest
 	// delivery log records, until the tenant sends the others again. Since 0.6.0.
 	ListEventNames(ctx context.Context, in *ListEventNamesRequest, opts ...grpc.CallOption) (*ListEventNamesResponse, error)
+	// Lists a sample of the events that a tenant is sending. Sampling begins with the first call, and
+	// ends 30 s after the last, so call it about once a second. Since 0.7.0.
+	ListLiveEvents(ctx context.Context, in *ListLiveEventsRequest, opts ...grpc.CallOption) (*ListLiveEventsResponse, error)
 	// Finds settings that probably drop events by mistake: selected event names or consent categories
 	// that a tenant never sends, and filters that match nothing. The cost of the call does not grow
 	// with the number of tenants. Since 0.7.0.
@@ -232,6 +255,9 @@ type AdminServiceClient interface {
 	// Lists the most recent delivery attempts of one tenant, or of all tenants of a destination. A
 	// tenant's attempts are listed until seven days after its last attempt.
 	ListAttempts(ctx context.Context, in *ListAttemptsRequest, opts ...grpc.CallOption) (*ListAttemptsResponse, error)
+	// Lists how a tenant's events have violated its tracking plan, by event, field and rule. Names
+	// only the destinations in which the caller may read the tenant. Since 0.7.0.
+	ListViolations(ctx context.Context, in *ListViolationsRequest, opts ...grpc.CallOption) (*ListViolationsResponse, error)
 	// Reads the delivery log for a tenant or a message id, newest first. Since 0.6.0.
 	ListDeliveries(ctx context.Context, in *ListDeliveriesRequest, opts ...grpc.CallOption) (*ListDeliveriesResponse, error)
 	// Returns hourly counts of delivered, failed and abandoned messages for the last 40 days, for one
@@ -242,6 +268,10 @@ type AdminServiceClient interface {
 	// destinations or one of their tenants. The data is meant for charts, and a crash can lose a few
 	// minutes of it. Since 0.5.0.
 	GetHistory(ctx context.Context, in *GetHistoryRequest, opts ...grpc.CallOption) (*GetHistoryResponse, error)
+	// Returns the events, deliveries and storage of one tenant or of each, over all destinations.
+	// Returns UNAVAILABLE while any shard has no leader, and PERMISSION_DENIED to a token or portal
+	// link that is limited to some destinations. Since 0.7.0; needs feature level 7.
+	GetUsage(ctx context.Context, in *GetUsageRequest, opts ...grpc.CallOption) (*GetUsageResponse, error)
 	// Sends delivered messages again, by appending copies to the bulk lane in their original order.
 	// Returns INVALID_ARGUMENT unless the destination's policy has `keep_delivered`. Returns
 	// RESOURCE_EXHAUSTED if some copies exceed the tenant's storage quota or half of the
@@ -299,6 +329,13 @@ type AdminServiceClient interface {
 	// permission that the link grants, for all tenants of the link's destinations. A tenant can have
 	// 100 links. After that, a new link replaces the link that would expire first. Since 0.5.0.
 	CreatePortalLink(ctx context.Context, in *CreatePortalLinkRequest, opts ...grpc.CallOption) (*CreatePortalLinkResponse, error)
+	// Lists a tenant's write keys, without their secrets. Since 0.7.0.
+	ListWriteKeys(ctx context.Context, in *ListWriteKeysRequest, opts ...grpc.CallOption) (*ListWriteKeysResponse, error)
+	// Creates or rotates a write key. A tenant can have 10. The caller must be an admin of
+	// everything, a portal link with `write_keys`, or a token that could make one. Since 0.7.0.
+	CreateWriteKey(ctx context.Context, in *CreateWriteKeyRequest, opts ...grpc.CallOption) (*CreateWriteKeyResponse, error)
+	// Revokes a write key at once. It needs the same permission as CreateWriteKey. Since 0.7.0.
+	RevokeWriteKey(ctx context.Context, in *RevokeWriteKeyRequest, opts ...grpc.CallOption) (*RevokeWriteKeyResponse, error)
 	// Lists all tokens by id, in pages. Portal links are not included.
 	ListTokens(ctx context.Context, in *ListTokensRequest, opts ...grpc.CallOption) (*ListTokensResponse, error)
 	// Permanently revokes a token. Within about a second, every node rejects it and ends the streams
@@ -390,6 +427,46 @@ func (c *adminServiceClient) GetWatermark(ctx context.Context, in *GetWatermarkR
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetWatermarkResponse)
 	err := c.cc.Invoke(ctx, AdminService_GetWatermark_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) SetPlan(ctx context.Context, in *SetPlanRequest, opts ...grpc.CallOption) (*SetPlanResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SetPlanResponse)
+	err := c.cc.Invoke(ctx, AdminService_SetPlan_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) GetPlan(ctx context.Context, in *GetPlanRequest, opts ...grpc.CallOption) (*GetPlanResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetPlanResponse)
+	err := c.cc.Invoke(ctx, AdminService_GetPlan_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) DeletePlan(ctx context.Context, in *DeletePlanRequest, opts ...grpc.CallOption) (*DeletePlanResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DeletePlanResponse)
+	err := c.cc.Invoke(ctx, AdminService_DeletePlan_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) ListPlans(ctx context.Context, in *ListPlansRequest, opts ...grpc.CallOption) (*ListPlansResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListPlansResponse)
+	err := c.cc.Invoke(ctx, AdminService_ListPlans_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -635,6 +712,16 @@ func (c *adminServiceClient) ListEventNames(ctx context.Context, in *ListEventNa
 	return out, nil
 }
 
+func (c *adminServiceClient) ListLiveEvents(ctx context.Context, in *ListLiveEventsRequest, opts ...grpc.CallOption) (*ListLiveEventsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListLiveEventsResponse)
+	err := c.cc.Invoke(ctx, AdminService_ListLiveEvents_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminServiceClient) ListSettingWarnings(ctx context.Context, in *ListSettingWarningsRequest, opts ...grpc.CallOption) (*ListSettingWarningsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListSettingWarningsResponse)
@@ -755,6 +842,16 @@ func (c *adminServiceClient) ListAttempts(ctx context.Context, in *ListAttemptsR
 	return out, nil
 }
 
+func (c *adminServiceClient) ListViolations(ctx context.Context, in *ListViolationsRequest, opts ...grpc.CallOption) (*ListViolationsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListViolationsResponse)
+	err := c.cc.Invoke(ctx, AdminService_ListViolations_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminServiceClient) ListDeliveries(ctx context.Context, in *ListDeliveriesRequest, opts ...grpc.CallOption) (*ListDeliveriesResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListDeliveriesResponse)
@@ -779,6 +876,16 @@ func (c *adminServiceClient) GetHistory(ctx context.Context, in *GetHistoryReque
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetHistoryResponse)
 	err := c.cc.Invoke(ctx, AdminService_GetHistory_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) GetUsage(ctx context.Context, in *GetUsageRequest, opts ...grpc.CallOption) (*GetUsageResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetUsageResponse)
+	err := c.cc.Invoke(ctx, AdminService_GetUsage_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -945,6 +1052,36 @@ func (c *adminServiceClient) CreatePortalLink(ctx context.Context, in *CreatePor
 	return out, nil
 }
 
+func (c *adminServiceClient) ListWriteKeys(ctx context.Context, in *ListWriteKeysRequest, opts ...grpc.CallOption) (*ListWriteKeysResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListWriteKeysResponse)
+	err := c.cc.Invoke(ctx, AdminService_ListWriteKeys_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) CreateWriteKey(ctx context.Context, in *CreateWriteKeyRequest, opts ...grpc.CallOption) (*CreateWriteKeyResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CreateWriteKeyResponse)
+	err := c.cc.Invoke(ctx, AdminService_CreateWriteKey_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) RevokeWriteKey(ctx context.Context, in *RevokeWriteKeyRequest, opts ...grpc.CallOption) (*RevokeWriteKeyResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RevokeWriteKeyResponse)
+	err := c.cc.Invoke(ctx, AdminService_RevokeWriteKey_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminServiceClient) ListTokens(ctx context.Context, in *ListTokensRequest, opts ...grpc.CallOption) (*ListTokensResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListTokensResponse)
@@ -1008,6 +1145,15 @@ type AdminServiceServer interface {
 	// Returns for some tenants the time up to which their messages have left a destination. Returns
 	// UNAVAILABLE unless all shards respond. Since 0.7.0.
 	GetWatermark(context.Context, *GetWatermarkRequest) (*GetWatermarkResponse, error)
+	// Creates or replaces a tenant's tracking plan. Deliveries follow it within 5 s. This call and the
+	// next three exist since 0.7.0.
+	SetPlan(context.Context, *SetPlanRequest) (*SetPlanResponse, error)
+	// Returns a tenant's tracking plan. It is never older than one that a lease has named.
+	GetPlan(context.Context, *GetPlanRequest) (*GetPlanResponse, error)
+	// Removes a tenant's tracking plan, and so releases the events that it holds.
+	DeletePlan(context.Context, *DeletePlanRequest) (*DeletePlanResponse, error)
+	// Lists the tracking plans, shard by shard, in pages.
+	ListPlans(context.Context, *ListPlansRequest) (*ListPlansResponse, error)
 	// Returns statistics for many destinations. Sorting by name returns all of them, in pages. Any
 	// other order returns only the top entries.
 	ListDestinationStats(context.Context, *ListDestinationStatsRequest) (*ListDestinationStatsResponse, error)
@@ -1029,7 +1175,8 @@ type AdminServiceServer interface {
 	// NOT_FOUND if the destination does not exist.
 	ListQueues(context.Context, *ListQueuesRequest) (*ListQueuesResponse, error)
 	// Lists stuck queues, in pages, starting with the queue that has been stuck longest. A queue is
-	// stuck if its first message has failed and has not been delivered since.
+	// stuck if its first message has failed and has not been delivered since, or is held because it
+	// violates the tracking plan.
 	ListStuckQueues(context.Context, *ListStuckQueuesRequest) (*ListStuckQueuesResponse, error)
 	// Retries failed messages immediately. This ends the backoff of stuck queues, and resets circuit
 	// breakers that THROTTLED or DOWN tripped. Deliveries that an operator paused or parked stay
@@ -1081,6 +1228,9 @@ type AdminServiceServer interface {
 	// received. After a restart or a leader change, the list has only the names from the newest
 	// delivery log records, until the tenant sends the others again. Since 0.6.0.
 	ListEventNames(context.Context, *ListEventNamesRequest) (*ListEventNamesResponse, error)
+	// Lists a sample of the events that a tenant is sending. Sampling begins with the first call, and
+	// ends 30 s after the last, so call it about once a second. Since 0.7.0.
+	ListLiveEvents(context.Context, *ListLiveEventsRequest) (*ListLiveEventsResponse, error)
 	// Finds settings that probably drop events by mistake: selected event names or consent categories
 	// that a tenant never sends, and filters that match nothing. The cost of the call does not grow
 	// with the number of tenants. Since 0.7.0.
@@ -1121,6 +1271,9 @@ type AdminServiceServer interface {
 	// Lists the most recent delivery attempts of one tenant, or of all tenants of a destination. A
 	// tenant's attempts are listed until seven days after its last attempt.
 	ListAttempts(context.Context, *ListAttemptsRequest) (*ListAttemptsResponse, error)
+	// Lists how a tenant's events have violated its tracking plan, by event, field and rule. Names
+	// only the destinations in which the caller may read the tenant. Since 0.7.0.
+	ListViolations(context.Context, *ListViolationsRequest) (*ListViolationsResponse, error)
 	// Reads the delivery log for a tenant or a message id, newest first. Since 0.6.0.
 	ListDeliveries(context.Context, *ListDeliveriesRequest) (*ListDeliveriesResponse, error)
 	// Returns hourly counts of delivered, failed and abandoned messages for the last 40 days, for one
@@ -1131,6 +1284,10 @@ type AdminServiceServer interface {
 	// destinations or one of their tenants. The data is meant for charts, and a crash can lose a few
 	// minutes of it. Since 0.5.0.
 	GetHistory(context.Context, *GetHistoryRequest) (*GetHistoryResponse, error)
+	// Returns the events, deliveries and storage of one tenant or of each, over all destinations.
+	// Returns UNAVAILABLE while any shard has no leader, and PERMISSION_DENIED to a token or portal
+	// link that is limited to some destinations. Since 0.7.0; needs feature level 7.
+	GetUsage(context.Context, *GetUsageRequest) (*GetUsageResponse, error)
 	// Sends delivered messages again, by appending copies to the bulk lane in their original order.
 	// Returns INVALID_ARGUMENT unless the destination's policy has `keep_delivered`. Returns
 	// RESOURCE_EXHAUSTED if some copies exceed the tenant's storage quota or half of the
@@ -1188,6 +1345,13 @@ type AdminServiceServer interface {
 	// permission that the link grants, for all tenants of the link's destinations. A tenant can have
 	// 100 links. After that, a new link replaces the link that would expire first. Since 0.5.0.
 	CreatePortalLink(context.Context, *CreatePortalLinkRequest) (*CreatePortalLinkResponse, error)
+	// Lists a tenant's write keys, without their secrets. Since 0.7.0.
+	ListWriteKeys(context.Context, *ListWriteKeysRequest) (*ListWriteKeysResponse, error)
+	// Creates or rotates a write key. A tenant can have 10. The caller must be an admin of
+	// everything, a portal link with `write_keys`, or a token that could make one. Since 0.7.0.
+	CreateWriteKey(context.Context, *CreateWriteKeyRequest) (*CreateWriteKeyResponse, error)
+	// Revokes a write key at once. It needs the same permission as CreateWriteKey. Since 0.7.0.
+	RevokeWriteKey(context.Context, *RevokeWriteKeyRequest) (*RevokeWriteKeyResponse, error)
 	// Lists all tokens by id, in pages. Portal links are not included.
 	ListTokens(context.Context, *ListTokensRequest) (*ListTokensResponse, error)
 	// Permanently revokes a token. Within about a second, every node rejects it and ends the streams
@@ -1228,6 +1392,18 @@ func (UnimplementedAdminServiceServer) GetDestinationStats(context.Context, *Get
 }
 func (UnimplementedAdminServiceServer) GetWatermark(context.Context, *GetWatermarkRequest) (*GetWatermarkResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetWatermark not implemented")
+}
+func (UnimplementedAdminServiceServer) SetPlan(context.Context, *SetPlanRequest) (*SetPlanResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SetPlan not implemented")
+}
+func (UnimplementedAdminServiceServer) GetPlan(context.Context, *GetPlanRequest) (*GetPlanResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetPlan not implemented")
+}
+func (UnimplementedAdminServiceServer) DeletePlan(context.Context, *DeletePlanRequest) (*DeletePlanResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DeletePlan not implemented")
+}
+func (UnimplementedAdminServiceServer) ListPlans(context.Context, *ListPlansRequest) (*ListPlansResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListPlans not implemented")
 }
 func (UnimplementedAdminServiceServer) ListDestinationStats(context.Context, *ListDestinationStatsRequest) (*ListDestinationStatsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListDestinationStats not implemented")
@@ -1298,6 +1474,9 @@ func (UnimplementedAdminServiceServer) SearchTenants(context.Context, *SearchTen
 func (UnimplementedAdminServiceServer) ListEventNames(context.Context, *ListEventNamesRequest) (*ListEventNamesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListEventNames not implemented")
 }
+func (UnimplementedAdminServiceServer) ListLiveEvents(context.Context, *ListLiveEventsRequest) (*ListLiveEventsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListLiveEvents not implemented")
+}
 func (UnimplementedAdminServiceServer) ListSettingWarnings(context.Context, *ListSettingWarningsRequest) (*ListSettingWarningsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListSettingWarnings not implemented")
 }
@@ -1334,6 +1513,9 @@ func (UnimplementedAdminServiceServer) ExchangeLoginCodes(context.Context, *Exch
 func (UnimplementedAdminServiceServer) ListAttempts(context.Context, *ListAttemptsRequest) (*ListAttemptsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListAttempts not implemented")
 }
+func (UnimplementedAdminServiceServer) ListViolations(context.Context, *ListViolationsRequest) (*ListViolationsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListViolations not implemented")
+}
 func (UnimplementedAdminServiceServer) ListDeliveries(context.Context, *ListDeliveriesRequest) (*ListDeliveriesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListDeliveries not implemented")
 }
@@ -1342,6 +1524,9 @@ func (UnimplementedAdminServiceServer) ListDeliveryCounts(context.Context, *List
 }
 func (UnimplementedAdminServiceServer) GetHistory(context.Context, *GetHistoryRequest) (*GetHistoryResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetHistory not implemented")
+}
+func (UnimplementedAdminServiceServer) GetUsage(context.Context, *GetUsageRequest) (*GetUsageResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetUsage not implemented")
 }
 func (UnimplementedAdminServiceServer) ReplayMessages(context.Context, *ReplayMessagesRequest) (*ReplayMessagesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReplayMessages not implemented")
@@ -1390,6 +1575,15 @@ func (UnimplementedAdminServiceServer) CreateToken(context.Context, *CreateToken
 }
 func (UnimplementedAdminServiceServer) CreatePortalLink(context.Context, *CreatePortalLinkRequest) (*CreatePortalLinkResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method CreatePortalLink not implemented")
+}
+func (UnimplementedAdminServiceServer) ListWriteKeys(context.Context, *ListWriteKeysRequest) (*ListWriteKeysResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListWriteKeys not implemented")
+}
+func (UnimplementedAdminServiceServer) CreateWriteKey(context.Context, *CreateWriteKeyRequest) (*CreateWriteKeyResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method CreateWriteKey not implemented")
+}
+func (UnimplementedAdminServiceServer) RevokeWriteKey(context.Context, *RevokeWriteKeyRequest) (*RevokeWriteKeyResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RevokeWriteKey not implemented")
 }
 func (UnimplementedAdminServiceServer) ListTokens(context.Context, *ListTokensRequest) (*ListTokensResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListTokens not implemented")
@@ -1561,6 +1755,78 @@ func _AdminService_GetWatermark_Handler(srv interface{}, ctx context.Context, de
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AdminServiceServer).GetWatermark(ctx, req.(*GetWatermarkRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_SetPlan_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SetPlanRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).SetPlan(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_SetPlan_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).SetPlan(ctx, req.(*SetPlanRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_GetPlan_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetPlanRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).GetPlan(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_GetPlan_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).GetPlan(ctx, req.(*GetPlanRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_DeletePlan_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DeletePlanRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).DeletePlan(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_DeletePlan_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).DeletePlan(ctx, req.(*DeletePlanRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_ListPlans_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListPlansRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).ListPlans(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_ListPlans_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).ListPlans(ctx, req.(*ListPlansRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1972,6 +2238,24 @@ func _AdminService_ListEventNames_Handler(srv interface{}, ctx context.Context, 
 	return interceptor(ctx, in, info, handler)
 }
 
+func _AdminService_ListLiveEvents_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListLiveEventsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).ListLiveEvents(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_ListLiveEvents_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).ListLiveEvents(ctx, req.(*ListLiveEventsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _AdminService_ListSettingWarnings_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ListSettingWarningsRequest)
 	if err := dec(in); err != nil {
@@ -2188,6 +2472,24 @@ func _AdminService_ListAttempts_Handler(srv interface{}, ctx context.Context, de
 	return interceptor(ctx, in, info, handler)
 }
 
+func _AdminService_ListViolations_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListViolationsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).ListViolations(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_ListViolations_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).ListViolations(ctx, req.(*ListViolationsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _AdminService_ListDeliveries_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ListDeliveriesRequest)
 	if err := dec(in); err != nil {
@@ -2238,6 +2540,24 @@ func _AdminService_GetHistory_Handler(srv interface{}, ctx context.Context, dec 
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AdminServiceServer).GetHistory(ctx, req.(*GetHistoryRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_GetUsage_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetUsageRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).GetUsage(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_GetUsage_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).GetUsage(ctx, req.(*GetUsageRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -2530,6 +2850,60 @@ func _AdminService_CreatePortalLink_Handler(srv interface{}, ctx context.Context
 	return interceptor(ctx, in, info, handler)
 }
 
+func _AdminService_ListWriteKeys_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListWriteKeysRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).ListWriteKeys(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_ListWriteKeys_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).ListWriteKeys(ctx, req.(*ListWriteKeysRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_CreateWriteKey_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CreateWriteKeyRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).CreateWriteKey(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_CreateWriteKey_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).CreateWriteKey(ctx, req.(*CreateWriteKeyRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_RevokeWriteKey_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RevokeWriteKeyRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).RevokeWriteKey(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_RevokeWriteKey_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).RevokeWriteKey(ctx, req.(*RevokeWriteKeyRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _AdminService_ListTokens_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ListTokensRequest)
 	if err := dec(in); err != nil {
@@ -2624,6 +2998,22 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _AdminService_GetWatermark_Handler,
 		},
 		{
+			MethodName: "SetPlan",
+			Handler:    _AdminService_SetPlan_Handler,
+		},
+		{
+			MethodName: "GetPlan",
+			Handler:    _AdminService_GetPlan_Handler,
+		},
+		{
+			MethodName: "DeletePlan",
+			Handler:    _AdminService_DeletePlan_Handler,
+		},
+		{
+			MethodName: "ListPlans",
+			Handler:    _AdminService_ListPlans_Handler,
+		},
+		{
 			MethodName: "ListDestinationStats",
 			Handler:    _AdminService_ListDestinationStats_Handler,
 		},
@@ -2712,6 +3102,10 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _AdminService_ListEventNames_Handler,
 		},
 		{
+			MethodName: "ListLiveEvents",
+			Handler:    _AdminService_ListLiveEvents_Handler,
+		},
+		{
 			MethodName: "ListSettingWarnings",
 			Handler:    _AdminService_ListSettingWarnings_Handler,
 		},
@@ -2760,6 +3154,10 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _AdminService_ListAttempts_Handler,
 		},
 		{
+			MethodName: "ListViolations",
+			Handler:    _AdminService_ListViolations_Handler,
+		},
+		{
 			MethodName: "ListDeliveries",
 			Handler:    _AdminService_ListDeliveries_Handler,
 		},
@@ -2770,6 +3168,10 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetHistory",
 			Handler:    _AdminService_GetHistory_Handler,
+		},
+		{
+			MethodName: "GetUsage",
+			Handler:    _AdminService_GetUsage_Handler,
 		},
 		{
 			MethodName: "ReplayMessages",
@@ -2834,6 +3236,18 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "CreatePortalLink",
 			Handler:    _AdminService_CreatePortalLink_Handler,
+		},
+		{
+			MethodName: "ListWriteKeys",
+			Handler:    _AdminService_ListWriteKeys_Handler,
+		},
+		{
+			MethodName: "CreateWriteKey",
+			Handler:    _AdminService_CreateWriteKey_Handler,
+		},
+		{
+			MethodName: "RevokeWriteKey",
+			Handler:    _AdminService_RevokeWriteKey_Handler,
 		},
 		{
 			MethodName: "ListTokens",

@@ -40,6 +40,8 @@ const (
 	DeliveryOutcome_DELIVERY_OUTCOME_DEAD_LETTER DeliveryOutcome = 4
 	// The message was dropped without a dead letter, or a route could not copy it.
 	DeliveryOutcome_DELIVERY_OUTCOME_DISCARDED DeliveryOutcome = 5
+	// The copy violates the tracking plan, and waits in its queue. Since 0.7.0.
+	DeliveryOutcome_DELIVERY_OUTCOME_HELD DeliveryOutcome = 6
 )
 
 // Enum value maps for DeliveryOutcome.
@@ -51,6 +53,7 @@ var (
 		3: "DELIVERY_OUTCOME_FAILED",
 		4: "DELIVERY_OUTCOME_DEAD_LETTER",
 		5: "DELIVERY_OUTCOME_DISCARDED",
+		6: "DELIVERY_OUTCOME_HELD",
 	}
 	DeliveryOutcome_value = map[string]int32{
 		"DELIVERY_OUTCOME_UNSPECIFIED": 0,
@@ -59,6 +62,7 @@ var (
 		"DELIVERY_OUTCOME_FAILED":      3,
 		"DELIVERY_OUTCOME_DEAD_LETTER": 4,
 		"DELIVERY_OUTCOME_DISCARDED":   5,
+		"DELIVERY_OUTCOME_HELD":        6,
 	}
 )
 
@@ -485,14 +489,15 @@ const file_spillway_v1_deliveries_proto_rawDesc = "" +
 	"deliveries\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12%\n" +
 	"\x0eshards_missing\x18\x03 \x03(\rR\rshardsMissing\x128\n" +
-	"\x18destinations_without_log\x18\x04 \x03(\tR\x16destinationsWithoutLog*\xd0\x01\n" +
+	"\x18destinations_without_log\x18\x04 \x03(\tR\x16destinationsWithoutLog*\xeb\x01\n" +
 	"\x0fDeliveryOutcome\x12 \n" +
 	"\x1cDELIVERY_OUTCOME_UNSPECIFIED\x10\x00\x12\x1e\n" +
 	"\x1aDELIVERY_OUTCOME_DELIVERED\x10\x01\x12\x1c\n" +
 	"\x18DELIVERY_OUTCOME_SKIPPED\x10\x02\x12\x1b\n" +
 	"\x17DELIVERY_OUTCOME_FAILED\x10\x03\x12 \n" +
 	"\x1cDELIVERY_OUTCOME_DEAD_LETTER\x10\x04\x12\x1e\n" +
-	"\x1aDELIVERY_OUTCOME_DISCARDED\x10\x05B\x18Z\x16spillway/v1;spillwayv1b\x06proto3"
+	"\x1aDELIVERY_OUTCOME_DISCARDED\x10\x05\x12\x19\n" +
+	"\x15DELIVERY_OUTCOME_HELD\x10\x06B\x18Z\x16spillway/v1;spillwayv1b\x06proto3"
 
 var (
 	file_spillway_v1_deliveries_proto_rawDescOnce sync.Once

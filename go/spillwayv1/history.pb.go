@@ -225,7 +225,10 @@ type TenantAttempts struct {
 	// The tenant's name.
 	Tenant string `protobuf:"bytes,2,opt,name=tenant,proto3" json:"tenant,omitempty"`
 	// Up to 40 attempts of at most 2 KiB each, the oldest first.
-	Attempts      []*Attempt `protobuf:"bytes,3,rep,name=attempts,proto3" json:"attempts,omitempty"`
+	Attempts []*Attempt `protobuf:"bytes,3,rep,name=attempts,proto3" json:"attempts,omitempty"`
+	// Up to 100 kinds of violations of the tracking plan, for ListViolations. `attempts` may then be
+	// empty. Since 0.7.0.
+	Violations    []*ViolationCount `protobuf:"bytes,4,rep,name=violations,proto3" json:"violations,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -277,6 +280,13 @@ func (x *TenantAttempts) GetTenant() string {
 func (x *TenantAttempts) GetAttempts() []*Attempt {
 	if x != nil {
 		return x.Attempts
+	}
+	return nil
+}
+
+func (x *TenantAttempts) GetViolations() []*ViolationCount {
+	if x != nil {
+		return x.Violations
 	}
 	return nil
 }
@@ -694,7 +704,7 @@ var File_spillway_v1_history_proto protoreflect.FileDescriptor
 
 const file_spillway_v1_history_proto_rawDesc = "" +
 	"\n" +
-	"\x19spillway/v1/history.proto\x12\vspillway.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1fspillway/v1/queue_service.proto\"\xdd\x02\n" +
+	"\x19spillway/v1/history.proto\x12\vspillway.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1fspillway/v1/queue_service.proto\x1a\x1cspillway/v1/violations.proto\"\xdd\x02\n" +
 	"\aAttempt\x12\"\n" +
 	"\rstart_unix_ms\x18\x01 \x01(\x04R\vstartUnixMs\x12\x1f\n" +
 	"\vduration_ms\x18\x02 \x01(\rR\n" +
@@ -712,11 +722,14 @@ const file_spillway_v1_history_proto_rawDesc = "" +
 	"\x06failed\x18\v \x01(\rR\x06failed\x12\x16\n" +
 	"\x06tenant\x18\f \x01(\tR\x06tenant\"N\n" +
 	"\x15RecordAttemptsRequest\x125\n" +
-	"\atenants\x18\x01 \x03(\v2\x1b.spillway.v1.TenantAttemptsR\atenants\"|\n" +
+	"\atenants\x18\x01 \x03(\v2\x1b.spillway.v1.TenantAttemptsR\atenants\"\xb9\x01\n" +
 	"\x0eTenantAttempts\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x120\n" +
-	"\battempts\x18\x03 \x03(\v2\x14.spillway.v1.AttemptR\battempts\"\x18\n" +
+	"\battempts\x18\x03 \x03(\v2\x14.spillway.v1.AttemptR\battempts\x12;\n" +
+	"\n" +
+	"violations\x18\x04 \x03(\v2\x1b.spillway.v1.ViolationCountR\n" +
+	"violations\"\x18\n" +
 	"\x16RecordAttemptsResponse\"p\n" +
 	"\x13ListAttemptsRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x16\n" +
@@ -781,22 +794,24 @@ var file_spillway_v1_history_proto_goTypes = []any{
 	(*ReplayMessagesRequest)(nil),  // 6: spillway.v1.ReplayMessagesRequest
 	(*ReplayMessagesResponse)(nil), // 7: spillway.v1.ReplayMessagesResponse
 	(Outcome)(0),                   // 8: spillway.v1.Outcome
-	(*timestamppb.Timestamp)(nil),  // 9: google.protobuf.Timestamp
+	(*ViolationCount)(nil),         // 9: spillway.v1.ViolationCount
+	(*timestamppb.Timestamp)(nil),  // 10: google.protobuf.Timestamp
 }
 var file_spillway_v1_history_proto_depIdxs = []int32{
-	8, // 0: spillway.v1.Attempt.outcome:type_name -> spillway.v1.Outcome
-	2, // 1: spillway.v1.RecordAttemptsRequest.tenants:type_name -> spillway.v1.TenantAttempts
-	0, // 2: spillway.v1.TenantAttempts.attempts:type_name -> spillway.v1.Attempt
-	0, // 3: spillway.v1.ListAttemptsResponse.attempts:type_name -> spillway.v1.Attempt
-	9, // 4: spillway.v1.ReplayMessagesRequest.start_time:type_name -> google.protobuf.Timestamp
-	9, // 5: spillway.v1.ReplayMessagesRequest.end_time:type_name -> google.protobuf.Timestamp
-	9, // 6: spillway.v1.ReplayMessagesResponse.oldest_time:type_name -> google.protobuf.Timestamp
-	9, // 7: spillway.v1.ReplayMessagesResponse.evicted_time:type_name -> google.protobuf.Timestamp
-	8, // [8:8] is the sub-list for method output_type
-	8, // [8:8] is the sub-list for method input_type
-	8, // [8:8] is the sub-list for extension type_name
-	8, // [8:8] is the sub-list for extension extendee
-	0, // [0:8] is the sub-list for field type_name
+	8,  // 0: spillway.v1.Attempt.outcome:type_name -> spillway.v1.Outcome
+	2,  // 1: spillway.v1.RecordAttemptsRequest.tenants:type_name -> spillway.v1.TenantAttempts
+	0,  // 2: spillway.v1.TenantAttempts.attempts:type_name -> spillway.v1.Attempt
+	9,  // 3: spillway.v1.TenantAttempts.violations:type_name -> spillway.v1.ViolationCount
+	0,  // 4: spillway.v1.ListAttemptsResponse.attempts:type_name -> spillway.v1.Attempt
+	10, // 5: spillway.v1.ReplayMessagesRequest.start_time:type_name -> google.protobuf.Timestamp
+	10, // 6: spillway.v1.ReplayMessagesRequest.end_time:type_name -> google.protobuf.Timestamp
+	10, // 7: spillway.v1.ReplayMessagesResponse.oldest_time:type_name -> google.protobuf.Timestamp
+	10, // 8: spillway.v1.ReplayMessagesResponse.evicted_time:type_name -> google.protobuf.Timestamp
+	9,  // [9:9] is the sub-list for method output_type
+	9,  // [9:9] is the sub-list for method input_type
+	9,  // [9:9] is the sub-list for extension type_name
+	9,  // [9:9] is the sub-list for extension extendee
+	0,  // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_spillway_v1_history_proto_init() }
@@ -805,6 +820,7 @@ func file_spillway_v1_history_proto_init() {
 		return
 	}
 	file_spillway_v1_queue_service_proto_init()
+	file_spillway_v1_violations_proto_init()
 	file_spillway_v1_history_proto_msgTypes[6].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

@@ -56,7 +56,22 @@ type Endpoint struct {
 	// Additional values. They override destination values with the same name. Since 0.5.0.
 	Values map[string]string `protobuf:"bytes,10,rep,name=values,proto3" json:"values,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The tenant's authentication at AWS. A customer must name a role. Since 0.5.0.
-	Aws           *AwsLogin `protobuf:"bytes,11,opt,name=aws,proto3" json:"aws,omitempty"`
+	Aws *AwsLogin `protobuf:"bytes,11,opt,name=aws,proto3" json:"aws,omitempty"`
+	// The digest of the tenant's tracking plan, if it has one. Only leases have this field and the
+	// next, and no request can set them. Since 0.7.0.
+	PlanDigest string `protobuf:"bytes,12,opt,name=plan_digest,json=planDigest,proto3" json:"plan_digest,omitempty"`
+	// The tenant to name in GetPlan. For an additional endpoint, it is the owner.
+	PlanTenant string `protobuf:"bytes,13,opt,name=plan_tenant,json=planTenant,proto3" json:"plan_tenant,omitempty"`
+	// Paths of fields to remove, in addition to the destination's. `set_by_customer` lists those of a
+	// customer as "drop_fields.PATH", with "%" and spaces percent-encoded. The others are an
+	// operator's: a customer cannot remove them, and they also apply to the tenant's additional
+	// endpoints. To empty the list, name it in `update_mask`. Since 0.7.0.
+	DropFields []string `protobuf:"bytes,14,rep,name=drop_fields,json=dropFields,proto3" json:"drop_fields,omitempty"`
+	// Paths of fields to hash, under the same rules as `drop_fields`. Since 0.7.0.
+	HashFields []string `protobuf:"bytes,15,rep,name=hash_fields,json=hashFields,proto3" json:"hash_fields,omitempty"`
+	// Replaces the destination's `hash_key`. Nodes generate it if the tenant has field rules and the
+	// destination has no key. A customer can neither set nor read it. Since 0.7.0.
+	HashKey       string `protobuf:"bytes,16,opt,name=hash_key,json=hashKey,proto3" json:"hash_key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -166,6 +181,41 @@ func (x *Endpoint) GetAws() *AwsLogin {
 		return x.Aws
 	}
 	return nil
+}
+
+func (x *Endpoint) GetPlanDigest() string {
+	if x != nil {
+		return x.PlanDigest
+	}
+	return ""
+}
+
+func (x *Endpoint) GetPlanTenant() string {
+	if x != nil {
+		return x.PlanTenant
+	}
+	return ""
+}
+
+func (x *Endpoint) GetDropFields() []string {
+	if x != nil {
+		return x.DropFields
+	}
+	return nil
+}
+
+func (x *Endpoint) GetHashFields() []string {
+	if x != nil {
+		return x.HashFields
+	}
+	return nil
+}
+
+func (x *Endpoint) GetHashKey() string {
+	if x != nil {
+		return x.HashKey
+	}
+	return ""
 }
 
 // Authenticates with OAuth 2: with a refresh token (RFC 6749, 6), a signed JWT (RFC 7523, 2.1), or
@@ -967,7 +1017,7 @@ var File_spillway_v1_http_proto protoreflect.FileDescriptor
 
 const file_spillway_v1_http_proto_rawDesc = "" +
 	"\n" +
-	"\x16spillway/v1/http.proto\x12\vspillway.v1\x1a\x1egoogle/protobuf/duration.proto\"\xb2\x06\n" +
+	"\x16spillway/v1/http.proto\x12\vspillway.v1\x1a\x1egoogle/protobuf/duration.proto\"\xd1\a\n" +
 	"\bEndpoint\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12<\n" +
 	"\aheaders\x18\x02 \x03(\v2\".spillway.v1.Endpoint.HeadersEntryR\aheaders\x12'\n" +
@@ -980,7 +1030,16 @@ const file_spillway_v1_http_proto_rawDesc = "" +
 	"\amapping\x18\t \x01(\v2\x18.spillway.v1.HttpMappingR\amapping\x129\n" +
 	"\x06values\x18\n" +
 	" \x03(\v2!.spillway.v1.Endpoint.ValuesEntryR\x06values\x12'\n" +
-	"\x03aws\x18\v \x01(\v2\x15.spillway.v1.AwsLoginR\x03aws\x1a:\n" +
+	"\x03aws\x18\v \x01(\v2\x15.spillway.v1.AwsLoginR\x03aws\x12\x1f\n" +
+	"\vplan_digest\x18\f \x01(\tR\n" +
+	"planDigest\x12\x1f\n" +
+	"\vplan_tenant\x18\r \x01(\tR\n" +
+	"planTenant\x12\x1f\n" +
+	"\vdrop_fields\x18\x0e \x03(\tR\n" +
+	"dropFields\x12\x1f\n" +
+	"\vhash_fields\x18\x0f \x03(\tR\n" +
+	"hashFields\x12\x19\n" +
+	"\bhash_key\x18\x10 \x01(\tR\ahashKey\x1a:\n" +
 	"\fHeadersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a:\n" +

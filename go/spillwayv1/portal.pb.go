@@ -41,7 +41,11 @@ type CreatePortalLinkRequest struct {
 	ReadOnly bool `protobuf:"varint,4,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`
 	// Where customers reach `spillway web`, such as "https://example.com/spillway". If empty, the
 	// link is only a path.
-	BaseUrl       string `protobuf:"bytes,5,opt,name=base_url,json=baseUrl,proto3" json:"base_url,omitempty"`
+	BaseUrl string `protobuf:"bytes,5,opt,name=base_url,json=baseUrl,proto3" json:"base_url,omitempty"`
+	// Lets the customer create and revoke write keys for the routes that the link covers now. Such a
+	// key outlasts the link. So the caller must be an admin of everything, or have no expiry, no
+	// limits, and a `produce` scope for all tenants of the route. Since 0.7.0.
+	WriteKeys     bool `protobuf:"varint,6,opt,name=write_keys,json=writeKeys,proto3" json:"write_keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -109,6 +113,13 @@ func (x *CreatePortalLinkRequest) GetBaseUrl() string {
 		return x.BaseUrl
 	}
 	return ""
+}
+
+func (x *CreatePortalLinkRequest) GetWriteKeys() bool {
+	if x != nil {
+		return x.WriteKeys
+	}
+	return false
 }
 
 // Response of CreatePortalLink.
@@ -308,13 +319,15 @@ var File_spillway_v1_portal_proto protoreflect.FileDescriptor
 
 const file_spillway_v1_portal_proto_rawDesc = "" +
 	"\n" +
-	"\x18spillway/v1/portal.proto\x12\vspillway.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xba\x01\n" +
+	"\x18spillway/v1/portal.proto\x12\vspillway.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xd9\x01\n" +
 	"\x17CreatePortalLinkRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\"\n" +
 	"\fdestinations\x18\x02 \x03(\tR\fdestinations\x12+\n" +
 	"\x03ttl\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x12\x1b\n" +
 	"\tread_only\x18\x04 \x01(\bR\breadOnly\x12\x19\n" +
-	"\bbase_url\x18\x05 \x01(\tR\abaseUrl\"\xa0\x01\n" +
+	"\bbase_url\x18\x05 \x01(\tR\abaseUrl\x12\x1d\n" +
+	"\n" +
+	"write_keys\x18\x06 \x01(\bR\twriteKeys\"\xa0\x01\n" +
 	"\x18CreatePortalLinkResponse\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12;\n" +
 	"\vexpire_time\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\n" +

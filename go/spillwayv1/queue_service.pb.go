@@ -104,6 +104,10 @@ const (
 	// discarded, and says nothing about the destination's health. Since 0.5; below feature level 5 it
 	// is treated as ACK.
 	Outcome_OUTCOME_SKIP Outcome = 8
+	// The message violates its tenant's tracking plan, so its queue waits. It is offered again when
+	// the plan or the endpoint changes, on RetryStuckQueues, and otherwise after 1 to 2 hours. No
+	// attempt is counted, and no circuit breaker trips. Since 0.7.0; refused below feature level 7.
+	Outcome_OUTCOME_HOLD Outcome = 9
 )
 
 // Enum value maps for Outcome.
@@ -118,6 +122,7 @@ var (
 		6: "OUTCOME_RELEASE",
 		7: "OUTCOME_EXTEND",
 		8: "OUTCOME_SKIP",
+		9: "OUTCOME_HOLD",
 	}
 	Outcome_value = map[string]int32{
 		"OUTCOME_UNSPECIFIED": 0,
@@ -129,6 +134,7 @@ var (
 		"OUTCOME_RELEASE":     6,
 		"OUTCOME_EXTEND":      7,
 		"OUTCOME_SKIP":        8,
+		"OUTCOME_HOLD":        9,
 	}
 )
 
@@ -1711,8 +1717,8 @@ type Settlement struct {
 	// long the circuit breaker stays open. These default to the destination's backoff. For EXTEND,
 	// the lease's new remaining time, which defaults to its duration.
 	Delay *durationpb.Duration `protobuf:"bytes,5,opt,name=delay,proto3" json:"delay,omitempty"`
-	// RETRY, THROTTLED, DOWN, REJECT, SKIP: a human-readable reason. Up to 1024 bytes; the rest is cut
-	// off. Control characters become spaces.
+	// RETRY, THROTTLED, DOWN, REJECT, SKIP, HOLD: a human-readable reason. Up to 1024 bytes; the rest
+	// is cut off. Control characters become spaces.
 	Reason string `protobuf:"bytes,6,opt,name=reason,proto3" json:"reason,omitempty"`
 	// For the delivery log: the HTTP status of the response, up to 999; 0 if there was none. Since
 	// 0.6.0.
@@ -1989,7 +1995,7 @@ const file_spillway_v1_queue_service_proto_rawDesc = "" +
 	"\x04Lane\x12\x14\n" +
 	"\x10LANE_UNSPECIFIED\x10\x00\x12\r\n" +
 	"\tLANE_LIVE\x10\x01\x12\r\n" +
-	"\tLANE_BULK\x10\x02*\xbe\x01\n" +
+	"\tLANE_BULK\x10\x02*\xd0\x01\n" +
 	"\aOutcome\x12\x17\n" +
 	"\x13OUTCOME_UNSPECIFIED\x10\x00\x12\x0f\n" +
 	"\vOUTCOME_ACK\x10\x01\x12\x11\n" +
@@ -1999,7 +2005,8 @@ const file_spillway_v1_queue_service_proto_rawDesc = "" +
 	"\x0eOUTCOME_REJECT\x10\x05\x12\x13\n" +
 	"\x0fOUTCOME_RELEASE\x10\x06\x12\x12\n" +
 	"\x0eOUTCOME_EXTEND\x10\a\x12\x10\n" +
-	"\fOUTCOME_SKIP\x10\b*\x95\x01\n" +
+	"\fOUTCOME_SKIP\x10\b\x12\x10\n" +
+	"\fOUTCOME_HOLD\x10\t*\x95\x01\n" +
 	"\x10SettlementResult\x12!\n" +
 	"\x1dSETTLEMENT_RESULT_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14SETTLEMENT_RESULT_OK\x10\x01\x12%\n" +

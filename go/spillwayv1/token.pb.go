@@ -696,8 +696,10 @@ type GetCallerResponse struct {
 	// If the cluster has no authentication, and the caller sends one of its tokens anyway: that
 	// token's scopes, which limit nothing. Since 0.6.0.
 	UnenforcedScopes []*TokenScope `protobuf:"bytes,9,rep,name=unenforced_scopes,json=unenforcedScopes,proto3" json:"unenforced_scopes,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// The tenant, if CreateWriteKey has made the caller's token. Since 0.7.0.
+	WriteKeyTenant string `protobuf:"bytes,10,opt,name=write_key_tenant,json=writeKeyTenant,proto3" json:"write_key_tenant,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *GetCallerResponse) Reset() {
@@ -779,6 +781,13 @@ func (x *GetCallerResponse) GetUnenforcedScopes() []*TokenScope {
 	return nil
 }
 
+func (x *GetCallerResponse) GetWriteKeyTenant() string {
+	if x != nil {
+		return x.WriteKeyTenant
+	}
+	return ""
+}
+
 var File_spillway_v1_token_proto protoreflect.FileDescriptor
 
 const file_spillway_v1_token_proto_rawDesc = "" +
@@ -823,7 +832,7 @@ const file_spillway_v1_token_proto_rawDesc = "" +
 	"\x12RevokeTokenRequest\x12\x19\n" +
 	"\btoken_id\x18\x01 \x01(\tR\atokenId\"\x15\n" +
 	"\x13RevokeTokenResponse\"\x12\n" +
-	"\x10GetCallerRequest\"\xec\x02\n" +
+	"\x10GetCallerRequest\"\x96\x03\n" +
 	"\x11GetCallerResponse\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12/\n" +
 	"\x06scopes\x18\x02 \x03(\v2\x17.spillway.v1.TokenScopeR\x06scopes\x123\n" +
@@ -833,7 +842,9 @@ const file_spillway_v1_token_proto_rawDesc = "" +
 	"\vlink_tenant\x18\x05 \x01(\tR\n" +
 	"linkTenant\x12!\n" +
 	"\foffered_only\x18\x06 \x01(\bR\vofferedOnly\x12D\n" +
-	"\x11unenforced_scopes\x18\t \x03(\v2\x17.spillway.v1.TokenScopeR\x10unenforcedScopesB\x16\n" +
+	"\x11unenforced_scopes\x18\t \x03(\v2\x17.spillway.v1.TokenScopeR\x10unenforcedScopes\x12(\n" +
+	"\x10write_key_tenant\x18\n" +
+	" \x01(\tR\x0ewriteKeyTenantB\x16\n" +
 	"\x14_messages_per_second*\xbe\x01\n" +
 	"\vTokenAction\x12\x1c\n" +
 	"\x18TOKEN_ACTION_UNSPECIFIED\x10\x00\x12\x18\n" +
