@@ -90,6 +90,8 @@ def test_a_plan_is_inferred_tried_applied_and_deleted(run, tmp_path):
     [
         ('{\n"events": }', "line 2"),
         ('{"events": {"A": {}, "A": {}}}', "twice"),
+        ('{"events": {"A": {"maximum": Infinity}}}', "Infinity"),
+        ('{"events": {"A": {"minimum": "1.5"}}}', "minimum"),
         ('{"on_violation": "drop"}', "on_violation"),
         ('{"events": {"A": {"type": "text"}}}', "events.A"),
         ('{"events": {"\\ud800": {}}}', "surrogates"),

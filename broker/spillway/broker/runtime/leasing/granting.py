@@ -16,12 +16,9 @@ from spillway.broker.core.queue_names import (
     DestinationName,
     QueueName,
     Subject,
-    destination_of,
-    tenant_subject_of,
 )
 from spillway.broker.core.scheduler import Pick, Scheduler
 from spillway.broker.core.scheduler.demands import LEASE_BYTES
-from spillway.broker.core.tenant_settings import UNSET
 from spillway.broker.runtime.base.calls import Expansions
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.lease_buffers import LeaseStreams, is_over, stream_of
@@ -365,9 +362,6 @@ class Granter:
             for name, not_before in shard.inherited_queues:
                 if not_before > now:
                     self._timers.add(not_before, shard.number, name)
-                    # A plan may hold this queue. Asking for it makes the cache notice its change.
-                    if self._context.tenancy(destination_of(name)).plans:
-                        self._scheduler.settings.with_plan(tenant_subject_of(name), UNSET)
                 else:
                     work_left -= shard.schedule_inherited(name)
                 work_left -= 1

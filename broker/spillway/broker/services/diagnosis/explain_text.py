@@ -156,9 +156,7 @@ class Causes:
                 if tenant.blocked
                 else None
             )
-        source, tenancy = self._scheduler.settings, tenant.destination.tenancy
-        settings = source.of(subject)
-        if settings is None or (tenancy.plans and source.with_plan(subject, settings) is None):
+        if self._scheduler.settings.for_leases(subject, tenant.destination.tenancy) is None:
             return Cause(
                 pb.STALL_CAUSE_NO_QUORUM,
                 "the shard that stores the tenant's settings has not responded yet",

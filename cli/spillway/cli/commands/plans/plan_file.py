@@ -23,8 +23,10 @@ def read_plan(path: Path) -> str:
             content = file.read(FILE_BYTES_MAX + 1)
         if len(content) > FILE_BYTES_MAX:
             raise ValueError(f"has more than {FILE_BYTES_MAX >> 20} MiB, so it cannot be a plan")
-        plan = parse_json(text_of(content), object_pairs_hook=_without_repeats)
-        text = json.dumps(plan, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+        plan = parse_json(
+            text_of(content), object_pairs_hook=_without_repeats, parse_constant=_refuse
+        )
+        text = json.dumps(plan, ensure_ascii=False, separators=(",", ":"))
         text.encode()  # fails for half a surrogate pair, which no request can carry
     except OSError as error:
         raise InvalidArgument(str(path), f"cannot be read: {error.strerror}") from None
@@ -33,6 +35,10 @@ def read_plan(path: Path) -> str:
     except (ValueError, RecursionError) as error:
         raise InvalidArgument(str(path), str(error)) from None
     return text
+
+
+def _refuse(constant: str) -> None:
+    raise ValueError(f"{constant} is not JSON; write a number, or remove that key")
 
 
 def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:

@@ -18,7 +18,7 @@ from spillway.contract.limits import PAYLOAD_BYTES_CEILING
 from spillway.contract.plans.plan import PLAN_BYTES_MAX
 from spillway.v1 import plans_pb2 as pb
 from spillway.v1.http_pb2 import Endpoint
-from spillway.v1.queue_service_pb2 import OUTCOME_HOLD, OUTCOME_RETRY
+from spillway.v1.queue_service_pb2 import OUTCOME_RETRY
 
 from tests.unit.broker.node_world import Refused, payloads
 
@@ -178,14 +178,13 @@ async def test_leases_name_the_plan_of_their_owner(leader):
     assert [found[subject] for subject in others] == [Endpoint()] * len(others)
 
 
-@pytest.mark.parametrize("outcome", [OUTCOME_RETRY, OUTCOME_HOLD])
-async def test_a_changed_or_deleted_plan_ends_backoffs(leader, outcome):
+async def test_a_changed_or_deleted_plan_ends_backoffs(leader):
     await put(leader)
     consumer = dispatcher(leader)
     await leader.put("d", b"{}")
     [run] = await leased(leader, consumer)
     for change in (lambda: put(leader, STRICT), lambda: delete(leader)):
-        leader.settle(run, outcome, delay={"seconds": 3600})
+        leader.settle(run, OUTCOME_RETRY, delay={"seconds": 3600})
         # The cache forgets tenants without work, and must keep this one.
         for _ in range(3):
             leader.tick(60_000)

@@ -61,7 +61,7 @@ def wide(count, prefix=""):
         pytest.param(lambda: [("A", {"by_id": wide(5000)})], id="keys"),
         pytest.param(lambda: [(f"E{i}", wide(80, "k" * 1000)) for i in range(40)], id="bytes"),
         pytest.param(lambda: [("A", reduce(lambda x, _: {"a": [x]}, range(30), 1))], id="depth"),
-        pytest.param(lambda: [("A", [wide(290), *[0] * 20_000])], id="steps"),
+        pytest.param(lambda: [("A", dict.fromkeys(wide(290), [0] * 80))], id="steps"),
     ],
 )
 def test_a_plan_stays_within_each_limit(events):
