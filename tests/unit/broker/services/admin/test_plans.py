@@ -17,6 +17,7 @@ from spillway.contract.http.guard import TRACKING_PLANS, says
 from spillway.contract.limits import PAYLOAD_BYTES_CEILING
 from spillway.contract.plans.plan import PLAN_BYTES_MAX
 from spillway.v1 import plans_pb2 as pb
+from spillway.v1.admin_service_pb2 import CreateDestinationRequest, UpdateTenantsRequest
 from spillway.v1.http_pb2 import Endpoint
 from spillway.v1.queue_service_pb2 import OUTCOME_RETRY
 
@@ -192,6 +193,24 @@ async def test_a_changed_or_deleted_plan_ends_backoffs(leader):
         await change()
         [run] = await leased(leader, consumer)
         assert endpoint(run).plan_digest == (await get(leader)).digest
+
+
+@pytest.mark.parametrize("owner", ["destination", "tenant"])
+async def test_a_consumer_without_endpoints_gets_nothing_with_field_rules(leader, owner):
+    rules = {"drop_fields": ["a"]}
+    http = {"url": "https://a.example"} | (rules if owner == "destination" else {})
+    await leader.admin(
+        "CreateDestination", CreateDestinationRequest(destination={"name": "ads", "http": http})
+    )
+    if owner == "tenant":
+        await leader.admin(
+            "UpdateTenants",
+            UpdateTenantsRequest(destination="ads", tenants=[{"name": "t", "http": rules}]),
+        )
+    consumer = leader.consumer(10, 1 << 20, "*")
+    await leader.put("ads", b"hidden")
+    await leader.put("d", b"free")
+    assert payloads(await leased(leader, consumer)) == [b"free"]
 
 
 async def test_a_consumer_without_endpoints_gets_only_tenants_without_a_plan(leader):
