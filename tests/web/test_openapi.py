@@ -245,6 +245,9 @@ def test_the_entries_of_lists_have_what_is_required(server):
     )
     assert [one["key"] for one in answer["deliveries"]] == ["dead"]
     check_against_openapi("/v1/admin/ListDeliveries", answer)
+    answer = server.call("GetUsage", tenant="t", total=True)
+    assert int(answer["tenants"][0]["periods"][0]["events"]) >= 2
+    check_against_openapi("/v1/admin/GetUsage", answer)
 
 
 def test_segments_calls_need_and_write_what_is_required(server):

@@ -82,7 +82,7 @@ PLANTED = {
     "meta_OPERATOR_STOP",
 }
 # What may keep the name of an erased tenant, as docs/operate/erasure.md says.
-STAYING = {"COUNTS", "DROP_COUNTS", "USAGE", "FINISHED", "MARK", "MARKED", "LAPSES"}
+STAYING = {"COUNTS", "DROP_COUNTS", "USAGE", "METERING", "FINISHED", "MARK", "MARKED", "LAPSES"}
 # What has only numbers, digests, or the operator's configuration.
 NAMELESS = {
     "BODY_USERS",
@@ -97,7 +97,6 @@ NAMELESS = {
     "ACCOUNT_TOTAL",
     "ACCOUNT_IDS",
     "ACCOUNTS_SINCE",
-    "USAGE_SAMPLED",  # names a tenant only for the moment of a measurement
     "DEDUP",
     "DEDUP_DUE",
     "COPIER",

@@ -215,6 +215,17 @@ class CountsJournalRow(msgspec.Struct, array_like=True, forbid_unknown_fields=Tr
     slots: dict[Number, dict[Subject, Number]]
 
 
+class MeteringRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """What `shard.metering` keeps beside its table."""
+
+    version: _Version
+    sampled_hour: Number
+    sampled_to: bytes
+    tally_ms: Time  # the start of the tally's hour
+    # Events, their bytes and deliveries, each by tenant.
+    tally: tuple[dict[bytes, Number], dict[bytes, Number], dict[bytes, Number]]
+
+
 class PendingNotice(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """A notification about a tenant that is decided, and may not have been sent yet."""
 

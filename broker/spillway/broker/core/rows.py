@@ -45,7 +45,7 @@ prefix of its own for each shard.
     R NUL <part> <turn>     such counts of many tenants that are not in those rows yet
     M * NUL <tenant> NUL <day>    a tenant's hourly usage over all destinations
     M NUL <part> <turn>     usage of many tenants that is not in those rows yet
-    S                       the last hour in which storage was measured, and up to which subject
+    S                       the latest usage, and how far storage has been measured
     V                       the highest version of an entry so far, if that is at least 6
     yp <tenant> NUL <digest>    an erasure that has steps left; see `erasure`
     yr <tenant> NUL <digest>    an erasure that is finished
@@ -99,6 +99,7 @@ from spillway.broker.core.row_values import KeptRow as KeptRow
 from spillway.broker.core.row_values import KeptSharesRow as KeptSharesRow
 from spillway.broker.core.row_values import KeptSpanRow as KeptSpanRow
 from spillway.broker.core.row_values import KeptTenantRow as KeptTenantRow
+from spillway.broker.core.row_values import MeteringRow as MeteringRow
 from spillway.broker.core.row_values import PlacedRow as PlacedRow
 from spillway.broker.core.row_values import PlanRow as PlanRow
 from spillway.broker.core.row_values import ProducerRow as ProducerRow
@@ -146,7 +147,7 @@ HEALTH: Final = b"b\1"  # no name begins with this byte, so these keys differ fr
 DROP_COUNTS: Final = b"R"
 ENTRY_VERSION: Final = b"V"
 USAGE: Final = b"M"
-USAGE_SAMPLED: Final = b"S"
+METERING: Final = b"S"
 KEPT: Final[bytes] = b"k"
 KEPT_ORDER: Final = b"j"
 KEPT_SPAN: Final = b"h"
@@ -219,6 +220,7 @@ _decoders: dict[type, Callable[[bytes], Any]] = {
         KeptSharesRow,
         CountsDayRow,
         CountsJournalRow,
+        MeteringRow,
         HealthRow,
         Record,
         Mark,

@@ -15,7 +15,7 @@ from typing import Final
 from spillway.broker.core import rows
 from spillway.broker.core.bounds import check_subject
 from spillway.broker.core.entry import StorageSample
-from spillway.broker.core.queue_names import Subject, join_subject
+from spillway.broker.core.queue_names import join_subject
 from spillway.broker.core.shard.counts import HOUR_MS, Counts
 from spillway.broker.core.shard.stored_part import Removal, StoredPart
 from spillway.broker.core.shard.tally import Tally
@@ -26,7 +26,9 @@ EVENTS, EVENT_BYTES, DELIVERIES, STORED_BYTES = range(4)
 KINDS: Final = 4
 KEPT_DAYS: Final = 70  # a month can be billed during all of the next one
 EVERYWHERE: Final = b"*"  # no destination has this name
-_HOUR_BYTES: Final = 8
+# A checkpoint saves the whole tally in one row up to this size. That is much cheaper than adding it
+# to the table, which writes a row for each part of its journal.
+ROW_BYTES_MAX = 24 << 10
 
 
 class Metering(StoredPart):
@@ -37,25 +39,42 @@ class Metering(StoredPart):
 
     def __init__(self) -> None:
         self.tally = Tally()
+        self._sums = (self.tally.events, self.tally.sizes, self.tally.deliveries)  # by kind
         self._table = Counts(rows.USAGE, KINDS, KEPT_DAYS * 24)
 
     def load(self, view: View) -> None:
         self._table.load(view)
         self.tally.start_ms = self.tally.end_ms = 0
-        self.tally.accepted.clear()
-        self.tally.delivered.clear()
-        self._saved_progress = view.get(rows.USAGE_SAMPLED) or b""
+        for sums in self._sums:
+            sums.clear()
         # The last hour in which storage was measured, or 0 while the shard counts no usage.
-        self.sampled_hour = int.from_bytes(self._saved_progress[:_HOUR_BYTES], "big")
+        self.sampled_hour = 0
         # The subject after which that measurement goes on. It is empty once it is complete.
-        self.sampled_to = self._saved_progress[_HOUR_BYTES:]
+        self.sampled_to = b""
+        self._saved = view.get(rows.METERING)
+        if self._saved is not None:
+            row = rows.decode_row(rows.MeteringRow, self._saved)
+            self.sampled_hour, self.sampled_to = row.sampled_hour, row.sampled_to
+            for kind, sums in enumerate(row.tally):
+                self._add(kind, sums, row.tally_ms)
 
     def save(self, checkpoint: Checkpoint) -> None:
-        self.table().save(checkpoint)
-        progress = self.sampled_hour.to_bytes(_HOUR_BYTES, "big") + self.sampled_to
-        if self.sampled_hour and progress != self._saved_progress:
-            checkpoint.puts.append((rows.USAGE_SAMPLED, progress))
-            self._saved_progress = progress
+        value = self._encoded()
+        if len(value) > ROW_BYTES_MAX:
+            self.table()
+            value = self._encoded()
+        self._table.save(checkpoint)
+        # Older nodes do not know the row, so it exists only once the shard counts usage.
+        if (self.tally.end_ms or self._saved) and value != self._saved:
+            checkpoint.puts.append((rows.METERING, value))
+            self._saved = value
+
+    def _encoded(self) -> bytes:
+        return rows.encode_row(
+            rows.MeteringRow(
+                rows.VERSION, self.sampled_hour, self.sampled_to, self.tally.start_ms, self._sums
+            )
+        )
 
     def digest(self, now_ms: int) -> int:
         return checksum([self.table().digest(now_ms), self.sampled_hour, self.sampled_to])
@@ -76,29 +95,22 @@ class Metering(StoredPart):
 
     def add_sample(self, sample: StorageSample) -> None:
         """Adds the storage of some tenants."""
-        sizes = {join_subject(EVERYWHERE, tenant): size for tenant, size in sample.sizes.items()}
-        for subject in sizes:
-            check_subject(subject)
-        self._add(STORED_BYTES, sizes, sample.time_ms)
+        for tenant in sample.sizes:
+            check_subject(join_subject(EVERYWHERE, tenant))
+        self._add(STORED_BYTES, sample.sizes, sample.time_ms)
         self.sampled_hour, self.sampled_to = sample.time_ms // HOUR_MS, sample.last
         # A restarted replica calls this with its next entry, which must then change nothing.
         self.begin_hour(self.tally.start_ms)
 
     def table(self) -> Counts:
         """Moves the tally into the table, and returns that. Read it before the next entry."""
-        events: dict[Subject, int] = {}
-        sizes: dict[Subject, int] = {}
-        for tenant, accepted in self.tally.accepted.items():
-            subject = join_subject(EVERYWHERE, tenant)
-            events[subject], sizes[subject] = accepted.events, accepted.size
-        deliveries = self.tally.deliveries_at(EVERYWHERE)
-        self.tally.accepted.clear()
-        self.tally.delivered.clear()
-        for kind, counts in ((EVENTS, events), (EVENT_BYTES, sizes), (DELIVERIES, deliveries)):
-            self._add(kind, counts, self.tally.start_ms)
+        for kind, sums in enumerate(self._sums):
+            self._add(kind, sums, self.tally.start_ms)
+            sums.clear()
         return self._table
 
-    def _add(self, kind: int, counts: dict[Subject, int], time_ms: int) -> None:
+    def _add(self, kind: int, sums: dict[bytes, int], time_ms: int) -> None:
         # Even empty counts would make the next checkpoint merge a part of the journal.
-        if counts:
+        if sums:
+            counts = {join_subject(EVERYWHERE, tenant): count for tenant, count in sums.items()}
             self._table.add_kind(kind, counts, time_ms)

@@ -13,18 +13,15 @@ from spillway.broker.core.access import EVENTS
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.outbox import decode_outbox_record
 from spillway.broker.core.queue_names import (
-    INTERNAL_DESTINATION,
     OUTBOX,
     DestinationName,
     QueueName,
     Subject,
-    destination_of,
     is_bulk,
-    join_subject,
-    queue_at,
     split_endpoint,
     split_queue,
     split_subject,
+    tenant_in,
 )
 from spillway.broker.core.shard.kept import REPLAYED
 from spillway.contract.warehouses import SYNC_KEY
@@ -34,16 +31,6 @@ NOTIFICATIONS: Final = EVENTS.encode()
 _SYNC_KEY: Final = SYNC_KEY.encode()
 
 
-class Accepted:
-    """One tenant's events and their bytes."""
-
-    __slots__ = ("events", "size")
-
-    def __init__(self) -> None:
-        self.events = 0
-        self.size = 0
-
-
 class Tally:
     """The sums of one hour that are not in the table of usage yet."""
 
@@ -51,62 +38,57 @@ class Tally:
         # The hour. It is empty before the first entry.
         self.start_ms = 0
         self.end_ms = 0
-        self.accepted: dict[bytes, Accepted] = {}  # by tenant
-        self.delivered: dict[Subject, int] = {}
+        # These three are by tenant.
+        self.events: dict[bytes, int] = {}
+        self.sizes: dict[bytes, int] = {}
+        self.deliveries: dict[bytes, int] = {}
 
     def accept(self, names: list[QueueName], bodies: list[bytes], first: int, end: int) -> None:
         """Counts the records of a batch from `first` to before `end`. They must be stored already,
         which has checked their names."""
-        previous = b""
-        accepted: Accepted | None = None
-        for i in range(first, end):
-            name = names[i]
-            body = bodies[i]
-            # Ordinary records that follow each other in a queue need only one look at their name.
-            if accepted is None or name != previous:
-                destination, tenant, key = split_queue(name)
-                if destination == NOTIFICATIONS:
-                    continue
-                if name == OUTBOX:
-                    self._accept_from_outbox(body)
-                    continue
-                if is_bulk(name) or key.startswith(_SYNC_KEY):
-                    # A sync message is empty. Its key alone must not make an event free of charge.
-                    if (REPLAYED in body) if is_bulk(name) else not body:
-                        continue
-                    previous = b""
-                else:
-                    previous = name
-                accepted = self.accepted.get(tenant)
-                if accepted is None:
-                    accepted = self.accepted[tenant] = Accepted()
-            accepted.events += 1
-            accepted.size += len(body)
+        while first < end:
+            name = names[first]
+            body = bodies[first]
+            destination, tenant, key = split_queue(name)
+            size = len(body)
+            stop = first + 1
+            if destination == NOTIFICATIONS:
+                pass
+            elif name == OUTBOX:
+                self._accept_from_outbox(body)
+            elif is_bulk(name):
+                if REPLAYED not in body:
+                    self._add(tenant, 1, size)
+            elif key.startswith(_SYNC_KEY):
+                # A sync message is empty. Its key alone must not make an event free of charge.
+                if size:
+                    self._add(tenant, 1, size)
+            else:
+                # Records that follow each other in a queue need only one look at their name.
+                while stop < end and names[stop] == name:
+                    size += len(bodies[stop])
+                    stop += 1
+                self._add(tenant, stop - first, size)
+            first = stop
+
+    def _add(self, tenant: bytes, events: int, size: int) -> None:
+        self.events[tenant] = self.events.get(tenant, 0) + events
+        self.sizes[tenant] = self.sizes.get(tenant, 0) + size
 
     def _accept_from_outbox(self, body: bytes) -> None:
         """Counts a routed record in its old form, which a new leader writes until it has learnt the
         cluster's feature level."""
         with suppress(CorruptEntry):  # the copier reports that
             record = decode_outbox_record(body)
-            source = DestinationName(Subject(INTERNAL_DESTINATION + b"route"))
-            self.accept([queue_at(source, record.tenant_and_key)], [record.body], 0, 1)
+            self._add(tenant_in(record.tenant_and_key), 1, len(record.body))
 
     def deliver(self, acked: dict[Subject, int], with_endpoints: list[DestinationName]) -> None:
         """Counts an entry's deliveries. At some destinations, those of `acme#2` count for
         `acme`."""
-        delivered = self.delivered
+        deliveries = self.deliveries
         for subject, count in acked.items():
-            owner = subject
-            if with_endpoints and destination_of(subject) in with_endpoints:
-                owner = Subject(split_endpoint(subject.decode())[0].encode())
-            delivered[owner] = delivered.get(owner, 0) + count
-
-    def deliveries_at(self, everywhere: bytes) -> dict[Subject, int]:
-        """Returns each tenant's deliveries as if all had been at one destination."""
-        sums: dict[Subject, int] = {}
-        for subject, count in self.delivered.items():
             destination, tenant = split_subject(subject)
+            if with_endpoints and destination in with_endpoints:
+                tenant = split_endpoint(tenant.decode())[0].encode()
             if destination != NOTIFICATIONS:
-                merged = join_subject(everywhere, tenant)
-                sums[merged] = sums.get(merged, 0) + count
-        return sums
+                deliveries[tenant] = deliveries.get(tenant, 0) + count

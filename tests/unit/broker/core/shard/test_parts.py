@@ -16,6 +16,7 @@ from tests.unit.broker.core.shard_log import OTHER, QUEUE, Log
 
 # The objects of a shard that have no rows of their own.
 NOT_STORED = {
+    "_tally",
     "view",
     "failures",
     "_leases",
