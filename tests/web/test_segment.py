@@ -4,6 +4,7 @@ Node and browsers."""
 from __future__ import annotations
 
 import json
+import subprocess
 import sys
 from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
@@ -372,3 +373,11 @@ def test_allowing_all_sites_opens_only_sending_and_without_credentials(server):
 def test_what_is_no_origin_is_refused(origin):
     with pytest.raises(InvalidArgument, match="is not an origin"):
         Cors([origin])
+
+
+def test_the_snippet_for_node_sends_an_event(server, libraries):
+    snippets = {snippet["id"]: snippet["code"] for snippet in server.call("snippets")["snippets"]}
+    code = snippets["node"].replace("YOUR_BASE_URL", f"http://{server.address}")
+    code = code.replace("YOUR_WRITE_KEY", key_for(server, "snippet"))
+    subprocess.run(["node", "--input-type=module", "-e", code], cwd=libraries, check=True)
+    assert server.take("snippet", 1)[0]["key"] == "user-1"

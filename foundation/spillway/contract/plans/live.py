@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from functools import cache
 
-from spillway.contract.plans.checker import NOT_JSON, VALID, Checked, Checker, Violation
+from spillway.contract.plans.checker import NOT_JSON, VALID, Checker
 from spillway.contract.plans.plan import Plan, parse_plan
+from spillway.contract.plans.results import Checked, Violation
 
 
 def check_each(document: str, events: Iterable[tuple[str, bytes]]) -> Iterator[Checked]:

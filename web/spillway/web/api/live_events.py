@@ -14,7 +14,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 from aiohttp import web
-from spillway.contract.plans.checker import Checked
+from spillway.contract.plans.results import Checked
 from spillway.v1.plans_pb2 import GetPlanRequest, GetPlanResponse
 from spillway.v1.source_pb2 import ListLiveEventsRequest, ListLiveEventsResponse
 from spillway.web.api.child_line import ChildEnded, ChildLine

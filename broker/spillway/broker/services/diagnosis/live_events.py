@@ -177,7 +177,7 @@ def _event_proto(event: SampledEvent, message: Message, source: _Source) -> pb.L
     for name, reason, sequence in event.targets:
         search_id = message.id or (uid(event.shard, sequence, "") if sequence else "")
         targets[decode_target(name)] = (
-            pb.LiveTarget(reason=DropReason.ValueType(reason), sentence=SENTENCES.get(reason))
+            pb.LiveTarget(reason=DropReason.ValueType(reason), sentence=SENTENCES.get(reason, ""))
             if reason
             else pb.LiveTarget(copied=True, search_id=search_id)
         )

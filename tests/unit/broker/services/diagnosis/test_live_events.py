@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from spillway.broker.core.access import READ, RESEND, Permissions, Scope
@@ -73,7 +75,7 @@ async def test_each_event_is_shown_once_and_only_while_somebody_looks(world, sen
     assert not first.events and not second.left_out
     assert not (await look(world, second.cursor)).events
 
-    await time.finish(asyncio.sleep(1.2 * live_samples.WATCH_MS / 1000))
+    await time.finish(asyncio.sleep(1.2 * live_samples.WATCH_MS / 1000), seconds=60)
     assert not watched
     assert (await look(world, second.cursor)).left_out
     with pytest.raises(Refused, match="cursor"):
@@ -173,3 +175,44 @@ def test_watched_tenants_share_a_bounded_memory(monkeypatch):
             sample.add(event)
     sizes = [sample.bytes_after(0) for sample in samples.watched.values()]
     assert min(sizes) > 0 and sum(sizes) <= 2 << 20
+
+
+async def test_a_hundred_processes_get_few_calls_and_lose_no_event(world, time):
+    context, calls = world.node.context, []
+
+    async def ask(leader, shards, here, request, seconds):
+        calls.append(leader)
+        return await leaders[leader].ListLiveEventsHere(request, None)
+
+    async def ask_each(ask_one, need, numbers):
+        return [await ask_one(str(number), [number]) for number in numbers], []
+
+    network = SimpleNamespace(
+        count=100,
+        leaders=SimpleNamespace(in_touch=str),
+        sliced=context.spare_time.sliced,
+        ask=ask,
+        ask_each=ask_each,
+    )
+    samples = {str(number): LiveSamples() for number in range(1, 101)}
+    leaders = {
+        name: live_rounds.LiveRounds(replace(context, live_samples=own), network)
+        for name, own in samples.items()
+    }
+    for name, own in samples.items():
+        sample = own.watch("t", context.now_ms())
+        assert sample.admits("track", context.now_ms())
+        sample.add(SampledEvent(1, int(name), 2, "track", "t", "k", "", 0, False, bytes(900), []))
+
+    async def view():
+        positions, shards = {}, []
+        for _ in range(3):
+            excerpts, _ = await leaders["1"].gather("t", positions)
+            positions = {process: excerpt.position for process, excerpt in excerpts.items()}
+            shards += [event.shard for excerpt in excerpts.values() for event in excerpt.events]
+        return sorted(shards)
+
+    began_ms = context.now_ms()
+    seen = await time.finish(asyncio.gather(*(view() for _ in range(30))))
+    assert seen == [list(range(1, 101))] * 30
+    assert len(calls) == 300 and context.now_ms() - began_ms > 3900
