@@ -553,7 +553,7 @@ def source_paths(schemas: Schemas) -> dict[str, dict[str, Any]]:
         "/v1/live-events": operation(
             "CheckLiveEvents",
             "Does what ListLiveEvents does, and adds each event's violations of the tracking plan.",
-            content(reference("ListLiveEventsRequest")),
+            content(reference("ListLiveEventsRequest")) | {"required": False},
             content(reference("CheckedEvents")),
         ),
         "/v1/snippets": operation(

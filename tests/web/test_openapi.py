@@ -138,6 +138,9 @@ class Requests:
             return [
                 self._server.call("receive", destination=self._destination)["messages"][0]["handle"]
             ]
+        if field == "token_id" and self.call == "RevokeWriteKey":
+            made = self._server.call("CreateWriteKey", tenant="t", source=self._source)
+            return made["key"]["token_id"]
         if field == "token_id":
             return self._server.call("CreateToken", scopes=[{"action": "read"}])["token"][
                 "token_id"

@@ -92,6 +92,7 @@ class WriteKeyHandlers:
         _check_tenant(request.tenant, MANAGE)
         if not _may_issue_anywhere():
             raise _not_an_issuer()
+        check_name("tenant", request.tenant)
         check_name("token_id", request.token_id)
         sources = {key.token_id: key.source for key in await self._keys_of(request.tenant)}
         if request.token_id not in sources:
