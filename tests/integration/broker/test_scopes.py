@@ -402,11 +402,11 @@ def test_the_audit_log_tells_who_made_changed_and_read_what(node: Node) -> None:
 FOR_LINKS = {  # decide for a new call after you have read what it answers
     True: """DescribeTenant Explain GetCaller GetHistory GetTenant ListAttempts ListDeadLetters ListDeliveryCounts ListDestinations
         ListDeliveries
-        ListLiveEvents ListWriteKeys
+        ListLiveEvents ListWriteKeys GetPlan
         ListQueues ListRoutes ListStuckQueues ListTopTenants PatchTenants PeekMessages RedriveDeadLetters ReplayMessages RetryStuckQueues
         RotateSigningSecret SearchMessages SendTestEvent SummarizeDeadLetters
         DeadLetterStuckQueues ListEventNames ListViolations ListSettingWarnings BeginLogin FinishLogin""",  # noqa: E501
-    False: """Ack Backup ColocateRoute CreateWriteKey RevokeWriteKey
+    False: """Ack Backup ColocateRoute CreateWriteKey RevokeWriteKey SetPlan DeletePlan ListPlans
         CreateDestination CreatePortalLink CreateRoute CreateToken DeleteDestination DeleteRoute DemoteNode PromoteNode
         DeleteTenants DrainNode Erase FindMessage GetClusterStatus GetDestination GetDestinationStats GetErasures GetNodeStatus GetRoute
         GetTopology Lease LiftSuppressions ListDestinationStats ListErasures ListGates ListTenants ListTokens ParkDelivery PauseDelivery
