@@ -237,7 +237,7 @@ def test_an_account_is_connected_and_removed_in_an_app_with_an_opener_policy(ser
             button(dialog, "Close").click()
             if not removes:
                 change(
-                    frame, "Connect", f"sent to the account {host}", "The integration is connected"
+                    frame, "Connect", f"sent to the account {host}", "The destination is connected"
                 )
         assert (
             server.call("DescribeTenant", tenant="acme", destinations=["shop"])["destinations"][0][

@@ -438,7 +438,7 @@ def test_give_a_customer_its_own_page(page, server):
         button(dialog, "Create link").click()
         link = dialog.get_by_label("Link", exact=True).input_value()
     page.goto(link)
-    expect(page.locator(".card h3")).to_have_text(["analytics", "crm", "hooks"])
+    expect(page.locator(".card h2")).to_have_text(["analytics", "crm", "hooks"])
 
 
 def test_a_new_customer_gets_a_tool_by_keyboard_and_is_erased(page, server):

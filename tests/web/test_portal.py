@@ -3,6 +3,7 @@ link's token."""
 
 from __future__ import annotations
 
+import base64
 import json
 import re
 import threading
@@ -39,7 +40,7 @@ LOGO = (
     'r="11"/></svg>'
 )
 OPERATORS_WORDS = re.compile(
-    r"(?i)\b(shard|lease|probe|park|tenant|destination|dispatcher|dead.letter|queue|consumer|operator|mapping|gate\b|tool|(?:http|batch|tls|values)\.\w|api_key|spillway\b(?!-))"
+    r"(?i)\b(shard|lease|probe|park|tenant|integration|dispatcher|dead.letter|queue|consumer|operator|mapping|gate\b|tool|(?:http|batch|tls|values)\.\w|api_key|spillway\b(?!-))"
 )
 
 
@@ -93,6 +94,24 @@ def follow(page, name):
     settled(page)
 
 
+def open_tab(page, name):
+    link = page.get_by_role("navigation", name="Main").get_by_role("link", name=name)
+    link.click()
+    expect(link).to_have_attribute("aria-current", "page")
+    expect(page.locator("h1")).to_have_text(name)
+    settled(page)
+
+
+def card(page, title):
+    return page.locator(".card").filter(has=page.get_by_role("link", name=title, exact=True))
+
+
+def add(page, title, label="Connect"):
+    """Opens a destination's form from the gallery."""
+    follow(page, "Add destination")
+    button(card(page, title), label).click()
+
+
 def in_its_words(page):
     assert not OPERATORS_WORDS.findall(page.locator("body").inner_text())
 
@@ -105,7 +124,7 @@ def test_a_customer_sees_its_own_in_its_words_and_in_the_companys_colours(page, 
         lambda request: "/v1/" in request.url and answers.append(request.response()),
     )
     enter(page, server, "acme")
-    expect(page).to_have_title(f"Your integrations \N{EN DASH} {NAME}")
+    expect(page).to_have_title(f"Destinations \N{EN DASH} {NAME}")
     expect(page.locator("header")).to_have_text(NAME)
     expect(page.locator("header")).to_have_css("background-color", "rgb(255, 204, 0)")
     expect(page.locator("header img")).not_to_have_js_property("naturalWidth", 0)
@@ -132,9 +151,9 @@ def test_a_customer_sees_its_own_in_its_words_and_in_the_companys_colours(page, 
             in_its_words(page)
             page.keyboard.press("Escape")
         if name != "analytics":
-            follow(page, "Your integrations")
+            follow(page, "Destinations")
     shows(page, "3 failed events")
-    inspect(page, "portal-integration")
+    inspect(page, "portal-destination")
     follow(page, "acme-8")
     shows(page, '"order": 8')
     expect(page.locator("section h2")).to_have_text(
@@ -143,7 +162,7 @@ def test_a_customer_sees_its_own_in_its_words_and_in_the_companys_colours(page, 
     in_its_words(page)
     inspect(page, "portal-event")
 
-    follow(page, "Your integrations")
+    follow(page, "Deliveries")
     page.get_by_label("Event id").fill("globex-1")
     page.keyboard.press("Enter")
     shows(page, "No event with this id")
@@ -161,7 +180,7 @@ def test_a_link_opens_nothing_of_another_customer_or_of_the_console(page, server
     follow(page, "analytics")
     shows(page, "acme-8")
     page.goto(f"http://{server.address}/portal#/show?destination=analytics&tenant=globex")
-    shows(page, "There is no such integration")
+    shows(page, "There is no such destination")
     assert "user is missing" not in page.content()
     token = link.partition("token=")[2]
     for name, subject in (
@@ -184,29 +203,34 @@ def test_a_link_opens_nothing_of_another_customer_or_of_the_console(page, server
     expect(page.locator("h1")).to_have_text("This link has expired")
 
 
-def test_a_customer_sets_up_and_mends_its_integrations(page, server):
+def test_a_customer_sets_up_and_mends_its_destinations(page, server):
     def settings(destination):
         return server.call("GetTenant", destination=destination, tenant=MARKUP)["tenant"]
 
     enter(page, server, MARKUP)
-    shows(page, "You have no integrations yet")
+    shows(page, "You have no destinations yet")
     dialog = page.get_by_role("dialog")
-    tab_to(page, "Add an integration")
+    tab_to(page, "Add destination")
     page.keyboard.press("Enter")
-    expect(dialog.get_by_label("Integration")).to_be_focused()
-    expect(dialog.locator("option")).to_have_text(["\N{EN DASH}", "analytics", "crm", "hooks"])
-    page.keyboard.type("hooks")
+    expect(page.locator("h1")).to_have_text("Add destination")
+    expect(page.locator(".card h2")).to_have_text(["analytics", "crm", "hooks"])
+    tab_to(page, "hooks")
+    tab_to(page, "Connect")
+    page.keyboard.press("Enter")
     dialog.get_by_label("URL").fill(f"{server.tools}/inside")
     expect(dialog.get_by_label("URL")).to_have_accessible_description(re.compile("must be public"))
     inspect(page, "portal-connect")
     dialog.get_by_label("URL").fill("https://hooks.example/in")
     button(dialog, "Connect").click()
-    expect(dialog).to_contain_text("The integration is connected")
+    expect(dialog).to_contain_text("The destination is connected")
     secret = dialog.get_by_label("Signing secret").input_value()
     assert [
         server.opened(one, "http.signing_secrets", "hooks", MARKUP)
         for one in settings("hooks")["http"]["signing_secrets"]
     ] == [secret]
+    page.keyboard.press("Escape")
+    add(page, "hooks", "Add another")
+    expect(dialog.get_by_label("Endpoint")).to_have_value("2")
     page.keyboard.press("Escape")
     follow(page, "hooks")
     assert secret not in page.content()
@@ -241,24 +265,25 @@ def test_a_customer_sets_up_and_mends_its_integrations(page, server):
     dialog.get_by_label("Endpoint").select_option("2")
     dialog.get_by_label("URL").fill("https://hooks.example/second")
     button(dialog, "Connect").click()
-    expect(dialog).to_contain_text("The integration is connected")
+    expect(dialog).to_contain_text("The destination is connected")
     page.keyboard.press("Escape")
     assert list(settings("events")["subscriptions"]) == ["hooks#2"]
-    follow(page, "Your integrations")
+    follow(page, "Destinations")
     follow(page, "hooks#2")
     shows(page, "https://hooks.example/second")
     change(page, "Disconnect", "receive no new events", "disconnected")
 
-    follow(page, "Your integrations")
-    button(page, "Add an integration").click()
-    dialog.get_by_label("Integration").select_option("analytics")
+    follow(page, "Destinations")
+    add(page, "analytics")
     dialog.get_by_label("Headers").fill("X-Other=not for crm")
-    dialog.get_by_label("Integration").select_option("crm")
+    button(dialog, "Cancel").click()
+    button(card(page, "crm"), "Connect").click()
     expect(dialog.get_by_label("Headers")).to_have_value("")
     dialog.get_by_label("Headers").fill("X-Api-Key=stale-key-1")
     button(dialog, "Connect").click()
-    expect(dialog).to_contain_text("The integration is connected")
+    expect(dialog).to_contain_text("The destination is connected")
     page.keyboard.press("Escape")
+    expect(page.locator("h1")).to_have_text("Destinations")
     follow(page, "crm")
     change(page, "Send a test event", "one sample event", "this API key was revoked", verb="Send")
     change(
@@ -357,7 +382,24 @@ def test_only_the_allowed_site_embeds_it_and_none_embeds_the_console(browser, se
                 ).to_be_visible()
 
 
-def test_an_event_lists_the_integration_that_has_not_chosen_it(page, server):
+def test_an_icon_is_only_ever_a_picture_and_a_broken_one_gives_way_to_the_initial(page, server):
+    scripted = LOGO.replace("<circle", "<script>throw 1</script><title>#1 é</title><circle")
+    icons = {
+        "icon-svg": f'\n<?xml version="1.0"?>{scripted}',
+        "icon-url": f"data:image/svg+xml;base64,{base64.encodebytes(LOGO.encode()).decode()}",
+        "icon-cut": LOGO[:-9],
+    }
+    for name, icon in icons.items():
+        server.call("CreateDestination", destination={"name": name, "policy": {"icon": icon}})
+    page.goto(link_for(server, "acme", destinations=list(icons))["url"] + "&page=add")
+    expect(page.locator("h1")).to_have_text("Add destination")
+    expect(card(page, "icon-cut").locator(".icon")).to_have_text("I")
+    for name in "icon-svg", "icon-url":
+        expect(card(page, name).locator("img")).not_to_have_js_property("naturalWidth", 0)
+    expect(page.locator("main script, main circle")).to_have_count(0)
+
+
+def test_an_event_lists_the_destination_that_has_not_chosen_it(page, server):
     names = ["takes-all", "takes-few"]
     for name in names:
         server.call(
@@ -397,6 +439,7 @@ def test_an_event_lists_the_integration_that_has_not_chosen_it(page, server):
     )
     block_until(lambda: server.call("ListDeliveries", message_id="viewed-1")["deliveries"])
     enter(page, server, "picker", destinations=["picked", *names])
+    open_tab(page, "Deliveries")
     page.get_by_role("link", name="Viewed").click()
     expect(page.locator("section h2")).to_have_text(["takes-all delivered", "takes-few not chosen"])
     in_its_words(page)
@@ -492,9 +535,6 @@ def test_a_customer_learns_which_setting_drops_its_events_and_is_not_alarmed_by_
             * count,
         )
 
-    def card(name):
-        return page.locator(".card").filter(has_text=name)
-
     http = {"url": f"{server.tools}/any", "allow_private_addresses": True}
     server.call(
         "CreateDestination",
@@ -530,23 +570,24 @@ def test_a_customer_learns_which_setting_drops_its_events_and_is_not_alarmed_by_
     send(3)
     block_until(lambda: len(server.call("ListDeliveries", tenant="wonka")["deliveries"]) == 3)
     enter(page, server, "wonka")
-    expect(card("people").locator(".badge")).to_have_text("no matching events")
-    expect(card("people").locator(".badge")).not_to_have_class(re.compile("warn"))
+    expect(card(page, "people").locator(".badge")).to_have_text("no matching events")
+    expect(card(page, "people").locator(".badge")).not_to_have_class(re.compile("warn"))
 
     dialog = page.get_by_role("dialog")
-    button(card("ads"), "Connect").click()
+    add(page, "ads")
     expect(dialog).to_contain_text(
         "needs consent to “Advertising”, which your events never mention"
     )
     button(dialog, "Connect").click()
+    expect(dialog).to_contain_text("is connected")
     button(dialog, "Close").click()
-    button(card("sales"), "Connect").click()
+    add(page, "sales")
     dialog.get_by_text("Choose events").click()
     dialog.get_by_label("Other event names").fill("order completed")
     expect(dialog).to_contain_text("receives none of your events. Did you mean “Order Completed”?")
     inspect(page, "portal-near-miss")
     button(dialog, "Connect").click()
-    expect(dialog).to_contain_text("The integration is connected")
+    expect(dialog).to_contain_text("The destination is connected")
     button(dialog, "Close").click()
 
     send(12)
@@ -562,8 +603,8 @@ def test_a_customer_learns_which_setting_drops_its_events_and_is_not_alarmed_by_
     expect(page.locator(".card .badge")).to_have_text(
         ["all events skipped", "no matching events", "all events skipped"]
     )
-    expect(card("people")).to_contain_text(
-        "None of your last 15 events is of a kind that this integration accepts"
+    expect(card(page, "people")).to_contain_text(
+        "None of your last 15 events is of a kind that this destination accepts"
     )
     in_its_words(page)
     inspect(page, "portal-warnings")
@@ -648,7 +689,7 @@ def test_stored_reasons_are_translated(page, server):
         assert not OPERATORS_WORDS.search(text)
 
 
-def test_without_tokens_the_archive_is_no_integration(browser, tmp_path):
+def test_without_tokens_the_archive_is_no_destination(browser, tmp_path):
     """As in `spillway dev --example`, where no link's token hides it."""
     with running(tmp_path, 1, "--shards", "1") as open_hub, tab(browser, open_hub) as page:
         for name in "archive", "crm":
@@ -665,4 +706,4 @@ def test_without_tokens_the_archive_is_no_integration(browser, tmp_path):
         )
         open_hub.send("archive", "{}", tenant="acme")
         enter(page, open_hub, "acme")
-        expect(page.locator(".card h3")).to_have_text(["crm"])
+        expect(page.locator(".card h2")).to_have_text(["crm"])

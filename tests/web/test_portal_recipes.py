@@ -25,7 +25,7 @@ from tests.integration.recipes.tool_server import Response, Tool
 from tests.oauth_server import CLIENT_ID, CLIENT_SECRET, oauth_server
 from tests.waiting import block_until
 from tests.web.browser import NEEDS_CHROMIUM, button, change, chromium, inspect, settled, shows, tab
-from tests.web.test_portal import follow, in_its_words
+from tests.web.test_portal import card, follow, in_its_words, open_tab
 
 pytestmark = [pytest.mark.xdist_group("web-portal-recipes"), NEEDS_CHROMIUM]
 
@@ -180,10 +180,6 @@ def enter(page, world, tenant, **more):
     settled(page)
 
 
-def card(page, title):
-    return page.locator(".card").filter(has=page.get_by_role("link", name=title, exact=True))
-
-
 def send(world, tenant, *events):
     """Takes the id, the user and the name of each."""
     world.server.call(
@@ -257,7 +253,7 @@ def test_a_recipe_is_connected_and_its_test_event_arrives(page, world, name):
         condition = {
             "StringEquals": {"sts:ExternalId": dialog.get_by_label("External id").input_value()}
         }
-        expect(dialog).not_to_contain_text("The integration is connected")
+        expect(dialog).not_to_contain_text("The destination is connected")
         world.aws.create_role(
             name,
             json.dumps(
@@ -275,7 +271,7 @@ def test_a_recipe_is_connected_and_its_test_event_arrives(page, world, name):
             ),
         )
         button(dialog, "Send a test event").click()
-    expect(dialog).to_contain_text("The integration is connected")
+    expect(dialog).to_contain_text("The destination is connected")
     assert (len(tool.taken), tool.forbidden) == (before + 1, [])
     page.keyboard.press("Escape")
     expect(card(page, declared["title"]).locator(".badge")).to_have_text("connected")
@@ -284,10 +280,11 @@ def test_a_recipe_is_connected_and_its_test_event_arrives(page, world, name):
 def test_a_wrong_key_is_not_called_connected_and_is_mended_without_showing_secrets(page, world):
     dialog = page.get_by_role("dialog")
     enter(page, world, "initech")
-    button(page, "Add an integration").click()
-    dialog.get_by_label("Integration").select_option(label="Meta Conversions")
-    expect(dialog).to_contain_text("Fill in: ")
-    dialog.get_by_label("Integration").select_option(label="Amplitude")
+    follow(page, "Add destination")
+    inspect(page, "portal-gallery")
+    page.get_by_label("Search destinations").fill("ampli")
+    expect(page.locator(".card h2")).to_have_text(["Amplitude"])
+    button(page, "Connect").click()
     dialog.get_by_label("API key").fill("a-wrong-key")
     button(dialog, "Connect").click()
     expect(dialog).to_contain_text("The test event has not arrived")
@@ -308,14 +305,14 @@ def test_a_revoked_login_is_given_again_and_the_backlog_flows(page, world):
     expect(card(page, "HubSpot").locator(".badge")).to_have_text("needs authorization")
     button(card(page, "HubSpot"), "Connect with HubSpot").click()
     allow(page, dialog)
-    expect(dialog).to_contain_text("The integration is connected")
+    expect(dialog).to_contain_text("The destination is connected")
     page.keyboard.press("Escape")
     world.login.revoke()
     identify = {"type": "identify", "userId": "ada", "traits": {"email": "ada@example.com"}}
     world.server.send("events", json.dumps(identify), tenant="umbrella")
     button(card(page, "HubSpot"), "Connect again").click()
     allow(page, dialog)
-    expect(dialog).to_contain_text("The integration is connected")
+    expect(dialog).to_contain_text("The destination is connected")
     block_until(lambda: "ada@example.com" in world.tools["hubspot"].taken)
 
 
@@ -335,7 +332,7 @@ def test_slack_has_one_list_of_events_and_needs_a_name_in_it(page, world):
     expect(dialog.get_by_label("Events to post")).to_have_value("Trial Started, Signed Up")
     inspect(page, "portal-slack")
     button(dialog, "Connect").click()
-    expect(dialog).to_contain_text("The integration is connected")
+    expect(dialog).to_contain_text("The destination is connected")
     page.keyboard.press("Escape")
     arrivals.clear()
     send(world, "wayne", ("wayne-3", "bruce", "Order Completed"), ("wayne-4", "bruce", "Signed Up"))
@@ -399,7 +396,7 @@ def test_nothing_is_up_to_date_while_it_lacks_settings_or_skips_all_events(page,
     expect(page.locator("section h2").filter(has_text="Slack")).to_have_text("Slack skipped")
     in_its_words(page)
 
-    follow(page, "Your integrations")
+    open_tab(page, "Destinations")
     follow(page, "Acme CRM")
     button(page, "Choose events").click()
     dialog = page.get_by_role("dialog")
@@ -439,8 +436,9 @@ def test_a_customer_reads_its_log_and_skips_the_event_that_holds_up_a_user(page,
     )
     block_until(lambda: len(world.server.call("ListDeliveries", tenant="acme")["deliveries"]) == 50)
     enter(page, world, "acme")
-    page.get_by_label("Integration").select_option(label="Acme CRM")
-    expect(rows.locator('[data-head="Integration"]')).to_have_text(["Acme CRM"] * 20)
+    open_tab(page, "Deliveries")
+    page.get_by_label("Destination").select_option(label="Acme CRM")
+    expect(rows.locator('[data-head="Destination"]')).to_have_text(["Acme CRM"] * 20)
     button(page, "Next").click()
     expect(rows).to_have_count(5)
     page.get_by_label("Time").select_option("Last hour")
@@ -553,6 +551,8 @@ def test_a_customer_connects_a_warehouse_and_follows_its_syncs(page, world):
         page, "Edit", "history again", "saved", verb="Save", **{"Load history from": "2019-01-31"}
     )
     shows(page, "2019-01-31")
+    change(page, "Hide fields", "next sync", "Saved", verb="Save", **{"Fields to hash": "userId"})
+    assert server.call("GetTenant", **subject)["tenant"]["http"]["hash_fields"] == ["userId"]
 
     # An operator sees the same syncs in the console, and no control for HTTP requests.
     for scope in ("", "&tenant=analyst"):

@@ -57,6 +57,8 @@ export function accessOf(caller) {
     /** Returns the same for any destination, and if no tenant is named, for all tenants of one. */
     maySomewhere: (action, tenant = "*") =>
       scopes.some((one) => allows(one, action) && covers(one, tenant)),
+    /** Returns whether the token may read a tenant in all destinations. */
+    everywhere: (tenant) => scopes.some((one) => one.destinations === "*" && covers(one, tenant)),
     whole: (destination) => tenants(destination).includes("*"),
     /** Returns the tenant if the token covers exactly one in a destination. */
     onlyTenant(destination) {

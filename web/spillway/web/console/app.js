@@ -11,6 +11,7 @@ import { Destinations } from "./pages/destinations.js";
 import { Event } from "./pages/event.js";
 import { Routes } from "./pages/routes.js";
 import { Search } from "./pages/search.js";
+import { TenantsSource } from "./pages/source.js";
 import { Subject } from "./pages/subject.js";
 import { Ask, Heading, address, href, loaded } from "./parts.js";
 import { Troubles } from "./trouble.js";
@@ -31,6 +32,7 @@ const PAGES = new Map(
     "dead-letters": DeadLetters,
     search: Search,
     customer: Customer,
+    source: TenantsSource,
     event: Event,
     customers: Customers,
   }),

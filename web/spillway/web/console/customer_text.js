@@ -5,12 +5,13 @@
 // prefixes in `contract/reasons.py`, which never change. In a summary of dead letters, "…" replaces
 // numbers. A `use` is an entry of DescribeTenant, and is optional.
 import { inWords } from "./labels.js";
+import { VIOLATES, violationsIn } from "./violation_words.js";
 import { failure, sentence, visible } from "./words.js";
 
 const SUPPORT = "Contact support if this continues.";
 const NOT_SENT = `The event could not be sent. ${SUPPORT}`;
-const UNREADABLE = "The integration's response could not be understood.";
-const REDIRECTED = "The integration responded with a redirect. Use the final URL instead.";
+const UNREADABLE = "The destination's response could not be understood.";
+const REDIRECTED = "The destination responded with a redirect. Use the final URL instead.";
 
 const OPERATOR_WORDS =
   /\b(mapping|gate|tenant|destination|dispatcher|operator|shard|lease|node|cluster|route|sealed|parked)s?\b/i;
@@ -43,7 +44,7 @@ function missingField([, name], use) {
   if (!use) return `The ${inWords(name)} is missing from the event or from your settings.`;
   return use.value_names.includes(name)
     ? missingSentence([`values.${name}`], use)
-    : `The event has no “${name}”, which this integration requires.`;
+    : `The event has no “${name}”, which this destination requires.`;
 }
 
 // What a dispatcher or a recipe writes in place of a response body.
@@ -58,11 +59,11 @@ const BAD_CREDENTIALS =
 function response([, status, body = ""]) {
   const note = translate(RESPONSE_NOTES, body);
   if (note) return note;
-  if (BAD_CREDENTIALS.test(body)) return "The integration rejected your credentials.";
+  if (BAD_CREDENTIALS.test(body)) return "The destination rejected your credentials.";
   if (!status.startsWith("2")) return fullStop(`HTTP ${status}${body && `: ${body}`}`);
   // Some APIs, such as Slack's, report errors with a status of success.
   const error = body.match(/"error": ?"([^"]+)"/)?.[1] ?? body;
-  return fullStop(`The integration reported an error${error && `: ${error}`}`);
+  return fullStop(`The destination reported an error${error && `: ${error}`}`);
 }
 
 /** Leaves out the clauses that only an operator can act on. */
@@ -82,34 +83,40 @@ const REASONS = [
   ],
   [
     /^nack policy is skip(?:: (.*))?/s,
-    ([, last], use) => gaveUp("This integration does not retry events.", last, use),
+    ([, last], use) => gaveUp("This destination does not retry events.", last, use),
   ],
   [
     /^older than [\d…]+ ms(?:: (.*))?/s,
     ([, last], use) => gaveUp("The retry period ended.", last, use),
   ],
+  [VIOLATES, ([reason]) => `The event violates the tracking plan. ${violationsIn(reason)}`],
+  [
+    /its fields cannot be hidden/,
+    "The event is not a JSON object, so its fields cannot be hidden.",
+  ],
+  [/^the tenant's tracking plan or field rules/, "Delivery is delayed on our side."],
   [/^its time to live has passed/, "The event expired before it could be delivered."],
   [/^given up by an operator/, "The event was skipped manually."],
-  [/^the tenant is disabled/, "The integration was disabled because its requests kept failing."],
+  [/^the tenant is disabled/, "The destination was disabled because its requests kept failing."],
   [/^the tenant's filter leaves it out/, "The event does not match your filter."],
   [/^the tenant's filter failed/, "Your filter could not be evaluated for this event."],
   [/^its name is not among/, "The event is not among your chosen events."],
-  [/^the event opts out/, "The event opted out of this integration."],
+  [/^the event opts out/, "The event opted out of this destination."],
   [
     /^no copy was made/,
     "The event was dropped because a filter failed or a size limit was reached.",
   ],
-  [/^the mapping's filter leaves it out/, "The integration does not accept this kind of event."],
+  [/^the mapping's filter leaves it out/, "The destination does not accept this kind of event."],
 
   [/^HTTP (\d{3})[^:]*(?:: (.*))?/s, response],
-  [/^refused in a batch(.*)/s, ([, said]) => fullStop(`The integration rejected the event${said}`)],
+  [/^refused in a batch(.*)/s, ([, said]) => fullStop(`The destination rejected the event${said}`)],
   [
     /^((connect )?timeout|(its |the )?lease (ran out|(has )?expired))/,
-    "The integration did not respond in time.",
+    "The destination did not respond in time.",
   ],
   [
     /^(no connection|cannot log in): .*client certificate/,
-    "The secure connection failed. The integration may require a valid client certificate.",
+    "The secure connection failed. The destination may require a valid client certificate.",
   ],
   [/^no connection(?:: (.*))?/, ([, why]) => connection("The connection failed", why)],
   [/^broken response(?:: (.*))?/, ([, why]) => connection("No valid response arrived", why)],
@@ -143,10 +150,10 @@ const REASONS = [
     /^mapping\.filter: it may replace newer traits/,
     "The event could overwrite newer data. To send it anyway, set “Accept history” to true.",
   ],
-  [/^mapping\.filter/, "The event did not pass this integration's checks."],
+  [/^mapping\.filter/, "The event did not pass this destination's checks."],
   [/^(mapping: )?the payload is not JSON/, "The event is not valid JSON."],
   [/^mapping.*(for memory|its share of|worker)/, "Delivery is delayed on our side."],
-  [/^mapping[.:]/, `The event could not be converted to this integration's format. ${SUPPORT}`],
+  [/^mapping[.:]/, `The event could not be converted to this destination's format. ${SUPPORT}`],
   ...RESPONSE_NOTES,
 ];
 
@@ -166,6 +173,7 @@ export const attemptResponse = ({ status, answer }) =>
   status ? (translate(RESPONSE_NOTES, answer) ?? visible(answer)) : answer && reasonOf(answer);
 
 const ERRORS = [
+  [/.* is not a path; .*/, ([all]) => fullStop(all)],
   [
     /changed concurrently/,
     "Someone else has just changed these settings. Close this form and try again.",

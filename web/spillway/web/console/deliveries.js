@@ -13,11 +13,11 @@ const OUTCOMES = {
   DELIVERED: ["good", "delivered"],
   SKIPPED: ["", "skipped"],
   FAILED: ["warn", "attempt failed", "retry scheduled"],
+  HELD: ["warn", "held"],
   DEAD_LETTER: ["bad", "dead letter", "failed"],
   DISCARDED: ["bad", "discarded"],
 };
 
-const destinationWord = () => (viewer.customer ? "Integration" : "Destination");
 const wordOf = ([, word, plain]) => (viewer.customer && plain) || word;
 
 function outcomeOf({ outcome }) {
@@ -98,7 +98,7 @@ function Filters({ tools, set }) {
         "All",
         Object.entries(OUTCOMES).map(([value, one]) => [value, wordOf(one)]),
       )}
-      ${tools.length > 1 && select(destinationWord(), "tool", "All", tools)}
+      ${tools.length > 1 && select("Destination", "tool", "All", tools)}
       ${input("Event name", "event", "search")}
       ${input("User", "user", "search")}
       <button>Filter</button>
@@ -130,7 +130,7 @@ export function Deliveries({ tenant, destination, titles = {}, reasons = true, l
         ${one.event_name && html`<div class="muted small">${visible(one.message_id)}</div>`}`,
         Time: (one) => html`<time datetime=${one.time}>${localTime(one.time)}</time>`,
         ...((destination === undefined || deliveries.some(endpointOf)) && {
-          [destinationWord()]: (one) => titleOf(one.destination) + endpointOf(one),
+          Destination: (one) => titleOf(one.destination) + endpointOf(one),
         }),
         User: (one) => visible(one.key),
         Outcome: (one) =>

@@ -1,10 +1,21 @@
 // Looks for the copies of an event by its id. Nodes search a little with each call, so this goes on until it has enough.
 import { call, news } from "./api.js";
-import { loaded } from "./parts.js";
+import { badge, loaded } from "./parts.js";
 import { html, useLayoutEffect, useState } from "./ui.js";
 
 const SEARCH_MS = 30_000; // then the viewer decides whether it goes on
 const COPIES_MAX = 100; // the same
+const FATES = {
+  waiting: ["warn", "waiting"],
+  leased: ["", "being delivered"],
+  dead_letter: ["bad", "failed"],
+  copying: ["", "received"],
+  delivered: ["good", "delivered"],
+  gone: ["", "no longer stored"],
+  no_quorum: ["warn", "not known right now"],
+  skipped: ["", "skipped"],
+  discarded: ["bad", "discarded"],
+};
 
 export const copyId = (copy) => JSON.stringify([copy.destination, copy.shard, copy.sequence]);
 export const targetId = (target) => JSON.stringify([target.destination, target.tenant, target.key]);
@@ -93,3 +104,9 @@ export const messagesOf = (copies) => [
 ];
 
 export const fateOf = (copy) => copy.fate.replace("MESSAGE_FATE_", "").toLowerCase();
+
+/** A copy's own `held` means that it waits in a holding queue, and not that a plan holds it. */
+export const fateBadge = (copy) =>
+  copy.explanation?.cause === "STALL_CAUSE_HELD"
+    ? badge("warn", "held")
+    : badge(...FATES[copy.held ? "waiting" : fateOf(copy)]);

@@ -1,15 +1,14 @@
 // Shows rates, success and latency of the last hour or day.
 import { viewer } from "./access.js";
 import { useCall } from "./api.js";
-import { facts } from "./parts.js";
+import { Choices, facts } from "./parts.js";
 import { Plot } from "./plot.js";
 import { html, useState } from "./ui.js";
-import { failure, milliseconds, number, time } from "./words.js";
+import { compact, failure, milliseconds, number, time } from "./words.js";
 
 const POLL_MS = 10_000;
+const SPANS = { "Last hour": "hour", "Last day": "day" };
 const STEPS = { 60: "Per minute", 3600: "Per hour" };
-
-const { format: compact } = new Intl.NumberFormat("en-US", { notation: "compact" });
 
 /** Never rounds up to 100 %, nor down to 0 %. */
 function success({ delivered, failed }) {
@@ -70,14 +69,13 @@ function Figures({
 
 /** `request` is that of GetHistory. A failure is told only here, as the rest of the page does not need it. */
 export function History({ request }) {
-  const [span, setSpan] = useState("hour");
+  const [chosen, choose] = useState("Last hour");
+  const span = SPANS[chosen];
   const { data, error } = useCall(
     "GetHistory",
     { ...request, day: span === "day" },
     { ms: POLL_MS },
   );
-  const choice = (one) =>
-    html`<button aria-pressed=${one === span} onClick=${() => setSpan(one)}>Last ${one}</button>`;
   const gaps = data && [
     error && "These are the last known figures.",
     data.complete_since_time && `Data is complete since ${time(data.complete_since_time)}.`,
@@ -89,7 +87,10 @@ export function History({ request }) {
   ];
   return html`
     <section class="history">
-      <div class="heading"><h2>History</h2><div class="row">${["hour", "day"].map(choice)}</div></div>
+      <div class="heading">
+        <h2>History</h2>
+        <${Choices} label="Span" all=${Object.keys(SPANS)} chosen=${chosen} set=${choose} />
+      </div>
       ${
         data
           ? html`<${Figures} key=${span} answer=${data} span=${span} />`

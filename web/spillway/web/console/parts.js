@@ -28,7 +28,7 @@ export function address() {
 const SITE = document.title;
 
 /** Begins a page, with links to those `above` it and buttons beside the title. It takes the focus for keyboards and screen readers. */
-export function Heading({ kind, title, above = [], children }) {
+export function Heading({ kind, title, icon, lead, above = [], children }) {
   const heading = useRef();
   useLayoutEffect(() => {
     document.title = `${title} – ${SITE}`;
@@ -38,13 +38,37 @@ export function Heading({ kind, title, above = [], children }) {
   return html`
     ${above.length > 0 && html`<nav class="trail" aria-label="Breadcrumb">${above.map((one) => html`${one} / `)}</nav>`}
     <div class="heading">
-      <h1 tabindex="-1" ref=${heading}>${kind && html`<span class="muted">${kind} </span>`}${title}</h1>
+      <div class="tool">
+        ${icon}
+        <div>
+          <h1 tabindex="-1" ref=${heading}>${kind && html`<span class="muted">${kind} </span>`}${title}</h1>
+          ${lead && html`<p class="muted lead">${lead}</p>`}
+        </div>
+      </div>
       <div class="row">${children}</div>
     </div>`;
 }
 
 export const Section = ({ title, children }) =>
   html`<section><h2>${title}</h2>${children}</section>`;
+
+/** Stands in the place of a list that has no items. */
+export const Empty = ({ title, children }) =>
+  html`<div class="empty"><strong>${title}</strong>${children && html`<p class="muted">${children}</p>`}</div>`;
+
+/** Shows a button for each of `all`, of which one is pressed. */
+export const Choices = ({ label, all, chosen, set }) => html`
+  <div class="choices" role="group" aria-label=${label}>
+    ${all.map((one) => html`<button aria-pressed=${one === chosen} onClick=${() => set(one)}>${one}</button>`)}
+  </div>`;
+
+/** Narrows a list while the viewer types; see `matches`. */
+export const SearchBox = ({ label, text, set }) => html`
+  <input class="search-box" type="search" aria-label=${label} placeholder=${label} value=${text} autocomplete="off"
+    onInput=${(event) => set(event.currentTarget.value)} />`;
+
+export const matches = (wanted, ...texts) =>
+  texts.some((text = "") => text.toLowerCase().includes(wanted.trim().toLowerCase()));
 
 /** Shows its content, and so makes its calls, only while it is open. `forced` opens it. */
 export function Folded({ title, forced, children }) {

@@ -9,13 +9,20 @@ const clock = (at) =>
     ? new Date(at * 1000).toTimeString().slice(0, 5)
     : new Date(at * 1000).toISOString().slice(11, 16);
 
+const day = (at) =>
+  new Date(at * 1000).toLocaleDateString("en-US", {
+    month: "short",
+    day: "numeric",
+    timeZone: "UTC",
+  });
+
 /** Returns the places of the values that no line reaches. */
 const alone = ({ data }, series) =>
   data[series].flatMap((value, i, all) =>
     value !== null && (all[i - 1] ?? all[i + 1] ?? null) === null ? [i] : [],
   );
 
-function options(series, format, point, width) {
+function options(series, format, when, point, width) {
   const colour = (name) => () => getComputedStyle(document.body).getPropertyValue(`--${name}`);
   const axis = {
     stroke: colour("muted"),
@@ -55,7 +62,7 @@ function options(series, format, point, width) {
       y: { range: (_, low, high) => [0, Math.max(4, high * 1.1)] },
     },
     axes: [
-      { ...axis, size: 26, space: 70, values: (_, ticks) => ticks.map(clock) },
+      { ...axis, size: 26, space: 70, values: (_, ticks) => ticks.map(when) },
       { ...axis, size: 56, values: (_, ticks) => ticks.map(format) },
     ],
     series: [{}, ...series.map(style)],
@@ -63,13 +70,14 @@ function options(series, format, point, width) {
 }
 
 /** A series has `name`, `tone`, `values`, and may have `bars` or be `dashed`. Bars are stacked, the first on top. */
-export function Plot({ title, times, series, format, summary }) {
+export function Plot({ title, times, series, format, summary, daily }) {
+  const when = daily ? day : clock;
   const box = useRef();
   const plot = useRef();
   const [at, point] = useState(null);
   useEffect(() => {
     plot.current = new uPlot(
-      options(series, format, point, box.current.clientWidth),
+      options(series, format, when, point, box.current.clientWidth),
       null,
       box.current,
     );
@@ -101,7 +109,7 @@ export function Plot({ title, times, series, format, summary }) {
     </span>`;
   return html`
     <figure>
-      <figcaption>${times[at] ? clock(times[at]) + (viewer.customer ? "" : " UTC") : title} ${[...series].reverse().map(legend)}</figcaption>
+      <figcaption>${times[at] ? when(times[at]) + (viewer.customer ? "" : " UTC") : title} ${[...series].reverse().map(legend)}</figcaption>
       <div ref=${box} role="img" aria-label="${title}: ${summary}"></div>
     </figure>`;
 }

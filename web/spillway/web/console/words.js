@@ -6,6 +6,7 @@ const [WHOLE, TENTHS] = [0, 1].map(
 );
 
 export const number = (value) => (value < 10 ? TENTHS : WHOLE).format(Number(value));
+export const { format: compact } = new Intl.NumberFormat("en-US", { notation: "compact" });
 export const plural = (count, what) => `${number(count)} ${what}${Number(count) === 1 ? "" : "s"}`;
 
 /** Begins a text with a capital, unless it begins with the name of a field. */
@@ -23,6 +24,10 @@ export const time = (stamp) =>
 /** Returns a time in the viewer's own zone and language. */
 export const localTime = (stamp) =>
   stamp ? new Date(stamp).toLocaleString([], { dateStyle: "medium", timeStyle: "medium" }) : "";
+
+/** Works as `time`, without the date. */
+export const timeOfDay = (stamp) =>
+  viewer.customer ? new Date(stamp).toLocaleTimeString() : time(stamp).slice(11);
 
 /** Returns "retry" for "OUTCOME_RETRY". */
 export const lastWord = (value) => value.split("_").at(-1).toLowerCase();

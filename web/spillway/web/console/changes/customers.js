@@ -35,12 +35,19 @@ export const makeLink = (tenant, uses) => ({
       kind: "switch",
       help: "The customer cannot see payloads or make changes",
     },
+    {
+      key: "write_keys",
+      label: "Manage write keys",
+      kind: "switch",
+      help: "The customer can create, rotate and revoke its write keys, which outlast the link",
+    },
   ],
   request: ({ values }) => ({
     tenant,
     ttl: values.ttl.trim(),
     destinations: linesOf(values.destinations),
     read_only: values.read_only === "true",
+    write_keys: values.write_keys === "true" || undefined,
     base_url: here(),
   }),
   command: ({ values }) =>
@@ -48,6 +55,7 @@ export const makeLink = (tenant, uses) => ({
       "--destination": linesOf(values.destinations),
       "--expires": values.ttl.trim(),
       "--read-only": values.read_only === "true",
+      "--write-keys": values.write_keys === "true",
       "--web-url": here(),
     }),
   says: ({ values }) =>

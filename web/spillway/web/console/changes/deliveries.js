@@ -80,6 +80,23 @@ export const giveUp = (subject) => ({
   did: (answer) => `Moved ${plural(answer.dead_letters, "message")} to the dead-letter queue.`,
 });
 
+/** Dead-letters the first message of an entry of ListStuckQueues. */
+export const skipEvent = (subject, { key, sequence }) => ({
+  label: "Skip the event",
+  allowed: viewer.access.may("resend", subject),
+  method: "DeadLetterStuckQueues",
+  request: () => ({ ...subject, key, sequence }),
+  command: () => command("dead-letter add", wordsOf({ ...subject, key })),
+  says: () =>
+    `The event that blocks “${name(key)}” will be marked as failed and not retried. The user's later events can then be delivered.`,
+  did: ({ dead_letters: skipped, leased }) =>
+    skipped > 0
+      ? "The event was skipped."
+      : leased > 0
+        ? "The event is being sent right now. Try again in a moment."
+        : "The event no longer blocks this user.",
+});
+
 export const purge = (subject) => ({
   ...change("admin", subject, "Delete messages", "PurgeMessages", "purge"),
   ...counting(

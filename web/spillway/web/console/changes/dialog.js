@@ -3,6 +3,8 @@
 //   label, verb    on its button, and on the one that confirms it
 //   allowed        whether the viewer may make it
 //   final          it cannot be undone
+//   main           its button stands out
+//   leadsTo        the address to open once it is made and its dialog is closed
 //   load           fetches the `known` of its form; again whenever the field `reloads` changes
 //   fields         see form.js. A `quiet` one does not change what it will do
 //   method, request, command
@@ -11,7 +13,7 @@
 //   says, did      what it will do, and what it has done
 //
 // Functions get the form: what `read` in form.js returns, and `known`.
-// A new change for operators needs a `command` that does the same on the command line.
+// A new change for operators needs a `command` if the command line can do the same.
 import { viewer } from "../access.js";
 import { call, news, refresh } from "../api.js";
 import { told } from "../trouble.js";
@@ -24,7 +26,7 @@ const TYPING_MS = 350; // after the last key, until the dry run
 export function changeButton(change) {
   if (!change?.allowed) return null;
   const ask = () => news.dispatchEvent(new CustomEvent("ask", { detail: change }));
-  return html`<button class=${change.final && "danger"} onClick=${ask}>${change.label}</button>`;
+  return html`<button class=${change.final ? "danger" : change.main && "main"} onClick=${ask}>${change.label}</button>`;
 }
 
 /** Is the `check` of a change whose call has `validate_only`. */
@@ -91,7 +93,7 @@ function usePlan(change, fields, form, loading, typing) {
   if (loading.error) return { error: loading.error };
   if (form.missing.length) return { text: `Fill in: ${form.missing.join(", ")}.` };
   try {
-    const command = !viewer.customer && change.command(form, checked.answer);
+    const command = !viewer.customer && change.command?.(form, checked.answer);
     if (!change.check)
       return { text: change.says(form), command, ready: change.ready?.(form) ?? true };
     if (checked.error && checked.fresh) return { error: checked.error };
@@ -162,12 +164,17 @@ function Dialog({ change, closed }) {
     setMade();
   }
 
+  function close() {
+    closed();
+    if (change.leadsTo && made && !made.error) location.hash = change.leadsTo;
+  }
+
   const { text, error, command, busy } = made ?? plan;
   const open = !made || made.error;
   const wrong = error && blame(fields, error);
   const confirms = open && change.method && (asks || plan.ready);
   return html`
-    <dialog ref=${dialog} class=${change.wide && open && "wide"} aria-labelledby="question" aria-describedby="effect" onClose=${closed}>
+    <dialog ref=${dialog} class=${change.wide && open && "wide"} aria-labelledby="question" aria-describedby="effect" onClose=${close}>
       <form onSubmit=${make} novalidate>
         <h2 id="question">${change.title ?? change.label}</h2>
         ${open && fields.length > 0 && html`<${Fields} fields=${fields} values=${form.values} set=${set} wrong=${wrong} />`}

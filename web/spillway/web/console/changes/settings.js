@@ -18,6 +18,11 @@ const TITLES = {
   declaration: "Portal and test events",
 };
 
+const HIDES_FIELDS = /^http\.(drop_fields|hash_fields|hash_key|omit_message_headers)$/;
+
+const sectionOf = ({ key, group }) =>
+  HIDES_FIELDS.test(key) ? "Hidden fields" : (TITLES[group] ?? sentence(group));
+
 const isLong = ({ key, kind, group }) =>
   kind === "text" &&
   (["HttpMapping", "Certificates"].includes(group) ||
@@ -40,7 +45,7 @@ function withParts(fields, values) {
 }
 
 const ONLY_FOR_REQUESTS =
-  /^http\.(?!(url|values|allow_private_addresses|withhold_from_tenants|tls\.ca)$)/;
+  /^http\.(?!(url|values|allow_private_addresses|withhold_from_tenants|drop_fields|hash_fields|hash_key|tls\.ca)$)/;
 
 /** Returns the fields of the table, for a warehouse without those that only HTTP requests use. */
 export const fieldsFor = (warehouse) =>
@@ -57,9 +62,7 @@ export function formOf(fields, values, first) {
         ...field,
         required: false,
         lines: isLong(field) ? 3 : undefined,
-        folded: first.includes(field.key)
-          ? undefined
-          : (TITLES[field.group] ?? sentence(field.group)),
+        folded: first.includes(field.key) ? undefined : sectionOf(field),
       },
       values,
     ),
@@ -117,7 +120,7 @@ export function tenantOf(changed) {
         ? text === "true"
         : field?.kind === "texts"
           ? text
-              .split(",")
+              .split(/(?<!\\),/) // a path may have a comma after a backslash
               .map((one) => one.trim())
               .filter(Boolean)
           : text;

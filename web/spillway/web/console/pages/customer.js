@@ -25,6 +25,7 @@ import { age, name, number, visible } from "../words.js";
 import { Log } from "./log.js";
 import { Standing } from "./standing.js";
 import { lettersLink, state } from "./states.js";
+import { Usage } from "./usage.js";
 
 const searching = ({ skipped }) =>
   html`<p class="muted searching">Looking in ${number(skipped)} other destinations …</p>`;
@@ -115,7 +116,7 @@ function Known({ tenant, answer }) {
     <${Folded} title="Recent event names"><${SentNames} tenant=${tenant} /><//>`;
 }
 
-export function Customer({ query }) {
+export function Customer({ query, access }) {
   const tenant = query.get("tenant") ?? "";
   const described = useCustomer(tenant);
   const show = (answer) =>
@@ -126,7 +127,9 @@ export function Customer({ query }) {
         : html`<${WithoutTools} tenant=${tenant} answer=${answer} />`;
   return html`
     <${Heading} kind="Customer" title=${name(tenant)}>
+      <a href=${href("source", { tenant })}>Source and live events</a>
       ${described.data && [subscribe(tenant), makeLink(tenant, described.data.destinations), erase(tenant)].map(changeButton)}
     <//>
-    ${loaded(described, show)}`;
+    ${loaded(described, show)}
+    ${described.data && access.everywhere(tenant) && html`<${Usage} tenant=${tenant} />`}`;
 }

@@ -10,6 +10,7 @@ const CAUSES = {
   leased: ["good", "delivering"],
   parked: ["bad", "circuit open"],
   backoff: ["bad", "failing"],
+  held: ["warn", "held by the plan"],
   quorum: ["bad", "no leader"],
   paused: ["warn", "paused"],
   consumer: ["warn", "no consumer"],

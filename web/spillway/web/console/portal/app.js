@@ -6,13 +6,23 @@ import { Heading, address, loaded } from "../parts.js";
 import { Troubles } from "../trouble.js";
 import { html, render } from "../ui.js";
 import { time } from "../words.js";
+import { AllDeliveries } from "./deliveries.js";
+import { Destination } from "./destination.js";
+import { Destinations } from "./destinations.js";
 import { Event } from "./event.js";
-import { Integration } from "./integration.js";
-import { Overview } from "./overview.js";
+import { AddDestination } from "./gallery.js";
+import { CustomersSource } from "./source.js";
+import { useCatalogue } from "./tools.js";
 
+const TABS = { source: "Source", "": "Destinations", deliveries: "Deliveries" };
+// Companies link to these addresses, so they must not change.
 const PAGES = new Map([
-  ["show", Integration],
-  ["event", Event],
+  ["source", { page: CustomersSource, tab: "source" }],
+  ["", { page: Destinations, tab: "" }],
+  ["add", { page: AddDestination, tab: "" }],
+  ["show", { page: Destination, tab: "" }],
+  ["deliveries", { page: AllDeliveries, tab: "deliveries" }],
+  ["event", { page: Event, tab: "deliveries" }],
 ]);
 const ZONE = Intl.DateTimeFormat().resolvedOptions().timeZone;
 const CHECK_MS = 5000; // a page that makes no other call must end, too
@@ -23,6 +33,17 @@ let visit = 0; // changes with the link, so that nothing that the last one saw s
 const Ended = () => html`
   <${Heading} title="This link has expired" />
   <p>Go back to the application that sent you here, and open this page again.</p>`;
+
+function Tabs({ current }) {
+  const tab = ([path, title]) =>
+    html`<a href="#/${path}" aria-current=${path === current && "page"}>${title}</a>`;
+  return html`<nav class="tabs" aria-label="Main">${Object.entries(TABS).map(tab)}</nav>`;
+}
+
+/** Keeps the catalogue while pages change, as its icons may be large. */
+function WithCatalogue({ page, place, ...props }) {
+  return html`<${page} key=${place} catalogue=${useCatalogue()} ...${props} />`;
+}
 
 function App({ name, query }) {
   const caller = useCall("GetCaller", {}, { ms: CHECK_MS });
@@ -36,14 +57,16 @@ function App({ name, query }) {
     { action: "resend", destinations: "*", tenants: own },
   ];
   viewer.access = scopes && accessOf({ scopes: scopes.length ? scopes : ofOwn });
+  const { page, tab } = PAGES.get(name) ?? PAGES.get("");
   return html`
+    <${Tabs} current=${tab} />
     <main>
       <${Troubles} />
       ${loaded(
         caller,
         ({ expire_time: end }) => html`
-        <${PAGES.get(name) ?? Overview} key=${`${name}?${query}`} customer=${own} query=${query} />
-        <p class="muted">Times are in your time zone, ${ZONE}. ${end && `This link expires at ${time(end)}.`}</p>`,
+        <${WithCatalogue} page=${page} place=${`${name}?${query}`} customer=${own} query=${query} />
+        <p class="muted small footnote">Times are in your time zone, ${ZONE}. ${end && `This link expires at ${time(end)}.`}</p>`,
       )}
     </main>
     <${Dialogs} />`;
@@ -54,7 +77,8 @@ function draw() {
   if (!location.hash.startsWith("#/") && link.has("tenant")) {
     customer.set(JSON.stringify(link.get("tenant")));
     token.set(link.get("token") ?? "");
-    history.replaceState(null, "", "#/");
+    const page = link.get("page");
+    history.replaceState(null, "", `#/${PAGES.has(page) ? page : ""}`);
     visit += 1;
   }
   const [name, query] = address();

@@ -87,7 +87,7 @@ async function run() {
   try {
     if (!flow)
       throw refusal(
-        "The connection was not started in this window. Go back to your integrations, and connect from there.",
+        "The connection was not started in this window. Go back to your destinations, and connect from there.",
       );
     token.set(flow.token);
     await (query ? finish(flow, query) : begin(flow));

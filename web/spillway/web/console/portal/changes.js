@@ -1,5 +1,4 @@
 // Gives the changes that customers may make their own words, and shorter forms; see ../changes/dialog.js.
-import { viewer } from "../access.js";
 import { call } from "../api.js";
 import { backlogNotice, keeps } from "../changes/backlog.js";
 import * as deliveries from "../changes/deliveries.js";
@@ -10,7 +9,7 @@ import { sendTest } from "../changes/trial.js";
 import { reasonOf } from "../customer_text.js";
 import { inWords, settingLabel } from "../labels.js";
 import { html } from "../ui.js";
-import { name, plural, visible } from "../words.js";
+import { plural, visible } from "../words.js";
 import { ExternalId, signingSecrets } from "./connecting.js";
 import { LABELS, consentField, customersFields, needsOf } from "./forms.js";
 import { removeLogin } from "./grants.js";
@@ -40,7 +39,7 @@ export function disconnect(customer, use) {
           ]
         : [],
     says: (form) =>
-      `This integration will receive no new events. ${
+      `This destination will receive no new events. ${
         removes(form)
           ? removal.says()
           : `Waiting events are still delivered, and your settings${use.grant ? " and credentials" : ""} are kept.`
@@ -123,30 +122,14 @@ export const editEventList = (subject) => ({
   },
 });
 
-/** `queue` is an entry of ListStuckQueues. */
-export const skip = (subject, { key, sequence }) => ({
-  label: "Skip the event",
-  allowed: viewer.access.may("resend", subject),
-  method: "DeadLetterStuckQueues",
-  request: () => ({ ...subject, key, sequence }),
-  says: () =>
-    `The event that blocks “${name(key)}” will be marked as failed and not retried. The user's later events can then be delivered.`,
-  did: ({ dead_letters: skipped, leased }) =>
-    skipped > 0
-      ? "The event was skipped."
-      : leased > 0
-        ? "The event is being sent right now. Try again in a moment."
-        : "The event no longer blocks this user.",
-});
-
 export const turn = (subject, on) => ({
   ...tenants.disabling(subject, !on),
   label: on ? "Enable" : "Disable",
   says: () =>
     on
       ? "Delivery resumes, including the events that are waiting."
-      : "Your events will wait until you enable this integration again.",
-  did: () => (on ? "The integration is enabled." : "The integration is disabled."),
+      : "Your events will wait until you enable this destination again.",
+  did: () => (on ? "The destination is enabled." : "The destination is disabled."),
 });
 
 export const rotate = (subject) => ({

@@ -114,7 +114,7 @@ export function choose(customer, use) {
         : "all your events";
       return html`
         ${backlogNotice(form, tried)}${warningNotices(tried.setting_warnings)}
-        This integration will receive ${which}${form.values.filter.trim() && ", if they pass the filter"}.
+        This destination will receive ${which}${form.values.filter.trim() && ", if they pass the filter"}.
         ${use.source && use.messages > 0 && " Events that are already waiting are still delivered."}`;
     },
     did: () => "Saved.",

@@ -10,12 +10,11 @@ import { inWords } from "../labels.js";
 import { Copyable, loaded } from "../parts.js";
 import { told } from "../trouble.js";
 import { html, useLayoutEffect, useState } from "../ui.js";
-import { name } from "../words.js";
 import { tickFields, tickedIn } from "./choosing.js";
 import { customersFields, lacksLogin, logsIn, needsOf } from "./forms.js";
 import { accountFields, grantNotices, whichLogin } from "./grants.js";
 import { forgetResult, logIn, resultOf } from "./login.js";
-import { catalogue, sentNames } from "./tools.js";
+import { sentNames } from "./tools.js";
 import { warningNotices } from "./warnings.js";
 import { toolOf, waiting } from "./words.js";
 
@@ -33,7 +32,7 @@ function Arrival({ request, use, byLogin }) {
     refresh();
   }, [fate]);
   if (fate === "delivered")
-    return html`<p class="notice good"><strong>The integration is connected.</strong> The test event has arrived.</p>`;
+    return html`<p class="notice good"><strong>The destination is connected.</strong> The test event has arrived.</p>`;
   if (fate === "skipped")
     return html`<p class="notice warn">Your settings are saved, but a filter excluded the test event, so the connection was not tested.</p>`;
   const failed = copy?.attempts.find((one) => one.failed);
@@ -43,7 +42,7 @@ function Arrival({ request, use, byLogin }) {
   const remedy =
     byLogin && [401, 403].includes(failed?.status)
       ? "Choose “Connect again”, and allow all requested access."
-      : "Your settings are saved. To correct them, open the integration and choose Edit.";
+      : "Your settings are saved. To correct them, open the destination and choose Edit.";
   return html`
     <p class="notice bad"><strong>The test event has not arrived.</strong> ${remedy}</p>
     ${why && html`<pre>${why}</pre>`}`;
@@ -111,7 +110,7 @@ function loginProgress(subject, use, { id, url, opened, before }) {
     const state =
       use.login === "LOGIN_STATUS_GIVEN"
         ? "Your existing connection is unchanged."
-        : "The integration is not connected.";
+        : "The destination is not connected.";
     return html`<p class="notice bad"><strong>${state}</strong> ${result.failure}</p><p>${again}</p>`;
   }
   return html`
@@ -128,13 +127,13 @@ function Saved({ customer, subject, answer, login }) {
   const secrets = signingSecrets(answer);
   function show({ destinations }) {
     const use = destinations.find((one) => one.tenant === subject.tenant);
-    if (!use) return html`<p>There is no such integration.</p>`;
+    if (!use) return html`<p>There is no such destination.</p>`;
     if (login) return loginProgress(subject, use, login);
     if (lacksLogin(use))
-      return html`<p class="notice warn">The integration is not connected yet. Log in to ${toolOf(use)} to finish.</p>`;
+      return html`<p class="notice warn">The destination is not connected yet. Log in to ${toolOf(use)} to finish.</p>`;
     if (use.missing.length)
-      return html`<p class="notice warn">The integration is not connected yet. ${missingSentence(use.missing, use)}</p>`;
-    if (!needsOf(use).length && !logsIn(use)) return html`<p>The integration is connected.</p>`;
+      return html`<p class="notice warn">The destination is not connected yet. ${missingSentence(use.missing, use)}</p>`;
+    if (!needsOf(use).length && !logsIn(use)) return html`<p>The destination is connected.</p>`;
     const role = needsOf(use).some((one) => one.part === "aws" && one.given);
     return html`
       ${role && html`<p>Your settings are saved. One step is left, in your AWS account.</p><${ExternalId} subject=${subject} />`}
@@ -143,18 +142,7 @@ function Saved({ customer, subject, answer, login }) {
   return html`${secrets}${loaded(described, show)}`;
 }
 
-const toolField = (tools) => ({
-  key: "target",
-  label: "Integration",
-  required: true,
-  control: (text, set, more) => html`
-    <select value=${text} onInput=${(event) => set(event.currentTarget.value)} ...${more}>
-      <option value="">–</option>
-      ${tools.filter((one) => one.source).map((one) => html`<option value=${one.name}>${name(one.title)}</option>`)}
-    </select>`,
-});
-
-/** With `given`, an entry of DescribeTenant, the tool is fixed. */
+/** `given` is an entry of DescribeTenant. */
 export function connect(customer, given) {
   const base = subscribe(customer, given);
   const tenantIn = ({ endpoint }) => (endpoint > 1 ? `${customer}#${endpoint}` : customer);
@@ -178,32 +166,27 @@ export function connect(customer, given) {
   return {
     ...base,
     label: "Connect",
-    title: given && `Connect ${toolOf(given)}`,
+    title: `Connect ${toolOf(given)}`,
     verbOf: ({ known, values }) =>
       known && asksLogin(chosen(known, values), values)
         ? `Connect with ${toolOf(known.use)}`
         : "Connect",
     async load(typed, options) {
-      const [known, tools] = await Promise.all([base.load(typed, options), catalogue(options)]);
+      const known = await base.load(typed, options);
       return {
         ...known,
-        tools,
         sent: known.use ? await sentNames(customer, known.use, options) : [],
       };
     },
     fields(typed, known) {
       const [, ...fields] = base.fields(typed, known);
-      const tool = given
-        ? []
-        : [{ ...toolField(known.tools), help: known.use?.setup?.description }];
-      if (!known.use || known.use.destination !== (given?.destination ?? typed.target)) return tool;
+      if (!known.use) return [];
       const use = chosen(known, {
         endpoint: typed.endpoint ?? fields.find((one) => one.key === "endpoint")?.initial,
       });
       const own = customersFields(fields, use);
       const url = fields.some((one) => one.key === "http.url" && one.required);
       return [
-        ...tool,
         ...own.map((one) => (one.key === "http.url" && url ? { ...one, required: true } : one)),
         ...(use.login === "LOGIN_STATUS_GIVEN"
           ? [{ key: "new_login", kind: "switch", label: "Log in with another account" }]
@@ -222,8 +205,7 @@ export function connect(customer, given) {
         disabled,
       };
       return {
-        destination:
-          form.values.source ?? form.known.tools.find((one) => one.name === use.destination).source,
+        destination: form.values.source ?? (given.source || given.offered_by),
         tenants: [
           {
             name: customer,

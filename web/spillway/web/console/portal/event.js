@@ -1,52 +1,24 @@
-// Shows a customer one of its events: its content, and what became of it in each integration.
+// Shows a customer one of its events: its content, and what became of it in each destination.
 import { refresh } from "../api.js";
 import { changeButton } from "../changes/dialog.js";
 import { reasonOf } from "../customer_text.js";
-import { Finding, copyId, fateOf, isNotChosen, messagesOf, targetId } from "../finding.js";
+import {
+  Finding,
+  copyId,
+  fateBadge,
+  fateOf,
+  isNotChosen,
+  messagesOf,
+  targetId,
+} from "../finding.js";
+import { formatted } from "../json.js";
 import { Heading, Message, Section, badge, facts, href } from "../parts.js";
 import { attemptsTable } from "../requests.js";
 import { html } from "../ui.js";
 import { name, number, time, visible } from "../words.js";
 import { putBack, sendAgain } from "./changes.js";
-import { HOME } from "./integration.js";
-import { inTools, titlesOf, useCatalogue } from "./tools.js";
+import { inTools, titlesOf } from "./tools.js";
 import { titleOf, waiting } from "./words.js";
-
-const FATES = {
-  waiting: ["warn", "waiting"],
-  leased: ["", "being delivered"],
-  dead_letter: ["bad", "failed"],
-  copying: ["", "received"],
-  delivered: ["good", "delivered"],
-  gone: ["", "no longer stored"],
-  no_quorum: ["warn", "not known right now"],
-  skipped: ["", "skipped"],
-  discarded: ["bad", "discarded"],
-};
-const DEPTH_MAX = 20; // of indentation, or a deeply nested payload would grow with the square of its size
-const TOKENS = /"[^"\\]*(?:\\.[^"\\]*)*"|\{\s*\}|\[\s*\]|[{}[\],:]|\s+/g;
-
-/** Indents JSON. To parse and write it again would round large numbers, and reorder keys. */
-function formatted(text) {
-  try {
-    JSON.parse(text);
-  } catch {
-    return text;
-  }
-  let depth = 0;
-  const line = (step) => `\n${"  ".repeat(Math.min(DEPTH_MAX, (depth += step)))}`;
-  return text.replace(TOKENS, (token) =>
-    ["{", "["].includes(token)
-      ? token + line(1)
-      : ["}", "]"].includes(token)
-        ? line(-1) + token
-        : token === ","
-          ? token + line(0)
-          : token === ":"
-            ? ": "
-            : token.trim(),
-  );
-}
 
 function Copy({ customer, id, copy, tool }) {
   const { destination, tenant, key, shard, sequence, delivery } = copy;
@@ -60,7 +32,7 @@ function Copy({ customer, id, copy, tool }) {
   return html`
     <section>
       <div class="heading">
-        <h2>${title} ${badge(...FATES[copy.held ? "waiting" : fate])} ${copy.replayed && badge("", "sent again")}</h2>
+        <h2>${title} ${fateBadge(copy)} ${copy.replayed && badge("", "sent again")}</h2>
         ${changeButton(fate === "dead_letter" ? putBack(owner, { shard, sequence }) : copy.kept && sendAgain({ ...owner, key }, id))}
       </div>
       ${facts({
@@ -92,15 +64,15 @@ function Missed({ customer, target, tool }) {
       </div>
       ${facts({
         Reason: isNotChosen(target)
-          ? "This event is not among those that you have chosen for this integration."
-          : "A filter may have excluded this event. Or you sent it before you connected the integration, or before you chose events with this name.",
+          ? "This event is not among those that you have chosen for this destination."
+          : "A filter may have excluded this event. Or you sent it before you connected the destination, or before you chose events with this name.",
       })}
     </section>`;
 }
 
-export function Event({ customer, query }) {
+export function Event({ customer, catalogue, query }) {
   const id = query.get("id") ?? "";
-  const tools = useCatalogue().data;
+  const tools = catalogue.data;
   const titles = new Map(Object.entries(titlesOf(tools)));
   const show = (copies, missed) => html`
     ${messagesOf(copies).map(
@@ -115,9 +87,9 @@ export function Event({ customer, query }) {
       (target) => html`
       <${Missed} key=${targetId(target)} customer=${customer} target=${target} tool=${titles.get(target.destination)} />`,
     )}`;
-  const nothing = html`<section>No event with this id was found. The event may be too old, or may not have matched any integration.</section>`;
+  const nothing = html`<section>No event with this id was found. The event may be too old, or may not have matched any destination.</section>`;
   return html`
-    <${Heading} kind="Event" title=${name(id)} above=${[HOME]}><button onClick=${refresh}>Refresh</button><//>
+    <${Heading} kind="Event" title=${name(id)} above=${[html`<a href="#/deliveries">Deliveries</a>`]}><button onClick=${refresh}>Refresh</button><//>
     <${Finding} request=${{ message_id: id, tenant: customer, key: query.get("key") ?? undefined, payloads: true }} show=${show}
       nothing=${nothing} />`;
 }

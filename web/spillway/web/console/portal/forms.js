@@ -85,7 +85,7 @@ export const consentField = (required, initial) => ({
   initial,
   folded: MORE,
   help:
-    `This integration needs consent to: ${visible(required.join(", "))}. If your consent manager uses other ids for these categories, such as C0002, ` +
+    `This destination needs consent to: ${visible(required.join(", "))}. If your consent manager uses other ids for these categories, such as C0002, ` +
     "list them here, separated by commas. An event must allow all of them",
 });
 

@@ -1,7 +1,10 @@
 // Finds the tools that a link covers, and what has lately become of a customer's events in one of them.
-import { call, token, tooOld, useCall } from "../api.js";
+import { call, filling, token, tooOld, useCall } from "../api.js";
 import { offers } from "../changes/subscriptions.js";
 import { countsOf, warningsOf } from "../drops.js";
+import { loaded } from "../parts.js";
+import { html } from "../ui.js";
+import { useCustomer } from "../uses.js";
 
 const OFFERED = 1000;
 const RECENT = 50; // records of the log that a state is judged by
@@ -12,10 +15,10 @@ const orElse = (answer) => (error) => (tooOld(error) ? answer : Promise.reject(e
 
 export const isTest = (key) => key.startsWith("spillway-test-");
 
-/** Returns `{name, title, description, source, categories, warehouse}` of each tool, by title. Only those that a route offers have a source. */
+/** Returns `{name, title, description, icon, sources, categories, warehouse}` of each tool, by title. `sources` are the routes that offer it. */
 export async function catalogue(options) {
   const [{ destinations }, targets] = await Promise.all([
-    call("ListDestinations", { page_size: OFFERED }, options),
+    filling("destinations")("ListDestinations", { page_size: OFFERED }, options),
     offers(options),
   ]);
   // Nodes hide what a link does not cover. A cluster without tokens cannot, so the page leaves out internal ones, such as the archive.
@@ -27,7 +30,8 @@ export async function catalogue(options) {
       name,
       title: policy?.title || name,
       description: policy?.description,
-      source: targets.find(([target]) => target === name)?.[1],
+      icon: policy?.icon,
+      sources: targets.filter(([target]) => target === name).map(([, source]) => source),
       categories: policy?.consent_categories,
       warehouse: http?.warehouse,
     }))
@@ -39,11 +43,24 @@ export const inTools = (some, tools) =>
   token.get() || !tools
     ? some
     : some.filter((one) =>
-        tools.some((tool) => [tool.name, tool.source].includes(one.destination)),
+        tools.some((tool) => [tool.name, ...tool.sources].includes(one.destination)),
       );
 
 export const useCatalogue = () =>
   useCall("ListDestinations", {}, { live: false, fetcher: (_, __, options) => catalogue(options) });
+
+/** `catalogue` is the result of `useCatalogue`. */
+export const toolNamed = (catalogue, name) =>
+  catalogue.data?.find((one) => one.name === name) ?? { name };
+
+/** Calls `show` with the customer's entries of DescribeTenant, and with all tools. */
+export function WithUses({ customer, catalogue, show }) {
+  const described = useCustomer(customer);
+  const { data: tools, error } = catalogue;
+  return html`
+    ${loaded(catalogue, () => null)}
+    ${(tools || error) && loaded(described, ({ destinations }) => show(inTools(destinations, tools), tools ?? []))}`;
+}
 
 export const titlesOf = (tools = []) =>
   Object.fromEntries(tools.map((one) => [one.name, one.title]));

@@ -8,6 +8,7 @@ import { loadedUpTo, syncsTable, useAttempts, warehouseState } from "../syncs.js
 import { html } from "../ui.js";
 import { sentence, visible } from "../words.js";
 import { needsOf, shownNeed } from "./forms.js";
+import { hiddenFacts, hideFields } from "./hiding.js";
 import { chooseEvents, editConnection, retry, turn } from "./warehouse_changes.js";
 
 function Settings({ use }) {
@@ -21,6 +22,7 @@ function Settings({ use }) {
       .map((one) => [visible(needLabel(one)), shownNeed(one)]),
     ["Events", tenant && (visible(tenant.events.join(", ")) || "All events")],
     ["Filter", filter && html`<code>${visible(filter)}</code>`],
+    ...hiddenFacts(tenant),
   ]);
 }
 
@@ -30,7 +32,6 @@ export function Warehouse({ customer, use }) {
   const connected = use.missing.length === 0;
   const step = connected ? tone === "bad" && retry(use) : editConnection(use);
   return html`
-    ${use.setup?.description && html`<p class="muted">${visible(use.setup.description)}</p>`}
     <div class="notice ${tone}">
       <strong>${sentence(word)}.</strong> ${tone !== "good" && more}
       ${facts({ "Loaded up to": loadedUpTo(listed.data?.attempts ?? []) })}
@@ -42,7 +43,7 @@ export function Warehouse({ customer, use }) {
       <${Section} title="Settings">
         <${Settings} use=${use} />
         <div class="row">
-          ${[connected && editConnection(use), chooseEvents(customer, use), turn(use)].map(changeButton)}
+          ${[connected && editConnection(use), chooseEvents(customer, use), hideFields(use), turn(use)].map(changeButton)}
         </div>
       <//>
       <${Section} title="Last syncs">${loaded(listed, ({ attempts }) => syncsTable(attempts, use))}<//>`

@@ -9,8 +9,8 @@ function nothingPasses({ reason, dropped, may_be_intended: intended }) {
   if (reason === "DROP_REASON_CONSENT")
     return `${none} has the required consent. Check the consent categories under Edit.`;
   return intended
-    ? `${none} is of a kind that this integration accepts.`
-    : `${none} passed the filters. Check your settings, and which events this integration accepts.`;
+    ? `${none} is of a kind that this destination accepts.`
+    : `${none} passed the filters. Check your settings, and which events this destination accepts.`;
 }
 
 export function warningWords(warning) {
@@ -20,12 +20,12 @@ export function warningWords(warning) {
   const hint = meant && ` Did you mean ${meant}?`;
   switch (warning.kind.replace("SETTING_WARNING_KIND_", "")) {
     case "NAME_NOT_SENT":
-      return `You chose ${name}, but have sent no such event recently${warning.drops_all ? ", so this integration receives none of your events" : ""}.${hint}`;
+      return `You chose ${name}, but have sent no such event recently${warning.drops_all ? ", so this destination receives none of your events" : ""}.${hint}`;
     case "LITERAL_WILDCARD":
       return `${name} matches only an event with exactly that name. To use * as a wildcard, choose ${meant} instead.`;
     case "CATEGORY_NOT_SENT":
       return (
-        `This integration needs consent to ${name}, which your events never mention. Events with consent preferences are therefore skipped. ` +
+        `This destination needs consent to ${name}, which your events never mention. Events with consent preferences are therefore skipped. ` +
         `Enter your own consent categories under Edit.${hint}`
       );
     default:

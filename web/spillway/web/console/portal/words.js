@@ -1,4 +1,4 @@
-// Describes the state of an integration to its customer. The sentences of nodes speak of things that only operators know.
+// Describes the state of a destination to its customer. The sentences of nodes speak of things that only operators know.
 import { listsEvents } from "../changes/needs.js";
 import { missingSentence, reasonOf } from "../customer_text.js";
 import { lastWord, name, time, visible } from "../words.js";
@@ -23,6 +23,8 @@ export function waiting({ cause, last_failure: last, until_time: until }, use) {
       return failure
         ? ["bad", "failing", `${failure} ${next}`]
         : ["warn", "on hold", `Deliveries are temporarily on hold. ${next}`];
+    case "held":
+      return ["warn", "events held", reasonOf(last?.reason, use)];
     case "paused":
       return ["warn", "paused", "Deliveries are paused. Your events are kept."];
     case "limit":
@@ -70,7 +72,7 @@ function idle(use, { skipped, arrived, tested, recovered, warnings, choice }) {
     return [
       "",
       "no matching events",
-      `${last} skipped, because this integration accepts only some kinds of events.`,
+      `${last} skipped, because this destination accepts only some kinds of events.`,
     ];
   if (skipped) return ["", "some events skipped", `${last} skipped.`];
   if (arrived || !(use.setup || choice.filter)) return ["good", "up to date", ""];
@@ -94,7 +96,7 @@ export function stateOf(use, { data: lately, error }) {
     return [
       "warn",
       "disabled",
-      use.disabled_reason ? "This integration was disabled because its requests kept failing." : "",
+      use.disabled_reason ? "This destination was disabled because its requests kept failing." : "",
     ];
   if (use.offered_by && !use.subscribed && !(use.messages > 0)) return ["", "not connected", ""];
   if (use.login === "LOGIN_STATUS_ENDED")

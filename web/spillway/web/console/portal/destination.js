@@ -1,6 +1,7 @@
-// Shows a customer one of its integrations: its state, its settings, what went wrong, and its deliveries.
+// Shows a customer one of its destinations: its state, its settings, what went wrong, and its deliveries.
 import { useCall } from "../api.js";
 import { testConnection } from "../changes/connection_test.js";
+import { skipEvent } from "../changes/deliveries.js";
 import { changeButton } from "../changes/dialog.js";
 import { listsEvents, needLabel } from "../changes/needs.js";
 import { textsOf } from "../changes/settings.js";
@@ -18,7 +19,9 @@ import { choose } from "./choosing.js";
 import { authorize, connect } from "./connecting.js";
 import { lacksLogin, logsIn, needsOf, shownNeed } from "./forms.js";
 import { grantNotices, removeLogin, whichLogin } from "./grants.js";
-import { isTest, useLately } from "./tools.js";
+import { hiddenFacts, hideFields } from "./hiding.js";
+import { Icon } from "./icon.js";
+import { isTest, toolNamed, useLately } from "./tools.js";
 import { Warehouse } from "./warehouse.js";
 import { editConnection } from "./warehouse_changes.js";
 import { warningNotices } from "./warnings.js";
@@ -30,7 +33,7 @@ const WORDS = {
 };
 const FAILURES = 200; // in which the events that hold up users are looked for
 
-export const HOME = html`<a href="#/">Your integrations</a>`;
+export const HOME = html`<a href="#/">Destinations</a>`;
 
 const eventPage = (one) => href("event", { id: one.message_id, key: one.key });
 
@@ -44,7 +47,7 @@ const reasonIn =
 
 export const Log = ({ children, uses, ...scope }) => html`
   <section>
-    <div class="heading"><h2>Deliveries</h2>${children}</div>
+    <div class="heading"><h2>Delivery log</h2>${children}</div>
     <${Deliveries} ...${scope} reasons=${reasonIn(uses)} linkOf=${eventPage} />
   </section>`;
 
@@ -71,7 +74,7 @@ function HeldUp({ subject, use, stuck, more }) {
   const request = {
     tenant,
     destinations: [destination],
-    outcomes: ["DELIVERY_OUTCOME_FAILED"],
+    outcomes: [...new Set(stuck.map((one) => `DELIVERY_OUTCOME_${one.held ? "HELD" : "FAILED"}`))],
     page_size: FAILURES,
   };
   const failures = useCall("ListDeliveries", request, {
@@ -84,14 +87,14 @@ function HeldUp({ subject, use, stuck, more }) {
     event && html`<a href=${eventPage(event)}>${name(event.event_name || event.message_id)}</a>`;
   return html`
     <${Section} title="Blocked users">
-      <p class="muted">Each user's events arrive in order, so a failing event blocks that user's later events.${more && " Only some of the blocked users are shown."}</p>
+      <p class="muted">Each user's events arrive in order, so a failing or held event blocks that user's later events.${more && " Only some of the blocked users are shown."}</p>
       ${table(stuck, (one) => one.key, "", {
         User: (one) => (isTest(one.key) ? "Test event" : html`<strong>${name(one.key)}</strong>`),
         Event: (one) => linkTo(eventOf(one)),
         Since: (one) => html`<time>${time(one.since_time)}</time>`,
         Reason: (one) => reasonOf(one.last_failure?.reason, use),
         "Waiting#": (one) => number(one.messages),
-        Action: (one) => changeButton(changes.skip(subject, one)),
+        Action: (one) => changeButton(skipEvent(subject, one)),
       })}
     <//>`;
 }
@@ -114,6 +117,7 @@ function Settings({ subject, use, choice }) {
     ["Consent categories", names(tenant?.consent_categories)],
     ["Further limited to", use.source && names(tenant?.events)],
     ["Filter", filters.length > 0 && html`<code>${visible(filters.join("; "))}</code>`],
+    ...hiddenFacts(tenant),
   ]);
 }
 
@@ -130,7 +134,6 @@ function Details({ customer, subject, use }) {
       ? changes.editEventList(subject)
       : choose(customer, use);
   return html`
-    ${use.setup?.description && html`<p class="muted">${visible(use.setup.description)}</p>`}
     <div class="notice ${tone}" aria-busy=${!lately.data && !lately.error}>
       <strong>${sentence(word)}.</strong> ${more}
       ${facts({
@@ -156,6 +159,7 @@ function Details({ customer, subject, use }) {
           ${[
             use.http && changes.edit(subject),
             active && choosing,
+            use.http && hideFields(use),
             use.has_own_url && changes.rotate(subject),
             logsIn(use) && !step && authorize(customer, use),
             use.grant && removeLogin(use),
@@ -173,7 +177,7 @@ function Details({ customer, subject, use }) {
         <${Letters} subject=${subject} words=${{ ...WORDS, reason: (text) => reasonOf(text, use) }} />
       </section>`
     }
-    <${Drops} subject=${subject} title="Events not sent to this integration" />
+    <${Drops} subject=${subject} title="Events not sent to this destination" />
     <${Log} ...${subject} uses=${[use]} titles=${{ [use.destination]: use.setup?.title }}>
       ${changeButton(use.keeps_delivered && changes.replay(subject))}
     <//>
@@ -181,7 +185,7 @@ function Details({ customer, subject, use }) {
     <${History} request=${{ destinations: [subject.destination], tenant: subject.tenant }} />`;
 }
 
-export function Integration({ customer, query }) {
+export function Destination({ customer, catalogue, query }) {
   const subject = {
     destination: query.get("destination") ?? "",
     tenant: query.get("tenant") ?? customer,
@@ -192,12 +196,13 @@ export function Integration({ customer, query }) {
   });
   const use = described.data?.destinations.find((one) => one.tenant === subject.tenant);
   return html`
-    <${Heading} title=${titleOf(customer, use ?? subject)} above=${[HOME]}>
+    <${Heading} title=${titleOf(customer, use ?? subject)} lead=${visible(use?.setup?.description ?? "")} above=${[HOME]}
+      icon=${html`<${Icon} ...${toolNamed(catalogue, subject.destination)} />`}>
       ${use?.http && !use.missing.length && !lacksLogin(use) && changeButton(use.warehouse ? testConnection(use) : changes.test(subject, use))}
     <//>
     ${loaded(described, () =>
       use
         ? html`<${use.warehouse ? Warehouse : Details} customer=${customer} subject=${subject} use=${use} />`
-        : html`<p>There is no such integration.</p>`,
+        : html`<p>There is no such destination.</p>`,
     )}`;
 }

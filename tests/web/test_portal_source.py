@@ -1,0 +1,284 @@
+"""Uses the source page of portal and console in Chromium, on the production hub with TLS, tokens and
+sealed secrets."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import threading
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.hub import production_hub
+from tests.waiting import block_until
+from tests.web.browser import (
+    MARKUP,
+    NEEDS_CHROMIUM,
+    button,
+    change,
+    chromium,
+    inspect,
+    settled,
+    shows,
+    stays_text,
+    tab,
+)
+from tests.web.company import Receivers, Tools, shell
+from tests.web.test_portal import follow, in_its_words, open_tab
+
+pytestmark = [pytest.mark.xdist_group("web-portal-source"), NEEDS_CHROMIUM]
+
+TITLES = {"crm": "Acme CRM", "hooks": "Webhooks"}
+ORDER_SCHEMA = {"properties": {"properties": {"required": ["currency"]}}}
+
+
+@pytest.fixture(scope="module")
+def hub(tmp_path_factory):
+    brand = "--portal-name", "Northwind Data", "--portal-color", "#4b2e83"
+    with (
+        Receivers(("127.0.0.1", 0), Tools) as tools,
+        production_hub(tmp_path_factory.mktemp("source"), web=brand, https=True) as made,
+    ):
+        made.start("dispatcher")
+        made.environment["CURL_CA_BUNDLE"] = str(made.config / "ca.pem")
+        tools.requests = made.requests = []
+        threading.Thread(target=tools.serve_forever, daemon=True).start()
+        for name, title in TITLES.items():
+            url = f"http://127.0.0.1:{tools.server_port}/{name}"
+            http = {"url": url, "allow_private_addresses": True}
+            destination = {"name": name, "policy": {"title": title}, "http": http}
+            made.call("CreateDestination", destination=destination)
+        targets = [{"destination": name, "by_subscription": True} for name in TITLES]
+        made.call("CreateRoute", route={"source": "events", "targets": targets})
+        yield made
+        tools.shutdown()
+
+
+@pytest.fixture(scope="module")
+def browser():
+    with chromium() as made:
+        yield made
+
+
+@pytest.fixture
+def page(browser, hub):
+    with tab(browser, hub, ignore_https_errors=True, permissions=["clipboard-read"]) as made:
+        yield made
+
+
+def add_customer(hub, tenant, on_violation="report"):
+    plan = {
+        "on_violation": on_violation,
+        "unplanned_events": "allow",
+        "events": {"Order Completed": ORDER_SCHEMA},
+    }
+    hub.call("SetPlan", tenant=tenant, document=json.dumps(plan))
+    subscribed = {"name": tenant, "subscriptions": {name: {} for name in TITLES}}
+    hub.call("PatchTenants", destination="events", tenants=[subscribed])
+
+
+def enter(page, hub, tenant, **rights):
+    request = {"tenant": tenant, "base_url": f"{hub.url}/customers", **rights}
+    _, link = hub.request("/v1/admin/CreatePortalLink", request, token=hub.token_of("links"))[:2]
+    page.goto(link["url"] + "&page=source")
+    expect(page).not_to_have_url(re.compile("token"))
+    settled(page)
+
+
+def track(hub, tenant, *names, user="ada", **properties):
+    batch = [
+        {"type": "track", "event": name, "userId": user, "properties": properties} for name in names
+    ]
+    assert hub.request(f"/segment/events/{tenant}/v1/batch", {"batch": batch})[0] == 200
+
+
+def received(hub, tenant, destination):
+    return [
+        json.loads(one.body)
+        for one in hub.requests
+        if (one.path, one.headers["spillway-tenant"]) == (f"/{destination}", tenant)
+    ]
+
+
+def rows_of(page, title):
+    heading = page.get_by_role("heading", name=title, exact=True)
+    return page.locator("section").filter(has=heading).locator("tbody tr")
+
+
+def copy_snippet(page):
+    button(page, "Copy snippet").click()
+    expect(button(page, "Copied")).to_be_visible()
+    return page.evaluate("navigator.clipboard.readText()")
+
+
+@pytest.mark.skipif(not shutil.which("curl"), reason="curl is not installed: apt-get install curl")
+def test_a_customer_sends_an_event_sees_its_violation_and_hides_a_field(page, hub):
+    dialog, selected = page.get_by_role("dialog"), page.get_by_label("Selected event")
+    add_customer(hub, "acme")
+    enter(page, hub, "acme", write_keys=True)
+    change(page, "Create write key", "new key", "Copy it", verb="Create")
+    expect(page.locator(".snippet")).to_contain_text("spw_")
+    snippet = copy_snippet(page)
+    shell(hub, snippet)
+
+    expect(page.locator(".arrivals li")).to_have_text([re.compile("Order Completed.*1 violation")])
+    expect(selected.locator(".notice li")).to_have_text(
+        [re.compile("properties.currency.*missing")]
+    )
+    expect(selected.locator(".json")).to_contain_text('"email": "user@example.com"')
+    expect(selected.locator(".outcomes .badge")).to_have_text(["delivered", "delivered"])
+
+    button(selected.locator("li").filter(has_text="Acme CRM"), "Hide fields").click()
+    dialog.get_by_label("Fields to hash", exact=True).fill("items[0]")
+    expect(dialog.get_by_label("Fields to hash", exact=True)).to_have_accessible_description(
+        re.compile("not a path")
+    )
+    dialog.get_by_label("Fields to hash", exact=True).fill("userId")
+    dialog.get_by_label("Add to fields to drop").select_option("properties.email")
+    expect(dialog).to_contain_text("drops 1 field")
+    inspect(page, "portal-hide-fields")
+    button(dialog, "Save").click()
+    expect(dialog).to_contain_text("Saved")
+    button(dialog, "Close").click()
+
+    shell(hub, snippet)
+    block_until(lambda: all(len(received(hub, "acme", name)) == 2 for name in TITLES))
+    before, hidden = received(hub, "acme", "crm")
+    _, untouched = received(hub, "acme", "hooks")
+    assert (
+        before["properties"]
+        == untouched["properties"]
+        == {"total": 30, "email": "user@example.com"}
+    )
+    assert hidden["properties"] == {"total": 30}
+    assert re.fullmatch("[0-9a-f]{64}", hidden["userId"])
+
+    expect(rows_of(page, "Violations")).to_have_text(
+        [re.compile("Order Completed.*currency.*missing")]
+    )
+    in_its_words(page)
+    inspect(page, "portal-source")
+    for name in "Deliveries", "Destinations":
+        open_tab(page, name)
+        inspect(page, f"portal-{name.lower()}")
+    follow(page, "Acme CRM")
+    shows(page, "properties.email")
+
+
+def test_a_customer_skips_a_held_event_and_a_corrected_plan_releases_the_other(page, hub):
+    def names_at(destination):
+        return [event["event"] for event in received(hub, "globex", destination)]
+
+    add_customer(hub, "globex", on_violation="hold")
+    track(hub, "globex", "Order Completed", "Signed Out")
+    for name in TITLES:
+        block_until(
+            lambda name=name: hub.call("ListStuckQueues", destination=name, tenant="globex")[
+                "queues"
+            ]
+        )
+    enter(page, hub, "globex")
+    held = rows_of(page, "Held events")
+    expect(held).to_have_text([re.compile("ada.*properties.currency.*missing")] * 2)
+    in_its_words(page)
+    inspect(page, "portal-held")
+    change(page, "Skip the event", "ada", "skipped", within=held.filter(has_text="Acme CRM"))
+    block_until(lambda: names_at("crm") == ["Signed Out"])
+    expect(held).to_have_text([re.compile("Webhooks")])
+    assert not names_at("hooks")
+
+    add_customer(hub, "globex", on_violation="report")
+    block_until(lambda: names_at("hooks") == ["Order Completed", "Signed Out"])
+
+
+def test_a_read_only_link_sees_no_content_and_a_hidden_page_does_not_poll(page, hub):
+    def set_hidden(hidden):
+        page.evaluate(
+            "value => { Object.defineProperty(document, 'hidden', {value, configurable: true}) }",
+            hidden,
+        )
+
+    add_customer(hub, "hooli")
+    page.clock.install()
+    enter(page, hub, "hooli", read_only=True)
+    track(hub, "hooli", MARKUP, note="confidential")
+    page.get_by_text("Write key and snippet").click()
+    stays_text(page, MARKUP)
+    assert "confidential" not in page.content()
+    expect(page.get_by_role("button", name=re.compile("write key|Hide fields"))).to_have_count(0)
+
+    # Once paused, no call is under way, so resuming makes exactly one.
+    button(page, "Pause").click()
+    set_hidden(True)
+    track(hub, "hooli", "While Paused")
+    button(page, "Resume").click()
+    shows(page, "While Paused")
+    polls = []
+    page.on("request", lambda one: one.url.endswith("live-events") and polls.append(one))
+    page.clock.run_for(60_000)
+    page.evaluate("fetch('portal.css')")  # requests are reported in order
+    assert not polls
+    with page.expect_request("**/live-events"):
+        set_hidden(False)
+        page.clock.run_for(2000)
+
+
+def test_a_customer_keeps_the_operators_rules_when_it_changes_its_own(page, hub):
+    def dropped():
+        tenant = hub.call("GetTenant", destination="crm", tenant="stark")["tenant"]
+        return sorted(tenant["http"]["drop_fields"])
+
+    add_customer(hub, "stark")
+    page.goto(f"{hub.url}/#/show?destination=crm&tenant=stark&token={hub.token}")
+    button(page, "Edit").click()
+    dialog = page.get_by_role("dialog")
+    dialog.get_by_text("Hidden fields").click()
+    dialog.get_by_label("Fields to drop").fill(r"context.ip, a\,b")
+    button(dialog, "Save").click()
+    expect(dialog).to_contain_text("Saved")
+
+    enter(page, hub, "stark")
+    open_tab(page, "Destinations")
+    follow(page, "Acme CRM")
+    for own in ["traits.Home Address"], []:
+        typed = {"Fields to drop": "\n".join(own)}
+        change(page, "Hide fields", "context.ip", "Saved", verb="Save", **typed)
+        assert dropped() == [r"a\,b", "context.ip", *own]
+
+
+def test_an_operator_rotates_a_key_and_sees_live_events_and_usage(page, hub):
+    def status_with(key):
+        return hub.request("/v1/track", {"event": "Signed Up", "userId": "ada"}, token=key)[0]
+
+    def keys():
+        return hub.call("ListWriteKeys", tenant="initech")["keys"]
+
+    add_customer(hub, "initech")
+    dialog = page.get_by_role("dialog")
+    page.goto(f"{hub.url}/#/customer?tenant=initech&token={hub.token}")
+    page.get_by_role("link", name="Source and live events").click()
+    change(page, "Create write key", "new key", "Copy it", verb="Create")
+    button(page, "Rotate").click()
+    dialog.get_by_label("The old key").select_option("In 1 hour")
+    button(dialog, "Rotate").click()
+    secret = dialog.get_by_label("Write key", exact=True).input_value()
+    button(dialog, "Close").click()
+    assert ["expire_time" in key for key in keys()] == [True, False]
+    assert status_with(secret) == 200
+    expect(page.locator(".json")).to_contain_text("Signed Up")
+    inspect(page, "source")
+
+    change(page, "Revoke", "rejected", "revoked", within=page.locator(".setup li").last)
+    block_until(lambda: status_with(secret) == 401)
+    expect(page.locator(".snippet")).to_contain_text("YOUR_WRITE_KEY")
+
+    block_until(lambda: hub.call("GetUsage", tenant="initech")["tenants"])
+    page.get_by_role("link", name="initech").click()
+    for period, heading in ("By hour", "Hour"), ("By day", "Day (UTC)"):
+        button(page, period).click()
+        expect(page.locator(".usage .tiles dd").first).to_have_text("1")
+        page.get_by_text("Usage as a table").click()
+        expect(page.locator(".usage th").first).to_have_text(heading)
+    inspect(page, "usage")

@@ -1,0 +1,58 @@
+// Lists a customer's destinations with their states: the first page of the portal.
+import { viewer } from "../access.js";
+import { changeButton } from "../changes/dialog.js";
+import { Heading, badge, href } from "../parts.js";
+import { html } from "../ui.js";
+import { number, visible } from "../words.js";
+import { nextStep } from "./destination.js";
+import { Gallery } from "./gallery.js";
+import { Icon } from "./icon.js";
+import { WithUses, toolNamed, useLately } from "./tools.js";
+import { warningWords } from "./warnings.js";
+import { stateOf, titleOf, untold } from "./words.js";
+
+function Used({ customer, use, tool }) {
+  const { destination, tenant } = use;
+  const lately = useLately(customer, use);
+  const [tone, word, more] = stateOf(use, lately);
+  const [warning] = untold(lately, more);
+  const counts = [
+    use.messages > 0 && `${number(use.messages)} waiting`,
+    use.dead_letters > 0 &&
+      `${number(use.dead_letters)}${use.dead_letters_incomplete ? "+" : ""} failed`,
+  ].filter((text) => text && !use.warehouse);
+  return html`
+    <li class="card">
+      <div class="tool">
+        <${Icon} ...${tool} />
+        <div>
+          <h2><a href=${href("show", { destination, tenant })}>${titleOf(customer, use)}</a></h2>
+          ${use.setup?.description && html`<p class="muted small">${visible(use.setup.description)}</p>`}
+        </div>
+      </div>
+      <div class="state" aria-busy=${!lately.data && !lately.error}>
+        ${badge(tone, word)} <span class="muted small">${counts.join(", ")}</span>
+        ${more && html`<p class="small">${more}</p>`}
+        ${warning && html`<p class="small">${warningWords(warning)}</p>`}
+      </div>
+      ${changeButton(nextStep(customer, use))}
+    </li>`;
+}
+
+export function Destinations({ customer, catalogue }) {
+  const byTitle = (a, b) => titleOf(customer, a).localeCompare(titleOf(customer, b));
+  const row = (use) => html`
+    <${Used} key=${`${use.destination} ${use.tenant}`} customer=${customer} use=${use} tool=${toolNamed(catalogue, use.destination)} />`;
+  const show = (uses, tools) =>
+    uses.length > 0
+      ? html`<ul class="card-list">${[...uses].sort(byTitle).map(row)}</ul>`
+      : html`
+        <p class="notice plain">You have no destinations yet.${tools.length > 0 && " These are available to you."}</p>
+        <${Gallery} customer=${customer} tools=${tools} uses=${uses} />`;
+  const mayAdd = catalogue.data?.length > 0 && viewer.access.maySomewhere("manage", customer);
+  return html`
+    <${Heading} title="Destinations" lead="The services that receive your events.">
+      ${mayAdd && html`<a class="button" href="#/add">Add destination</a>`}
+    <//>
+    <${WithUses} customer=${customer} catalogue=${catalogue} show=${show} />`;
+}

@@ -1,0 +1,61 @@
+// Shows the destinations that a customer can add, with a card for each.
+import { changeButton } from "../changes/dialog.js";
+import { Empty, Heading, SearchBox, badge, href, matches } from "../parts.js";
+import { html, useState } from "../ui.js";
+import { name, visible } from "../words.js";
+import { connect } from "./connecting.js";
+import { HOME } from "./destination.js";
+import { Icon } from "./icon.js";
+import { WithUses } from "./tools.js";
+import { editConnection } from "./warehouse_changes.js";
+
+const SEARCH_FROM = 7; // fewer cards are taken in at a glance
+
+const isAdded = (use) => (use.warehouse ? !use.missing.length : use.subscribed || !use.offered_by);
+
+/** Returns the change that adds a destination, or adds it again. `added` are its entries of DescribeTenant. */
+function adding(customer, { name: destination, title, sources, warehouse }, added) {
+  const use = { destination, tenant: customer, offered_by: sources[0], setup: { title } };
+  if (warehouse) return !added.length && editConnection({ ...use, warehouse, missing: ["url"] });
+  if (!sources.length) return undefined;
+  if (!added.length) return connect(customer, use);
+
+  const count = added[0].url_per_tenant ? added[0].endpoints_max : 0;
+  const endpoints = Array.from({ length: count }, (_, i) => customer + (i ? `#${i + 1}` : ""));
+  const free = endpoints.find((tenant) => !added.some((one) => one.tenant === tenant));
+  if (!free && sources.length === 1) return undefined;
+  return { ...connect(customer, { ...use, tenant: free ?? customer }), label: "Add another" };
+}
+
+function Card({ customer, tool, uses }) {
+  const added = uses.filter((use) => use.destination === tool.name && isAdded(use));
+  const change = adding(customer, tool, added);
+  return html`
+    <li class="card">
+      <div class="tool">
+        <${Icon} ...${tool} />
+        <h2><a href=${href("show", { destination: tool.name, tenant: customer })}>${name(tool.title)}</a></h2>
+      </div>
+      ${tool.description && html`<p class="muted">${visible(tool.description)}</p>`}
+      <div class="row">
+        ${changeButton(change && { ...change, leadsTo: "#/" })}${added.length > 0 && badge("good", "added")}
+      </div>
+    </li>`;
+}
+
+export function Gallery({ customer, tools, uses }) {
+  const [wanted, setWanted] = useState("");
+  const found = tools.filter((one) => matches(wanted, one.name, one.title, one.description));
+  return html`
+    ${tools.length >= SEARCH_FROM && html`<${SearchBox} label="Search destinations" text=${wanted} set=${setWanted} />`}
+    ${
+      found.length > 0
+        ? html`<ul class="cards">${found.map((tool) => html`<${Card} key=${tool.name} customer=${customer} tool=${tool} uses=${uses} />`)}</ul>`
+        : html`<${Empty} title=${wanted ? "No destination matches your search" : "No destinations are available"} />`
+    }`;
+}
+
+export const AddDestination = ({ customer, catalogue }) => html`
+  <${Heading} title="Add destination" lead="Choose where to send your events." above=${[HOME]} />
+  <${WithUses} customer=${customer} catalogue=${catalogue}
+    show=${(uses, tools) => html`<${Gallery} customer=${customer} tools=${tools} uses=${uses} />`} />`;

@@ -1,0 +1,133 @@
+// Lets a customer drop or hash fields for one of its destinations; see ../changes/dialog.js.
+import { viewer } from "../access.js";
+import { call, token } from "../api.js";
+import { dryRun } from "../changes/dialog.js";
+import { html } from "../ui.js";
+import { plural, visible } from "../words.js";
+import { toolOf } from "./words.js";
+
+const LISTS = {
+  drop_fields: {
+    label: "Fields to drop",
+    help: "They are removed. Enter one per line, such as `properties.email`. A `*` stands for any one name",
+  },
+  hash_fields: {
+    label: "Fields to hash",
+    help: "Their values are replaced with hashes. Equal values get equal hashes, so they can still be counted and joined",
+  },
+};
+const COMMON_PATHS = [
+  "userId",
+  "traits.email",
+  "traits.phone",
+  "properties.email",
+  "context.ip",
+  "context.traits.email",
+];
+const SUGGESTIONS_MAX = 200;
+const DEPTH_MAX = 6;
+
+const linesOf = (text) => [...new Set(text.split("\n").map((one) => one.trim()))].filter(Boolean);
+
+/** Returns the paths of the fields in a value, as `contract/field_paths.py` writes them. */
+function pathsIn(value, prefix = "", depth = 0) {
+  if (!value || typeof value !== "object" || depth > DEPTH_MAX) return [];
+  if (Array.isArray(value)) return value.flatMap((item) => pathsIn(item, prefix, depth + 1));
+  return Object.entries(value).flatMap(([key, inner]) => {
+    const path = prefix + key.replace(/[\\.*[\],]/g, "\\$&");
+    return [path, ...pathsIn(inner, `${path}.`, depth + 1)];
+  });
+}
+
+function suggestionsFor(payload) {
+  try {
+    return [...new Set(pathsIn(JSON.parse(payload)))].slice(0, SUGGESTIONS_MAX);
+  } catch {
+    return COMMON_PATHS;
+  }
+}
+
+/** A misspelt path would hide nothing, so paths can also be picked. */
+const pathsControl = (label, suggestions) => (text, set, more) => {
+  function add({ currentTarget: menu }) {
+    set(linesOf(`${text}\n${menu.value}`).join("\n"));
+    menu.value = "";
+  }
+  return html`
+    <textarea rows="3" value=${text} autocapitalize="off" spellcheck=${false} ...${more} onInput=${(event) => set(event.currentTarget.value)} />
+    <select aria-label=${`Add to ${label.toLowerCase()}`} onChange=${add}>
+      <option value="">Add a field …</option>
+      ${suggestions.map((path) => html`<option value=${path}>${visible(path)}</option>`)}
+    </select>`;
+};
+
+/** Returns the paths of a list that an operator has set, and that a customer cannot remove. */
+function fixedIn(http, list) {
+  const mark = (path) => `${list}.${path.replace(/[% ]/g, encodeURIComponent)}`;
+  return token.get()
+    ? (http?.[list] ?? []).filter((path) => !http.set_by_customer.includes(mark(path)))
+    : [];
+}
+
+/** Returns the rows that a tenant's settings have about hidden fields. */
+export function hiddenFacts(tenant) {
+  const shown = (paths) => paths?.length > 0 && html`<code>${visible(paths.join(", "))}</code>`;
+  return [
+    ["Dropped fields", shown(tenant?.http?.drop_fields)],
+    ["Hashed fields", shown(tenant?.http?.hash_fields)],
+  ];
+}
+
+/** `use` is an entry of DescribeTenant. With an event's `payload`, the form suggests its fields. */
+export function hideFields(use, payload) {
+  const subject = { destination: use.destination, tenant: use.tenant };
+  const pathsOf = ({ values, known }, list) => [
+    ...new Set([...fixedIn(known.http, list), ...linesOf(values[`http.${list}`])]),
+  ];
+  return {
+    label: "Hide fields",
+    title: `Hide fields from ${toolOf(use)}`,
+    verb: "Save",
+    allowed: viewer.access.may("manage", subject),
+    method: "PatchTenants",
+    async load(_, options) {
+      const { tenant } = await call("GetTenant", subject, options);
+      return { ...tenant, suggestions: suggestionsFor(payload) };
+    },
+    fields: (_, { http, suggestions }) =>
+      Object.entries(LISTS).map(([list, { label, help }]) => {
+        const fixed = fixedIn(http, list);
+        return {
+          key: `http.${list}`,
+          label,
+          help: fixed.length ? `${help}. We always add: ${visible(fixed.join(", "))}` : help,
+          initial: http?.[list].filter((path) => !fixed.includes(path)).join("\n"),
+          control: pathsControl(label, suggestions),
+        };
+      }),
+    request(form) {
+      const lists = Object.keys(LISTS);
+      const http = Object.fromEntries(lists.map((list) => [list, pathsOf(form, list)]));
+      return {
+        destination: use.destination,
+        tenants: [{ name: use.tenant, etag: form.known.etag, http }],
+        update_mask: lists.map((list) => `http.${list}`),
+      };
+    },
+    check: dryRun,
+    ready: (form) => Object.keys(form.changed()).length > 0,
+    says(form) {
+      if (!this.ready(form)) return "No changes yet.";
+      const [dropped, hashed] = Object.keys(LISTS).map((list) => pathsOf(form, list).length);
+      const effects = [
+        dropped && `drops ${plural(dropped, "field")}`,
+        hashed && `hashes ${plural(hashed, "field")}`,
+      ];
+      const reach = use.warehouse
+        ? "It applies from the next sync on. Rows that are already loaded stay as they are."
+        : "It also applies to waiting events, but not to your other destinations.";
+      return `This ${effects.filter(Boolean).join(" and ") || "stops hiding your fields"}. ${reach}`;
+    },
+    did: () => "Saved.",
+  };
+}
