@@ -154,7 +154,7 @@ def _may_lose(requests: list[Request], tenant: Tenant) -> int:
 def steps(world: DispatcherWorld) -> None:
     """A failed request is at most one step of a backoff, however many keys it had. After a timeout,
     a tenant's probes may be withheld to keep slots free for others, and each of those is a step,
-    too. So is a mapping that fails."""
+    too. So is a mapping that fails, and a tracking plan that cannot be read."""
     unmapped = world.unmapped()
     for subject, step in world.steps.items():
         names = subject.decode().split("\0")
@@ -163,7 +163,7 @@ def steps(world: DispatcherWorld) -> None:
             for one in world.receivers.requests
             if [one.tenant.site.name, one.tenant.name][: len(names)] == names
         ]
-        failed = sum(bool(one.refused) for one in requests)
+        failed = sum(bool(one.refused) for one in requests) + world.unread_plans[subject]
         failed += sum(
             [one.tenant.site.name, one.tenant.name][: len(names)] == names for one in unmapped
         )

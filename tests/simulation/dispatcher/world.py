@@ -27,6 +27,7 @@ from spillway.client import (
     HttpTarget,
     Receipt,
     Tenant,
+    TrackingPlan,
     Unavailable,
 )
 from spillway.client.admin.convert import destination_from_pb
@@ -165,6 +166,7 @@ class DispatcherWorld(World):
             aws.SimulatedAws(self) if scene.kind == "small" and self.seed % AWS_EVERY == 1 else None
         )
         self.steps: dict[bytes, int] = {}  # gate -> its highest step
+        self.unread_plans: Counter[bytes] = Counter()  # gate -> failed reads of its tenant's plan
         # Event -> when it was last leased, if it was the first of that lease.
         self.leased_at: dict[str, float] = {}
         self.versions = versions.Versions(self)
@@ -649,9 +651,18 @@ class _SlowReads(ClientBroker):
     """Takes longer to read a destination, so that leases can overtake the settings that they
     need."""
 
-    def __init__(self, client: Client, name: str, seconds: float) -> None:
+    def __init__(self, client: Client, name: str, world: DispatcherWorld) -> None:
         super().__init__(client, name)
-        self._seconds = seconds
+        self._seconds = world.scene.read_seconds
+        self._unread_plans = world.unread_plans
+
+    async def plan(self, destination: str, tenant: str) -> TrackingPlan | None:
+        """See Broker."""
+        try:
+            return await super().plan(destination, tenant)
+        except Unavailable:
+            self._unread_plans[f"{destination}\0{tenant}".encode()] += 1
+            raise
 
     async def target(self, destination: str, revision_min: int = 0) -> tuple[str, Target | None]:
         """See Broker."""
@@ -686,7 +697,7 @@ class _Dispatching(ConsumingApplication):
             async with self.client() as client:
                 world.counts["dispatchers started"] += 1
                 dispatcher = make(
-                    _SlowReads(client, self.process.name, world.scene.read_seconds),
+                    _SlowReads(client, self.process.name, world),
                     grace_seconds=self.rnd.choice((0.1, 5.0)),
                     requests_max=world.scene.requests_max,
                     outside=outside,
