@@ -32,7 +32,7 @@ type GetUsageRequest struct {
 	// Selects the hour that contains this time, and later ones. It may be up to 70 days ago. By
 	// default, the last 30 days in UTC up to `end_time` are selected, or 24 hours with `hourly`.
 	StartTime *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=start_time,json=startTime,proto3" json:"start_time,omitempty"`
-	// Selects only hours that begin before this time. By default, the present hour is the last.
+	// Selects only hours that begin before this time.
 	EndTime *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=end_time,json=endTime,proto3" json:"end_time,omitempty"`
 	// Returns a period for each hour, instead of one for each day in UTC.
 	Hourly bool `protobuf:"varint,4,opt,name=hourly,proto3" json:"hourly,omitempty"`
