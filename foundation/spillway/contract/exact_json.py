@@ -7,12 +7,20 @@ from typing import Any, Final
 
 import msgspec
 
-_decode: Final = msgspec.json.Decoder(float_hook=msgspec.Raw).decode
 encode: Final = msgspec.json.Encoder().encode
 
 
+def _fraction(text: str) -> object:
+    value = float(text)
+    return value if encode(value) == text.encode() else msgspec.Raw(text)
+
+
+_decode: Final = msgspec.json.Decoder(float_hook=_fraction).decode
+
+
 def decode(payload: bytes) -> Any:
-    """Returns a value in which fractions are msgspec.Raw. Raises ValueError and RecursionError."""
+    """Returns a value. A number that a float would change, such as 1.10, is a msgspec.Raw.
+    Raises ValueError and RecursionError."""
     return _decode(payload.removeprefix(BOM_UTF8))
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Mapping, Sequence
+from hashlib import sha256
 from typing import Any, Final
 from urllib.parse import unquote_plus
 
@@ -20,6 +21,9 @@ UNREADABLE: Final = "the payload is not a JSON object or array, so its fields ca
 PART_LENGTH_MIN: Final = 6
 # Segment's API makes one of these the ordering key.
 _IDENTITIES: Final = (("userId",), ("anonymousId",), (None,))
+_BLOCK_BYTES: Final = 64
+_INNER_PAD: Final = bytes([byte ^ 0x36 for byte in range(256)])
+_OUTER_PAD: Final = bytes([byte ^ 0x5C for byte in range(256)])
 
 
 def tenant_secret(hash_key: str, tenant: str) -> bytes:
@@ -29,8 +33,11 @@ def tenant_secret(hash_key: str, tenant: str) -> bytes:
 
 
 def hashed(secret: bytes, text: str) -> str:
-    """Returns the hash of a text."""
-    return hmac.digest(secret, text.encode(), "sha256").hex()
+    """Returns the HMAC-SHA-256 of a text under a `tenant_secret`."""
+    # This is RFC 2104 written out, because the module hmac takes three times as long.
+    block = secret.ljust(_BLOCK_BYTES, b"\0")
+    inner = sha256(block.translate(_INNER_PAD) + text.encode()).digest()
+    return sha256(block.translate(_OUTER_PAD) + inner).hexdigest()
 
 
 class FieldRules:
@@ -49,12 +56,21 @@ class FieldRules:
     ) -> Hidden | None:
         """Returns None if the payload cannot be read. A key or id that repeats a hidden value is
         hashed, and such a header is left out."""
+        try:
+            event = exact_json.decode(payload)
+        except (ValueError, RecursionError):
+            return None
+        return self.apply_to(secret, event, key, message_id, headers)
+
+    def apply_to(
+        self, secret: bytes, event: Any, key: str, message_id: str, headers: Mapping[str, str]
+    ) -> Hidden | None:
+        """Works as `apply`, on the result of `exact_json.decode`, which it changes."""
+        if type(event) is not dict and type(event) is not list:
+            return None
         values: list[str] = []
         hashes: dict[str, str] = {}
         try:
-            event = exact_json.decode(payload)
-            if type(event) is not dict and type(event) is not list:
-                return None
             for parent, name in _fields(event, self._dropped):
                 _collect(parent.pop(name, None), values)
             self._hash(event, secret, values, hashes)
@@ -70,7 +86,10 @@ class FieldRules:
 
         if key and (self._hides_user or _repeats(key, values)):
             key = hashes.get(key) or hashed(secret, key)
-        kept = {name: text for name, text in headers.items() if not _repeats(text, values)}
+        kept: dict[str, str] = {}
+        for header in headers:
+            if not _repeats(text := headers[header], values):
+                kept[header] = text
         return Hidden(payload, key, message_id, kept)
 
     def _hash(self, event: Any, secret: bytes, values: list[str], hashes: dict[str, str]) -> None:

@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from spillway.contract import exact_json
 from spillway.contract.event_names import name_of
 from spillway.contract.plans.checker import VIOLATIONS_MAX, Checker, check_schemas
 from spillway.contract.plans.plan import parse_plan
@@ -59,6 +60,16 @@ def test_violations_name_field_and_rule(event, violations):
     assert sorted(checked.violations) == violations
     assert checked.action == ("report" if violations else "")
     assert checked.payload is None
+
+
+@pytest.mark.parametrize("number", [b"1.1", b"1.10", b"1e1"])
+@pytest.mark.parametrize(
+    "schema", [{"maximum": 1}, {"not": {"type": "number"}}, {"type": "string"}]
+)
+def test_the_quick_check_accepts_no_wrong_number(schema, number):
+    checker = Checker(accepted(events={"Paid": {"properties": {"a": schema}}}).rule_for("Paid"))
+    assert not checker.accepts(exact_json.decode(b'{"a": %b}' % number))
+    assert checker.accepts({"a": "text"})
 
 
 def test_omitting_removes_only_unplanned_fields():

@@ -6,8 +6,9 @@ Both come before the mapping, so no expression can put a hidden value into a req
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final
+from typing import Any, Final
 
+from spillway.contract import exact_json
 from spillway.contract.event_names import name_in_headers, name_of
 from spillway.contract.field_rules import UNREADABLE
 from spillway.contract.hidden_message import Hidden
@@ -17,13 +18,14 @@ from spillway.contract.plans.results import Checked
 from spillway.contract.trial import TEST_HEADER, TEST_KEY_PREFIX
 from spillway.dispatcher.http.plans import PlanSteps
 from spillway.dispatcher.http.tenant_senders import TenantSender
-from spillway.dispatcher.mapping.cleaning_steps import rule_of
+from spillway.dispatcher.mapping.cleaning_steps import PlanEvaluator, rule_of
 from spillway.dispatcher.mapping.parts import Evaluated, Failed, Step, Variables
 from spillway.dispatcher.mapping.workers import BUSY, BUSY_SECONDS, Subject
 from spillway.dispatcher.ports import Action, Message, Outcome, Run
 
 _STOPPING: Final = {HOLD: Action.HOLD, DEAD_LETTER: Action.REJECT}
 _NO_VARIABLES: Final[Variables] = {}
+USUAL_BYTES_MAX: Final = 4096
 _TOO_LARGE: Final = "hiding the fields of this payload takes too much time or memory"
 
 
@@ -51,6 +53,47 @@ class Cleaner:
         if sender.plan_digest:
             self._plan = self._shared.plans.known(sender.plan_tenant, sender.plan_digest)
         self._lacks_plan = bool(sender.plan_digest) and self._plan is None
+        self.usual: CleanMessage | None = None
+        """What `clean_if_usual` has made; None if the message stays as it is."""
+
+    def clean_if_usual(self, run: Run, message: Message) -> bool:
+        """Cleans a small event without violations, and parses it only once for that. Returns False
+        for any other, which needs `clean`."""
+        payload, runner, sender = message.payload, self._shared.runner, self._sender
+        if self._lacks_plan or len(payload) > USUAL_BYTES_MAX:
+            return False
+        if (began := runner.begin_unmetered(self._subject)) is None:
+            return False
+        try:
+            event = exact_json.decode(payload)
+            is_usual = type(event) is dict and self._is_planned(event, payload)
+            if is_usual and sender.field_rules is not None:
+                secret = sender.hash_secret(run.tenant)
+                parts = sender.field_rules.apply_to(
+                    secret, event, run.key, message.id, message.headers
+                )
+                self.usual = None if parts is None else CleanMessage(message, parts)
+                is_usual = parts is not None
+        except (ValueError, RecursionError):
+            is_usual = False
+        runner.end_unmetered(self._subject, began)
+        return is_usual
+
+    def _is_planned(self, event: dict[str, Any], payload: bytes) -> bool:
+        if (plan := self._plan) is None:
+            return True
+        name = event.get("event")
+        step = plan.by_name.get(name) if type(name) is str else None
+        if step is None:
+            if not (name := name_of(payload)):
+                return False
+            step = plan.by_name.get(name, plan.unplanned)
+        evaluator = self._shared.runner.compiled(step)
+        return (
+            isinstance(evaluator, PlanEvaluator)
+            and evaluator.is_short(payload, _NO_VARIABLES)
+            and evaluator.accepts(event)
+        )
 
     async def clean(self, run: Run, message: Message) -> CleanMessage | Outcome | None:
         """Returns what is sent instead of a message, or why nothing is; None if it stays as it is.

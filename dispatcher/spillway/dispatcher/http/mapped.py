@@ -98,6 +98,8 @@ class TenantMapping:
     def _event(self, run: Run, message: Message) -> Awaitable[Mapped | Outcome]:
         if self._cleaner is None:
             return self._map(run, message, run.key)
+        if self._cleaner.clean_if_usual(run, message):
+            return self._map_cleaned(run, message, self._cleaner.usual)
         return self._clean_and_map(self._cleaner, run, message)
 
     async def _clean_and_map(
@@ -109,12 +111,17 @@ class TenantMapping:
             return self._lacks_secret(error)
         if isinstance(cleaned, Outcome):
             return cleaned
-        self.cleaned, key = cleaned, run.key
-        if cleaned is not None:
-            if cleaned.id != message.id:
-                self.sent_ids[uid_of(run, message)] = cleaned.id
-            message, key = cleaned, cleaned.key
-        return await self._map(run, message, key) if self._sender.has_mapping else UNCHANGED
+        return await self._map_cleaned(run, message, cleaned)
+
+    def _map_cleaned(
+        self, run: Run, message: Message, cleaned: CleanMessage | None
+    ) -> Awaitable[Mapped | Outcome]:
+        self.cleaned = cleaned
+        if cleaned is None:
+            return self._map(run, message, run.key)
+        if cleaned.id != message.id:
+            self.sent_ids[uid_of(run, message)] = cleaned.id
+        return self._map(run, cleaned, cleaned.key)
 
     def _map(self, run: Run, message: Message, key: str) -> Awaitable[Mapped | Outcome]:
         variables: Variables = {}

@@ -4,7 +4,7 @@ the workers, with mappings. Pure."""
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final
 
 from spillway.contract.exact_json import values_max
 from spillway.contract.field_rules import UNREADABLE, FieldRules
@@ -54,6 +54,10 @@ class PlanEvaluator:
             and len(content) <= SHORT_BYTES
             and self._checker.is_within(content, SHORT_STEPS)
         )
+
+    def accepts(self, event: dict[str, Any]) -> bool:
+        """See Checker."""
+        return self._checker is not None and self._checker.accepts(event)
 
     def evaluate(self, content: bytes, variables: Variables) -> Evaluated:
         """See Evaluator. Only a node of a later version accepts a schema that fails here."""

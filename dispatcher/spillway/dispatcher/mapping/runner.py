@@ -15,6 +15,7 @@ from spillway.dispatcher.mapping.mappers import Mappers
 from spillway.dispatcher.mapping.parts import CHECK, HIDE, Evaluated, Evaluator, Step, Variables
 from spillway.dispatcher.mapping.workers import Subject, Workers
 from spillway.dispatcher.ports import Clocks
+from spillway.primitives.bounded_map import BoundedMap
 from spillway.primitives.token_bucket import TokenBucket
 
 OWN_SECONDS: Final = 0.0003  # of CPU time for each evaluation, which is about what a request takes
@@ -30,6 +31,10 @@ COMPILING_SECONDS: Final = 1.0
 CHARACTERS_MAX, OPERATORS_MAX = 6000, 150
 # The total size of the steps that stay compiled; a character takes up to 150 bytes then.
 COMPILED_CHARACTERS_MAX: Final = 2 << 20
+# After one unmetered evaluation has taken long, so many of its tenant's are metered. Even the worst
+# one then adds less than OWN_SECONDS to each.
+METERED_EVALUATIONS: Final = 100
+METERED_SUBJECTS_MAX: Final = 4096
 
 
 class Runner:
@@ -44,6 +49,24 @@ class Runner:
         self._compiling = TokenBucket(LOOP_PART, COMPILING_SECONDS, self._now())
         # On the budget, since it was last full -> what it must have left for them.
         self._drawing: dict[Subject, float] = {}
+        self._metered: BoundedMap[Subject, int] = BoundedMap(METERED_SUBJECTS_MAX)  # how many more
+
+    def compiled(self, step: Step) -> Evaluator | None:
+        """Returns a step if `evaluate` has compiled it."""
+        return self._mappers.get(step)
+
+    def begin_unmetered(self, subject: Subject) -> float | None:
+        """Lets the caller do a short evaluation itself, because reading the CPU time would add a
+        fifth to it. Returns the time for `end_unmetered`, or None if it must use `evaluate`."""
+        if self._metered and (left := self._metered.pop(subject, 0)):
+            self._metered[subject] = left - 1
+            return None
+        return self._now()
+
+    def end_unmetered(self, subject: Subject, began: float) -> None:
+        """Notes how long such an evaluation has taken."""
+        if self._now() - began > OWN_SECONDS:
+            self._metered[subject] = METERED_EVALUATIONS
 
     async def evaluate(
         self, subject: Subject, step: Step, content: bytes, variables: Variables

@@ -93,6 +93,15 @@ class Checker:
             or self.cost.steps(size, exact_json.values_max(payload)) <= steps
         )
 
+    def accepts(self, event: dict[str, Any]) -> bool:
+        """Returns True only if `check` would find nothing in the result of `exact_json.decode`."""
+        if self._rule.on_unplanned != ALLOW or faults_of(event):
+            return False
+        try:
+            return not self._rule.schema or bool(self.compile().is_valid(event))
+        except ValueError:  # for instance, it has met a number that was kept as text
+            return False
+
     def check(self, payload: bytes) -> Checked:
         """Returns an event's violations, and what follows from them."""
         rule = self._rule

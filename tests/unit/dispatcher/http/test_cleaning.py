@@ -7,6 +7,8 @@ from spillway.client import Batch, HttpMapping, TrackingPlan, Unavailable
 from spillway.contract.field_rules import hashed, tenant_secret
 from spillway.contract.trial import TEST_HEADER, TEST_KEY_PREFIX
 from spillway.dispatcher.http.plans import Plans
+from spillway.dispatcher.mapping.runner import METERED_EVALUATIONS, Runner
+from spillway.dispatcher.ports import Clocks
 
 from tests.unit.dispatcher.http import test_mapped
 
@@ -72,6 +74,14 @@ async def test_a_mapping_sees_neither_omitted_nor_hidden_fields(api, form, size)
     )
     api.shared.runner.workers.close()
     assert received(api) == [{"all": paid(1)}]
+
+
+def test_a_slow_check_makes_the_next_ones_of_its_tenant_metered():
+    runner = Runner(Clocks(lambda: 1.0))
+    runner.end_unmetered(("d", "slow"), 0.0)
+    assert runner.begin_unmetered(("d", "quiet")) == 1.0
+    starts = [runner.begin_unmetered(("d", "slow")) for _ in range(METERED_EVALUATIONS + 1)]
+    assert starts == [None] * METERED_EVALUATIONS + [1.0]
 
 
 async def test_a_plan_is_fetched_again_only_for_another_digest(api):
