@@ -219,7 +219,7 @@ async def _settings(options: argparse.Namespace) -> tuple[Destination, Tenant]:
         and destination.http is not None
         and destination.http.mapping is not None
     ):
-        from spillway.contract.mapping.checks import fault_of
+        from spillway.contract.http.mapping_faults import fault_of
 
         if fault := fault_of(destination.http.mapping, destination.http.batch):
             key = f"http.mapping.{fault[0]}"

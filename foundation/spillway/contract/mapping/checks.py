@@ -9,8 +9,6 @@ from typing import Any
 
 from cel_expr_python import cel
 from google.protobuf.message import DecodeError
-from spillway.contract.http.customers import alike
-from spillway.contract.http.headers import DEFAULT_HEADERS, HEADER_NAME, is_reserved
 from spillway.contract.mapping.fields import (
     FOR_EACH_EVENT,
     FOR_EACH_REQUEST,
@@ -73,25 +71,14 @@ def fault_of(mapping: Any, batch: Any) -> tuple[str, str] | None:
             gives = _GIVES.get(mapping.format if field == "body" else field, ())
             if fault := fault_in(text, variables_of(field, batch is not None), gives):
                 return field, fault
-            if field == "headers" and (fault := _fault_of_header_names(text)):
-                return field, fault
     return None
 
 
-def _fault_of_header_names(text: str) -> str:
-    """Returns why a valid expression names a header that no mapping can set, or ""."""
+def keys_always_set(text: str) -> list[str]:
+    """Returns the literal keys of a valid expression's map, except those whose value has a null."""
     tree = tree_of(_engine(()).compile(text, disable_check=True).serialize())
-    for name, value in literal_entries(tree.expr).items():
-        if any(map(is_null, walk(value))):
-            continue
-        if not HEADER_NAME.fullmatch(name):
-            return f"{name[:64]!r} is not the name of a header; use letters, digits and hyphens"
-        if is_reserved(alike(name)) and name.lower() not in DEFAULT_HEADERS:
-            remedy = "use another name"
-            if alike(name).startswith("spillway-"):
-                remedy += ", or leave it out with null or http.omit_message_headers"
-            return f"{name[:64]} is set by the dispatcher; {remedy}"
-    return ""
+    entries = literal_entries(tree.expr)
+    return [key for key, value in entries.items() if not any(map(is_null, walk(value)))]
 
 
 @lru_cache(256)  # many tenants have the same

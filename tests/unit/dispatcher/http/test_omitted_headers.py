@@ -8,8 +8,8 @@ import pytest
 from spillway.client import Batch, Destination, Endpoint, HttpMapping, HttpTarget, Tenant
 from spillway.contract.field_rules import hashed, tenant_secret
 from spillway.contract.http.headers import STANDARD_HEADERS
+from spillway.contract.http.mapping_faults import fault_of
 from spillway.contract.http.rotation import new_signing_secret
-from spillway.contract.mapping.checks import fault_of
 from spillway.dispatcher.ports import Target
 from spillway.dispatcher.preview.previews import preview
 from spillway.dispatcher.preview.rehearsal import Event, Lease, Reply, rehearse

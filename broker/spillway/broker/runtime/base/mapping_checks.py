@@ -90,6 +90,6 @@ class MappingChecks:
 
 def _fault_of(http: HttpTarget) -> tuple[str, str] | None:
     # This import loads the engine, so it waits until a mapping has to be checked.
-    from spillway.contract.mapping.checks import fault_of
+    from spillway.contract.http.mapping_faults import fault_of
 
     return fault_of(http.mapping, http.batch if http.HasField("batch") else None)

@@ -1,0 +1,27 @@
+"""Checks a target's mapping, including the names of its headers. Pure. It loads the CEL engine."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from spillway.contract.http.customers import alike
+from spillway.contract.http.headers import DEFAULT_HEADERS, HEADER_NAME, is_reserved
+from spillway.contract.mapping import checks
+
+
+def fault_of(mapping: Any, batch: Any) -> tuple[str, str] | None:
+    """Works as `checks.fault_of`, and also refuses a header that no mapping can set."""
+    if (fault := checks.fault_of(mapping, batch)) or not mapping.headers:
+        return fault
+    for name in checks.keys_always_set(mapping.headers):
+        if not HEADER_NAME.fullmatch(name):
+            return (
+                "headers",
+                f"{name[:64]!r} is not the name of a header; use letters, digits and hyphens",
+            )
+        if is_reserved(alike(name)) and name.lower() not in DEFAULT_HEADERS:
+            remedy = "use another name"
+            if alike(name).startswith("spillway-"):
+                remedy += ", or leave it out with null or http.omit_message_headers"
+            return "headers", f"{name[:64]} is set by the dispatcher; {remedy}"
+    return None
