@@ -190,6 +190,8 @@ def test_an_account_is_connected_and_removed_in_an_app_with_an_opener_policy(ser
         page.goto(app.url)
         frame = page.frame_locator("iframe")
         dialog = frame.get_by_role("dialog")
+        frame.get_by_role("link", name="Add destination").click()
+        expect(frame.locator("h1")).to_have_text("Add destination")
         frame.get_by_role("link", name="shop", exact=True).click()
         expect(frame.locator("h1")).to_have_text("shop")
         button(frame, "Connect").click()

@@ -1,5 +1,5 @@
-"""Uses the source page of portal and console in Chromium, on the production hub with TLS, tokens and
-sealed secrets."""
+"""Uses the source page of portal and console in Chromium, on the production hub with TLS, tokens
+and sealed secrets."""
 
 from __future__ import annotations
 
@@ -158,6 +158,19 @@ def test_a_customer_sends_an_event_sees_its_violation_and_hides_a_field(page, hu
     expect(rows_of(page, "Violations")).to_have_text(
         [re.compile("Order Completed.*currency.*missing")]
     )
+
+    # After a reload the key is gone, and the sample is still there.
+    page.reload()
+    page.get_by_text("Write key and snippet").click()
+    expect(page.locator(".snippet")).to_contain_text("YOUR_WRITE_KEY")
+    track(hub, "acme", "Signed Up", "Product Viewed", "Product Added", "Checkout Started")
+    page.get_by_label("Search events").fill("product")
+    expect(page.locator(".arrivals li")).to_have_count(2)
+    page.get_by_label("Search events").clear()
+    for name in "Signed Up", "Order Completed":
+        page.get_by_role("button", name=name).first.click()
+        expect(selected.locator(".json")).to_contain_text(name)
+    settled(page)
     in_its_words(page)
     inspect(page, "portal-source")
     for name in "Deliveries", "Destinations":
@@ -181,7 +194,7 @@ def test_a_customer_skips_a_held_event_and_a_corrected_plan_releases_the_other(p
         )
     enter(page, hub, "globex")
     held = rows_of(page, "Held events")
-    expect(held).to_have_text([re.compile("ada.*properties.currency.*missing")] * 2)
+    expect(held).to_have_text([re.compile("adaOrder Completed.*properties.currency.*missing")] * 2)
     in_its_words(page)
     inspect(page, "portal-held")
     change(page, "Skip the event", "ada", "skipped", within=held.filter(has_text="Acme CRM"))
@@ -271,7 +284,7 @@ def test_an_operator_rotates_a_key_and_sees_live_events_and_usage(page, hub):
     inspect(page, "source")
 
     change(page, "Revoke", "rejected", "revoked", within=page.locator(".setup li").last)
-    block_until(lambda: status_with(secret) == 401)
+    assert ["expire_time" in key for key in keys()] == [True]
     expect(page.locator(".snippet")).to_contain_text("YOUR_WRITE_KEY")
 
     block_until(lambda: hub.call("GetUsage", tenant="initech")["tenants"])

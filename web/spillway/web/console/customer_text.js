@@ -173,6 +173,11 @@ export const attemptResponse = ({ status, answer }) =>
   status ? (translate(RESPONSE_NOTES, answer) ?? visible(answer)) : answer && reasonOf(answer);
 
 const ERRORS = [
+  [
+    /may have (\d+) write keys/i,
+    ([, most]) => `You can have up to ${most} write keys. Revoke one first.`,
+  ],
+  [/no valid write key/, "This write key has already expired or been revoked."],
   [/.* is not a path; .*/, ([all]) => fullStop(all)],
   [
     /changed concurrently/,

@@ -29,16 +29,18 @@ function adding(customer, { name: destination, title, sources, warehouse }, adde
 
 function Card({ customer, tool, uses }) {
   const added = uses.filter((use) => use.destination === tool.name && isAdded(use));
+  const page = href("show", { destination: tool.name, tenant: customer });
   const change = adding(customer, tool, added);
   return html`
     <li class="card">
       <div class="tool">
         <${Icon} ...${tool} />
-        <h2><a href=${href("show", { destination: tool.name, tenant: customer })}>${name(tool.title)}</a></h2>
+        <h2><a href=${page}>${name(tool.title)}</a></h2>
       </div>
       ${tool.description && html`<p class="muted">${visible(tool.description)}</p>`}
       <div class="row">
         ${changeButton(change && { ...change, leadsTo: "#/" })}${added.length > 0 && badge("good", "added")}
+        ${!change && !added.length && html`<a href=${page}>View settings</a>`}
       </div>
     </li>`;
 }

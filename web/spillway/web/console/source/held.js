@@ -1,21 +1,45 @@
 // Lists the events that a tenant's tracking plan holds, and says how they are released.
 import { viewer } from "../access.js";
-import { filling, useCall } from "../api.js";
+import { call, filling, useCall } from "../api.js";
 import { skipEvent } from "../changes/deliveries.js";
 import { changeButton } from "../changes/dialog.js";
-import { Section, loaded, table } from "../parts.js";
+import { Section, href, loaded, table } from "../parts.js";
 import { html } from "../ui.js";
 import { violationsIn } from "../violation_words.js";
 import { age, name, number } from "../words.js";
 
 const POLL_MS = 5000;
 const QUEUES_MAX = 50; // that are read of each destination
+const RECORDS_MAX = 200; // of its log
+
+/** Only the delivery log knows the id and the name of a queue's first event. */
+async function withEvents({ destination, tenant }, queues, options) {
+  if (!queues.length) return [];
+  const request = {
+    tenant,
+    destinations: [destination],
+    outcomes: ["DELIVERY_OUTCOME_HELD"],
+    page_size: RECORDS_MAX,
+  };
+  const { deliveries } = await call("ListDeliveries", request, options);
+  return queues.map((queue) => ({
+    ...queue,
+    event: deliveries.find((one) => one.key === queue.key && one.sequence === queue.sequence),
+  }));
+}
+
+const linkToEvent = ({ message_id: id, event_name: title, tenant, key }) =>
+  html`<a href=${href("event", { id, tenant, key })}>${name(title || id)}</a>`;
 
 async function heldIn(method, subjects, options) {
   const found = { queues: [], more: false };
   for (const subject of subjects) {
     const page = await filling("queues")(method, { ...subject, page_size: QUEUES_MAX }, options);
-    const held = page.queues.filter((one) => one.held);
+    const held = await withEvents(
+      subject,
+      page.queues.filter((one) => one.held),
+      options,
+    );
     found.queues.push(...held.map((one) => ({ ...one, subject, at: page.at })));
     found.more ||= Boolean(page.next_page_token);
   }
@@ -47,6 +71,7 @@ export function Held({ uses, view }) {
     </p>
     ${table(queues, (one) => JSON.stringify([one.subject, one.key, one.sequence]), "", {
       User: (one) => html`<strong>${name(one.key)}</strong>`,
+      Event: (one) => one.event && linkToEvent(one.event),
       Destination: (one) => view.linkTo(one.subject),
       Problem: (one) => violationsIn(one.last_failure?.reason ?? ""),
       "Held for#": (one) => age(one.since_time, one.at),

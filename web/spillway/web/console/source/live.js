@@ -64,7 +64,7 @@ export function LiveEvents({ tenant, warehouses, view }) {
     ${
       events.length > 0
         ? html`<${Browser} tenant=${tenant} events=${events} warehouses=${warehouses} view=${view} />`
-        : html`<${Empty} title=${paused ? "The list is paused" : "Waiting for events"}>Events appear here if they arrive while this page is listening.<//>`
+        : html`<${Empty} title=${paused ? "The list is paused" : "Waiting for events"}>New events appear here as they arrive. Keep this page visible while you send one.<//>`
     }`;
   const state = paused
     ? badge("", "paused")

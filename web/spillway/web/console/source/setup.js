@@ -62,7 +62,7 @@ function Snippet({ offered: { snippets, base_url: base, browser_origins: origins
       <button onClick=${copy} aria-live="polite">${copied === code ? "Copied" : "Copy snippet"}</button>
     </div>
     ${snippet.install && html`<p class="small">First run <code class="command">${snippet.install}</code></p>`}
-    <pre class="snippet" ref=${box}>${code}</pre>
+    <pre class="snippet" tabindex="0" ref=${box}>${code}</pre>
     <p class="muted small">
       ${secret ? "The snippet contains your new write key until you leave this page." : `Replace ${NO_KEY} with your write key.`}
       ${snippet.id === "browser" && origins !== "all" && ` ${allow}`}
