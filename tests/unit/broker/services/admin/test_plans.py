@@ -12,6 +12,8 @@ from spillway.broker.core.entry import VERSION_OF_DROPS, Enqueue, HeadsEntry
 from spillway.broker.runtime.base.meta_group import DIRECTORY_ROWS
 from spillway.broker.runtime.replica.entry_source import Proposal
 from spillway.broker.runtime.replica.plans import PlanChanges
+from spillway.broker.services.auth.customer_limits import is_paced
+from spillway.broker.services.auth.rules import rule_of
 from spillway.broker.services.rpc.principal import Principal, enter
 from spillway.contract.http.guard import TRACKING_PLANS, says
 from spillway.contract.limits import PAYLOAD_BYTES_CEILING
@@ -245,3 +247,11 @@ async def test_who_may_read_a_plan(leader, scope, destination, allowed):
     else:
         with pytest.raises(Refused, match="PERMISSION_DENIED"):
             await get(leader, destination=destination)
+
+
+def test_a_customer_that_also_produces_reads_its_plan_at_a_limited_rate():
+    get_plan = rule_of("/spillway.v1.AdminService/GetPlan")
+    customer = Permissions([Scope(READ, "d", "t"), Scope(PRODUCE, "d", "t")])
+    assert is_paced(customer, get_plan)
+    assert not is_paced(customer, rule_of("/spillway.v1.AdminService/GetCaller"))
+    assert not is_paced(Permissions([Scope(LEASE, "d")]), get_plan)
