@@ -22,6 +22,7 @@ from spillway.broker.runtime.jobs.erasure.feed import Feed
 from spillway.broker.runtime.jobs.erasure.linked_keys import share_of
 from spillway.broker.runtime.jobs.erasure.steps import ORDERS_AT_ONCE, LedShard, Steps
 from spillway.broker.runtime.peers.all_leaders import insist
+from spillway.broker.services.admin.write_keys import valid_keys_of
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.rpc.fields import check_name
 from spillway.broker.services.rpc.local_shards import LocalShards
@@ -78,8 +79,7 @@ class ErasureHandlers:
                 )
             )
             # Its write keys follow, now that no link can make another.
-            for key in self._meta.directory.write_keys_of(request.tenant):
-                await self._revoke(key.token_id)
+            await self._revoke_write_keys(request.tenant)
         number = self._home_number(tenant)
         return await self._shards.ask(
             await self._shards.find(number), [number], self.EraseHere, request
@@ -184,6 +184,13 @@ class ErasureHandlers:
             check_name(f"keys[{i}]", key)
         self._meta.require(features.ERASURE)
         return [key.encode() for key in request.keys] or [erasure.WHOLE]
+
+    async def _revoke_write_keys(self, tenant: str) -> None:
+        """Also removes the expired keys, which the leader does not list: they name the tenant."""
+        valid = await valid_keys_of(self._meta_leader, tenant, self._context.now_ms())
+        known_here = {key.token_id for key in self._meta.directory.write_keys_of(tenant)}
+        for token_id in sorted(known_here | {key.token_id for key in valid}):
+            await self._revoke(token_id)
 
     async def _revoke(self, token_id: str) -> None:
         """Revokes a portal link or a write key, unless it has ended meanwhile."""

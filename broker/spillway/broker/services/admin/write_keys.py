@@ -11,8 +11,9 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Any
 
+from spillway.broker.core import features
 from spillway.broker.core.access import ADMIN, ANY, EVENTS, MANAGE, PRODUCE, READ, Scope, WriteKey
-from spillway.broker.errors import NotFound, PermissionDenied, RequestError
+from spillway.broker.errors import NotFound, PermissionDenied, RequestError, Unauthenticated
 from spillway.broker.services.admin.portal_links import DESTINATIONS_MAX, MAY_ISSUE_KEYS
 from spillway.broker.services.auth.access import denied, restricted
 from spillway.broker.services.auth.audit import note
@@ -56,13 +57,7 @@ class WriteKeyHandlers:
         )
 
     async def _keys_of(self, tenant: str) -> list[pb.WriteKey]:
-        """Asks the meta group's leader, as this process may not have heard of a change yet."""
-        request = pb.ListWriteKeysRequest(tenant=tenant)
-        response = await self._meta_leader.forward(request, pb.ListWriteKeysResponse)
-        if response is not None:
-            return list(response.keys)
-        keys = self._meta.directory.write_keys_of(tenant)
-        return [_key_proto(key) for key in keys if not key.has_expired(self._now_ms())]
+        return await valid_keys_of(self._meta_leader, tenant, self._now_ms())
 
     async def CreateWriteKey(
         self, request: pb.CreateWriteKeyRequest, context: Any
@@ -70,7 +65,13 @@ class WriteKeyHandlers:
         """See admin_service.proto."""
         _check_may_issue(request.source, request.tenant)
         grace_ms = _checked_grace_ms(request)
+        self._meta.require(features.WRITE_KEYS)
         await self._meta_leader.destination_or_route("source", request.source)
+        # A customer's call may have waited half a minute for its rate limit. If its link was
+        # revoked or its tenant erased meanwhile, it must not get a key that never expires.
+        link = current().link
+        if link is not None and link.token_id not in self._meta.directory.links.by_id:
+            raise Unauthenticated("the token was revoked")
         response = await self._meta_leader.forward(request, pb.CreateWriteKeyResponse)
         if response is None:
             token_id, secret, digest = make_token()
@@ -105,6 +106,19 @@ class WriteKeyHandlers:
             )
             self._meta_leader.report_applied(context)
         return pb.RevokeWriteKeyResponse()
+
+
+async def valid_keys_of(meta_leader: MetaLeader, tenant: str, now_ms: int) -> list[pb.WriteKey]:
+    """Asks the meta group's leader, as this process may not have heard of a change yet."""
+    # There are no write keys below this level, and an older leader does not know the call.
+    if not meta_leader.meta.feature(features.WRITE_KEYS):
+        return []
+    request = pb.ListWriteKeysRequest(tenant=tenant)
+    response = await meta_leader.forward(request, pb.ListWriteKeysResponse)
+    if response is not None:
+        return list(response.keys)
+    keys = meta_leader.meta.directory.write_keys_of(tenant)
+    return [_key_proto(key) for key in keys if not key.has_expired(now_ms)]
 
 
 def _check_tenant(tenant: str, action: int) -> None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
+from types import SimpleNamespace
 
 import pytest
 from spillway.broker.core import features
@@ -24,7 +26,7 @@ from spillway.v1.erasure_pb2 import EraseRequest
 
 from tests.unit.broker.node_world import Context, Refused
 from tests.unit.broker.services.admin.test_portal_links import holder, make, route
-from tests.unit.broker.several_nodes import finish
+from tests.unit.broker.several_nodes import Asked, finish, service
 
 BACKEND = [Scope(MANAGE), Scope(RESEND), Scope(PRODUCE, "events")]
 
@@ -148,3 +150,41 @@ async def test_a_tenant_has_few_keys_and_its_erasure_ends_them(world):
     request = EraseRequest(tenant="acme", whole_tenant=True)
     await finish(world, admin_service(world.node).Erase(request, Context()))
     assert list(world.node.meta.directory.tokens) == [foreign.key.token_id]
+
+
+async def test_an_erasure_ends_a_key_that_only_the_meta_leader_knows_yet(world):
+    revoked = []
+
+    async def list_keys(request):
+        return source_pb2.ListWriteKeysResponse(keys=[{"token_id": f"new of {request.tenant}"}])
+
+    async def revoke(request):
+        revoked.append(request.token_id)
+        return token_pb2.RevokeTokenResponse()
+
+    peer = SimpleNamespace(
+        ListWriteKeys=lambda request, timeout: Asked(list_keys(request)),
+        RevokeToken=lambda request, timeout: Asked(revoke(request)),
+    )
+    follower = service(world, defaultdict(lambda: "n1"), {"n2": peer}, meta_leader="n2")
+    await finish(world, follower.Erase(EraseRequest(tenant="acme", whole_tenant=True), Context()))
+    assert revoked == ["new of acme"]
+
+
+async def test_a_call_that_has_waited_makes_no_key_after_the_erasure(world):
+    authenticated = await holder(world, await make(world, write_keys=True))
+    request = EraseRequest(tenant="acme", whole_tenant=True)
+    await finish(world, admin_service(world.node).Erase(request, Context()))
+    with pytest.raises(Refused, match="revoked"):
+        await create(world, authenticated)
+    assert not world.node.meta.directory.tokens
+
+
+async def test_an_older_meta_leader_is_not_asked_about_write_keys(world):
+    world.node.meta.directory.level = features.WRITE_KEYS - 1
+    follower = service(world, {}, {"n2": SimpleNamespace()}, meta_leader="n2")
+    listed = await follower.ListWriteKeys(source_pb2.ListWriteKeysRequest(tenant="acme"), Context())
+    assert not listed.keys
+    request = source_pb2.CreateWriteKeyRequest(tenant="acme", source="events")
+    with pytest.raises(Refused, match="feature level"):
+        await follower.CreateWriteKey(request, Context())
