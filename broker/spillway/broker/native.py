@@ -23,7 +23,7 @@ _PACKAGES = {
     "broker.runtime.replica": (
         "arrivals bundle maintenance copy_planner holding id_index inbox labelling leases "
         "outbox_copier settlements shard side_rows barriers entry_source erasures gate_openings "
-        "grants leader process_parts records scheduler_feed usage_notes"
+        "grants leader plans process_parts records scheduler_feed usage_notes"
     ),
     "broker.services.traffic": "acks by_shard fast_parse pricing record_checks route_copies rules",
     "cluster.raft": "group guard journal outgoing progress wire",
