@@ -141,6 +141,7 @@ class Queue:
         "gap_since",
         "granting",
         "head_ms",
+        "held_ms",
         "key",
         "lease_acked",
         "lease_row",
@@ -174,6 +175,9 @@ class Queue:
         # Set from a settlement with HOLD until the head leaves or really fails. So it stays while
         # the head is offered again.
         self.quarantine: Quarantine | None = None
+        # When a quarantined head was last leased or removed; 0 if none was. A policy's maximum age
+        # counts from then, also for the messages that have waited behind that head.
+        self.held_ms = 0
         # Messages that were dead-lettered or discarded before the head. Consumers are notified of
         # them until a message behind the whole gap is acknowledged.
         self.gap: Gap | None = None

@@ -53,10 +53,11 @@ QUARANTINED_VERSION = 2
 
 
 class QuarantinedRow(QueueRow):
-    """The row of a quarantined queue. All others keep the shape that older nodes read."""
+    """The row of a queue that is or was quarantined. Others keep the shape of older nodes."""
 
     version: Annotated[int, msgspec.Meta(ge=QUARANTINED_VERSION, le=QUARANTINED_VERSION)]
     quarantine: Quarantine | None = None
+    held_ms: Time = 0
 
 
 class StatsRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):

@@ -266,10 +266,10 @@ def decode_queue_row(value: bytes) -> QueueRow:
         raise _decoding_error(QueueRow, value, e) from e
 
 
-def with_quarantine(row: QueueRow, quarantine: Quarantine) -> QuarantinedRow:
-    """Returns the row of a quarantined queue."""
+def with_quarantine(row: QueueRow, quarantine: Quarantine | None, held_ms: int) -> QuarantinedRow:
+    """Returns the row of a queue that is or was quarantined."""
     fields = msgspec.structs.asdict(row)
-    fields.update(version=QUARANTINED_VERSION, quarantine=quarantine)
+    fields.update(version=QUARANTINED_VERSION, quarantine=quarantine, held_ms=held_ms)
     return QuarantinedRow(**fields)
 
 

@@ -86,7 +86,7 @@ class Heads:
             if queue is None:
                 row = rows.decode_queue_row(value)
                 check_queue(name)
-                if isinstance(row, rows.QuarantinedRow):
+                if isinstance(row, rows.QuarantinedRow) and row.quarantine is not None:
                     failed(name, row.quarantine)
                 elif row.attempts:
                     failed(name, None)

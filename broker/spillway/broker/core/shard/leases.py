@@ -145,6 +145,8 @@ class Leases:
                 granted.append(None)
                 continue
 
+            if queue.quarantine is not None:
+                queue.held_ms = effects.now_ms
             queue.token = token
             queue.lease_size = messages
             queue.lease_acked = 0

@@ -68,6 +68,8 @@ class Maintenance:
         self._queues.ensure(queue, count)
         if queue.front[count - 1].sequence != trim.last:
             return False
+        if queue.quarantine is not None:
+            queue.held_ms = effects.now_ms
 
         # DONE is for outbox records whose copies have all arrived.
         if trim.fate == DONE:
@@ -126,6 +128,8 @@ class Maintenance:
         self._queues.ensure(queue, 1)
         if queue.front[0].sequence != head.sequence:
             return False
+        if queue.quarantine is not None:
+            queue.held_ms = effects.now_ms
 
         if head.fate == DEAD:
             self._dead_letters.drop(queue, 1, DEAD, queue.attempts, head.reason, effects)

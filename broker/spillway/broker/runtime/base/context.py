@@ -74,8 +74,8 @@ class Context:
     a customer of their tenant's name is erased."""
     login_codes: LoginCodes = field(default_factory=LoginCodes)
     is_warehouse: Callable[[str], bool] = lambda destination: False
-    hides_fields: Callable[[str, bytes], bool] = lambda destination, endpoint: False
     """Returns whether a destination is a warehouse; see `warehouses`."""
+    hides_fields: Callable[[str, bytes], bool] = lambda destination, endpoint: False
 
     def now_ms(self) -> int:
         """Returns milliseconds since 1970: the time that goes into log entries."""

@@ -117,7 +117,8 @@ class LeaseTracker(EntrySource):
         policy = self._context.policy(destination_of(queue.key))
         # The head may be cold, as after a restart, and `front` is empty then.
         self._state.ensure(queue, 1)
-        dead = dead_reason(policy, queue.attempts + 1, now - queue.front[0].enqueue_ms)
+        age_ms = now - max(queue.front[0].enqueue_ms, queue.held_ms)
+        dead = dead_reason(policy, queue.attempts + 1, age_ms)
         if dead is None or queue.quarantine is not None:
             return e.Expire(token, e.KEEP, 0, "")
         return e.Expire(token, e.GONE if policy.discard else e.DEAD, 0, dead)

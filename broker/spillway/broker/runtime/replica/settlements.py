@@ -347,9 +347,8 @@ class PendingSettlements(EntrySource):
             policy = context.policy(destination_of(queue.key))
             at_head = position == queue.lease_acked
             attempts = queue.attempts + 1 if at_head else 1
-            why_dead = dead_reason(
-                policy, attempts, now - queue.front[position - queue.lease_acked].enqueue_ms
-            )
+            age_ms = now - max(queue.front[position - queue.lease_acked].enqueue_ms, queue.held_ms)
+            why_dead = dead_reason(policy, attempts, age_ms)
             # The dispatcher marks a failure that would park the tenant, but delays only this key.
             # Parking makes no dead letters, so this must not either.
             for_key = is_for_key(reason)

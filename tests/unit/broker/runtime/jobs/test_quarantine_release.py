@@ -13,6 +13,7 @@ from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.deliveries_pb2 import DELIVERY_OUTCOME_HELD, ListDeliveriesRequest
 from spillway.v1.plans_pb2 import SetPlanRequest
 from spillway.v1.queue_service_pb2 import (
+    OUTCOME_ACK,
     OUTCOME_DOWN,
     OUTCOME_HOLD,
     OUTCOME_RETRY,
@@ -174,3 +175,26 @@ async def test_a_hold_is_refused_while_older_nodes_could_not_apply_it(world):
     await world.put("d", b"1")
     call = world.settle((await scene.take())[0], OUTCOME_HOLD)
     assert list(call.results) == [SETTLEMENT_RESULT_REFUSED] and not await scene.stuck()
+
+
+@pytest.mark.parametrize("ending", ["offered again", "delivered", "dead-lettered"])
+async def test_the_maximum_age_counts_from_the_end_of_a_hold(scene, world, ending):
+    await scene.setup(SHARED, nack_policy=pb.NACK_POLICY_BLOCK_UNTIL, age_max={"seconds": 600})
+    await scene.hold()
+    world.tick(QUARANTINE_MS - 1)
+    if ending == "dead-lettered":
+        (queue,) = await scene.stuck()
+        await scene.ask("DeadLetterStuckQueues", **ADA, sequence=queue.sequence)
+    else:
+        world.tick(QUARANTINE_MS + 1)
+    dead_before = len(await scene.dead())
+    (run,) = await scene.take()
+    if ending == "delivered":
+        world.settle(run, OUTCOME_ACK, 0)
+    world.settle(run, OUTCOME_RETRY, int(ending == "delivered"))
+    scene.restart()
+    for wait_ms, dead in (300_000, 0), (300_000, 1):
+        assert len(await scene.dead()) == dead_before
+        world.tick(wait_ms)
+        world.settle((await scene.take())[0], OUTCOME_RETRY, 0)
+        assert len(await scene.dead()) == dead_before + dead
