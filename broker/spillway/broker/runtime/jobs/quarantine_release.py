@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from zlib import crc32
 
 from spillway.broker.core.entry import KEEP, HeadAction
 from spillway.broker.core.queue_names import Subject, destination_of, prefix_of
@@ -17,6 +16,7 @@ from spillway.broker.core.tenant_settings import SettingsSource
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.replica.leader import Leader
+from spillway.broker.runtime.replica.settlements import endpoint_checksum
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.broker.runtime.replica.stuck_queues import candidate_pages
 from spillway.primitives.chunks import chunks
@@ -68,7 +68,7 @@ class QuarantineRelease:
         """Returns the checksum of what a lease would carry now; None while that is fetched."""
         tenancy = self._settings.tenancy(destination_of(subject))
         settings = self._settings.for_leases(subject, tenancy)
-        return None if settings is None else crc32(settings.endpoint)
+        return None if settings is None else endpoint_checksum(settings.endpoint)
 
     async def _release(self, subject: Subject, current: int) -> None:
         async with self._slots:

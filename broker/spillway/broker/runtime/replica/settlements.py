@@ -68,6 +68,12 @@ SettlementCaller = tuple[Call, int]
 """Who settles: a call, and which of its settlements this is."""
 
 
+def endpoint_checksum(endpoint: bytes) -> int:
+    """Returns what a quarantine stores of its lease's endpoint. An empty one must not give 0, which
+    is stored if an earlier leader granted the lease."""
+    return crc32(endpoint, 1)
+
+
 class PendingSettlements(EntrySource):
     """Collects the settlements of one shard until an entry takes them."""
 
@@ -150,7 +156,7 @@ class PendingSettlements(EntrySource):
                 settle.outcome == e.HOLD
                 and (pick := self._leases.picks.get(settle.token)) is not None
             ):
-                proposal.notes().quarantines.append((pick.queue, crc32(pick.endpoint)))
+                proposal.notes().quarantines.append((pick.queue, endpoint_checksum(pick.endpoint)))
                 size += len(pick.queue)
             taken += 1
         proposal.entry.settles = self.settles[:taken]
