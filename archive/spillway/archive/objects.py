@@ -37,6 +37,8 @@ FORMAT = 1
 LABEL = "archive.json"
 # Before compression. A tenant's replay reads whole blocks; gzip looks back only half as far.
 BLOCK_BYTES = 64 << 10
+# Each tenant's sync unpacks the whole block. So one with many tenants ends sooner.
+SHARED_BLOCK_BYTES, SHARED_BLOCK_TENANTS = 16 << 10, 4
 HOUR_MS = 3_600_000
 _NAME = re.compile(r"(\d{1,15})-(\d{1,15})-(\d{1,9})-[0-9a-f]+")
 _DAY, _HOUR = re.compile(r"dt=\d{4}-\d\d-\d\d"), re.compile(r"hour=\d\d")
@@ -321,9 +323,13 @@ def _built(lines: list[Line]) -> tuple[Object, bytes, list[Block]]:
     first_ms, last_ms = lines[0][1], lines[-1][1]
     lines.sort(key=itemgetter(0))
     members, blocks, start, size = [], [], 0, 0
+    tenants: set[str] = set()
     for end, (tenant, _, line) in enumerate(lines, 1):
         size += len(line)
-        if size >= BLOCK_BYTES or end == len(lines):
+        tenants.add(tenant)
+        is_crowded = size >= SHARED_BLOCK_BYTES and len(tenants) >= SHARED_BLOCK_TENANTS
+        # Between two tenants, so that neither has to read both blocks.
+        if size >= BLOCK_BYTES or end == len(lines) or (is_crowded and lines[end][0] != tenant):
             members.append(
                 igzip.compress(
                     b"\n".join([line[2] for line in lines[start:end]]) + b"\n", 2, mtime=0
@@ -331,6 +337,7 @@ def _built(lines: list[Line]) -> tuple[Object, bytes, list[Block]]:
             )
             blocks.append(Block(lines[start][0], tenant, len(members[-1]), end - start))
             start, size = end, 0
+            tenants.clear()
     data = b"".join(members)
     return (
         Object(

@@ -25,8 +25,8 @@ from spillway.system.stores import Store
 from spillway.warehouse.page_file import PAGE_BYTES, PageFile
 
 PAGES_MAX = (4 << 30) // PAGE_BYTES - 1  # the file has room for one more
-# An hour of a billion events a day has about 1,300 full objects. The index of one takes 25 KB.
-INDEXES_MAX = 4096
+# An hour of a billion events a day has about 1,300 full objects. The index of one takes 70 KB.
+INDEXES_MAX = 2048
 PAGE_READS_MAX, LISTINGS_MAX = 64, 256
 
 T = TypeVar("T")
