@@ -40,7 +40,7 @@ async def tail(
     """Shows a tenant's incoming events live.
 
     Each event comes with its violations of the tracking plan, and with its outcome at each
-    destination about a second later. For later outcomes, use `spillway find --id`. Of a busy
+    destination about a second later. For later outcomes, use `spillway find`. Of a busy
     tenant, it shows a sample."""
     import asyncio
 
