@@ -66,7 +66,7 @@ NEEDED = {
             "source": "ColocateRoute DeleteRoute GetRoute",
             "route": "CreateRoute UpdateRoute",
             "node_id": "DemoteNode DrainNode PromoteNode RemoveNode UndrainNode",
-            "destination tenants": "DeleteTenants PatchTenants UpdateTenants",
+            "destination tenants": "DeleteTenants GetWatermark PatchTenants UpdateTenants",
         }.items()
         for call in calls.split()
     },

@@ -141,6 +141,14 @@ resource "spillway_tenant" "subscriptions" {
   depends_on    = [spillway_tenant.analytics, spillway_tenant.crm, spillway_tenant.hooks]
 }
 
+# Tracking plans. Each file such as plans/acme.json is the plan of one customer.
+
+resource "spillway_tracking_plan" "customers" {
+  for_each = fileset("${path.module}/plans", "*.json")
+  tenant   = trimsuffix(each.key, ".json")
+  document = file("${path.module}/plans/${each.key}")
+}
+
 # Tokens. Their secrets are in the state.
 
 resource "spillway_token" "producer" {

@@ -71,7 +71,13 @@ READS = [
     Read("GetCaller", "scopes", by=CUSTOMER),
     Read("ListTokens", "tokens"),
     Read("ListWriteKeys", "sources", DIRECTORY, tenant="acme"),
-    Read("ListLiveEvents", "cursor", by=CUSTOMER, tenant="acme"),
+    Read(
+        "ListLiveEvents",
+        "cursor",
+        "its sample, which is empty at first",
+        by=CUSTOMER,
+        tenant="acme",
+    ),
     Read(
         "GetDestination",
         "others",
@@ -295,6 +301,9 @@ async def test_every_read_takes_short_steps_costs_what_it_returns_and_leaves_not
         # A node keeps one reference to each policy, whoever asks first.
         for name in hub.node.meta.directory.names:
             hub.node.meta.policy(name.encode())
+        # Likewise, a read or a checkpoint moves the latest usage into its table.
+        for leader in hub.node.shards.led():
+            leader.state.metering.table()
         gc.collect()
         gc.freeze()  # Otherwise each collection would walk all the data.
         try:
