@@ -49,6 +49,10 @@ def run(address, command_line):
     return run
 
 
+def test_a_tenant_without_a_plan_has_no_violations(run):
+    assert json.loads(run("violations", "nobody", "-o", "json")) == []
+
+
 def test_a_plan_is_inferred_tried_applied_and_deleted(run, tmp_path):
     archive, file = tmp_path / "archive", tmp_path / "plan.json"
     write_archive(

@@ -37,8 +37,8 @@ async def stuck(
     ] = 100,
     output: Format = Output.TABLE,
 ) -> int:
-    """Lists queues whose first message keeps failing, or is held by a tracking plan. The queue
-    that has been stuck longest comes first.
+    """Lists queues whose first message keeps failing or is held. The queue that has been stuck
+    longest comes first.
 
     Exit code 4 if some shards did not respond."""
     found, left_out = await listed(admin.list_stuck_queues(destination, tenant), limit)

@@ -45,11 +45,18 @@ Until = Annotated[
     datetime | None,
     typer.Option(parser=moment_or_ago, metavar="TIME", help="Read events before this time."),
 ]
+# Scripts pass this option to every command.
+PlanFormat = Annotated[Output, typer.Option("--output", "-o", help="A plan is always JSON.")]
 
 
 @command(app, "infer", examples=("spillway plan infer beta --from ./spillway-archive > plan.json",))
 async def infer(
-    admin: Admin, tenant: TenantName, store: Store, since: Since = None, until: Until = None
+    admin: Admin,
+    tenant: TenantName,
+    store: Store,
+    since: Since = None,
+    until: Until = None,
+    output: PlanFormat = Output.JSON,
 ) -> None:
     """Prints a plan that fits a tenant's archived events.
 
@@ -162,7 +169,7 @@ async def check(
 
 
 @command(app, "show", examples=("spillway plan show beta",))
-async def show(admin: Admin, tenant: TenantName) -> None:
+async def show(admin: Admin, tenant: TenantName, output: PlanFormat = Output.JSON) -> None:
     """Prints a tenant's plan, as `plan apply` reads it."""
     from spillway.client import NotFound
 
