@@ -50,7 +50,7 @@ def run(address, command_line):
 
 
 def test_a_tenant_without_a_plan_has_no_violations(run):
-    assert json.loads(run("violations", "nobody", "-o", "json")) == []
+    assert json.loads(run("violations", "nobody", "-o", "json"))["violations"] == []
 
 
 def test_a_plan_is_inferred_tried_applied_and_deleted(run, tmp_path):
@@ -86,7 +86,7 @@ def test_a_plan_is_inferred_tried_applied_and_deleted(run, tmp_path):
     run("plan", "check", "acme", "--from", archive, "--since", "1d", code=3)
 
     run("plan", "delete", "acme", "--yes")
-    assert json.loads(run("plan", "list", "-o", "json")) == []
+    assert json.loads(run("plan", "list", "-o", "json"))["violations"] == []
 
 
 @pytest.mark.parametrize(
