@@ -86,7 +86,7 @@ def test_a_plan_is_inferred_tried_applied_and_deleted(run, tmp_path):
     run("plan", "check", "acme", "--from", archive, "--since", "1d", code=3)
 
     run("plan", "delete", "acme", "--yes")
-    assert json.loads(run("plan", "list", "-o", "json"))["violations"] == []
+    assert json.loads(run("plan", "list", "-o", "json")) == []
 
 
 @pytest.mark.parametrize(
