@@ -12,7 +12,7 @@ from spillway.v1.queue_service_pb2 import Outcome
 def test_every_outcome_has_rules() -> None:
     """Each outcome has rules. Their numbers follow each other, so that a list by number has them
     all."""
-    assert sorted(OUTCOMES) == [*range(1, e.SKIP + 1)]
+    assert sorted(OUTCOMES) == [*range(1, e.HOLD + 1)]
     assert [NAMES[number] for number in (e.ACK, e.DISCARD, e.EXPIRED)] == [
         "ack",
         "discard",

@@ -10,7 +10,7 @@ import pytest
 from spillway.broker.core import erasure
 from spillway.broker.core.entry import Notes
 from spillway.broker.core.shard import Shard
-from spillway.broker.core.shard.stored_part import StoredPart, TenantErased
+from spillway.broker.core.shard.stored_part import ErasureEnded, StoredPart, TenantErased
 
 from tests.unit.broker.core.shard_log import OTHER, QUEUE, Log
 
@@ -82,7 +82,7 @@ def test_a_new_part_gets_every_removal_but_no_stale_one() -> None:
         log.apply(notes=Notes([], [], [], erasures=steps))
 
     received = [call.args[0].step for call in part.erase.call_args_list]
-    assert received == [*removals, TenantErased(b"t"), forget]
+    assert received == [*removals, ErasureEnded(b"t"), TenantErased(b"t"), forget]
 
 
 def test_the_digest_covers_dead_letters() -> None:
