@@ -82,6 +82,7 @@ class Syncer:
         """Sets the counters to zero, without which an alert would miss their first increase."""
         self.syncs.update({(destination, outcome): 0 for outcome in _OUTCOMES})
         self.gaps.update({destination: 0})
+        self.events.update({destination: 0})
 
     def close(self) -> None:
         """Ends the idle workers, and drops the cached events."""

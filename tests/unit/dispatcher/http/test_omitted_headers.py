@@ -15,6 +15,8 @@ from spillway.dispatcher.preview.previews import preview
 from spillway.dispatcher.preview.rehearsal import Event, Lease, Reply, rehearse
 
 URL, OK = "https://tool.example/", Reply(200, {}, b"")
+# Previews subclass the sender, and so never load the compiled modules.
+pytestmark = pytest.mark.interpreted
 EVENT = Event(
     b'{"userId": "ada", "ip": "::1"}',
     1,
