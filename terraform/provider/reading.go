@@ -48,7 +48,7 @@ func (r *reading) object(a *attribute, message protoreflect.Message, prior objec
 			found[child.Name] = child.normal(before, prior)
 		case child.WriteOnly && child.plain() == nil:
 			for name, key := range child.names(value) {
-				if slices.Contains(r.before, any(name)) || !child.Unlisted && !setByCustomer(message, child, key) {
+				if slices.Contains(r.before, any(name)) || (r.imported || !child.Unlisted) && !setByCustomer(message, child, key) {
 					r.names = append(r.names, name)
 				}
 			}

@@ -70,7 +70,7 @@ type attribute struct {
 
 	WriteOnly     bool           `json:"write_only"`
 	MadeByNodes   bool           `json:"made_by_nodes"` // a secret that stays if the configuration does not have it
-	Unlisted      bool           // secret_names has it only if the configuration gave it, as nodes may make it during an apply
+	Unlisted      bool           // secret_names has it only if it was given or imported, as nodes may make it during an apply
 	Twin          string         // the write-only sibling for values that have a secret, as one of these patterns tells
 	SecretPattern *regexp.Regexp `json:"secret_pattern"`
 	PublicPattern *regexp.Regexp `json:"public_pattern"`

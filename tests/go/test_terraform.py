@@ -281,6 +281,7 @@ def targets(folder: Path) -> list[dict[str, Any]]:
         .decode()
     )
     every = without(other_value(Field("", "HttpTarget")), "signing_secret_ends")
+    every["hash_key"] = SECRET * 4
     oauth2 = every["oauth2"] | {
         "token_url": "https://a.example/token",
         "client_secret": SECRET,
@@ -392,6 +393,7 @@ async def test_every_field_goes_round_trip(tofu: Tofu, client: Client, tmp_path:
     returns to its default when it is removed. The values of the policy come from the table, so a
     new field is tested here by itself."""
     policy, https = other_value(Field("", "DeliveryPolicy")), targets(tmp_path)
+    policy["icon"] = '<svg xmlns="http://www.w3.org/2000/svg"></svg>'
     destinations = {f"d{i}": {"name": f"every-{i}", "http": http} for i, http in enumerate(https)}
     destinations["d0"] |= policy
     of_tenants = {field.name for field in TABLES["Endpoint"]}
@@ -551,6 +553,9 @@ async def test_every_field_goes_round_trip(tofu: Tofu, client: Client, tmp_path:
         tenants["t0"]["secrets_version"],
         destinations["d0"]["secrets_version"],
     )
+    # The key outlasts its rules, so that hashes stay the same if they come back.
+    tenants["t0"]["http"] = {"hash_key": https[0]["hash_key"]}
+    destinations["d0"]["http"] |= tenants["t0"]["http"]
     await check()
     assert tofu.plan() == {}
 
