@@ -89,10 +89,10 @@ class UsageHandler:
         self, request: pb.GetUsageRequest, local: LocalShards
     ) -> pb.GetUsageResponse:
         """Adds up the shards of this process."""
-        hours = range(
-            request.start_time.ToMilliseconds() // HOUR_MS,
-            request.end_time.ToMilliseconds() // HOUR_MS,
-        )
+        start_ms, end_ms = request.start_time.seconds * 1000, request.end_time.seconds * 1000
+        if not 0 <= start_ms <= end_ms <= END_MS_MAX:
+            raise RequestError("start_time", "must be a time since 1970, and not after end_time")
+        hours = range(start_ms // HOUR_MS, end_ms // HOUR_MS)
         after = token_bytes(request.page_token)
         tenants: defaultdict[Subject, _Periods] = defaultdict(dict)
         ends: list[bytes] = []  # the subjects at which shards have stopped early
