@@ -43,7 +43,7 @@ def measure(plan: Plan) -> dict[str, Any]:
         result = asyncio.run(_run(plan, nodes, postgres, silent.getsockname()[1]))
     is_late = not plan.quick and result["delay_seconds_max"] > result["interval_seconds"]
     return result | {
-        "errors": ["a quiet tenant's sync is over an interval late"] if is_late else []
+        "errors": ["a quiet tenant's sync is more than one interval late"] if is_late else []
     }
 
 

@@ -322,13 +322,14 @@ def _built(lines: list[Line]) -> tuple[Object, bytes, list[Block]]:
     """Makes an object of lines that are sorted by time."""
     first_ms, last_ms = lines[0][1], lines[-1][1]
     lines.sort(key=itemgetter(0))
+
     members, blocks, start, size = [], [], 0, 0
     tenants: set[str] = set()
     for end, (tenant, _, line) in enumerate(lines, 1):
         size += len(line)
         tenants.add(tenant)
         is_crowded = size >= SHARED_BLOCK_BYTES and len(tenants) >= SHARED_BLOCK_TENANTS
-        # Between two tenants, so that neither has to read both blocks.
+        # A crowded block ends between two tenants, so that neither has to read two blocks.
         if size >= BLOCK_BYTES or end == len(lines) or (is_crowded and lines[end][0] != tenant):
             members.append(
                 igzip.compress(
@@ -338,6 +339,7 @@ def _built(lines: list[Line]) -> tuple[Object, bytes, list[Block]]:
             blocks.append(Block(lines[start][0], tenant, len(members[-1]), end - start))
             start, size = end, 0
             tenants.clear()
+
     data = b"".join(members)
     return (
         Object(

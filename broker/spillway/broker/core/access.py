@@ -115,7 +115,7 @@ class WriteKey(TokenV2, frozen=True, tag=3):
         return self.scopes[0].tenants
 
     def has_expired(self, now_ms: int) -> bool:
-        """Returns whether it was replaced, and its grace period is over."""
+        """Returns whether this key was replaced, and its grace period has ended."""
         return 0 < self.expires_ms <= now_ms
 
 

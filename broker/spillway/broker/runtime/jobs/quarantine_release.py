@@ -25,7 +25,7 @@ from spillway.primitives.chunks import chunks
 CHECK_SECONDS = 1.0
 # After opening this many queues, other tasks may run.
 PAGE = 128
-# So many tenants are released side by side, so that a large one does not keep the others waiting.
+# The most tenants that are released at once. With only one, a large tenant would delay all others.
 RELEASING_MAX = 8
 
 
