@@ -289,7 +289,7 @@ class Sender:
             lower = _IN_LOWER_CASE.get(name)
             if lower is not None or alike(name) not in self._taken:
                 lines[lower or name.lower()] = f"{name}: {value}\r\n"
-        if self._omits_headers or (line is not None and line.omitted):
+        if self._omits_headers:
             self._omit(lines, headers, line or RequestLine())
         own = self._own
         if line is not None and self._customer_headers:
@@ -318,17 +318,13 @@ class Sender:
         return lines
 
     def _omit(self, lines: Lines, headers: Mapping[str, str], line: RequestLine) -> None:
-        """Removes the headers that the target or its mapping leaves out. The access token and the
-        mapping's headers come among the message's, and stay."""
+        """Applies `omit_message_headers`. The access token and the mapping's headers come among the
+        message's, and stay."""
         kept = {*_OF_BODY, self._token_header, *[name.lower() for name in line.header_names]}
-        if self._omits_headers:
-            for name in {name.lower() for name in headers} - kept:
-                if name in self._defaults:
-                    lines[name] = self._defaults[name]
-                else:
-                    lines.pop(name, None)
-        for name in line.omitted:
-            if name not in kept:
+        for name in {name.lower() for name in headers} - kept:
+            if name in self._defaults:
+                lines[name] = self._defaults[name]
+            else:
                 lines.pop(name, None)
 
     async def _post_and_follow(

@@ -13,7 +13,6 @@ from spillway.contract.mapping.errors import MappingError, MissingVariable
 from spillway.contract.mapping.expression import Expression
 from spillway.contract.mapping.json_values import JSON, PATIENCE, Decoder, whole_bytes
 from spillway.contract.mapping.reads import Reads, union
-from spillway.contract.mapping.syntax import is_null, literal_entries
 from spillway.dispatcher.mapping.branches import at_status
 from spillway.dispatcher.mapping.parts import (
     EVENT,
@@ -28,14 +27,7 @@ from spillway.dispatcher.mapping.parts import (
     Verdict,
 )
 from spillway.dispatcher.mapping.shape import decoder_of
-from spillway.dispatcher.mapping.writing import (
-    body_of,
-    headers_of,
-    method_of,
-    omitted_by,
-    path_of,
-    query_of,
-)
+from spillway.dispatcher.mapping.writing import body_of, headers_of, method_of, path_of, query_of
 
 SHORT_TIME: Final = 20_000.0  # see `cost`; real evaluations take a small part of their bound
 SIZE_MAX: Final = 1024  # of a variable
@@ -77,13 +69,6 @@ class Mapper:
                     [],
                 )
                 break
-        self._null_headers = [
-            name
-            for compiled in self._expressions
-            if compiled.field == "headers"
-            for name, value in literal_entries(compiled.tree().expr).items()
-            if is_null(value)
-        ]
         self._reads = {name for compiled in self._expressions for name in compiled.reads}
         self._of_content = [name for name in _OF_CONTENT.get(step.kind, ()) if name in self._reads]
 
@@ -226,8 +211,6 @@ class Mapper:
             mapped.query = query_of(value)
         elif field == "headers":
             mapped.headers = headers_of(value)
-            if len(mapped.headers) < len(value):
-                mapped.omitted = omitted_by(value, self._null_headers)
         else:
             mapped.method = method_of(value)
 

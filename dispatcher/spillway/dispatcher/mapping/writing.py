@@ -95,21 +95,6 @@ def headers_of(value: Any) -> dict[str, str]:
     return headers
 
 
-def omitted_by(headers: dict[str, Any], always_null: list[str]) -> tuple[str, ...]:
-    """Returns the names, in lower case, of the headers that null entries remove from a request.
-
-    A computed null removes only a `Spillway-*` header. For any other, it means that the message's
-    own header or the default applies, as in `has(event.id) ? event.id : null`.
-    """
-    return tuple(
-        [
-            name.lower()
-            for name, value in headers.items()
-            if value is None and (name in always_null or name.lower().startswith("spillway-"))
-        ]
-    )
-
-
 def _fields(value: Any) -> list[tuple[str, Any]]:
     """Returns the entries of a map that are not null, in a fixed order."""
     if not isinstance(value, dict) or not all(isinstance(name, str) for name in value):

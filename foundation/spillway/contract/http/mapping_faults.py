@@ -22,6 +22,6 @@ def fault_of(mapping: Any, batch: Any) -> tuple[str, str] | None:
         if is_reserved(alike(name)) and name.lower() not in DEFAULT_HEADERS:
             remedy = "use another name"
             if alike(name).startswith("spillway-"):
-                remedy += ", or leave it out with null or http.omit_message_headers"
+                remedy += ", or leave it out with http.omit_message_headers"
             return "headers", f"{name[:64]} is set by the dispatcher; {remedy}"
     return None

@@ -1,4 +1,4 @@
-"""Tests the headers that a target or its mapping leaves out, and previews with field rules."""
+"""Tests the headers that a target leaves out, and previews with field rules."""
 
 from __future__ import annotations
 
@@ -47,19 +47,13 @@ async def test_only_the_headers_of_the_settings_and_the_body_remain(batch):
 
 
 @singly_and_batched
-async def test_null_removes_a_header(batch):
-    text = '{"spillway-message-id": null, "Traceparent": null, "Content-Type": null}'
-    before, after = (
-        await sent(batch=batch),
-        await sent(batch=batch, mapping=HttpMapping(headers=text)),
-    )
-    assert before.keys() - after.keys() == {"spillway-message-id", "traceparent"}
-
-
-async def test_a_computed_null_still_lets_the_header_of_the_message_pass():
-    text = '{"X-User": event.?name.orValue(null), "Spillway-Key": event.?name.orValue(null)}'
-    headers = await sent(mapping=HttpMapping(headers=text))
-    assert headers["x-user"] == "ada" and "spillway-key" not in headers
+@pytest.mark.parametrize("null", ["null", "dyn({}).?name.orValue(null)"])
+async def test_a_null_entry_of_a_mapping_changes_no_header(batch, null):
+    names = ("spillway-message-id", "traceparent", "user-agent", "content-type")
+    text = "{" + ", ".join(f'"{name}": {null}' for name in names) + "}"
+    before = await sent(batch=batch)
+    after = await sent(batch=batch, mapping=HttpMapping(headers=text))
+    assert [after.get(name) for name in names] == [before[name] for name in names]
 
 
 @pytest.mark.parametrize(

@@ -329,7 +329,6 @@ def test_the_parts_of_a_request():
         "/users/a%2Fb%20c/%C3%BC%3F%23%25",
         "on=true&tag=x&tag=y%20z",
         {"X-N": "7", "X-Name": "Zo%C3%AB"},
-        ("x-none",),
     )
     assert RequestLine("", "/b", "y=2").after("/a/?x=1") == "/a/b?x=1&y=2"
     assert (
