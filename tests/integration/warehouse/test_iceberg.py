@@ -26,7 +26,7 @@ from spillway.warehouse.writers.interface import Busy, Connection, Progress, War
 from bench.harness.children import Children, wait_listening
 from tests.archive.seaweed import BUCKET, TABLE_BUCKET, WEED, Seaweed
 from tests.integration.dispatcher.aws_server import REGION, aws_server, isolated
-from tests.unit.warehouse.calls import MARK, cleaned_batch, repeated_ids
+from tests.unit.warehouse.calls import cleaned_batch, repeated_ids, shows_mark
 
 pytestmark = [
     pytest.mark.skipif(not WEED.exists(), reason="needs `make seaweedfs`"),
@@ -405,4 +405,4 @@ def test_hidden_fields_are_in_no_table(lake):
     writer.commit(cleaned_batch(writer.tables), Progress("acme", cursor=(START_MS, 1, 9)))
     tables = [lake.table(name) for *_, name in lake.catalog.list_tables(lake.connection.schema)]
     text = str([table.scan().to_arrow().to_pylist() for table in tables])
-    assert "unplanned_field" in text and MARK not in text
+    assert "unplanned_field" in text and not shows_mark(text)

@@ -11,6 +11,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from spillway.client import Endpoint
 from spillway.contract.hashing import digest_of
+from spillway.warehouse.cleaning import keyed_digest
 from spillway.warehouse.writers import parquet, repeats, user_tree
 from spillway.warehouse.writers.files import Files, open_files
 from spillway.warehouse.writers.interface import Busy, Progress, WarehouseError
@@ -24,6 +25,7 @@ from tests.unit.warehouse.calls import (
     cleaned_batch,
     identify,
     repeated_ids,
+    shows_mark,
     track,
 )
 
@@ -49,8 +51,9 @@ def merge_users(writer):
         pass
 
 
-def erase(connect, key):
-    erasures, after = {digest_of(b"acme", key).hex(): datetime.now(UTC)}, ""
+def erase(connect, key, secret=b""):
+    digest = digest_of(b"acme", key).hex()
+    erasures, after = {keyed_digest(secret, digest) if secret else digest: datetime.now(UTC)}, ""
     while after := connect().erase(erasures, after):
         pass
 
@@ -65,8 +68,8 @@ def test_hidden_fields_are_in_no_table(warehouse, connect):
     assert len(warehouse.ids("_rejects")) == len(warehouse.ids("_violations")) == 4
     for table in (*batch.rows, "users"):
         rows = warehouse.select("*" if warehouse.server else "columns(*)::text", table)
-        assert rows and MARK not in str(rows)
-    erase(connect, MARK.encode())
+        assert rows and not shows_mark(str(rows))
+    erase(connect, MARK.encode(), b"key")
     assert not warehouse.ids("_violations")
 
 

@@ -5,6 +5,7 @@ from datetime import UTC, datetime
 
 from hypothesis import strategies as st
 from spillway.archive.events import Event, line_of, parse, time_text
+from spillway.contract.hashing import digest_of
 from spillway.contract.plans.tally import Tally
 from spillway.warehouse.cleaning import Cleaner, Cleaning
 from spillway.warehouse.rows import Batch
@@ -71,6 +72,11 @@ def batch_of(events, tables=None):
     for event in events:
         batch.add(event)
     return batch
+
+
+def shows_mark(text):
+    """Returns whether a text has MARK, or a digest by which a guess of it could be confirmed."""
+    return MARK in text or digest_of(b"acme", MARK.encode()).hex() in text
 
 
 def cleaned_batch(tables):

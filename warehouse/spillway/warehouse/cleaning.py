@@ -8,7 +8,8 @@ from __future__ import annotations
 import msgspec
 from spillway.archive.events import Event
 from spillway.contract.event_names import name_in_headers, name_of
-from spillway.contract.field_rules import UNREADABLE, FieldRules
+from spillway.contract.field_rules import UNREADABLE, FieldRules, hashed
+from spillway.contract.hashing import digest_of
 from spillway.contract.plans.checker import VALID, Checker, concealed
 from spillway.contract.plans.plan import DEAD_LETTER, HOLD, parse_plan
 from spillway.contract.plans.tally import Tally
@@ -24,6 +25,17 @@ class Cleaning(msgspec.Struct, frozen=True):
     hash_secret: bytes = b""
 
 
+def keyed_digest(secret: bytes, digest: str) -> str:
+    """Returns the `_key_digest` of a hidden ordering key. With the plain digest, by which erasures
+    name a user, a reader of the tables could confirm a guessed id. The result is stored."""
+    return hashed(secret, digest)[: len(digest)]
+
+
+def secret_check(secret: bytes) -> str:
+    """Returns a text that tells one secret from another. The result is stored."""
+    return hashed(secret, "_key_digest")
+
+
 class Cleaner:
     """Adds the events of one sync to batches."""
 
@@ -31,6 +43,7 @@ class Cleaner:
         self._plan = parse_plan(cleaning.plan.encode()) if cleaning.plan else None
         self._checkers: dict[str, Checker] = {}  # only for the names in the plan
         self._secret = cleaning.hash_secret
+        self.secret_check = secret_check(self._secret)
         self._rules: FieldRules | None = None
         if cleaning.drop_fields or cleaning.hash_fields:
             self._rules = FieldRules(cleaning.drop_fields, cleaning.hash_fields)
@@ -52,7 +65,11 @@ class Cleaner:
 
         message_id = event.id
         if self._rules is not None:
-            if (hidden := self._rules.apply(self._secret, content, "", event.id, {})) is None:
+            hidden = self._rules.apply(self._secret, content, event.key, event.id, {})
+            if event.key and (hidden is None or hidden.key != event.key):
+                digest = digest_of(event.tenant.encode(), event.key.encode()).hex()
+                batch.keyed_digests[event.key] = keyed_digest(self._secret, digest)
+            if hidden is None:
                 batch.withhold(_with_content(event, b""), UNREADABLE)
                 return
             content, message_id = hidden.payload, hidden.id

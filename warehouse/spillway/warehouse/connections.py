@@ -82,7 +82,7 @@ def cleaning_of(
         plan.document if plan else "",
         tuple(target.drop_fields),
         tuple(target.hash_fields),
-        tenant_secret(target.hash_key, tenant),
+        tenant_secret(target.hash_key, tenant) if target.hash_key else b"",
     )
 
 

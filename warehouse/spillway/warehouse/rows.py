@@ -133,6 +133,8 @@ class Batch:
             self.tables[name] = columns | self.tables.get(name, {})
         self.rows: dict[str, list[Row]] = defaultdict(list)
         """New rows by table, the oldest first. Those of `users` are not among them."""
+        self.keyed_digests: dict[str, str] = {}
+        """The `_key_digest` of each ordering key that field rules hide."""
         self._user_rows: list[tuple[Row, bool]] = []  # each with whether it is an import
         # By the table of the call: its event, its row there, and its row in a second table.
         self._calls: dict[str, list[tuple[Event, Row, Row | None]]] = defaultdict(list)
@@ -254,7 +256,8 @@ class Batch:
         return {
             "id": row_id or _place_of(event),
             "uuid_ts": self._now,
-            KEY_DIGEST: digest_of(event.tenant.encode(), event.key.encode()).hex(),
+            KEY_DIGEST: self.keyed_digests.get(event.key)
+            or digest_of(event.tenant.encode(), event.key.encode()).hex(),
             ACCEPTED_AT: datetime.fromisoformat(event.time),
         }
 

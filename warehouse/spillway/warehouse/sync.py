@@ -19,7 +19,7 @@ from spillway.archive.objects import HOUR_MS
 from spillway.archive.wanted import Wanted
 from spillway.contract.plans.tally import Tally
 from spillway.contract.warehouses import since_ms
-from spillway.warehouse.cleaning import Cleaning
+from spillway.warehouse.cleaning import Cleaning, keyed_digest, secret_check
 from spillway.warehouse.reading import TenantArchive, stop_at_damage
 from spillway.warehouse.worker import Commit, Erase, MergeUsers, Open
 from spillway.warehouse.workers import Ask, LoaderError
@@ -34,6 +34,10 @@ from spillway.warehouse.writers.interface import (
 # These bound the memory for one commit.
 COMMIT_EVENTS, COMMIT_BYTES = 10_000, 8 << 20
 TIME_MS_MAX = ms_of(datetime(9999, 1, 1, tzinfo=UTC))
+OTHER_HASH_KEY = (
+    "these tables were loaded with another http.hash_key, without which erasures cannot find their "
+    "rows; restore that key, or delete the tables and choose another schema or folder"
+)
 
 
 class Sync:
@@ -55,6 +59,7 @@ class Sync:
         self._events: list[Event] = []
         self._event_bytes = 0
         self._erasures: list[Entry] = []
+        self._secret = b""
 
     async def open(self, connection: Connection, cleaning: Cleaning) -> None:
         """Connects, and moves the cursor if the tenant has changed `since`."""
@@ -71,6 +76,11 @@ class Sync:
             raise WarehouseError(
                 "these tables are another tenant's; choose another schema or folder"
             )
+        self._secret = cleaning.hash_secret
+        if progress.secret_check not in ("", secret_check(self._secret)):
+            if not self._erases_all(progress):
+                raise WarehouseError(OTHER_HASH_KEY)
+            progress = replace(progress, secret_check="")
         if progress.since_ms != since:
             loaded_until = max(progress.reloading_until_ms, progress.cursor[0])
             progress = replace(
@@ -79,6 +89,11 @@ class Sync:
         if not 0 <= progress.cursor[0] < TIME_MS_MAX:
             raise WarehouseError("since: the time to load from is out of range; set another date")
         self.progress = progress
+
+    def _erases_all(self, progress: Progress) -> bool:
+        """Returns whether an erasure of the whole tenant covers all that was loaded."""
+        loaded_until = max(progress.reloading_until_ms, progress.cursor[0])
+        return any(not entry.digest and entry.until_ms >= loaded_until for entry in self._erasures)
 
     async def run(self, until_ms: int) -> bool:
         """Applies new erasures, and then loads the events that came before a time. Returns whether
@@ -102,8 +117,8 @@ class Sync:
         self._events, self._event_bytes = [], 0
         for kind, count in response.violations:
             self.violations.count(kind, count)
-        if response.events_left:
-            assert response.progress is not None
+        if response.progress is not None:
+            self.progress.secret_check = response.progress.secret_check
             self.progress.cursor = response.progress.cursor
         return not response.events_left
 
@@ -126,6 +141,10 @@ class Sync:
             for entry in self._erasures
             if entry.until_ms > done.until_ms
         }
+        # A user may have rows with either digest, even without `secret_check`: Iceberg stores rows
+        # before the progress.
+        if self._secret:
+            due |= {keyed_digest(self._secret, digest): due[digest] for digest in due if digest}
         while due:
             progress.erasing_after = (await self._ask(Erase(due, progress.erasing_after))).after
             if not progress.erasing_after:

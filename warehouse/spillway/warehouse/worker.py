@@ -135,6 +135,8 @@ class Worker:
             if left and time.monotonic() > deadline:
                 job.progress.cursor = event.unix_ms, event.shard, event.sequence
                 break
+        if batch.keyed_digests:
+            job.progress.secret_check = self._cleaner.secret_check
         writer.commit(batch, job.progress)
         return Response(job.progress, events_left=left, violations=list(tally.counts.items()))
 

@@ -72,6 +72,7 @@ class Progress(msgspec.Struct):
     erased: ErasureMark = ErasureMark()
     erasing: ErasureMark | None = None  # what `erased` becomes after the last step
     erasing_after: str = ""  # the last result of `Writer.erase`
+    secret_check: str = ""  # identifies the secret of the keyed digests, if any row has one
 
 
 class Writer(Protocol):
