@@ -19,8 +19,8 @@ _PACKAGES = {
         "slots"
     ),
     "dispatcher.http": (
-        "batch_request cleaning delivery headers mapped recent sender statuses tenant_senders "
-        "tenant_target"
+        "batch_request clean_message cleaning delivery headers mapped recent sender statuses "
+        "tenant_senders tenant_target"
     ),
     "dispatcher.mapping": "body_memory cleaning_steps mapper runner writing",
     "dispatcher.http1": "connection pool response timeouts",

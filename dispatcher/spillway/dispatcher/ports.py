@@ -433,9 +433,9 @@ class AnyDelivery(Protocol):
 class Delivery(AnyDelivery, Protocol):
     """Sends the messages of one run, each in a request of its own."""
 
-    async def prepare(self, message: Message) -> Outcome | None:
-        """Maps a message for the next `send`, and returns within about 4 seconds. Raises only for
-        cancellation.
+    async def prepare(self, message: Message, position: int) -> Outcome | None:
+        """Maps the message at a position of the run for the next `send`, and returns within about
+        4 seconds. Raises only for cancellation.
 
         Returns:
             None if the message is to be sent. Otherwise it gets no request:

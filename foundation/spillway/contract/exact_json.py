@@ -8,10 +8,24 @@ from typing import Any, Final
 import msgspec
 
 encode: Final = msgspec.json.Encoder().encode
+_FLOAT_DIGITS: Final = 15
+
+
+def _is_kept_by_float(text: str) -> bool:
+    """Recognizes most of the numbers that a float does not change, without writing them."""
+    return (
+        len(text) <= _FLOAT_DIGITS
+        and not text.endswith("0")
+        and "e" not in text
+        and "E" not in text
+        and ".0000" not in text  # tiny numbers are written with an exponent
+    )
 
 
 def _fraction(text: str) -> object:
     value = float(text)
+    if _is_kept_by_float(text):
+        return value
     return value if encode(value) == text.encode() else msgspec.Raw(text)
 
 
@@ -21,7 +35,7 @@ _decode: Final = msgspec.json.Decoder(float_hook=_fraction).decode
 def decode(payload: bytes) -> Any:
     """Returns a value. A number that a float would change, such as 1.10, is a msgspec.Raw.
     Raises ValueError and RecursionError."""
-    return _decode(payload.removeprefix(BOM_UTF8))
+    return _decode(payload if payload.startswith(b"{") else payload.removeprefix(BOM_UTF8))
 
 
 def values_max(payload: bytes) -> int:

@@ -40,6 +40,20 @@ def hashed(secret: bytes, text: str) -> str:
     return sha256(block.translate(_OUTER_PAD) + inner).hexdigest()
 
 
+class Hasher:
+    """Hashes each text only once. Use it for a few events of one user, which repeat its id."""
+
+    def __init__(self, secret: bytes) -> None:
+        self._secret = secret
+        self._hashes: dict[str, str] = {}
+
+    def of(self, text: str) -> str:
+        """Returns what `hashed` does."""
+        if (digest := self._hashes.get(text)) is None:
+            digest = self._hashes[text] = hashed(self._secret, text)
+        return digest
+
+
 class FieldRules:
     """Applies two lists of paths. A field that is in both is dropped."""
 
@@ -60,22 +74,23 @@ class FieldRules:
             event = exact_json.decode(payload)
         except (ValueError, RecursionError):
             return None
-        return self.apply_to(secret, event, key, message_id, headers)
+        return self.apply_to(Hasher(secret), event, key, message_id, headers)
 
     def apply_to(
-        self, secret: bytes, event: Any, key: str, message_id: str, headers: Mapping[str, str]
+        self, hasher: Hasher, event: Any, key: str, message_id: str, headers: Mapping[str, str]
     ) -> Hidden | None:
         """Works as `apply`, on the result of `exact_json.decode`, which it changes."""
-        if type(event) is not dict and type(event) is not list:
+        if not isinstance(event, dict) and not isinstance(event, list):
             return None
         values: list[str] = []
-        hashes: dict[str, str] = {}
         try:
-            for parent, name in _fields(event, self._dropped):
-                _collect(parent.pop(name, None), values)
-            self._hash(event, secret, values, hashes)
+            for field in _fields(event, self._dropped):
+                _collect(field.value, values)
+                if field.name in field.parent:  # unless another path has named it, too
+                    del field.parent[field.name]
+            self._hash(event, hasher, values)
             if _repeats(message_id, values):
-                original_id, message_id = message_id, hashed(secret, message_id)
+                original_id, message_id = message_id, hasher.of(message_id)
                 if type(event) is dict and event.get("messageId") == original_id:
                     event["messageId"] = message_id
             # Even if nothing was found: the original may have a key twice, with the value in the
@@ -85,22 +100,21 @@ class FieldRules:
             return None
 
         if key and (self._hides_user or _repeats(key, values)):
-            key = hashes.get(key) or hashed(secret, key)
+            key = hasher.of(key)
         kept: dict[str, str] = {}
         for header in headers:
             if not _repeats(text := headers[header], values):
                 kept[header] = text
         return Hidden(payload, key, message_id, kept)
 
-    def _hash(self, event: Any, secret: bytes, values: list[str], hashes: dict[str, str]) -> None:
-        # All values are read first, so that a field which two paths name is not hashed twice.
-        found = [(parent, name, parent[name]) for parent, name in _fields(event, self._hashed)]
-        for parent, name, value in found:
+    def _hash(self, event: Any, hasher: Hasher, values: list[str]) -> None:
+        for field in _fields(event, self._hashed):
+            value = field.value
             # With a hash for "no value", all anonymous users would look like one user.
             if value is not None and value != "":
                 _collect(value, values)
-                text = value if type(value) is str else exact_json.encode(value).decode()
-                parent[name] = hashes[text] = hashes.get(text) or hashed(secret, text)
+                text = value if isinstance(value, str) else exact_json.encode(value).decode()
+                field.parent[field.name] = hasher.of(text)
 
     def hides(self, field: str) -> str:
         """Returns the path of the outermost rule that covers a field, or "". The field's own path
@@ -112,34 +126,50 @@ class FieldRules:
         return ""
 
 
-def _fields(event: Any, paths: list[Path]) -> list[tuple[dict[str, Any], str]]:
-    """Returns the object and the key of each field that the paths name."""
-    found: list[tuple[dict[str, Any], str]] = []
+class _Field:
+    """Has the value that was found, so that a field which two paths name is not hashed twice."""
+
+    def __init__(self, parent: dict[str, Any], name: str, value: Any) -> None:
+        self.parent = parent
+        self.name = name
+        self.value = value
+
+
+def _fields(event: Any, paths: list[Path]) -> list[_Field]:
+    """Returns each field that the paths name."""
+    found: list[_Field] = []
     for path in paths:
         _find(event, path, 0, found)
     return found
 
 
-def _find(value: Any, path: Path, depth: int, found: list[tuple[dict[str, Any], str]]) -> None:
-    wanted, is_last = path[depth], depth + 1 == len(path)
-    if type(value) is dict:
-        for name in list(value) if wanted is None else [wanted] if wanted in value else []:
-            # A path that ends with the items of an array hides the array.
-            if is_last or (
-                type(value[name]) is list and all(map(stands_for_items, path[depth + 1 :]))
-            ):
-                found.append((value, name))
-            else:
-                _find(value[name], path, depth + 1, found)
-    elif type(value) is list:
-        step = int(not is_last and stands_for_items(wanted))
+def _find(value: Any, path: Path, depth: int, found: list[_Field]) -> None:
+    wanted = path[depth]
+    if isinstance(value, dict):
+        if wanted is None:
+            for name in value:
+                _follow(value, name, path, depth + 1, found)
+        elif wanted in value:
+            _follow(value, wanted, path, depth + 1, found)
+    elif isinstance(value, list):
+        step = int(depth + 1 < len(path) and stands_for_items(wanted))
         for item in value:
             _find(item, path, depth + step, found)
 
 
+def _follow(parent: dict[str, Any], name: str, path: Path, depth: int, found: list[_Field]) -> None:
+    """Goes on from a field that the first `depth` keys of a path lead to."""
+    value = parent[name]
+    # A path that ends with the items of an array hides the array.
+    if depth == len(path) or (isinstance(value, list) and all(map(stands_for_items, path[depth:]))):
+        found.append(_Field(parent, name, value))
+    else:
+        _find(value, path, depth, found)
+
+
 def _collect(value: Any, values: list[str]) -> None:
     """Adds the texts and whole numbers in a value."""
-    if type(value) is str:
+    if isinstance(value, str):
         if value:
             values.append(value)
     elif type(value) is int:
@@ -150,6 +180,8 @@ def _collect(value: Any, values: list[str]) -> None:
 
 
 def _repeats(text: str, values: list[str]) -> bool:
+    if not text:
+        return False
     # A header such as Referer has its values percent-encoded.
     return _contains(text, values) or ("%" in text and _contains(unquote_plus(text), values))
 

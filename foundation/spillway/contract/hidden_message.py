@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 import msgspec
 
 
@@ -11,4 +13,4 @@ class Hidden(msgspec.Struct, array_like=True, tag=True, gc=False):
     payload: bytes
     key: str
     id: str
-    headers: dict[str, str]
+    headers: Mapping[str, str]

@@ -2,6 +2,7 @@
 
 import hmac
 import json
+import random
 
 import pytest
 from spillway.contract.field_paths import parse_path, path_text
@@ -32,6 +33,16 @@ def test_a_path_drops_its_fields_and_changes_no_other(path, before, after):
     assert (
         FieldRules([path], []).apply(SECRET, before.encode(), "", "", {}).payload == after.encode()
     )
+
+
+def test_every_number_keeps_its_digits():
+    chance = random.Random(1)
+    numbers = [
+        f"{chance.uniform(-1, 1) * 10 ** chance.randint(-9, 17):.{chance.randint(1, 17)}{form}}"
+        for form in "fffeE" * 2000
+    ]
+    payload = f"[{','.join(numbers)}]".encode()
+    assert FieldRules(["a"], []).apply(SECRET, payload, "", "", {}).payload == payload
 
 
 def test_each_value_is_hashed_once_and_dropping_wins():

@@ -68,8 +68,14 @@ def test_violations_name_field_and_rule(event, violations):
 )
 def test_the_quick_check_accepts_no_wrong_number(schema, number):
     checker = Checker(accepted(events={"Paid": {"properties": {"a": schema}}}).rule_for("Paid"))
-    assert not checker.accepts(exact_json.decode(b'{"a": %b}' % number))
-    assert checker.accepts({"a": "text"})
+    for payload, is_valid in ((b'{"a": %b}' % number, False), (b'{"a": "text"}', True)):
+        assert checker.accepts(exact_json.decode(payload), payload) is is_valid
+
+
+def test_the_quick_check_accepts_a_price_that_ends_with_zero():
+    plan = accepted(events={"Paid": {"properties": {"a": {"type": "number"}}}})
+    payload = b'{"a": 9.90}'
+    assert Checker(plan.rule_for("Paid")).accepts(exact_json.decode(payload), payload)
 
 
 def test_omitting_removes_only_unplanned_fields():

@@ -226,7 +226,8 @@ class Courier:
                 message = run.message_at(position)
                 if (
                     maps
-                    and (unsent := await self._prepare(channel, delivery, run, message)) is not None
+                    and (unsent := await self._prepare(channel, delivery, run, message, position))
+                    is not None
                 ):
                     if unsent.action is not Action.SKIP:
                         outcome = unsent
@@ -290,10 +291,10 @@ class Courier:
         return run.extend(max(LEASE_SECONDS, self.target.timeout + 2 * LEASE_MARGIN_SECONDS))
 
     async def _prepare(
-        self, channel: Channel, delivery: Delivery, run: Run, message: Message
+        self, channel: Channel, delivery: Delivery, run: Run, message: Message, position: int
     ) -> Outcome | None:
         """Maps a message. Returns its outcome if it gets no request."""
-        outcome = await delivery.prepare(message) if channel is self.channel else RELEASED
+        outcome = await delivery.prepare(message, position) if channel is self.channel else RELEASED
         if channel is not self.channel or self.stopping:
             return RELEASED  # the new target's mapping decides
         if outcome is None or outcome.action is Action.SKIP:

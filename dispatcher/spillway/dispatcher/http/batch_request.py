@@ -9,6 +9,7 @@ import msgspec
 from spillway.client.endpoints import Batch
 from spillway.contract.http.secrets import expanded, wrapper_names
 from spillway.contract.uids import uid
+from spillway.dispatcher.http.clean_message import CleanMessage
 from spillway.dispatcher.http.headers import JSON, REPLAY, encode
 from spillway.dispatcher.mapping.parts import Mapped
 from spillway.dispatcher.ports import Action, Item, Message, Outcome, Run
@@ -70,16 +71,18 @@ class BatchFormat:
         return events, unfit
 
     def mapped(
-        self, run: Run, before: list[bytes], message: Message, key: str, mapped: Mapped
+        self, run: Run, before: list[bytes], message: Message, mapped: Mapped
     ) -> bytes | None:
         """Returns the event that follows those `before` it in a run, as it was mapped; None if it
         is the payload, and that is not JSON."""
-        event = (
-            _checked(message.payload, self._settings.lines) if mapped.body is None else mapped.body
-        )
+        event = mapped.body
         if event is None:
-            return None
+            if isinstance(message, CleanMessage):
+                event = _in_one_line(message.payload) if self._settings.lines else message.payload
+            elif (event := _checked(message.payload, self._settings.lines)) is None:
+                return None
         if self._settings.envelope:
+            key = message.key if isinstance(message, CleanMessage) else run.key
             event = _envelope(run, message, key, event, not any(before))
         return b"%b\n%b" % (mapped.action, event) if mapped.action else event
 
@@ -124,8 +127,12 @@ def _checked(payload: bytes, one_line: bool) -> bytes | None:
         _check_json(payload)
     except (ValueError, RecursionError):
         return None
+    return _in_one_line(payload) if one_line else payload
+
+
+def _in_one_line(payload: bytes) -> bytes:
     # JSON has line ends only between its tokens.
-    return payload.translate(None, b"\r\n") if one_line else payload
+    return payload.translate(None, b"\r\n")
 
 
 def _envelope(run: Run, message: Message, key: str, payload: bytes, first: bool) -> bytes:

@@ -5,17 +5,17 @@ Both come before the mapping, so no expression can put a hidden value into a req
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any, Final
 
 from spillway.contract import exact_json
-from spillway.contract.event_names import name_in_headers, name_of
-from spillway.contract.field_rules import UNREADABLE
+from spillway.contract.event_names import NAME_FIELDS, name_in_headers, name_of, shown_name
+from spillway.contract.field_rules import UNREADABLE, Hasher
 from spillway.contract.hidden_message import Hidden
 from spillway.contract.plans.checker import TOO_EXPENSIVE, VALID, concealed, unchecked
 from spillway.contract.plans.plan import DEAD_LETTER, HOLD
 from spillway.contract.plans.results import Checked
 from spillway.contract.trial import TEST_HEADER, TEST_KEY_PREFIX
+from spillway.dispatcher.http.clean_message import CleanMessage
 from spillway.dispatcher.http.plans import PlanSteps
 from spillway.dispatcher.http.tenant_senders import TenantSender
 from spillway.dispatcher.mapping.cleaning_steps import PlanEvaluator, rule_of
@@ -26,20 +26,9 @@ from spillway.dispatcher.ports import Action, Message, Outcome, Run
 _STOPPING: Final = {HOLD: Action.HOLD, DEAD_LETTER: Action.REJECT}
 _NO_VARIABLES: Final[Variables] = {}
 USUAL_BYTES_MAX: Final = 4096
+AHEAD_MESSAGES_MAX: Final = 16
+AHEAD_SECONDS: Final = 0.0005
 _TOO_LARGE: Final = "hiding the fields of this payload takes too much time or memory"
-
-
-class CleanMessage:
-    """Is a Message as its receiver may see it, together with its ordering key."""
-
-    def __init__(self, original: Message, parts: Hidden) -> None:
-        self.sequence = original.sequence
-        self.uid_tag = original.uid_tag
-        self.attempt = original.attempt
-        self.id = parts.id
-        self.headers: Mapping[str, str] = parts.headers
-        self.payload = parts.payload
-        self.key = parts.key
 
 
 class Cleaner:
@@ -53,47 +42,81 @@ class Cleaner:
         if sender.plan_digest:
             self._plan = self._shared.plans.known(sender.plan_tenant, sender.plan_digest)
         self._lacks_plan = bool(sender.plan_digest) and self._plan is None
-        self.usual: CleanMessage | None = None
-        """What `clean_if_usual` has made; None if the message stays as it is."""
+        self._secret = b""  # once it was read
 
-    def clean_if_usual(self, run: Run, message: Message) -> bool:
-        """Cleans a small event without violations, and parses it only once for that. Returns False
+        # The results of `usual` for some messages of one run, from a position on.
+        self._ahead: list[CleanMessage | None] = []
+        self._ahead_run: Run | None = None
+        self._ahead_from = 0
+
+    def usual(self, run: Run, position: int) -> CleanMessage | None:
+        """Cleans a small event without violations, and parses it only once for that. Returns None
         for any other, which needs `clean`."""
-        payload, runner, sender = message.payload, self._shared.runner, self._sender
-        if self._lacks_plan or len(payload) > USUAL_BYTES_MAX:
-            return False
-        if (began := runner.begin_unmetered(self._subject)) is None:
-            return False
-        try:
-            event = exact_json.decode(payload)
-            is_usual = type(event) is dict and self._is_planned(event, payload)
-            if is_usual and sender.field_rules is not None:
-                secret = sender.hash_secret(run.tenant)
-                parts = sender.field_rules.apply_to(
-                    secret, event, run.key, message.id, message.headers
-                )
-                self.usual = None if parts is None else CleanMessage(message, parts)
-                is_usual = parts is not None
-        except (ValueError, RecursionError):
-            is_usual = False
-        runner.end_unmetered(self._subject, began)
-        return is_usual
+        if run is not self._ahead_run or not 0 <= position - self._ahead_from < len(self._ahead):
+            if self._lacks_plan or not self._shared.runner.allows_unmetered(self._subject):
+                return None
+            self._ahead = self._clean_ahead(run, position)
+            self._ahead_run, self._ahead_from = run, position
+        return self._ahead[position - self._ahead_from]
 
-    def _is_planned(self, event: dict[str, Any], payload: bytes) -> bool:
-        if (plan := self._plan) is None:
-            return True
-        name = event.get("event")
-        step = plan.by_name.get(name) if type(name) is str else None
-        if step is None:
-            if not (name := name_of(payload)):
-                return False
-            step = plan.by_name.get(name, plan.unplanned)
+    def _clean_ahead(self, run: Run, first: int) -> list[CleanMessage | None]:
+        """Cleans several messages in a row. With a request between them, each would find the CPU's
+        caches cold."""
+        if self._sender.field_rules is not None and not self._secret:
+            try:
+                self._secret = self._sender.hash_secret(run.tenant)
+            except ValueError:
+                return [None]
+
+        clock = self._shared.clocks.monotonic
+        began, seconds = clock(), 0.0
+        key, hasher = run.key, Hasher(self._secret)
+        evaluators: dict[str, PlanEvaluator | None] = {}  # by the names of events
+        results: list[CleanMessage | None] = []
+        for position in range(first, min(run.count, first + AHEAD_MESSAGES_MAX)):
+            cleaned = self._if_usual(run.message_at(position), key, hasher, evaluators)
+            results.append(cleaned)
+            seconds = clock() - began
+            if cleaned is None or seconds > AHEAD_SECONDS:
+                break
+        self._shared.runner.note_unmetered(self._subject, len(results), seconds)
+        return results
+
+    def _if_usual(
+        self,
+        message: Message,
+        key: str,
+        hasher: Hasher,
+        evaluators: dict[str, PlanEvaluator | None],
+    ) -> CleanMessage | None:
+        payload = message.payload
+        if len(payload) > USUAL_BYTES_MAX or not payload.startswith(b"{"):
+            return None
+        try:
+            event: dict[str, Any] = exact_json.decode(payload)
+        except (ValueError, RecursionError):
+            return None
+
+        if self._plan is not None:
+            name = _name_in(event) or name_in_headers(message.headers)
+            if (evaluator := evaluators.get(name)) is None:
+                evaluator = evaluators[name] = self._compiled(self._plan, name)
+            if (
+                evaluator is None
+                or not evaluator.is_short(payload, _NO_VARIABLES)
+                or not evaluator.accepts(event, payload)
+            ):
+                return None
+
+        if (rules := self._sender.field_rules) is None:
+            return CleanMessage(message, Hidden(payload, key, message.id, message.headers))
+        parts = rules.apply_to(hasher, event, key, message.id, message.headers)
+        return None if parts is None else CleanMessage(message, parts)
+
+    def _compiled(self, plan: PlanSteps, name: str) -> PlanEvaluator | None:
+        step = plan.by_name.get(name) or plan.by_name.get(shown_name(name), plan.unplanned)
         evaluator = self._shared.runner.compiled(step)
-        return (
-            isinstance(evaluator, PlanEvaluator)
-            and evaluator.is_short(payload, _NO_VARIABLES)
-            and evaluator.accepts(event)
-        )
+        return evaluator if isinstance(evaluator, PlanEvaluator) else None
 
     async def clean(self, run: Run, message: Message) -> CleanMessage | Outcome | None:
         """Returns what is sent instead of a message, or why nothing is; None if it stays as it is.
@@ -122,9 +145,7 @@ class Cleaner:
         if sender.hide_step is None:
             if not is_changed:
                 return None
-            return CleanMessage(
-                message, Hidden(payload, run.key, message.id, dict(message.headers))
-            )
+            return CleanMessage(message, Hidden(payload, run.key, message.id, message.headers))
         variables: Variables = {
             "secret": sender.hash_secret(run.tenant),
             "key": run.key,
@@ -156,6 +177,14 @@ class Cleaner:
         self._shared.note_violations(run, message, name, checked)
         action = _STOPPING.get(checked.action)
         return None if action is None else Outcome(action, reason=checked.reason)
+
+
+def _name_in(event: dict[str, Any]) -> str:
+    for field in NAME_FIELDS:
+        name = event.get(field)
+        if isinstance(name, str) and name:
+            return name
+    return ""
 
 
 def _is_test(run: Run, message: Message) -> bool:

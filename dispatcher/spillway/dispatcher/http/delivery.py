@@ -21,6 +21,7 @@ from spillway.dispatcher.http.batch_response import (
 )
 from spillway.dispatcher.http.excerpt import without_echo
 from spillway.dispatcher.http.headers import (
+    JSON,
     encode,
     message_headers,
     request_headers,
@@ -118,11 +119,11 @@ class HttpDelivery:
         self.own_mapping = sender.own_mapping
         self.maps = sender.steps is not None
 
-    async def prepare(self, message: Message) -> Outcome | None:
+    async def prepare(self, message: Message, position: int) -> Outcome | None:
         """See Delivery."""
         assert self._mapping is not None
         self.release()
-        mapped = await self._mapping.event(self._run, message)
+        mapped = await self._mapping.event(self._run, position, message)
         if not isinstance(mapped, Mapped):
             return mapped
         self._mapped = mapped
@@ -137,11 +138,10 @@ class HttpDelivery:
     async def send(self, message: Message, gap: Gap | None, traced: bool) -> Report:
         """See Delivery."""
         channel, sender, mapping, line = self._channel, self._sender, self._mapping, None
-        shared_headers = self._run_headers
+        cleaned = None
         if mapping is not None:
             if (cleaned := mapping.cleaned) is not None:
                 message = cleaned
-                shared_headers = {**shared_headers, "Spillway-Key": encode(cleaned.key)}
                 if traced and cleaned.id and channel.tracing is not None:
                     channel.tracing.replace_message_id(cleaned.id)
             if not sender.has_mapping:
@@ -150,7 +150,12 @@ class HttpDelivery:
         content_type, mapped = channel.target.http.content_type, self._mapped
         if mapping is not None and mapped.body is not None:
             content_type = content_type or mapping.steps.content_type
-        headers = request_headers(shared_headers, self._run.shard, message, gap, content_type, body)
+        known_type = content_type or ("" if cleaned is None else JSON)
+        headers = request_headers(
+            self._run_headers, self._run.shard, message, gap, known_type, body
+        )
+        if cleaned is not None:
+            headers["Spillway-Key"] = encode(cleaned.key)
         if sender.steering:
             headers = without_steering(headers, sender.steering, content_type)
         if mapping is not None:

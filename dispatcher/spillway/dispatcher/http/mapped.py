@@ -12,7 +12,8 @@ from typing import Final
 
 from spillway.contract.http.customers import alike
 from spillway.dispatcher.http.batch_request import NOT_JSON, BatchFormat, id_of, uid_of
-from spillway.dispatcher.http.cleaning import Cleaner, CleanMessage
+from spillway.dispatcher.http.clean_message import CleanMessage
+from spillway.dispatcher.http.cleaning import Cleaner
 from spillway.dispatcher.http.headers import REDRIVEN, REPLAY
 from spillway.dispatcher.http.result import Failure, Result
 from spillway.dispatcher.http.statuses import ACTIONS, decide, ruled
@@ -50,6 +51,7 @@ class TenantMapping:
         "_cleaner",
         "_held",
         "_memory",
+        "_only_cleans",
         "_sender",
         "_subject",
         "cleaned",
@@ -64,14 +66,15 @@ class TenantMapping:
         self._memory = sender.group.shared.bodies
         self._held = 0  # bytes of it
         self._cleaner = Cleaner(sender, self._subject) if sender.cleans else None
+        self._only_cleans = steps.event is None and not steps.misfit
         self.cleaned: CleanMessage | None = None
-        """What stands for the last message, if its plan or field rules have changed it."""
+        """What stands for the last message, if it has been cleaned."""
         self.sent_ids: dict[str, str] = {}
         """The ids that field rules have changed, by the uids of their messages."""
 
-    async def event(self, run: Run, message: Message) -> Mapped | Outcome:
+    async def event(self, run: Run, position: int, message: Message) -> Mapped | Outcome:
         """Returns what is sent for a message, or why nothing is; see Delivery.prepare."""
-        mapped = await self._event(run, message)
+        mapped = UNCHANGED if self._is_ready(run, position) else await self._event(run, message)
         if isinstance(mapped, Mapped):
             body = mapped.body
             if body is None and self.cleaned is not None:
@@ -95,11 +98,20 @@ class TenantMapping:
             self._held += more
         return True
 
+    def _is_ready(self, run: Run, position: int) -> bool:
+        """Begins with a message. Returns whether `cleaned` can be sent as it is; if not, `_event`
+        does the rest."""
+        self.cleaned = None
+        if self._cleaner is None or (cleaned := self._cleaner.usual(run, position)) is None:
+            return False
+        self._note_cleaned(run, cleaned)
+        return self._only_cleans
+
     def _event(self, run: Run, message: Message) -> Awaitable[Mapped | Outcome]:
         if self._cleaner is None:
             return self._map(run, message, run.key)
-        if self._cleaner.clean_if_usual(run, message):
-            return self._map_cleaned(run, message, self._cleaner.usual)
+        if self.cleaned is not None:
+            return self._map(run, self.cleaned, self.cleaned.key)
         return self._clean_and_map(self._cleaner, run, message)
 
     async def _clean_and_map(
@@ -111,17 +123,15 @@ class TenantMapping:
             return self._lacks_secret(error)
         if isinstance(cleaned, Outcome):
             return cleaned
-        return await self._map_cleaned(run, message, cleaned)
-
-    def _map_cleaned(
-        self, run: Run, message: Message, cleaned: CleanMessage | None
-    ) -> Awaitable[Mapped | Outcome]:
-        self.cleaned = cleaned
         if cleaned is None:
-            return self._map(run, message, run.key)
-        if cleaned.id != message.id:
-            self.sent_ids[uid_of(run, message)] = cleaned.id
-        return self._map(run, cleaned, cleaned.key)
+            return await self._map(run, message, run.key)
+        self._note_cleaned(run, cleaned)
+        return await self._map(run, cleaned, cleaned.key)
+
+    def _note_cleaned(self, run: Run, cleaned: CleanMessage) -> None:
+        self.cleaned = cleaned
+        if cleaned.id and cleaned.id != cleaned.original.id:
+            self.sent_ids[uid_of(run, cleaned)] = cleaned.id
 
     def _map(self, run: Run, message: Message, key: str) -> Awaitable[Mapped | Outcome]:
         variables: Variables = {}
@@ -157,14 +167,15 @@ class TenantMapping:
             events: list[bytes] = []
             unfit: Outcome | None = None
             while unfit is None and len(events) < run.count:
-                message = run.message_at(len(events))
-                mapped = await self._event(run, message)
-                key = run.key
+                mapped: Mapped | Outcome = UNCHANGED
+                if not self._is_ready(run, len(events)):
+                    message = run.message_at(len(events))
+                    mapped = await self._event(run, message)
                 if self.cleaned is not None:
-                    message, key = self.cleaned, self.cleaned.key
+                    message = self.cleaned
                 if not isinstance(mapped, Mapped):
                     event, unfit = (b"", None) if mapped is SKIPPED else (None, mapped)
-                elif (event := format.mapped(run, events, message, key, mapped)) is None:
+                elif (event := format.mapped(run, events, message, mapped)) is None:
                     unfit = NOT_JSON
                 elif not self._hold(size + len(event) - payloads):
                     # Parks only if there is nothing to send.

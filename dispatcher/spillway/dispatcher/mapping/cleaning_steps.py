@@ -41,9 +41,11 @@ class PlanEvaluator:
     def __init__(self, step: Step) -> None:
         self._checker: Checker | None = None
         self.size = 0  # see `Cost.size`
+        self._always_short_bytes = -1
         try:
             self._checker = Checker(rule_of(step))
             self.size = self._checker.cost.size
+            self._always_short_bytes = self._checker.bytes_within(SHORT_STEPS, SHORT_BYTES)
         except ValueError:
             pass  # `evaluate` reports it
 
@@ -52,12 +54,15 @@ class PlanEvaluator:
         return self._checker is None or (
             self.size <= SHORT_SCHEMA_SIZE
             and len(content) <= SHORT_BYTES
-            and self._checker.is_within(content, SHORT_STEPS)
+            and (
+                len(content) <= self._always_short_bytes
+                or self._checker.is_within(content, SHORT_STEPS)
+            )
         )
 
-    def accepts(self, event: dict[str, Any]) -> bool:
+    def accepts(self, event: dict[str, Any], payload: bytes) -> bool:
         """See Checker."""
-        return self._checker is not None and self._checker.accepts(event)
+        return self._checker is not None and self._checker.accepts(event, payload)
 
     def evaluate(self, content: bytes, variables: Variables) -> Evaluated:
         """See Evaluator. Only a node of a later version accepts a schema that fails here."""

@@ -31,8 +31,8 @@ COMPILING_SECONDS: Final = 1.0
 CHARACTERS_MAX, OPERATORS_MAX = 6000, 150
 # The total size of the steps that stay compiled; a character takes up to 150 bytes then.
 COMPILED_CHARACTERS_MAX: Final = 2 << 20
-# After one unmetered evaluation has taken long, so many of its tenant's are metered. Even the worst
-# one then adds less than OWN_SECONDS to each.
+# The most evaluations of a tenant that are metered because unmetered ones have taken long. Even the
+# worst one adds less than OWN_SECONDS to each of them.
 METERED_EVALUATIONS: Final = 100
 METERED_SUBJECTS_MAX: Final = 4096
 
@@ -55,18 +55,19 @@ class Runner:
         """Returns a step if `evaluate` has compiled it."""
         return self._mappers.get(step)
 
-    def begin_unmetered(self, subject: Subject) -> float | None:
-        """Lets the caller do a short evaluation itself, because reading the CPU time would add a
-        fifth to it. Returns the time for `end_unmetered`, or None if it must use `evaluate`."""
-        if self._metered and (left := self._metered.pop(subject, 0)):
+    def allows_unmetered(self, subject: Subject) -> bool:
+        """Returns whether the caller may do short evaluations itself, because reading the CPU time
+        would add a fifth to them. If not, it must use `evaluate` for the next one."""
+        if subject in self._metered and (left := self._metered.pop(subject)):
             self._metered[subject] = left - 1
-            return None
-        return self._now()
+            return False
+        return True
 
-    def end_unmetered(self, subject: Subject, began: float) -> None:
-        """Notes how long such an evaluation has taken."""
-        if self._now() - began > OWN_SECONDS:
-            self._metered[subject] = METERED_EVALUATIONS
+    def note_unmetered(self, subject: Subject, evaluations: int, seconds: float) -> None:
+        """Meters as many evaluations as it takes to make up for slow ones. The time may also have
+        gone to another process, so a small excess must cost little."""
+        if (excess := int(seconds / OWN_SECONDS) - evaluations) > 0:
+            self._metered[subject] = min(excess, METERED_EVALUATIONS)
 
     async def evaluate(
         self, subject: Subject, step: Step, content: bytes, variables: Variables

@@ -110,7 +110,7 @@ async def rehearse(
 async def _singly(channel: HttpChannel, leases: Sequence[Lease], found: Rehearsed) -> None:
     for position, lease in enumerate(leases):
         delivery, before = channel.delivery(lease.run), len(found.requests)
-        outcome = await delivery.prepare(lease.event) if delivery.maps else None
+        outcome = await delivery.prepare(lease.event, 0) if delivery.maps else None
         found.outcomes.append(outcome or (await delivery.send(lease.event, None, False)).outcome)
         if delivery.maps:
             delivery.release()

@@ -6,6 +6,7 @@ A violation names a field and a rule, and never quotes a value.
 from __future__ import annotations
 
 import re
+from bisect import bisect
 from codecs import BOM_UTF8
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -93,13 +94,27 @@ class Checker:
             or self.cost.steps(size, exact_json.values_max(payload)) <= steps
         )
 
-    def accepts(self, event: dict[str, Any]) -> bool:
-        """Returns True only if `check` would find nothing in the result of `exact_json.decode`."""
+    def bytes_within(self, steps: int, bytes_max: int) -> int:
+        """Returns a size up to which every payload `is_within` so many steps."""
+        cost = self.cost
+        if cost.comparisons:
+            return -1
+        return bisect(range(bytes_max + 1), steps, key=lambda size: cost.steps(size, size // 2)) - 1
+
+    def accepts(self, event: dict[str, Any], payload: bytes) -> bool:
+        """Returns True only if `check` would find nothing. `event` is what `exact_json.decode`
+        makes of the payload."""
         if self._rule.on_unplanned != ALLOW or faults_of(event):
             return False
+        if not self._rule.schema:
+            return True
         try:
-            return not self._rule.schema or bool(self.compile().is_valid(event))
-        except ValueError:  # for instance, it has met a number that was kept as text
+            return self.compile().is_valid(event) is True
+        except ValueError:
+            pass  # probably it has met a number that was kept as text, such as the price 9.90
+        try:
+            return self.compile().is_valid(_decode(payload)) is True
+        except ValueError:
             return False
 
     def check(self, payload: bytes) -> Checked:

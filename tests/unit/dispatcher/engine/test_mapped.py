@@ -64,7 +64,7 @@ class Mapped:
     async def meanwhile(self):
         pass
 
-    async def prepare(self, what):
+    async def prepare(self, what, position=None):
         await self.meanwhile()
         return None if self.batching else UNSENT.get(what.payload)
 

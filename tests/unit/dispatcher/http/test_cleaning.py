@@ -6,8 +6,9 @@ import pytest
 from spillway.client import Batch, HttpMapping, TrackingPlan, Unavailable
 from spillway.contract.field_rules import hashed, tenant_secret
 from spillway.contract.trial import TEST_HEADER, TEST_KEY_PREFIX
+from spillway.dispatcher.http.cleaning import AHEAD_MESSAGES_MAX
 from spillway.dispatcher.http.plans import Plans
-from spillway.dispatcher.mapping.runner import METERED_EVALUATIONS, Runner
+from spillway.dispatcher.mapping.runner import METERED_EVALUATIONS, OWN_SECONDS, Runner
 from spillway.dispatcher.ports import Clocks
 
 from tests.unit.dispatcher.http import test_mapped
@@ -76,12 +77,27 @@ async def test_a_mapping_sees_neither_omitted_nor_hidden_fields(api, form, size)
     assert received(api) == [{"all": paid(1)}]
 
 
-def test_a_slow_check_makes_the_next_ones_of_its_tenant_metered():
-    runner = Runner(Clocks(lambda: 1.0))
-    runner.end_unmetered(("d", "slow"), 0.0)
-    assert runner.begin_unmetered(("d", "quiet")) == 1.0
-    starts = [runner.begin_unmetered(("d", "slow")) for _ in range(METERED_EVALUATIONS + 1)]
-    assert starts == [None] * METERED_EVALUATIONS + [1.0]
+@pytest.mark.parametrize(("turns", "metered"), [(4.5, 0), (7.5, 3), (9999, METERED_EVALUATIONS)])
+def test_slow_checks_make_the_next_ones_of_their_tenant_metered(turns, metered):
+    runner = Runner(Clocks())
+    runner.note_unmetered(("d", "slow"), 4, turns * OWN_SECONDS)
+    assert runner.allows_unmetered(("d", "quiet"))
+    allowed = [runner.allows_unmetered(("d", "slow")) for _ in range(metered + 1)]
+    assert allowed == [False] * metered + [True]
+
+
+@both_forms
+async def test_usual_and_other_events_keep_their_order_and_their_users(api, form):
+    totals = ["wrong" if number % 7 == 3 else number for number in range(AHEAD_MESSAGES_MAX + 4)]
+    users = ("k0", "k1") if form else ("k0",)  # only a batch has several runs
+    runs = [[paid(total) | {"userId": user} for total in totals] for user in users]
+    own = with_plan(api, "report")
+    await api.deliver(*runs, own=own, hash_fields=("userId",), hash_key="key", **form)
+
+    secret = tenant_secret("key", api.requests[0].headers["Spillway-Tenant"])
+    for user in users:
+        events = [event for event in received(api) if event["userId"] == hashed(secret, user)]
+        assert [event["properties"]["total"] for event in events] == totals
 
 
 async def test_a_plan_is_fetched_again_only_for_another_digest(api):
