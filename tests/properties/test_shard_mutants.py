@@ -68,19 +68,21 @@ def in_a_shard(broken: type) -> type[Shard]:
 class StoresDuplicates(RecordWriter):
     """Takes a repeated batch for a new one."""
 
-    def enqueue(self, batch: Enqueue, *rest: Any) -> int:
+    def enqueue(self, batch: Enqueue, *rest: Any, **options: Any) -> int:
         known = self._producers.get(batch.producer)
-        return super().enqueue(replace(batch, first=known[0] + 1 if known else batch.first), *rest)
+        return super().enqueue(
+            replace(batch, first=known[0] + 1 if known else batch.first), *rest, **options
+        )
 
 
 @in_a_shard
 class AcceptsGaps(RecordWriter):
     """Stores a producer's batch although an earlier one is missing."""
 
-    def enqueue(self, batch: Enqueue, *rest: Any) -> int:
+    def enqueue(self, batch: Enqueue, *rest: Any, **options: Any) -> int:
         known = self._producers.get(batch.producer)
         return super().enqueue(
-            replace(batch, first=min(batch.first, known[0] + 1 if known else 1)), *rest
+            replace(batch, first=min(batch.first, known[0] + 1 if known else 1)), *rest, **options
         )
 
 
@@ -108,9 +110,9 @@ class ForgetsExpiryOfMessages(RecordWriter):
 class OrdersTheUnordered(RecordWriter):
     """Puts all messages of an unordered queue into one queue."""
 
-    def enqueue(self, batch: Enqueue, *rest: Any) -> int:
+    def enqueue(self, batch: Enqueue, *rest: Any, **options: Any) -> int:
         names = [name + b"0" if name[-1:] == PART else name for name in batch.queues]
-        return super().enqueue(replace(batch, queues=names), *rest)
+        return super().enqueue(replace(batch, queues=names), *rest, **options)
 
 
 @in_a_shard

@@ -240,7 +240,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         TopTenants(meta_leader, shards),
         WatermarkHandler(meta_leader, shards, now_ms),
         counts,
-        UsageHandler(meta_leader, shards, now_ms),
+        UsageHandler(meta_leader, shards, node.context),
         GateHandlers(meta_leader, shards, gates, now_ms),
         RouteHandlers(meta_leader, tenants.exist, node.mover, node.context.spare_time),
         LiveEvents(node.context, node.meta, shards, node.settings),

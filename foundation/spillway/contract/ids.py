@@ -9,7 +9,8 @@ import secrets
 SUFFIX_BYTES = 17  # how much `unique_id` adds to a name
 # Needs a letter: people choose numbers.
 _RANDOM = re.compile(r"(?:.*-)?(?=[0-9]*[a-f])[0-9a-f]{16}(?:[0-9a-f]{16})?\Z", re.DOTALL)
-_REPLAY = re.compile(r"spillway-replay-(\d{1,15})-", re.ASCII)
+REPLAY_PREFIX = "spillway-replay-"
+_REPLAY = re.compile(REPLAY_PREFIX + r"(\d{1,15})-", re.ASCII)
 
 
 def unique_id(name: str = "") -> str:
@@ -24,7 +25,7 @@ def replay_name(before_ms: int) -> str:
     """Returns the name of a producer whose records all repeat messages from before a time. A shard
     drops those of users whose erasure has ended since, so that no record which was on its way
     brings them back."""
-    return f"spillway-replay-{max(before_ms, 0)}"
+    return f"{REPLAY_PREFIX}{max(before_ms, 0)}"
 
 
 def replayed_before_ms(producer_id: str) -> int | None:

@@ -287,6 +287,8 @@ class Notes(Operation):
     storage: StorageSample | None = None
     # The `Quarantine.endpoint` of each queue that this entry settles with HOLD.
     quarantines: list[tuple[QueueName, Number]] = []
+    # Positions of the enqueues that are replays, and so do not count as usage. It needs level 7.
+    replays: list[int] = []
 
 
 class Enqueue(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):

@@ -74,9 +74,9 @@ class RecordWriter:
         self._dedup_ids = dedup_ids
         self._erasures = erasures
 
-    def enqueue(self, batch: Enqueue, base: int, effects: Effects) -> int:
+    def enqueue(self, batch: Enqueue, base: int, effects: Effects, *, metered: bool) -> int:
         """Appends a batch's messages, the first with the sequence `base`. Returns the sequence
-        after the last."""
+        after the last. If `metered`, those that are stored count as usage."""
         names, bodies, options = batch.queues, batch.bodies, batch.options
         repeated = self._count_repeated(batch, base)
         # `PendingRecords` reads one item for each batch, by position, to respond to its producer.
@@ -84,18 +84,22 @@ class RecordWriter:
         end = base + len(names)
         if repeated < 0:
             return end
+        # Each run of stored records is counted in one step. The current one begins here.
+        run_start = repeated
         if options:
             for i in range(repeated, len(names)):
-                if self._enqueue_one(
+                is_stored = self._enqueue_one(
                     names[i], bodies[i], base + i, options.get(i, _NO_OPTION), None, effects
-                ):
-                    self._meter(batch, i, i + 1, effects)
+                )
+                if metered and not is_stored:
+                    self._tally.accept(names, bodies, run_start, i)
+                    run_start = i + 1
         elif repeated:
             self._queues.append_all(names[repeated:], bodies[repeated:], base + repeated, effects)
         else:
             self._queues.append_all(names, bodies, base, effects)
-        if not options:
-            self._meter(batch, repeated, len(names), effects)
+        if metered:
+            self._tally.accept(names, bodies, run_start, len(names))
         return end
 
     def enqueue_with_plans(
@@ -105,6 +109,8 @@ class RecordWriter:
         plan_indexes: list[int],
         base: int,
         effects: Effects,
+        *,
+        metered: bool,
     ) -> int:
         """Works like `enqueue` for a batch in which some records have copy plans.
 
@@ -122,15 +128,18 @@ class RecordWriter:
         sequences = effects.sequences[len(effects.enqueued)] = [base]
         repeated = self._count_repeated(batch, base)
         effects.enqueued.append(repeated)
+        run_start = repeated
         for i, plan_index in enumerate(plan_indexes):
             copy_plan = None if plan_index < 0 else copy_plans[plan_index]
             # The record is stored unless the batch is refused (-1), or it is among the repeated
             # ones.
             if 0 <= repeated <= i:
-                if self._enqueue_one(
+                is_stored = self._enqueue_one(
                     names[i], bodies[i], base, options.get(i, _NO_OPTION), copy_plan, effects
-                ):
-                    self._meter(batch, i, i + 1, effects)
+                )
+                if metered and not is_stored:
+                    self._tally.accept(names, bodies, run_start, i)
+                    run_start = i + 1
                 if (
                     copy_plan is not None
                     and (copy_plan.opted_out or copy_plan.skipped or copy_plan.left_out)
@@ -142,12 +151,9 @@ class RecordWriter:
             # Each copy in this shard has a sequence of its own.
             base += 1 if copy_plan is None else max(1, len(copy_plan.here))
             sequences.append(base)
+        if metered and repeated >= 0:
+            self._tally.accept(names, bodies, run_start, len(names))
         return base
-
-    def _meter(self, batch: Enqueue, first: int, end: int, effects: Effects) -> None:
-        """Counts accepted records as usage. The event of a copy has counted where it entered."""
-        if batch.copies is None and effects.version >= VERSION_OF_DROPS:
-            self._tally.accept(batch.queues, batch.bodies, first, end)
 
     def _log_uncopied(
         self, number: int, copy_plan: CopyPlan, name: QueueName, sequence: int

@@ -16,7 +16,7 @@ from spillway.broker.core import rows
 from spillway.broker.core.bounds import check_subject
 from spillway.broker.core.entry import StorageSample
 from spillway.broker.core.queue_names import join_subject
-from spillway.broker.core.shard.counts import HOUR_MS, Counts
+from spillway.broker.core.shard.counts import HOUR_MS, Counted, Counts
 from spillway.broker.core.shard.stored_part import Removal, StoredPart
 from spillway.broker.core.shard.tally import Tally
 from spillway.broker.core.view import Checkpoint, View, checksum
@@ -101,6 +101,17 @@ class Metering(StoredPart):
         self.sampled_hour, self.sampled_to = sample.time_ms // HOUR_MS, sample.last
         # A restarted replica calls this with its next entry, which must then change nothing.
         self.begin_hour(self.tally.start_ms)
+
+    def of(self, tenant: bytes, hours: range) -> Counted:
+        """Returns one tenant's counts. Unlike `table`, it does no work for the other tenants."""
+        subject = join_subject(EVERYWHERE, tenant)
+        found = self._table.of(subject, hours)
+        hour = self.tally.start_ms // HOUR_MS
+        for slot, sums in enumerate(self._sums, hour * KINDS):
+            if hour in hours and tenant in sums:
+                slots = found.setdefault(subject, {})
+                slots[slot] = slots.get(slot, 0) + sums[tenant]
+        return found
 
     def table(self) -> Counts:
         """Moves the tally into the table, and returns that. Read it before the next entry."""

@@ -354,12 +354,23 @@ class Shard:
                 self._copy_writer.expand(name, last, effects)
 
         for i, batch in enumerate(entry.enqueues):
+            # The event of a copy or a replay has counted as usage when it first came.
+            metered = (
+                entry.version >= VERSION_OF_DROPS
+                and batch.copies is None
+                and (notes is None or i not in notes.replays)
+            )
             if notes is not None and i in notes.copy_plan_indexes:
                 sequence = self._intake.enqueue_with_plans(
-                    batch, notes.copy_plans, notes.copy_plan_indexes[i], sequence, effects
+                    batch,
+                    notes.copy_plans,
+                    notes.copy_plan_indexes[i],
+                    sequence,
+                    effects,
+                    metered=metered,
                 )
             else:
-                sequence = self._intake.enqueue(batch, sequence, effects)
+                sequence = self._intake.enqueue(batch, sequence, effects, metered=metered)
         # Settlements come before expiries, so one that arrives just in time still counts.
         for settle in entry.settles:
             # `PendingSettlements` responds to each consumer by its position in this list.

@@ -17,13 +17,13 @@ from spillway.broker.core.queue_names import (
     DestinationName,
     QueueName,
     Subject,
-    is_bulk,
+    join_subject,
+    prefix_of,
     split_endpoint,
     split_queue,
     split_subject,
     tenant_in,
 )
-from spillway.broker.core.shard.kept import REPLAYED
 from spillway.contract.warehouses import SYNC_KEY
 
 # The "tenant" of a notification is the destination that it is about.
@@ -56,16 +56,11 @@ class Tally:
                 pass
             elif name == OUTBOX:
                 self._accept_from_outbox(body)
-            elif is_bulk(name):
-                if REPLAYED not in body:
-                    self._add(tenant, 1, size)
-            elif key.startswith(_SYNC_KEY):
-                # A sync message is empty. Its key alone must not make an event free of charge.
-                if size:
-                    self._add(tenant, 1, size)
-            else:
-                # Records that follow each other in a queue need only one look at their name.
-                while stop < end and names[stop] == name:
+            # A sync message is empty. Its key alone must not make an event free of charge.
+            elif size or not key.startswith(_SYNC_KEY):
+                # Most batches are of one tenant, whose name is then parsed only once.
+                prefix = prefix_of(join_subject(destination, tenant)) if stop < end else b""
+                while stop < end and len(bodies[stop]) and names[stop].startswith(prefix):
                     size += len(bodies[stop])
                     stop += 1
                 self._add(tenant, stop - first, size)

@@ -28,7 +28,6 @@ from spillway.broker.core.queue_names import (
 from spillway.broker.runtime.base.calls import REPETITION, RecordBatch, Targets
 from spillway.broker.runtime.base.context import Context
 from spillway.contract.event_names import name_of_message
-from spillway.contract.ids import replayed_before_ms
 from spillway.contract.trial import TEST_KEY_PREFIX
 from spillway.v1.message_pb2 import Message
 
@@ -42,23 +41,19 @@ class LiveTap:
         self._context = context
         self._blocks = blocks
 
-    def stored(self, batch: RecordBatch, names_in_entry: list[QueueName]) -> None:
-        """Samples a batch whose results are in its call. `names_in_entry` has placeholders for the
-        records that an erasure has kept out."""
-        # Copies and replays repeat what has come in before.
-        if (
-            batch.copies is not None
-            or batch.originals is not None
-            or replayed_before_ms(batch.producer) is not None
-        ):
-            return
+    def stored(
+        self, batch: RecordBatch, indexes: list[int], names_in_entry: list[QueueName]
+    ) -> None:
+        """Samples some records of a batch whose results are in its call. `names_in_entry` has
+        placeholders for the records that an erasure has kept out."""
         context = self._context
         watched = context.live_samples.watched
         now_ms = context.now_ms()
         duplicates = set(batch.call.duplicates)
         # The tenants and sources beyond their rate, so that a flood costs little for each record.
         over_rate: set[tuple[bytes, bytes]] = set()
-        for i, name in enumerate(batch.names):
+        for i in indexes:
+            name = batch.names[i]
             tenant = tenant_of(name)
             if b"#" in tenant:
                 tenant = owner_of(context.policy(destination_of(name)), tenant.decode()).encode()

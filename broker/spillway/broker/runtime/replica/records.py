@@ -8,9 +8,17 @@ from __future__ import annotations
 
 from spillway.broker.core import features
 from spillway.broker.core.drops import refused_by_event
-from spillway.broker.core.entry import CopyPlan, Enqueue, HeadsEntry
+from spillway.broker.core.entry import VERSION_OF_DROPS, CopyPlan, Enqueue, HeadsEntry
 from spillway.broker.core.producers import id_of
-from spillway.broker.core.queue_names import OUTBOX, holding_of, names_of_copies, tenant_and_key_of
+from spillway.broker.core.queue_names import (
+    OUTBOX,
+    QueueName,
+    holding_of,
+    names_of_copies,
+    tenant_and_key_of,
+    tenant_of,
+    without_endpoint,
+)
 from spillway.broker.core.shard import Effects, Shard
 from spillway.broker.core.uid_tags import tag_from
 from spillway.broker.core.urgency import NONE, NOW, Urgency
@@ -22,6 +30,7 @@ from spillway.broker.runtime.replica.live_tap import LiveTap
 from spillway.broker.runtime.replica.maintenance import PendingMaintenance
 from spillway.broker.runtime.replica.outbox_copier import Copier
 from spillway.broker.runtime.replica.process_parts import ProcessParts
+from spillway.contract.ids import REPLAY_PREFIX
 from spillway.v1.message_pb2 import ERROR_CODE_OUT_OF_SEQUENCE
 
 
@@ -88,6 +97,10 @@ class PendingRecords(EntrySource):
         entry.notes = self._copy_planner.add_to(
             entry.notes, entry.enqueues, self.in_flight, entry.version
         )
+        if entry.version >= VERSION_OF_DROPS:
+            for position, batch in enumerate(self.in_flight):
+                if _is_replay(batch):
+                    proposal.notes().replays.append(position)
         if not self._state.uid_tags.all:
             self._begin_uid_tags(proposal)
 
@@ -124,8 +137,9 @@ class PendingRecords(EntrySource):
                 continue
 
             self._report_sequences(effects, batch, repeated, sequences)
-            if is_watched:
-                self._live_tap.stored(batch, entry.enqueues[position].queues)
+            # Copies and replays repeat what has come in before.
+            if is_watched and batch.copies is None and not _is_replay(batch):
+                self._sample(batch, entry.enqueues[position].queues)
             if batch.copy_plans and (
                 self._follow_copy_plans(batch, batch.copy_plans)
                 or self._original_may_be_in_outbox(effects, batch, repeated)
@@ -180,6 +194,18 @@ class PendingRecords(EntrySource):
                 for name in names_of_copies(copy_plan.here, tenant_and_key_of(batch.names[i])):
                     self._maintenance.note_expiring(name)
         return uses_outbox
+
+    def _sample(self, batch: RecordBatch, names_in_entry: list[QueueName]) -> None:
+        """Gives the tap the records that may be watched. They are chosen here, in compiled code,
+        so that one tenant's viewer does not slow down the records of all others."""
+        watched = self._context.live_samples.watched
+        indexes: list[int] = []
+        for i, name in enumerate(batch.names):
+            tenant = tenant_of(name)
+            if tenant in watched or without_endpoint(tenant) in watched:
+                indexes.append(i)
+        if indexes:
+            self._live_tap.stored(batch, indexes, names_in_entry)
 
     def _report_sequences(
         self, effects: Effects, batch: RecordBatch, repeated: int, sequences: list[int]
@@ -240,3 +266,12 @@ class PendingRecords(EntrySource):
                 )
             else:
                 self._process.reroute.pass_on(self._number, batch)
+
+
+def _is_replay(batch: RecordBatch) -> bool:
+    """Returns whether a batch repeats retained or archived messages. Any producer can take a
+    replay's name, but `services.traffic.produce` adds an origin to that of a customer."""
+    producer = batch.producer
+    return batch.originals is not None or (
+        producer.startswith(REPLAY_PREFIX) and id_of(producer) == producer
+    )

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from functools import cache
 from itertools import chain
@@ -17,6 +17,7 @@ from spillway.broker.core.queue_names import Subject, join_subject, tenant_of
 from spillway.broker.core.shard.counts import HOUR_MS, CountsPage
 from spillway.broker.core.shard.metering import EVERYWHERE, KEPT_DAYS, KINDS
 from spillway.broker.errors import PermissionDenied, RequestError
+from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.peers.all_leaders import RequiredShards
 from spillway.broker.services.admin.counts import LEADER_SECONDS
 from spillway.broker.services.auth.access import restricted
@@ -30,6 +31,9 @@ from spillway.v1 import usage_pb2 as pb
 # A page reads about this many rows in each shard. A row has one day of one tenant.
 ROWS_MAX = 1024
 DEFAULT_DAYS = 30
+# For one tenant's usage, a commit of this age is proof enough that a process still leads. Customers
+# poll that, and must not be able to make every shard commit each time.
+PROOF_SECONDS = 10.0
 END_MS_MAX = 253_402_300_799_000  # a Timestamp ends with the year 9999
 # The fields of a period, in the order of the kinds in `metering`.
 _FIGURES = ("events", "event_bytes", "deliveries", "stored_byte_hours")
@@ -41,12 +45,10 @@ _Periods = dict[int, list[int]]
 class UsageHandler:
     """Reads the usage of tenants from all shards."""
 
-    def __init__(
-        self, meta_leader: MetaLeader, shards: ShardLeaders, now_ms: Callable[[], int]
-    ) -> None:
+    def __init__(self, meta_leader: MetaLeader, shards: ShardLeaders, context: Context) -> None:
         self._meta_leader = meta_leader
         self._shards = shards
-        self._now_ms = now_ms
+        self._context = context
 
     async def GetUsage(self, request: pb.GetUsageRequest, context: Any) -> pb.GetUsageResponse:
         """See admin_service.proto. Fails unless every shard responds: a part of a bill would look
@@ -63,7 +65,7 @@ class UsageHandler:
             combine=_combine,
             key_in=token_bytes,
         )
-        present = self._now_ms() // HOUR_MS
+        present = self._context.now_ms() // HOUR_MS
         hours = _selected_hours(request, present)
         self._meta_leader.meta.require(features.USAGE)
 
@@ -99,12 +101,12 @@ class UsageHandler:
         start_of = cache(lambda hour: _period_of(hour, request, hours).start)
 
         def add(shard: int) -> Iterator[None]:
-            table = self._shards.led_here(shard).state.metering.table()
+            metering = self._shards.led_here(shard).state.metering
             part = CountsPage()
             if request.HasField("tenant"):
-                part.found = table.of(_subject(request.tenant), hours)
+                part.found = metering.of(request.tenant.encode(), hours)
             else:
-                yield from table.fill(part, _subject(""), after, hours, ROWS_MAX)
+                yield from metering.table().fill(part, _subject(""), after, hours, ROWS_MAX)
             if part.last:
                 ends.append(part.last)
             yield
@@ -116,7 +118,11 @@ class UsageHandler:
 
         led = local.whole()
         # A leader that was deposed without knowing it would report outdated counts.
-        await asyncio.gather(*(leader.barrier() for leader in led))
+        unproven = led
+        if request.HasField("tenant"):
+            oldest = self._context.clock.monotonic() - PROOF_SECONDS
+            unproven = [leader for leader in led if leader.proved_at < oldest]
+        await asyncio.gather(*(leader.barrier() for leader in unproven))
         await self._shards.scan(chain.from_iterable(add(leader.number) for leader in led))
         # The sum of any later tenant might lack a shard.
         last = min(ends, default=b"")

@@ -24,7 +24,7 @@ from collections.abc import Coroutine, Sequence
 from functools import lru_cache
 
 from google.protobuf.message import DecodeError
-from spillway.broker.core.access import PRODUCE, Permissions
+from spillway.broker.core.access import PRODUCE, READ, Permissions
 from spillway.broker.core.admission import prices
 from spillway.broker.core.features import LANES, PRODUCERS
 from spillway.broker.core.outbox import Choice
@@ -58,7 +58,7 @@ from spillway.broker.services.traffic.route_copies import (
 from spillway.broker.services.traffic.route_targets import TargetChooser, opt_out_candidates
 from spillway.broker.services.traffic.rules import UNKNOWN, RecordRules
 from spillway.broker.services.traffic.slices import take_in_slices
-from spillway.contract.ids import is_unique
+from spillway.contract.ids import REPLAY_PREFIX, is_unique
 from spillway.contract.limits import (
     HTTP_HEADERS_BYTES_MAX,
     PRODUCER_ID_BYTES_MAX,
@@ -180,7 +180,11 @@ class Intake:
         reports any errors.
         """
         producer = fast_parse.producer_of(data)
-        if producer is None or self._disk.full or (producer and not _needs_no_origin(producer)):
+        if (
+            producer is None
+            or self._disk.full
+            or (producer and not _is_usable_as_it_is(producer, permissions))
+        ):
             return None
         config = self._context.config
         records = fast_parse.read(data, producer, self._rules.plain, config.payload_bytes_max)
@@ -284,7 +288,7 @@ class Intake:
             _check_producer(request.producer, self.peer)
             # Two clients may have chosen the same id. A shard would drop the records of one as
             # duplicates of the other's, so the id is extended by its origin.
-            if not is_unique(request.producer) and self._meta.feature(PRODUCERS):
+            if _needs_origin(request.producer, permissions) and self._meta.feature(PRODUCERS):
                 request.origins = origins
         if self.peer and view.choices:
             # Without the peer's choices, filters would run again here, and a direct record that has
@@ -506,9 +510,23 @@ def _choices_of(view: ProduceRequestView) -> dict[int, Choice]:
 
 
 @lru_cache(maxsize=1024)
-def _needs_no_origin(producer: str) -> bool:
-    """Returns whether an ASCII id is valid, and cannot be another producer's."""
-    return producer.isprintable() and len(producer) <= PRODUCER_ID_BYTES_MAX and is_unique(producer)
+def _is_usable_as_it_is(producer: str, permissions: Permissions | None) -> bool:
+    """Returns whether an ASCII id is valid, and needs no origin."""
+    return (
+        producer.isprintable()
+        and len(producer) <= PRODUCER_ID_BYTES_MAX
+        and not _needs_origin(producer, permissions)
+    )
+
+
+def _needs_origin(producer: str, permissions: Permissions | None) -> bool:
+    """Returns whether an id could be another producer's, or only poses as a replay's.
+
+    The records of a replay without an origin do not count as usage. A real replay follows all
+    erasures, so its token may read everything.
+    """
+    is_operator = permissions is None or permissions.everything[READ]
+    return not is_unique(producer) or (producer.startswith(REPLAY_PREFIX) and not is_operator)
 
 
 def _check_producer(name: str, peer: bool) -> None:

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import pytest
-from spillway.broker.core.access import EVENTS, OFFERED, READ, Permissions, Scope
+from spillway.broker.core.access import EVENTS, OFFERED, PRODUCE, READ, Permissions, Scope
 from spillway.broker.core.shard.counts import HOUR_MS
 from spillway.broker.runtime.replica import usage_notes
 from spillway.broker.services.admin import usage
+from spillway.broker.services.auth.origins import Origins
+from spillway.broker.services.rpc.principal import Principal
+from spillway.broker.services.traffic.produce import call_of
+from spillway.contract.ids import replay_name, unique_id
 from spillway.contract.warehouses import SYNC_KEY
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.erasure_pb2 import EraseRequest
 from spillway.v1.history_pb2 import ReplayMessagesRequest
+from spillway.v1.queue_service_pb2 import LANE_BULK, ProduceRequest
 from spillway.v1.usage_pb2 import GetUsageRequest
 
 from tests.unit.broker.node_world import Refused
@@ -163,3 +168,45 @@ async def test_what_cannot_be_answered(hub):
     hub.node.meta.directory.level = 6
     with pytest.raises(Refused, match="feature level 6"):
         await used(hub)
+
+
+@pytest.mark.parametrize("destination", ["s", "plain"])
+async def test_a_customer_cannot_pass_its_events_off_as_replays(hub, time, destination):
+    async def replay(tenant, producer_name, *scopes):
+        permissions = Permissions([Scope(PRODUCE, destination), *scopes])
+        request = ProduceRequest(producer_id=unique_id(producer_name))
+        request.records.add(
+            destination=destination,
+            tenant=tenant,
+            lane=LANE_BULK,
+            producer_sequence=1,
+            message={"headers": {"spillway-replay": "true"}},
+        )
+        origins = Origins(Principal(tenant, permissions), hub.node.context.config.shards)
+        taken = hub.service._intake.ingest(1, request.SerializeToString(), permissions, origins)
+        call = await call_of(taken)
+        await call.done
+        assert not call.errors
+
+    await policy(hub, "plain")
+    await time.finish(replay("header", "shop"))
+    await time.finish(replay("name", replay_name(hub.now)))
+    await time.finish(replay("archive", replay_name(hub.now), Scope(READ)))
+    assert await used(hub, "events") == [("header", 1), ("name", 1)]
+
+
+async def test_polling_one_tenant_neither_commits_nor_moves_the_counts_of_others(hub, time):
+    shards = list(hub.node.shards.values())
+
+    async def entries_for_polls(**fields):
+        before = sum(shard.applied for shard in shards)
+        for _ in range(20):
+            assert ("t", 1) in await used(hub, "events", **fields)
+        return sum(shard.applied for shard in shards) - before
+
+    for tenant in "t", "neighbour":
+        await send(hub, time, b"x", destination="a", tenant=tenant)
+    await time.run(11)
+    assert await entries_for_polls(tenant="t") == len(shards)
+    assert any(b"neighbour" in shard.state.metering.tally.events for shard in shards)
+    assert await entries_for_polls() == 20 * len(shards)
