@@ -7,6 +7,7 @@ customer's cursor does not reveal how many events were hidden from it.
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import NamedTuple
 
 import msgspec
@@ -23,6 +24,8 @@ TENANT_BYTES_MAX = 1 << 20
 # Watched tenants have equal shares of these bytes. The smallest share still holds a message.
 BYTES_MAX = 64 << 20
 TENANTS_MAX = 1024
+# A token with a wildcard can invent tenants, and must leave room for the viewers of others.
+ACCOUNT_TENANTS_MAX = 128
 # A sample remembers for this many sources that it has left events out.
 SOURCES_MAX = 32
 _TARGET_BYTES = 128  # roughly what a target takes in memory
@@ -64,12 +67,14 @@ class Excerpt(msgspec.Struct, array_like=True):
     events: list[SampledEvent] = []
     left_out_sources: list[str] = []
     interrupted: bool = False  # Nothing was sampled for a part of that time.
+    refused: bool = False  # There is no room for a sample.
 
 
 class Sample:
     """Holds the latest events of one tenant in one process."""
 
-    def __init__(self, now_ms: int) -> None:
+    def __init__(self, account: int, now_ms: int) -> None:
+        self.account = account  # a hash that stands for the token that began it
         self.read_ms = now_ms
         self._began = self._position = now_ms * 1000
         self._rate = TokenBucket(EVENTS_PER_SECOND / 1000, EVENTS_MAX, now_ms)
@@ -132,14 +137,20 @@ class LiveSamples:
     """Holds the samples of one process."""
 
     def __init__(self) -> None:
-        self.watched: BoundedMap[bytes, Sample] = BoundedMap(TENANTS_MAX)
+        self.watched: dict[bytes, Sample] = {}
         """The samples by tenant. Leaders do nothing for live events while it is empty."""
+        self._counts: Counter[int] = Counter()  # of the samples, by account
 
-    def watch(self, tenant: str, now_ms: int) -> Sample:
-        """Returns a tenant's sample, which begins now unless it exists."""
-        sample = self.watched.get(tenant.encode()) or Sample(now_ms)
+    def watch(self, tenant: str, account: int, now_ms: int) -> Sample | None:
+        """Returns a tenant's sample, which begins now unless it exists. Returns None if there is no
+        room: a new sample never displaces another."""
+        sample = self.watched.get(tenant.encode())
+        if sample is None:
+            if len(self.watched) >= TENANTS_MAX or self._counts[account] >= ACCOUNT_TENANTS_MAX:
+                return None
+            sample = self.watched[tenant.encode()] = Sample(account, now_ms)
+            self._counts[account] += 1
         sample.read_ms = now_ms
-        self.watched.put(tenant.encode(), sample)
         return sample
 
     def maintain(self, now_ms: int) -> None:
@@ -147,6 +158,7 @@ class LiveSamples:
         for tenant, sample in list(self.watched.items()):
             if abs(now_ms - sample.read_ms) >= WATCH_MS:
                 del self.watched[tenant]
+        self._counts = Counter(sample.account for sample in self.watched.values())
         # A power of two changes rarely, and each change rebuilds the samples.
         share = min(TENANT_BYTES_MAX, BYTES_MAX >> (len(self.watched) - 1).bit_length())
         for sample in self.watched.values():

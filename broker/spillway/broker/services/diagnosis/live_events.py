@@ -24,7 +24,12 @@ from spillway.broker.services.diagnosis.live_rounds import (
     encode_cursor,
 )
 from spillway.broker.services.diagnosis.missed_targets import READ_SECONDS
-from spillway.broker.services.diagnosis.withheld_names import UNFILTERED, Paths, paths_of
+from spillway.broker.services.diagnosis.withheld_names import (
+    UNFILTERED,
+    Paths,
+    paths_of,
+    subscribable_paths_of,
+)
 from spillway.broker.services.rpc.fields import check_name
 from spillway.broker.services.rpc.principal import current
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
@@ -51,6 +56,8 @@ class _Source(NamedTuple):
 
     paths: Paths = UNFILTERED
     disabled: tuple[str, ...] = ()  # the names of its disabled subscriptions
+    # The caller may see the content of an event that passes one of these, even without a copy.
+    content_paths: Paths = UNFILTERED
 
 
 class LiveEvents:
@@ -76,7 +83,7 @@ class LiveEvents:
         before = decode_cursor(Positions, request.cursor) if request.cursor else {}
         self._meta.require(features.LIVE_EVENTS)
 
-        excerpts, missing = await self._rounds.gather(tenant, before)
+        excerpts, missing = await self._rounds.gather(tenant, current().account, before)
         positions = {process: excerpt.position for process, excerpt in excerpts.items()}
         response = pb.ListLiveEventsResponse(
             # A process that is silent now must not repeat its events later.
@@ -114,11 +121,26 @@ class LiveEvents:
                 sources[event.source] = await self._source(event.source, tenant)
             source = sources[event.source]
             message = Message.FromString(event.message)
-            async for filters in self._sliced(source.paths):
-                if _passes(filters, event, message):
-                    response.events.append(_event_proto(event, message, source))
-                    room -= event.size
-                    break
+            if await self._passes_any(source.paths, event, message):
+                shown = message if await self._shows_content(source, event, message) else None
+                response.events.append(_event_proto(event, message.id, shown, source))
+                room -= event.size
+
+    async def _shows_content(self, source: _Source, event: SampledEvent, message: Message) -> bool:
+        """Tokens name a route's source in order to subscribe. That alone must not reveal payloads
+        that they could not read at any of its targets."""
+        if event.too_large or not _may(RESEND, event.source, event.tenant):
+            return False
+        copies = (decode_target(target.name) for target in event.targets if not target.reason)
+        if any(_may(RESEND, destination, event.tenant + suffix) for destination, suffix in copies):
+            return True
+        return await self._passes_any(source.content_paths, event, message)
+
+    async def _passes_any(self, paths: Paths, event: SampledEvent, message: Message) -> bool:
+        async for filters in self._sliced(paths):
+            if _passes(filters, event, message):
+                return True
+        return False
 
     async def _source(self, name: str, tenant: str) -> _Source:
         directory = self._meta.directory
@@ -126,6 +148,9 @@ class LiveEvents:
             # If the route was deleted, it is no longer known what its filters withheld.
             return _Source(UNFILTERED if name in directory.destinations else frozenset())
         paths = paths_of(directory, name, tenant, restricted(READ))
+        content_paths = UNFILTERED
+        if (permissions := restricted(RESEND)) and not current().may_issue_keys(name, tenant):
+            content_paths = subscribable_paths_of(directory, name, tenant, permissions)
         subjects = {
             encode_subject(route.source, tenant)
             for route in directory.routes_from(directory.routes[name])
@@ -140,7 +165,7 @@ class LiveEvents:
             for subscription in settings.subscriptions
             if subscription.disabled
         }
-        return _Source(paths, tuple(disabled))
+        return _Source(paths, tuple(disabled), content_paths)
 
 
 def _may(action: int, destination: str, tenant: str) -> bool:
@@ -158,24 +183,25 @@ def _passes(filters: tuple[str, ...], event: SampledEvent, message: Message) -> 
         return False
 
 
-def _event_proto(event: SampledEvent, message: Message, source: _Source) -> pb.LiveEvent:
-    shows_content = not event.too_large and _may(RESEND, event.source, event.tenant)
+def _event_proto(
+    event: SampledEvent, message_id: str, content: Message | None, source: _Source
+) -> pb.LiveEvent:
     proto = pb.LiveEvent(
         source=event.source,
         key=event.key,
-        message_id=message.id,
+        message_id=message_id,
         event_name=event.name,
         shard=event.shard,
         sequence=event.sequence,
         payload_bytes=event.payload_bytes,
         too_large=event.too_large,
-        message=message if shows_content else None,
+        message=content,
     )
     proto.time.FromMilliseconds(event.stored_ms)
 
     targets = {split_endpoint(name): pb.LiveTarget(sentence=DISABLED) for name in source.disabled}
     for name, reason, sequence in event.targets:
-        search_id = message.id or (uid(event.shard, sequence, "") if sequence else "")
+        search_id = message_id or (uid(event.shard, sequence, "") if sequence else "")
         targets[decode_target(name)] = (
             pb.LiveTarget(reason=DropReason.ValueType(reason), sentence=SENTENCES.get(reason, ""))
             if reason

@@ -9,12 +9,19 @@ not depend on the number of viewers.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from typing import Annotated, NamedTuple, TypeVar
 from zlib import crc32
 
 import msgspec
 from spillway.broker.core.bounds import Number
-from spillway.broker.core.diagnosis.live_samples import EVENTS_MAX, TENANTS_MAX, WATCH_MS, Excerpt
+from spillway.broker.core.diagnosis.live_samples import (
+    ACCOUNT_TENANTS_MAX,
+    EVENTS_MAX,
+    TENANTS_MAX,
+    WATCH_MS,
+    Excerpt,
+)
 from spillway.broker.errors import RequestError, TooMuch
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.peers.all_leaders import RequiredShards
@@ -49,15 +56,16 @@ class _Viewer(NamedTuple):
     """Waits for the next round."""
 
     tenant: str
+    account: int  # a hash of `Principal.account`
     positions: Positions
 
 
 class _Questions(msgspec.Struct, array_like=True):
-    """Asks one leader for the events of some tenants, each after a position."""
+    """Asks one leader for the events of some tenants, each for an account and after a position."""
 
     process_count: Annotated[int, msgspec.Meta(ge=1, le=PROCESSES_MAX)]
     asked: Annotated[
-        list[tuple[Annotated[str, msgspec.Meta(max_length=NAME_BYTES_MAX)], Number]],
+        list[tuple[Annotated[str, msgspec.Meta(max_length=NAME_BYTES_MAX)], Number, Number]],
         msgspec.Meta(max_length=TENANTS_MAX),
     ]
 
@@ -84,25 +92,34 @@ class LiveRounds:
         self._context = context
         self._shards = shards
         self._viewers: list[_Viewer] = []
+        self._places: Counter[str] = Counter()  # how many of them each account has
         self._next_round: asyncio.Task[list[Gathered]] | None = None
         self._next_round_at = 0.0
         self._expiry: asyncio.TimerHandle | None = None
 
-    async def gather(self, tenant: str, positions: Positions) -> Gathered:
+    async def gather(self, tenant: str, account: str, positions: Positions) -> Gathered:
         """Takes part in the next round. Raises TooMuch."""
         place = len(self._viewers)
-        if place >= TENANTS_MAX:
+        if place >= TENANTS_MAX or self._places[account] >= ACCOUNT_TENANTS_MAX:
             raise TooMuch("too many callers are watching live events at this node; retry later")
-        self._viewers.append(_Viewer(tenant, positions))
+        self._viewers.append(_Viewer(tenant, crc32(account.encode()), positions))
+        self._places[account] += 1
         if self._next_round is None:
             self._next_round = asyncio.create_task(self._round())
         # A viewer who leaves must not cancel the round of the others.
-        return (await asyncio.shield(self._next_round))[place]
+        gathered = (await asyncio.shield(self._next_round))[place]
+        if any(excerpt.refused for excerpt in gathered.excerpts.values()):
+            raise TooMuch(
+                f"a token can watch {ACCOUNT_TENANTS_MAX} tenants at a time, and all tokens "
+                f"together {TENANTS_MAX}; stop watching one, and retry in a minute"
+            )
+        return gathered
 
     async def _round(self) -> list[Gathered]:
         clock = asyncio.get_running_loop().time
         await asyncio.sleep(max(0.0, self._next_round_at - clock()))
         viewers, self._viewers = self._viewers, []
+        self._places.clear()
         self._next_round = None
         numbers = range(1, self._shards.count + 1)
         process_count = len({self._shards.leaders.in_touch(number) for number in numbers})
@@ -111,7 +128,10 @@ class LiveRounds:
 
         async def ask(leader: str, shards: list[int]) -> tuple[int, list[Excerpt]]:
             process = crc32(leader.encode())
-            asked = [(viewer.tenant, viewer.positions.get(process, 0)) for viewer in viewers]
+            asked = [
+                (viewer.tenant, viewer.account, viewer.positions.get(process, 0))
+                for viewer in viewers
+            ]
             cursor = encode_cursor(_Questions(process_count, asked))
             request = pb.ListLiveEventsRequest(cursor=cursor)
             response = await self._shards.ask(
@@ -131,10 +151,11 @@ class LiveRounds:
         """Responds to the questions in the request's cursor, and goes on sampling their tenants."""
         questions = decode_cursor(_Questions, request.cursor)
         samples, now_ms = self._context.live_samples, self._context.now_ms
-        sizes = [
-            (samples.watch(tenant, now_ms()).bytes_after(position), place)
-            async for place, (tenant, position) in self._shards.sliced(enumerate(questions.asked))
-        ]
+        sizes = []
+        async for place, asked in self._shards.sliced(enumerate(questions.asked)):
+            tenant, account, position = asked
+            sample = samples.watch(tenant, account, now_ms())
+            sizes.append((sample.bytes_after(position) if sample else 0, place))
         self._maintain()
 
         events_max = max(PROCESS_EVENTS_MIN, EVENTS_MAX // questions.process_count)
@@ -142,9 +163,13 @@ class LiveRounds:
         excerpts: dict[int, Excerpt] = {}
         # Those who want least come first, so that a busy tenant cannot crowd out a quiet one.
         async for _, place in self._shards.sliced(sorted(sizes)):
-            tenant, position = questions.asked[place]
+            tenant, account, position = questions.asked[place]
             share = room // (len(sizes) - len(excerpts))
-            excerpts[place] = samples.watch(tenant, now_ms()).after(position, events_max, share)
+            # An erasure may have dropped the sample meanwhile, so it is looked up again.
+            sample = samples.watch(tenant, account, now_ms())
+            excerpts[place] = (
+                sample.after(position, events_max, share) if sample else Excerpt(0, refused=True)
+            )
             room -= sum(event.size for event in excerpts[place].events)
         in_order = [excerpts[place] for place in range(len(sizes))]
         return pb.ListLiveEventsResponse(cursor=encode_cursor(in_order))

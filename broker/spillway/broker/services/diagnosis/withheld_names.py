@@ -1,6 +1,6 @@
 """Decides which names of a route's events a customer may see. Operators use the filters of targets
 to keep events from customers, and a name such as `account.flagged_for_fraud` says nearly as much as
-its event. ListEventNames asks here. Pure.
+its event. ListEventNames and ListLiveEvents ask here. Pure.
 
 Names are noted for a whole route, also before the tenant has subscribed to anything. So the filters
 are tried on samples of the events.
@@ -8,9 +8,9 @@ are tried on samples of the events.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
-from spillway.broker.core.access import READ, Permissions
+from spillway.broker.core.access import MANAGE, READ, RESEND, Permissions
 from spillway.broker.core.directory import Directory
 from spillway.broker.services.diagnosis.setting_rules import passes_any
 from spillway.contract.filters import FilterError, compile_filter
@@ -34,25 +34,43 @@ def paths_of(
     """
     if permissions is None or permissions.allows(READ, source):
         return UNFILTERED
-    paths: set[tuple[str, ...]] = set()
-    # A route, the filters before it, and whether it is offered.
+    paths = frozenset(
+        filters
+        for destination, filters, offered in _ways(directory, source)
+        if offered or permissions.allows(READ, destination, tenant)
+    )
+    # Without any such target, the caller's token was made for the source itself.
+    return UNFILTERED if () in paths or not paths else paths
+
+
+def subscribable_paths_of(
+    directory: Directory, source: str, tenant: str, permissions: Permissions
+) -> Paths:
+    """Is like `paths_of`, for the targets to which a caller can subscribe and whose payloads it may
+    read."""
+    return frozenset(
+        filters
+        for destination, filters, offered in _ways(directory, source)
+        if offered
+        and permissions.allows(MANAGE, source, tenant)
+        and permissions.allows(MANAGE, destination, tenant)
+        and permissions.allows(RESEND, destination, tenant)
+    )
+
+
+def _ways(directory: Directory, source: str) -> Iterator[tuple[str, tuple[str, ...], bool]]:
+    """Yields each destination behind a route, the filters before it, and whether it is offered."""
     to_visit: list[tuple[str, tuple[str, ...], bool]] = [(source, (), False)]
     entered = {source}
     for name, before, offered in to_visit:
         for target in directory.routes[name].targets:
             filters = (*before, target.filter) if target.filter else before
+            way = target.destination, filters, offered or target.by_subscription
             if target.destination not in directory.routes:
-                if (
-                    offered
-                    or target.by_subscription
-                    or permissions.allows(READ, target.destination, tenant)
-                ):
-                    paths.add(filters)
+                yield way
             elif target.destination not in entered:
                 entered.add(target.destination)
-                to_visit.append((target.destination, filters, offered or target.by_subscription))
-    # Without any such target, the caller's token was made for the source itself.
-    return UNFILTERED if () in paths or not paths else frozenset(paths)
+                to_visit.append(way)
 
 
 def may_pass(expression: str, tenant: str, samples: Sequence[EventShape]) -> bool:

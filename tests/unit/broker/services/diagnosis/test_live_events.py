@@ -7,9 +7,10 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
-from spillway.broker.core.access import READ, RESEND, Permissions, Scope
+from spillway.broker.core.access import MANAGE, READ, RESEND, Permissions, Scope
 from spillway.broker.core.diagnosis import live_samples
 from spillway.broker.core.diagnosis.live_samples import EVENTS_MAX, LiveSamples, SampledEvent
+from spillway.broker.runtime.replica import live_tap
 from spillway.broker.services.diagnosis import live_rounds
 from spillway.broker.services.rpc.principal import TRUSTED, Principal, enter
 from spillway.broker.services.traffic.produce import call_of
@@ -26,6 +27,7 @@ from tests.unit.broker.several_nodes import Myself, service
 
 PAYLOAD = b'{"event": "Viewed"}'
 TOOLS = ("tool-a", "tool-b", "tool-c")
+LINK = [Scope(MANAGE, "t*", "t"), Scope(RESEND, "t*", "t")]
 
 
 @pytest.fixture
@@ -50,9 +52,9 @@ def send(world, time):
     return lambda *arguments, **fields: time.finish(ingest(*arguments, **fields))
 
 
-async def look(world, cursor="", action=None, tenant="t"):
-    if action is not None:
-        permissions = Permissions([Scope(action, "t*", "t")])
+async def look(world, cursor="", scopes=(), tenant="t"):
+    if scopes:
+        permissions = Permissions(scopes)
         enter(Principal("customer", world.node.meta.directory.inform(permissions)))
     try:
         return await world.ask(
@@ -87,13 +89,13 @@ async def test_a_customer_sees_only_what_it_may(world, send):
     await send()
     await send(key="staff")
     await send(EVENTS_MAX - 2, destination="hidden")
-    for action, payload in (READ, b""), (RESEND, PAYLOAD):
-        page = await look(world, action=action)
+    for scopes, payload in ([Scope(READ, "t*", "t")], b""), (LINK, PAYLOAD):
+        page = await look(world, scopes=scopes)
         (event,) = page.events
         assert (event.event_name, event.key, event.message.payload) == ("Viewed", "k", payload)
         assert not event.targets and not page.left_out
     with pytest.raises(Refused, match="scope"):
-        await look(world, action=RESEND, tenant="neighbour")
+        await look(world, scopes=LINK, tenant="neighbour")
 
 
 async def test_every_subscription_has_an_outcome_even_without_a_message_id(world, send):
@@ -146,7 +148,7 @@ async def test_viewers_share_one_call_to_a_leader_and_a_quiet_one_comes_first(
     spread = service(world, {1: "n2", 2: "n2"}, {"n2": Myself(leader)})
 
     async def look_together():
-        requests = [ListLiveEventsRequest(tenant=name) for name in ["t"] * 200 + ["quiet"]]
+        requests = [ListLiveEventsRequest(tenant=name) for name in ["t"] * 100 + ["quiet"]]
         return await asyncio.gather(*(spread.ListLiveEvents(one, Context()) for one in requests))
 
     await time.finish(look_together())
@@ -169,7 +171,7 @@ def test_watched_tenants_share_a_bounded_memory(monkeypatch):
     samples = LiveSamples()
     event = SampledEvent(1, 1, 2, "track", "t", "k", "", 0, False, bytes(40_000), [])
     for number in range(20):
-        sample = samples.watch(str(number), 1)
+        sample = samples.watch(str(number), 1, 1)
         samples.maintain(1)
         while sample.admits("track", 1):
             sample.add(event)
@@ -200,14 +202,14 @@ async def test_a_hundred_processes_get_few_calls_and_lose_no_event(world, time):
         for name, own in samples.items()
     }
     for name, own in samples.items():
-        sample = own.watch("t", context.now_ms())
+        sample = own.watch("t", 1, context.now_ms())
         assert sample.admits("track", context.now_ms())
         sample.add(SampledEvent(1, int(name), 2, "track", "t", "k", "", 0, False, bytes(900), []))
 
     async def view():
         positions, shards = {}, []
         for _ in range(3):
-            excerpts, _ = await leaders["1"].gather("t", positions)
+            excerpts, _ = await leaders["1"].gather("t", "viewer", positions)
             positions = {process: excerpt.position for process, excerpt in excerpts.items()}
             shards += [event.shard for excerpt in excerpts.values() for event in excerpt.events]
         return sorted(shards)
@@ -216,3 +218,59 @@ async def test_a_hundred_processes_get_few_calls_and_lose_no_event(world, time):
     seen = await time.finish(asyncio.gather(*(view() for _ in range(30))))
     assert seen == [list(range(1, 101))] * 30
     assert len(calls) == 300 and context.now_ms() - began_ms > 3900
+
+
+async def test_a_payload_is_shown_only_to_those_who_could_read_a_copy(world, send):
+    async def payloads(*scopes):
+        page = await look(world, scopes=[Scope(RESEND, "track"), Scope(MANAGE, "track"), *scopes])
+        return [event.key for event in page.events if event.HasField("message")]
+
+    await look(world)
+    await send()
+    await send(key="staff")
+    assert await payloads(Scope(READ)) == []
+    assert await payloads(Scope(RESEND, "hidden")) == ["k", "staff"]
+    assert await payloads(Scope(RESEND, "tool-a")) == []
+    assert await payloads(Scope(RESEND, "tool-a"), Scope(MANAGE, "tool-a")) == ["k"]
+
+
+async def test_a_token_for_many_tenants_takes_no_sample_or_place_from_another(world, send, time):
+    admin = admin_service(world.node)
+
+    async def is_served(account, tenant):
+        enter(Principal(account, Permissions([Scope(READ, "*", f"{account}*")])))
+        try:
+            await admin.ListLiveEvents(ListLiveEventsRequest(tenant=tenant), Context())
+        except Refused:
+            return False
+        return True
+
+    cursor = (await look(world)).cursor
+    await send()
+    served = 0
+    for wave in range(2):
+        flood = [is_served("x", f"x{wave}-{n}") for n in range(live_samples.TENANTS_MAX)]
+        *noisy, newcomer = await time.finish(asyncio.gather(*flood, is_served("y", f"y{wave}")))
+        served += sum(noisy)
+        assert newcomer
+    page = await look(world, cursor)
+    assert len(page.events) == 1 and not page.left_out
+    assert served == live_samples.ACCOUNT_TENANTS_MAX
+    world.node.context.live_samples.maintain(world.now + live_samples.WATCH_MS)
+    assert await time.finish(is_served("x", "x-later"))
+
+
+async def test_watching_commits_nothing_and_does_not_handle_other_tenants(world, send, monkeypatch):
+    def entries():
+        return sum(shard.applied for shard in world.node.shards.values())
+
+    handled, tenant_of = [], live_tap.tenant_of
+    monkeypatch.setattr(live_tap, "tenant_of", lambda name: handled.append(name) or tenant_of(name))
+    await look(world)
+    await send(50, tenant="neighbour")
+    await send()
+    assert len(handled) == 1
+    cursor, before = (await look(world)).cursor, entries()
+    for _ in range(20):
+        await look(world, cursor)
+    assert entries() == before
