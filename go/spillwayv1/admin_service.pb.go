@@ -7460,7 +7460,11 @@ type TenantDestination struct {
 	// Since 0.7.0.
 	AccountPatterns []string `protobuf:"bytes,26,rep,name=account_patterns,json=accountPatterns,proto3" json:"account_patterns,omitempty"`
 	// The destination's `http.warehouse`; empty unless it is a warehouse. Since 0.7.0.
-	Warehouse     string `protobuf:"bytes,27,opt,name=warehouse,proto3" json:"warehouse,omitempty"`
+	Warehouse string `protobuf:"bytes,27,opt,name=warehouse,proto3" json:"warehouse,omitempty"`
+	// The destination's `http.drop_fields`, which apply beside the tenant's own. Since 0.7.0.
+	DropFields []string `protobuf:"bytes,28,rep,name=drop_fields,json=dropFields,proto3" json:"drop_fields,omitempty"`
+	// The same for `http.hash_fields`. Since 0.7.0.
+	HashFields    []string `protobuf:"bytes,29,rep,name=hash_fields,json=hashFields,proto3" json:"hash_fields,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -7682,6 +7686,20 @@ func (x *TenantDestination) GetWarehouse() string {
 		return x.Warehouse
 	}
 	return ""
+}
+
+func (x *TenantDestination) GetDropFields() []string {
+	if x != nil {
+		return x.DropFields
+	}
+	return nil
+}
+
+func (x *TenantDestination) GetHashFields() []string {
+	if x != nil {
+		return x.HashFields
+	}
+	return nil
 }
 
 // Request of ListTopTenants.
@@ -10595,7 +10613,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\asimilar\x18\x02 \x03(\tR\asimilar\x12%\n" +
 	"\x0eshards_missing\x18\x03 \x03(\rR\rshardsMissing\x12\x1c\n" +
 	"\ttruncated\x18\x04 \x01(\bR\ttruncated\x12\x18\n" +
-	"\askipped\x18\x05 \x01(\rR\askipped\"\xf8\a\n" +
+	"\askipped\x18\x05 \x01(\rR\askipped\"\xba\b\n" +
 	"\x11TenantDestination\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x1a\n" +
@@ -10628,7 +10646,11 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x05login\x18\x18 \x01(\x0e2\x18.spillway.v1.LoginStatusR\x05login\x12-\n" +
 	"\x05grant\x18\x19 \x01(\v2\x17.spillway.v1.LoginGrantR\x05grant\x12)\n" +
 	"\x10account_patterns\x18\x1a \x03(\tR\x0faccountPatterns\x12\x1c\n" +
-	"\twarehouse\x18\x1b \x01(\tR\twarehouse\"w\n" +
+	"\twarehouse\x18\x1b \x01(\tR\twarehouse\x12\x1f\n" +
+	"\vdrop_fields\x18\x1c \x03(\tR\n" +
+	"dropFields\x12\x1f\n" +
+	"\vhash_fields\x18\x1d \x03(\tR\n" +
+	"hashFields\"w\n" +
 	"\x15ListTopTenantsRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\rR\x05limit\x12\x1b\n" +

@@ -332,7 +332,7 @@ type AdminServiceClient interface {
 	// Lists a tenant's write keys, without their secrets. Since 0.7.0.
 	ListWriteKeys(ctx context.Context, in *ListWriteKeysRequest, opts ...grpc.CallOption) (*ListWriteKeysResponse, error)
 	// Creates or rotates a write key. A tenant can have 10. The caller must be an admin of
-	// everything, a portal link with `write_keys`, or a token that could make one. Since 0.7.0.
+	// everything, a portal link with `write_keys`, or have `manage` and `issue`. Since 0.7.0.
 	CreateWriteKey(ctx context.Context, in *CreateWriteKeyRequest, opts ...grpc.CallOption) (*CreateWriteKeyResponse, error)
 	// Revokes a write key at once. It needs the same permission as CreateWriteKey. Since 0.7.0.
 	RevokeWriteKey(ctx context.Context, in *RevokeWriteKeyRequest, opts ...grpc.CallOption) (*RevokeWriteKeyResponse, error)
@@ -1348,7 +1348,7 @@ type AdminServiceServer interface {
 	// Lists a tenant's write keys, without their secrets. Since 0.7.0.
 	ListWriteKeys(context.Context, *ListWriteKeysRequest) (*ListWriteKeysResponse, error)
 	// Creates or rotates a write key. A tenant can have 10. The caller must be an admin of
-	// everything, a portal link with `write_keys`, or a token that could make one. Since 0.7.0.
+	// everything, a portal link with `write_keys`, or have `manage` and `issue`. Since 0.7.0.
 	CreateWriteKey(context.Context, *CreateWriteKeyRequest) (*CreateWriteKeyResponse, error)
 	// Revokes a write key at once. It needs the same permission as CreateWriteKey. Since 0.7.0.
 	RevokeWriteKey(context.Context, *RevokeWriteKeyRequest) (*RevokeWriteKeyResponse, error)

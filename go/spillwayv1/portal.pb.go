@@ -43,8 +43,8 @@ type CreatePortalLinkRequest struct {
 	// link is only a path.
 	BaseUrl string `protobuf:"bytes,5,opt,name=base_url,json=baseUrl,proto3" json:"base_url,omitempty"`
 	// Lets the customer create and revoke write keys for the routes that the link covers now. Such a
-	// key outlasts the link. So the caller must be an admin of everything, or have no expiry, no
-	// limits, and a `produce` scope for all tenants of the route. Since 0.7.0.
+	// key outlasts the link. So the caller must be an admin of everything, or have the `issue`
+	// scope for the route. Since 0.7.0.
 	WriteKeys     bool `protobuf:"varint,6,opt,name=write_keys,json=writeKeys,proto3" json:"write_keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -176,7 +176,8 @@ type LiveEvent struct {
 	PayloadBytes uint32 `protobuf:"varint,8,opt,name=payload_bytes,json=payloadBytes,proto3" json:"payload_bytes,omitempty"`
 	// The message has more than 48 KiB, so its content was not kept.
 	TooLarge bool `protobuf:"varint,9,opt,name=too_large,json=tooLarge,proto3" json:"too_large,omitempty"`
-	// The content, if the token has the resend scope for `source`. This access is audited.
+	// The content, if the token has the resend scope for `source`, and could read a copy at one of its
+	// targets or manages its write keys. This access is audited.
 	Message *Message `protobuf:"bytes,10,opt,name=message,proto3" json:"message,omitempty"`
 	// The tenant's destinations that the token covers, whether or not they got a copy.
 	Targets       []*LiveTarget `protobuf:"bytes,11,rep,name=targets,proto3" json:"targets,omitempty"`

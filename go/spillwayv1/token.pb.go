@@ -45,6 +45,9 @@ const (
 	// sending test events. It does not allow purging, pausing, resuming, skipping or reading secrets.
 	// ADMIN includes this action. Since 0.5.0.
 	TokenAction_TOKEN_ACTION_RESEND TokenAction = 6
+	// Together with MANAGE: create and revoke write keys for these sources, and let portal links do so.
+	// The keys outlast this token, and do not have its limits. Since 0.7.0.
+	TokenAction_TOKEN_ACTION_ISSUE TokenAction = 7
 )
 
 // Enum value maps for TokenAction.
@@ -57,6 +60,7 @@ var (
 		4: "TOKEN_ACTION_READ",
 		5: "TOKEN_ACTION_MANAGE",
 		6: "TOKEN_ACTION_RESEND",
+		7: "TOKEN_ACTION_ISSUE",
 	}
 	TokenAction_value = map[string]int32{
 		"TOKEN_ACTION_UNSPECIFIED": 0,
@@ -66,6 +70,7 @@ var (
 		"TOKEN_ACTION_READ":        4,
 		"TOKEN_ACTION_MANAGE":      5,
 		"TOKEN_ACTION_RESEND":      6,
+		"TOKEN_ACTION_ISSUE":       7,
 	}
 )
 
@@ -845,7 +850,7 @@ const file_spillway_v1_token_proto_rawDesc = "" +
 	"\x11unenforced_scopes\x18\t \x03(\v2\x17.spillway.v1.TokenScopeR\x10unenforcedScopes\x12(\n" +
 	"\x10write_key_tenant\x18\n" +
 	" \x01(\tR\x0ewriteKeyTenantB\x16\n" +
-	"\x14_messages_per_second*\xbe\x01\n" +
+	"\x14_messages_per_second*\xd6\x01\n" +
 	"\vTokenAction\x12\x1c\n" +
 	"\x18TOKEN_ACTION_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14TOKEN_ACTION_PRODUCE\x10\x01\x12\x16\n" +
@@ -853,7 +858,8 @@ const file_spillway_v1_token_proto_rawDesc = "" +
 	"\x12TOKEN_ACTION_ADMIN\x10\x03\x12\x15\n" +
 	"\x11TOKEN_ACTION_READ\x10\x04\x12\x17\n" +
 	"\x13TOKEN_ACTION_MANAGE\x10\x05\x12\x17\n" +
-	"\x13TOKEN_ACTION_RESEND\x10\x06B\x18Z\x16spillway/v1;spillwayv1b\x06proto3"
+	"\x13TOKEN_ACTION_RESEND\x10\x06\x12\x16\n" +
+	"\x12TOKEN_ACTION_ISSUE\x10\aB\x18Z\x16spillway/v1;spillwayv1b\x06proto3"
 
 var (
 	file_spillway_v1_token_proto_rawDescOnce sync.Once

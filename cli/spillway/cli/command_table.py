@@ -66,6 +66,7 @@ HEADINGS: dict[str, dict[str, str | Group]] = {  # heading -> command -> its mod
         "route": Group("routes.command"),
         "plan": Group("plans.command"),
         "token": Group("tokens"),
+        "write-key": Group("write_keys"),
         "subscribe": "routes.subscriptions",
         "unsubscribe": "routes.subscriptions",
         "secret": Group("secret.command"),

@@ -497,7 +497,7 @@ class Route:
 class TokenScope:
     """One permission of a token."""
 
-    action: str  # "produce", "lease", "admin", "read", "manage" or "resend".
+    action: str  # "produce", "lease", "admin", "read", "manage", "resend" or "issue".
     # A destination, or a pattern in which '*' matches any text.
     destinations: str = "*"
     # A tenant or a pattern. An empty string means the unnamed tenant. Always "*" for "lease".
@@ -1092,6 +1092,9 @@ class TenantDestination:
     # The access that the tenant has granted to the destination's OAuth client, if any.
     grant: LoginGrant | None = None
     warehouse: str = ""  # The kind of warehouse, if `spillway load` serves the destination.
+    # The destination's field rules, which apply beside the tenant's own.
+    drop_fields: tuple[str, ...] = ()
+    hash_fields: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

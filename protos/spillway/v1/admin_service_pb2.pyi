@@ -4233,6 +4233,8 @@ class TenantDestination(_message.Message):
     GRANT_FIELD_NUMBER: _builtins.int
     ACCOUNT_PATTERNS_FIELD_NUMBER: _builtins.int
     WAREHOUSE_FIELD_NUMBER: _builtins.int
+    DROP_FIELDS_FIELD_NUMBER: _builtins.int
+    HASH_FIELDS_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The destination's name."""
     tenant: _builtins.str
@@ -4311,6 +4313,14 @@ class TenantDestination(_message.Message):
         Since 0.7.0.
         """
 
+    @_builtins.property
+    def drop_fields(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The destination's `http.drop_fields`, which apply beside the tenant's own. Since 0.7.0."""
+
+    @_builtins.property
+    def hash_fields(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The same for `http.hash_fields`. Since 0.7.0."""
+
     def __init__(
         self,
         *,
@@ -4341,10 +4351,12 @@ class TenantDestination(_message.Message):
         grant: _logins_pb2.LoginGrant | None = ...,
         account_patterns: _abc.Iterable[_builtins.str] | None = ...,
         warehouse: _builtins.str = ...,
+        drop_fields: _abc.Iterable[_builtins.str] | None = ...,
+        hash_fields: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["explanation", b"explanation", "grant", b"grant", "last_attempt", b"last_attempt", "setup", b"setup"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_patterns", b"account_patterns", "dead_letters", b"dead_letters", "dead_letters_incomplete", b"dead_letters_incomplete", "destination", b"destination", "destination_paused", b"destination_paused", "disabled", b"disabled", "disabled_reason", b"disabled_reason", "endpoints_max", b"endpoints_max", "explanation", b"explanation", "grant", b"grant", "has_own_url", b"has_own_url", "has_settings", b"has_settings", "http", b"http", "keeps_delivered", b"keeps_delivered", "last_attempt", b"last_attempt", "login", b"login", "messages", b"messages", "missing", b"missing", "offered_by", b"offered_by", "paused", b"paused", "setup", b"setup", "source", b"source", "subscribed", b"subscribed", "tenant", b"tenant", "url_per_tenant", b"url_per_tenant", "value_names", b"value_names", "warehouse", b"warehouse"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_patterns", b"account_patterns", "dead_letters", b"dead_letters", "dead_letters_incomplete", b"dead_letters_incomplete", "destination", b"destination", "destination_paused", b"destination_paused", "disabled", b"disabled", "disabled_reason", b"disabled_reason", "drop_fields", b"drop_fields", "endpoints_max", b"endpoints_max", "explanation", b"explanation", "grant", b"grant", "has_own_url", b"has_own_url", "has_settings", b"has_settings", "hash_fields", b"hash_fields", "http", b"http", "keeps_delivered", b"keeps_delivered", "last_attempt", b"last_attempt", "login", b"login", "messages", b"messages", "missing", b"missing", "offered_by", b"offered_by", "paused", b"paused", "setup", b"setup", "source", b"source", "subscribed", b"subscribed", "tenant", b"tenant", "url_per_tenant", b"url_per_tenant", "value_names", b"value_names", "warehouse", b"warehouse"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

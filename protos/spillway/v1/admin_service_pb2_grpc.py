@@ -1013,7 +1013,7 @@ class AdminServiceServicer:
 
     def CreateWriteKey(self, request, context):
         """Creates or rotates a write key. A tenant can have 10. The caller must be an admin of
-        everything, a portal link with `write_keys`, or a token that could make one. Since 0.7.0.
+        everything, a portal link with `write_keys`, or have `manage` and `issue`. Since 0.7.0.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -327,7 +327,7 @@ class AdminServiceStub:
     """Lists a tenant's write keys, without their secrets. Since 0.7.0."""
     CreateWriteKey: _grpc.UnaryUnaryMultiCallable[_source_pb2.CreateWriteKeyRequest, _source_pb2.CreateWriteKeyResponse]
     """Creates or rotates a write key. A tenant can have 10. The caller must be an admin of
-    everything, a portal link with `write_keys`, or a token that could make one. Since 0.7.0.
+    everything, a portal link with `write_keys`, or have `manage` and `issue`. Since 0.7.0.
     """
     RevokeWriteKey: _grpc.UnaryUnaryMultiCallable[_source_pb2.RevokeWriteKeyRequest, _source_pb2.RevokeWriteKeyResponse]
     """Revokes a write key at once. It needs the same permission as CreateWriteKey. Since 0.7.0."""
@@ -625,7 +625,7 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Lists a tenant's write keys, without their secrets. Since 0.7.0."""
     CreateWriteKey: _aio.UnaryUnaryMultiCallable[_source_pb2.CreateWriteKeyRequest, _source_pb2.CreateWriteKeyResponse]  # type: ignore[assignment]
     """Creates or rotates a write key. A tenant can have 10. The caller must be an admin of
-    everything, a portal link with `write_keys`, or a token that could make one. Since 0.7.0.
+    everything, a portal link with `write_keys`, or have `manage` and `issue`. Since 0.7.0.
     """
     RevokeWriteKey: _aio.UnaryUnaryMultiCallable[_source_pb2.RevokeWriteKeyRequest, _source_pb2.RevokeWriteKeyResponse]  # type: ignore[assignment]
     """Revokes a write key at once. It needs the same permission as CreateWriteKey. Since 0.7.0."""
@@ -1346,7 +1346,7 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_source_pb2.CreateWriteKeyResponse, _abc.Awaitable[_source_pb2.CreateWriteKeyResponse]]:
         """Creates or rotates a write key. A tenant can have 10. The caller must be an admin of
-        everything, a portal link with `write_keys`, or a token that could make one. Since 0.7.0.
+        everything, a portal link with `write_keys`, or have `manage` and `issue`. Since 0.7.0.
         """
 
     @_abc_1.abstractmethod

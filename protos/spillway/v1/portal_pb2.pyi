@@ -44,8 +44,8 @@ class CreatePortalLinkRequest(_message.Message):
     """
     write_keys: _builtins.bool
     """Lets the customer create and revoke write keys for the routes that the link covers now. Such a
-    key outlasts the link. So the caller must be an admin of everything, or have no expiry, no
-    limits, and a `produce` scope for all tenants of the route. Since 0.7.0.
+    key outlasts the link. So the caller must be an admin of everything, or have the `issue`
+    scope for the route. Since 0.7.0.
     """
     @_builtins.property
     def destinations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

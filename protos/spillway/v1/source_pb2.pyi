@@ -129,7 +129,9 @@ class LiveEvent(_message.Message):
 
     @_builtins.property
     def message(self) -> _message_pb2.Message:
-        """The content, if the token has the resend scope for `source`. This access is audited."""
+        """The content, if the token has the resend scope for `source`, and could read a copy at one of its
+        targets or manages its write keys. This access is audited.
+        """
 
     @_builtins.property
     def targets(self) -> _containers.RepeatedCompositeFieldContainer[Global___LiveTarget]:

@@ -48,6 +48,10 @@ class _TokenActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TokenActi
     sending test events. It does not allow purging, pausing, resuming, skipping or reading secrets.
     ADMIN includes this action. Since 0.5.0.
     """
+    TOKEN_ACTION_ISSUE: _TokenAction.ValueType  # 7
+    """Together with MANAGE: create and revoke write keys for these sources, and let portal links do so.
+    The keys outlast this token, and do not have its limits. Since 0.7.0.
+    """
 
 class TokenAction(_TokenAction, metaclass=_TokenActionEnumTypeWrapper):
     """Says what a scope allows."""
@@ -72,6 +76,10 @@ TOKEN_ACTION_RESEND: TokenAction.ValueType  # 6
 """Everything in READ, plus viewing payloads and dead letters, retrying, redriving, replaying and
 sending test events. It does not allow purging, pausing, resuming, skipping or reading secrets.
 ADMIN includes this action. Since 0.5.0.
+"""
+TOKEN_ACTION_ISSUE: TokenAction.ValueType  # 7
+"""Together with MANAGE: create and revoke write keys for these sources, and let portal links do so.
+The keys outlast this token, and do not have its limits. Since 0.7.0.
 """
 Global___TokenAction: _TypeAlias = TokenAction  # noqa: Y015
 

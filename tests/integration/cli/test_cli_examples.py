@@ -164,6 +164,10 @@ class World:
             self.type(line.replace("demote", "drain"))
         if "token revoke" in line:  # replaces the id in the help by one that exists in this cluster
             line = re.sub(r"\b[0-9a-f]{12}\b", self.token_id(), line)
+        if re.search("write-key (rotate|revoke)", line):
+            with sync.Client(self.address) as client:
+                key, _ = client.admin.create_write_key("billing", "acme")
+            line = re.sub(r"\b[0-9a-f]{12}\b", key.token_id, line)
         ports = free_ports(2)
         env = self.env | {
             "SPILLWAY_LISTEN": f"127.0.0.1:{ports[0]}",

@@ -82,3 +82,15 @@ def test_without_a_plan_the_specification_applies_and_text_stays_text(hub):
     said = hub.run("tail", "beta", "--count", "2")
     assert "event (required)" in said and nameless["targets"][1]["sentence"] in said
     assert "forged" in said and "\x1b" not in said and "\nforged" not in said
+
+
+def test_an_operator_creates_rotates_and_revokes_a_write_key(hub):
+    def status_with(key):
+        return hub.request("/v1/track", {"userId": "u"}, token=key["secret"])[0]
+
+    old = json.loads(hub.run("write-key", "create", "gamma", "--source", "events", "-o", "json"))
+    new = json.loads(hub.run("write-key", "rotate", "gamma", old["token_id"], "-o", "json"))
+    assert status_with(old) == status_with(new) == 200
+    hub.run("write-key", "revoke", "gamma", new["token_id"], "--yes")
+    listed = hub.run("write-key", "list", "gamma")
+    assert old["token_id"] in listed and new["token_id"] not in listed and "never" not in listed

@@ -13,6 +13,7 @@ these are called grants, that has nothing to do with the grant of a lease.
     read     reading settings and counts, but no payloads
     manage   changing a tenant's own URL, credentials and so on  read
     resend   seeing payloads, retries, redrives and replays      read
+    issue    with `manage`: creating and revoking write keys
     admin    the admin API                                       read, resend
 
 An admin scope for all tenants also includes managing. Scopes to read, to manage and to resend also
@@ -41,9 +42,9 @@ from spillway.contract.patterns import fits
 from spillway.primitives.bounded_map import BoundedMap
 
 # The values of `Scope.action`, which are stored. Code compares them: those up to LEASE are the
-# actions of producers and consumers, and those from READ on extend to additional endpoints.
-PRODUCE, LEASE, ADMIN, READ, MANAGE, RESEND = range(6)
-ACTIONS = ("produce", "lease", "admin", "read", "manage", "resend")
+# actions of producers and consumers, and those from READ to RESEND extend to additional endpoints.
+PRODUCE, LEASE, ADMIN, READ, MANAGE, RESEND, ISSUE = range(7)
+ACTIONS = ("produce", "lease", "admin", "read", "manage", "resend", "issue")
 # The pattern that everything matches. Passed to `allows` in place of a name, it asks whether the
 # action is allowed for all names.
 ANY = "*"
@@ -70,7 +71,7 @@ DECISIONS_MAX = 65_536
 class Scope(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """Allows one action on some destinations and tenants."""
 
-    action: Annotated[int, msgspec.Meta(ge=PRODUCE, le=RESEND)]
+    action: Annotated[int, msgspec.Meta(ge=PRODUCE, le=ISSUE)]
     destinations: Name = ANY  # pattern
     tenants: str = ANY  # pattern; "" is the tenant without a name
 
@@ -341,7 +342,7 @@ class Permissions:
             return allowed
         return any(
             destinations.covers(destination) and tenants.covers(owner)
-            for destinations, tenants in self._owner_scopes[action]
+            for destinations, tenants in self._owner_scopes.get(action, ())
         )
 
     def _has_events(self, destination: str, tenant: str) -> bool:

@@ -95,6 +95,14 @@ async def create(
             ),
         ),
     ] = None,
+    issue: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--issue",
+            metavar=PATTERN,
+            help="With --manage: allow creating write keys for this route. They outlast the token.",
+        ),
+    ] = None,
     tenant: Annotated[
         list[str] | None,
         typer.Option(
@@ -137,6 +145,7 @@ async def create(
         "read": read,
         "manage": manage,
         "resend": resend,
+        "issue": issue,
     }
     for action, patterns in {**by_tenant, "lease": lease}.items():
         # A shell's unset variable must not create a token for everything.
@@ -161,6 +170,8 @@ async def create(
             "--tenant needs a scope other than --lease, because a token that may lease receives "
             "the messages of all tenants"
         )
+    if issue and not (manage or admin):
+        raise typer.BadParameter("--issue needs --manage for the same route")
     # A customer who got this token by mistake could send everybody's events to itself.
     if manage and not tenant:
         raise typer.BadParameter("--manage needs --tenant; '*' stands for all tenants")

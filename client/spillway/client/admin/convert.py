@@ -63,6 +63,7 @@ ACTIONS = {
     token_pb2.TOKEN_ACTION_READ: "read",
     token_pb2.TOKEN_ACTION_MANAGE: "manage",
     token_pb2.TOKEN_ACTION_RESEND: "resend",
+    token_pb2.TOKEN_ACTION_ISSUE: "issue",
 }
 FIELDS, CLASSES = kinds.FIELDS | HTTP_FIELDS, POLICY_CLASSES | HTTP_CLASSES
 DURATION_SECONDS_MAX = 315_576_000_000  # google.protobuf.Duration allows no more

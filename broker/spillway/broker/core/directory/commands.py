@@ -28,7 +28,8 @@ from spillway.broker.core.queue_names import DestinationName, Subject
 
 # The outcomes of a command. ETAG: the record has another revision than expected. FULL: a limit of
 # the cluster is reached. TAKEN: the name, or the record to remove, is in use by something else.
-OK, EXISTS, MISSING, ETAG, FULL, TAKEN, UNKNOWN_TARGET, CYCLE = range(8)
+# REVOKED: the token that asked for the change no longer exists.
+OK, EXISTS, MISSING, ETAG, FULL, TAKEN, UNKNOWN_TARGET, CYCLE, REVOKED = range(9)
 # With CYCLE, `Change.why` has the sources along the cycle, joined by this.
 CYCLE_SEPARATOR = "\0"
 
@@ -202,6 +203,7 @@ class ChangeWriteKeys(BaseCommand, tag=22):
     new: WriteKey | None
     old_id: str  # empty if no key ends
     old_expires_ms: Time
+    issuer_id: str = ""  # a stored token or link that must still exist
 
 
 class PutLinkV2(BaseCommand, tag=23):

@@ -38,6 +38,7 @@ from spillway.broker.core.directory.commands import (
     FULL,
     MISSING,
     OK,
+    REVOKED,
     TAKEN,
     UNKNOWN_TARGET,
     Change,
@@ -617,6 +618,12 @@ class Directory:
     def _change_write_keys(
         self, command: ChangeWriteKeys, index: int, change: Change, rows: _Rows
     ) -> None:
+        # A call may be under way while its token is revoked or its tenant erased. It must not leave
+        # a key behind that never expires, and only the order of the log can decide that.
+        issuer_id = command.issuer_id
+        if issuer_id and issuer_id not in self.tokens and issuer_id not in self.links.by_id:
+            change.outcome = REVOKED
+            return
         new = command.new
         before = self.write_keys_of(command.tenant)
         after = {key.token_id: key for key in before if not key.has_expired(command.now_ms)}

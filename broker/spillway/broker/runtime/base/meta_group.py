@@ -18,6 +18,7 @@ from spillway.broker.core import directory, features
 from spillway.broker.core.access import (
     ADMIN,
     EVENTS,
+    ISSUE,
     TENANT_WRITE_KEYS_MAX,
     TOKENS_MAX_FOR_WRITE_KEYS,
     Link,
@@ -40,7 +41,14 @@ from spillway.broker.core.policy import Policy, level_of
 from spillway.broker.core.queue_names import DestinationName, Subject, encode_destination
 from spillway.broker.core.redaction import named
 from spillway.broker.core.tenant_settings import UNIFORM, URLS, Tenancy
-from spillway.broker.errors import AlreadyExists, EtagMismatch, NotFound, RequestError, Unavailable
+from spillway.broker.errors import (
+    AlreadyExists,
+    EtagMismatch,
+    NotFound,
+    RequestError,
+    Unauthenticated,
+    Unavailable,
+)
 from spillway.broker.runtime.base.field_rules import is_guarded
 from spillway.broker.runtime.base.warehouses import warehouse_of
 from spillway.cluster.machine import Role
@@ -386,6 +394,8 @@ class MetaRuntime:
             if any(scope.action > ADMIN for scope in token.scopes)
             else features.TOKENS
         )
+        if any(scope.action == ISSUE for scope in token.scopes):
+            self.require(features.WRITE_KEYS)
         # The type selects the stored shape. Only this one may have the newer scopes, and the
         # directory allows more such tokens.
         if self.feature(features.SCOPES):
@@ -402,15 +412,24 @@ class MetaRuntime:
         return change.record
 
     async def change_write_keys(
-        self, tenant: str, now_ms: int, new: WriteKey | None, old_id: str, old_expires_ms: int
+        self,
+        tenant: str,
+        now_ms: int,
+        new: WriteKey | None,
+        old_id: str,
+        old_expires_ms: int,
+        issuer_id: str = "",
     ) -> None:
-        """Adds a write key, ends one, or both. Raises RequestError, Unavailable."""
+        """Adds a write key, ends one, or both. Raises RequestError, Unauthenticated,
+        Unavailable."""
         self.require(features.WRITE_KEYS)
         change = await self._change(
             lambda number: directory.ChangeWriteKeys(
-                self.node_id, number, tenant, now_ms, new, old_id, old_expires_ms
+                self.node_id, number, tenant, now_ms, new, old_id, old_expires_ms, issuer_id
             )
         )
+        if change.outcome == directory.REVOKED:
+            raise Unauthenticated("the token was revoked")
         field = "token_id" if new is None else "replaces"
         _raise_if_refused(change.outcome, f"write key {old_id!r}", field, field, 0)
         if change.outcome == directory.FULL:

@@ -27,10 +27,7 @@ DESTINATIONS_MAX = SCOPES_MAX // 2
 # Every process keeps every link in memory, with its destinations.
 DESTINATIONS_BYTES_MAX = 1024
 BASE_URL_BYTES_MAX = 2048
-MAY_ISSUE_KEYS = (
-    "an admin token, or one without expiry and limits that has the manage and produce scopes for "
-    "all tenants of the source"
-)
+MAY_ISSUE_KEYS = "an admin token, or one with the manage and issue scopes for the source"
 NO_TOKENS = (
     "the cluster has no authentication, so the link has no token and never expires. Anybody who "
     "can reach the server can see and change everything; start the nodes with --auth tokens"

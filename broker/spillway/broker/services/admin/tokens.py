@@ -232,10 +232,10 @@ def parse_token(request: pb.CreateTokenRequest, token_id: str, digest: bytes, no
 
     scopes = []
     for i, scope in enumerate(request.scopes):
-        if not pb.TOKEN_ACTION_PRODUCE <= scope.action <= pb.TOKEN_ACTION_RESEND:
+        if not pb.TOKEN_ACTION_PRODUCE <= scope.action <= pb.TOKEN_ACTION_ISSUE:
             raise RequestError(
                 f"scopes[{i}].action",
-                f"{scope.action} is not one of PRODUCE, LEASE, ADMIN, READ, MANAGE, RESEND",
+                f"{scope.action} is not one of PRODUCE, LEASE, ADMIN, READ, MANAGE, RESEND, ISSUE",
             )
         check_name(f"scopes[{i}].destinations", scope.destinations, empty=True)
         check_name(f"scopes[{i}].tenants", scope.tenants, empty=True)

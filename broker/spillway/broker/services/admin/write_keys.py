@@ -12,12 +12,23 @@ from itertools import islice
 from typing import Any
 
 from spillway.broker.core import features
-from spillway.broker.core.access import ADMIN, ANY, EVENTS, MANAGE, PRODUCE, READ, Scope, WriteKey
-from spillway.broker.errors import NotFound, PermissionDenied, RequestError, Unauthenticated
+from spillway.broker.core.access import (
+    ADMIN,
+    ANY,
+    EVENTS,
+    ISSUE,
+    MANAGE,
+    PRODUCE,
+    READ,
+    Scope,
+    WriteKey,
+)
+from spillway.broker.errors import NotFound, PermissionDenied, RequestError
 from spillway.broker.services.admin.portal_links import DESTINATIONS_MAX, MAY_ISSUE_KEYS
 from spillway.broker.services.auth.access import denied, restricted
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.rpc.fields import check_destination, check_name, duration_ms
+from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.principal import current, make_token
 from spillway.v1 import source_pb2 as pb
@@ -25,6 +36,8 @@ from spillway.v1 import source_pb2 as pb
 # A day is enough to deploy a new key to servers. Apps take weeks to be updated.
 GRACE_MS = 86_400_000
 GRACE_MS_MAX = 30 * GRACE_MS
+# The leader does not know the caller, so a forwarding node names its token in the metadata.
+ISSUER = "spillway-key-issuer"
 
 
 class WriteKeyHandlers:
@@ -64,22 +77,32 @@ class WriteKeyHandlers:
     ) -> pb.CreateWriteKeyResponse:
         """See admin_service.proto."""
         _check_may_issue(request.source, request.tenant)
+        # Only stored tokens and links have a credential without a prefix such as "file:".
+        credential = current().credential
+        return await self._create(request, "" if ":" in credential else credential, context)
+
+    async def CreateWriteKeyHere(
+        self, request: pb.CreateWriteKeyRequest, local: LocalShards
+    ) -> pb.CreateWriteKeyResponse:
+        """Stores the key, as the meta group's leader."""
+        return await self._create(request, local.metadata.get(ISSUER, ""), local.context)
+
+    async def _create(
+        self, request: pb.CreateWriteKeyRequest, issuer_id: str, context: Any
+    ) -> pb.CreateWriteKeyResponse:
         grace_ms = _checked_grace_ms(request)
         self._meta.require(features.WRITE_KEYS)
         await self._meta_leader.destination_or_route("source", request.source)
-        # A customer's call may have waited half a minute for its rate limit. If its link was
-        # revoked or its tenant erased meanwhile, it must not get a key that never expires.
-        link = current().link
-        if link is not None and link.token_id not in self._meta.directory.links.by_id:
-            raise Unauthenticated("the token was revoked")
-        response = await self._meta_leader.forward(request, pb.CreateWriteKeyResponse)
+        response = await self._meta_leader.forward(
+            request, pb.CreateWriteKeyResponse, metadata=((ISSUER, issuer_id),)
+        )
         if response is None:
             token_id, secret, digest = make_token()
             now_ms = self._now_ms()
             scope = Scope(PRODUCE, request.source, request.tenant)
             key = WriteKey(token_id, 0, "write key", digest, (scope,), now_ms)
             await self._meta.change_write_keys(
-                request.tenant, now_ms, key, request.replaces, now_ms + grace_ms
+                request.tenant, now_ms, key, request.replaces, now_ms + grace_ms, issuer_id
             )
             self._meta_leader.report_applied(context)
             response = pb.CreateWriteKeyResponse(key=_key_proto(key), secret=secret)
@@ -138,7 +161,7 @@ def _may_issue_anywhere() -> bool:
     link, permissions = current().link, restricted(ADMIN)
     if link is not None:
         return bool(link.key_sources)
-    return permissions is None or permissions.allows_all_tenants_somewhere(PRODUCE)
+    return permissions is None or permissions.allows_anywhere(ISSUE)
 
 
 def _not_an_issuer() -> PermissionDenied:

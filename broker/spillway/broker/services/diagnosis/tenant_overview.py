@@ -336,6 +336,8 @@ class TenantOverview:
             overview.url_per_tenant = known.http.url_per_tenant
             target = pb.HttpTarget.FromString(known.http.delivery)
             overview.warehouse = target.warehouse
+            overview.drop_fields[:] = target.drop_fields
+            overview.hash_fields[:] = target.hash_fields
             if target.oauth2.authorization_url:
                 overview.login = _login_status(
                     target.oauth2,

@@ -24,8 +24,8 @@ from typing import Any, NamedTuple, Protocol
 from msgspec.structs import replace
 from spillway.broker.core.access import (
     ADMIN,
+    ISSUE,
     MANAGE,
-    PRODUCE,
     Link,
     LinkV2,
     Permissions,
@@ -120,7 +120,7 @@ class Principal:
     def may_issue_keys(self, source: str, tenant: str) -> bool:
         """Returns whether it may create and revoke a tenant's write keys for a source.
 
-        A key has no expiry and no limits, so a token that has either could shed them by making one.
+        A key has no limits and outlasts its maker, so no combination of other scopes implies this.
         """
         permissions = self.permissions
         if permissions is None or permissions.everything[ADMIN]:
@@ -131,12 +131,7 @@ class Principal:
                 and source in self.link.key_sources
                 and permissions.allows(MANAGE, source, tenant)
             )
-        return (
-            not self.expires
-            and not any(self.limits)
-            and permissions.allows(MANAGE, source)
-            and permissions.allows(PRODUCE, source)
-        )
+        return permissions.allows(ISSUE, source, tenant) and permissions.names(source, tenant)
 
     def __repr__(self) -> str:
         return f"<Principal {self.name}>"

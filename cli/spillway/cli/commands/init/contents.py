@@ -65,8 +65,8 @@ _TOKENS = {
     ),
     "sender": _Token("For your backend, to send the events of any tenant.", {"produce": ROUTE}),
     "links": _Token(
-        "For your backend, to create portal links. `produce` lets them offer write keys.",
-        {"manage": "*", "resend": "*", "produce": ROUTE},
+        "For your backend, to create portal links. `issue` lets them offer write keys.",
+        {"manage": "*", "resend": "*", "issue": ROUTE},
     ),
     "monitor": _Token("For `spillway check`.", {"read": "*"}),
 }

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 from spillway.broker.core import features
 from spillway.broker.core.access import (
+    ISSUE,
     MANAGE,
     PRODUCE,
     RESEND,
@@ -19,16 +20,16 @@ from spillway.broker.core.access import (
 from spillway.broker.errors import Unauthenticated
 from spillway.broker.services.auth.access import Sessions
 from spillway.broker.services.auth.tokens_file import TokensFile
-from spillway.broker.services.rpc.principal import TRUSTED, Authenticator, Limits, Principal, enter
+from spillway.broker.services.rpc.principal import TRUSTED, Authenticator, Principal, enter
 from spillway.broker.serving import admin_service
 from spillway.v1 import source_pb2, token_pb2
 from spillway.v1.erasure_pb2 import EraseRequest
 
 from tests.unit.broker.node_world import Context, Refused
 from tests.unit.broker.services.admin.test_portal_links import holder, make, route
-from tests.unit.broker.several_nodes import Asked, finish, service
+from tests.unit.broker.several_nodes import Asked, Myself, finish, service
 
-BACKEND = [Scope(MANAGE), Scope(RESEND), Scope(PRODUCE, "events")]
+BACKEND = [Scope(MANAGE), Scope(RESEND), Scope(ISSUE, "events")]
 
 
 @pytest.fixture
@@ -112,9 +113,9 @@ async def test_a_link_reaches_only_its_own_keys_and_only_if_asked(world):
 
 async def test_a_link_has_no_right_that_its_maker_lacks(world, tmp_path):
     for maker in (
-        Principal("cannot send", Permissions(BACKEND[:2])),
-        Principal("expires", Permissions(BACKEND), expires=1 << 33),
-        Principal("limited", Permissions(BACKEND), limits=Limits(messages_per_second=5)),
+        Principal("only sends", Permissions([*BACKEND[:2], Scope(PRODUCE)])),
+        Principal("other route", Permissions([*BACKEND[:2], Scope(ISSUE, "d")])),
+        Principal("other tenant", Permissions([*BACKEND[:2], Scope(ISSUE, "*", "beta")])),
     ):
         with pytest.raises(Refused, match="may not"):
             await make(world, maker, write_keys=True)
@@ -129,7 +130,7 @@ async def test_a_link_has_no_right_that_its_maker_lacks(world, tmp_path):
         return TokensFile(tmp_path / "tokens")
 
     (tmp_path / "text").write_text("t" * 40)
-    declared = declare("manage", "resend", "produce")
+    declared = declare("manage", "resend", "issue")
     maker = await authenticator(world, declared=declared).by_header([f"Bearer {'t' * 40}"])
     link = await make(world, maker, write_keys=True)
     await create(world, await holder(world, link, declared=declared))
@@ -188,3 +189,45 @@ async def test_an_older_meta_leader_is_not_asked_about_write_keys(world):
     request = source_pb2.CreateWriteKeyRequest(tenant="acme", source="events")
     with pytest.raises(Refused, match="feature level"):
         await follower.CreateWriteKey(request, Context())
+
+
+async def test_a_link_that_is_revoked_just_before_the_commit_gets_no_key(world, monkeypatch):
+    link = await make(world, write_keys=True)
+    meta, customer = world.node.meta, await holder(world, link)
+    change = meta.change_write_keys
+
+    async def revoke_first(*arguments):
+        await meta.drop_token(link.token_id)
+        await change(*arguments)
+
+    monkeypatch.setattr(meta, "change_write_keys", revoke_first)
+    find_meta = world.node.leaders.find_meta
+
+    def as_leader(request, **options):
+        world.node.leaders.find_meta = find_meta
+        enter(TRUSTED)
+        return Myself(admin_service(world.node, peer=True)).CreateWriteKey(request, **options)
+
+    leader = SimpleNamespace(CreateWriteKey=as_leader)
+    follower = service(world, {}, {"n2": leader}, meta_leader="n2")
+    request = source_pb2.CreateWriteKeyRequest(tenant="acme", source="events")
+    enter(customer)
+    with pytest.raises(Refused, match="revoked"):
+        await finish(world, follower.CreateWriteKey(request, Context()))
+    assert not meta.directory.tokens
+
+
+async def test_no_older_scope_allows_write_keys(world):
+    scopes = [Scope(action, "events") for action in range(RESEND + 1)]
+    with pytest.raises(Refused, match="issue"):
+        await create(world, Principal("backend", Permissions(scopes)))
+
+
+async def test_the_scope_to_issue_is_stored_only_once_all_nodes_can_read_it(world):
+    actions = token_pb2.TOKEN_ACTION_MANAGE, token_pb2.TOKEN_ACTION_ISSUE
+    request = token_pb2.CreateTokenRequest(scopes=[{"action": action} for action in actions])
+    backend = await sender(world, await world.admin("CreateToken", request))
+    assert (await create(world, backend)).secret
+    world.node.meta.directory.level = features.WRITE_KEYS - 1
+    with pytest.raises(Refused, match="feature level"):
+        await world.admin("CreateToken", request)

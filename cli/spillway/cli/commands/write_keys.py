@@ -1,0 +1,100 @@
+"""Manages the keys with which a tenant sends events: write-key create, list, rotate, revoke."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+from spillway.cli.frame.running import admin_of, command, confirmed
+from spillway.cli.options.shared import HERE, Connection, Format, Output, Yes, seconds
+from spillway.cli.output.formatting import when
+from spillway.cli.output.json_values import plain
+from spillway.cli.output.printing import print_done, print_json, print_list, remark, say
+
+if TYPE_CHECKING:
+    from spillway.client import Admin, WriteKey
+
+app = typer.Typer(
+    no_args_is_help=True, help="Manages tenants' write keys. See docs/deliver/source.md."
+)
+Tenant = Annotated[str, typer.Argument(help="The tenant that sends.", metavar="TENANT")]
+KeyId = Annotated[
+    str, typer.Argument(help="The key's id, as `write-key list` shows it.", metavar="ID")
+]
+
+
+@command(app, "create", examples=("spillway write-key create acme --source billing",))
+async def create(
+    admin: Admin,
+    tenant: Tenant,
+    source: Annotated[
+        str,
+        typer.Option("--source", metavar="NAME", help="The route or destination that it sends to."),
+    ],
+    output: Format = Output.TABLE,
+) -> None:
+    """Creates a write key and prints it. The key cannot be shown again."""
+    key, secret = await admin.create_write_key(source, tenant)
+    _print_new(key, secret, output)
+
+
+@command(app, "list", aliases=("ls",), examples=("spillway write-key list acme",))
+async def list_all(admin: Admin, tenant: Tenant, output: Format = Output.TABLE) -> None:
+    """Lists a tenant's valid write keys, without their secrets."""
+    keys = await admin.list_write_keys(tenant)
+    rows = (
+        (key.token_id, key.source, when(key.create_time), when(key.expire_time, "never"))
+        for key in keys
+    )
+    columns = ("id", "source", "created", "expires")
+    print_list(keys, output, columns, rows, "the tenant has no write keys")
+
+
+@command(app, "rotate", examples=("spillway write-key rotate acme 8f3b2c1d9a7e --grace 7d",))
+async def rotate(
+    admin: Admin,
+    tenant: Tenant,
+    key_id: KeyId,
+    grace: Annotated[
+        float | None,
+        typer.Option(
+            "--grace",
+            parser=seconds,
+            metavar="DURATION",
+            show_default="24h",
+            help="How long the old key still works, up to 30d.",
+        ),
+    ] = None,
+    output: Format = Output.TABLE,
+) -> None:
+    """Replaces a write key, and prints the new one."""
+    sources = {key.token_id: key.source for key in await admin.list_write_keys(tenant)}
+    if key_id not in sources:
+        raise typer.BadParameter("ID is no valid write key of this tenant; see `write-key list`")
+    key, secret = await admin.create_write_key(
+        sources[key_id], tenant, replaces=key_id, grace=grace
+    )
+    _print_new(key, secret, output)
+
+
+@command(app, "revoke", examples=("spillway write-key revoke acme 8f3b2c1d9a7e --yes",))
+async def revoke(
+    tenant: Tenant,
+    key_id: KeyId,
+    yes: Yes = False,
+    output: Format = Output.TABLE,
+    connection: Connection = HERE,
+) -> None:
+    """Revokes a write key at once. This cannot be undone."""
+    confirmed(f"Revoke the write key {key_id} permanently?", yes)
+    async with admin_of(connection) as admin:
+        await admin.revoke_write_key(tenant, key_id)
+    print_done(f"write key {key_id} is revoked", output, token_id=key_id, state="revoked")
+
+
+def _print_new(key: WriteKey, secret: str, output: Output) -> None:
+    if output is Output.JSON:
+        print_json({**plain(key), "secret": secret})
+    else:
+        remark(f"write key {key.token_id}; copy it now, because it is not shown again:")
+        say(secret)
