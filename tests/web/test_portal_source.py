@@ -48,6 +48,8 @@ def hub(tmp_path_factory):
         for name, title in TITLES.items():
             url = f"http://127.0.0.1:{tools.server_port}/{name}"
             http = {"url": url, "allow_private_addresses": True}
+            if name == "crm":
+                http["drop_fields"] = ["context.device"]
             destination = {"name": name, "policy": {"title": title}, "http": http}
             made.call("CreateDestination", destination=destination)
         targets = [{"destination": name, "by_subscription": True} for name in TITLES]
@@ -216,9 +218,13 @@ def test_a_read_only_link_sees_no_content_and_a_hidden_page_does_not_poll(page, 
     add_customer(hub, "hooli")
     page.clock.install()
     enter(page, hub, "hooli", read_only=True)
-    track(hub, "hooli", MARKUP, note="confidential")
+    track(hub, "hooli", MARKUP, "Order Completed", note="confidential")
     page.get_by_text("Write key and snippet").click()
     stays_text(page, MARKUP)
+    page.get_by_role("button", name=MARKUP).click()
+    block_until(lambda: hub.call("ListViolations", tenant="hooli")["violations"])
+    page.get_by_role("button", name="Order Completed").click()
+    expect(page.locator(".selected .notice li")).to_contain_text("properties.currency")
     assert "confidential" not in page.content()
     expect(page.get_by_role("button", name=re.compile("write key|Hide fields"))).to_have_count(0)
 
@@ -255,9 +261,10 @@ def test_a_customer_keeps_the_operators_rules_when_it_changes_its_own(page, hub)
     enter(page, hub, "stark")
     open_tab(page, "Destinations")
     follow(page, "Acme CRM")
+    shows(page, "context.device")
     for own in ["traits.Home Address"], []:
         typed = {"Fields to drop": "\n".join(own)}
-        change(page, "Hide fields", "context.ip", "Saved", verb="Save", **typed)
+        change(page, "Hide fields", "context.device, context.ip", "Saved", verb="Save", **typed)
         assert dropped() == [r"a\,b", "context.ip", *own]
 
 

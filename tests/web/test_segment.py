@@ -55,6 +55,11 @@ def key_for(server, destination):
     return server.make_token("produce", destinations=destination, tenants="acme")
 
 
+def snippet_of(server, language, address, key):
+    (code,) = [one["code"] for one in server.call("snippets")["snippets"] if one["id"] == language]
+    return code.replace("YOUR_BASE_URL", f"http://{address}").replace("YOUR_WRITE_KEY", key)
+
+
 def check_one_of_each_type(server, destination, ip=None):
     got = server.take(destination, len(TYPES))
     events = [json.loads(one["message"]["text"]) for one in got]
@@ -134,6 +139,17 @@ def test_the_library_for_browsers_sends_from_a_page_of_another_site(server, for_
             {"writeKey": key_for(server, "browser"), "cdnURL": f"http://{for_pages.address}"},
         )
         check_one_of_each_type(server, "browser", ip="127.0.0.1")
+
+        # The source page's snippet runs unchanged. An import map takes the place of a bundler.
+        page.reload()
+        page.add_script_tag(content=script)
+        library = "data:text/javascript,export const { AnalyticsBrowser } = AnalyticsNext"
+        imports = {"imports": {"@segment/analytics-next": library}}
+        page.add_script_tag(type="importmap", content=json.dumps(imports))
+        code = snippet_of(server, "browser", for_pages.address, key_for(server, "page"))
+        page.add_script_tag(type="module", content=code)
+        sent = {(one["key"], one["message"]["headers"]["type"]) for one in server.take("page", 2)}
+        assert sent == {("user-1", "identify"), ("user-1", "track")}
 
 
 @pytest.mark.parametrize(
@@ -376,8 +392,6 @@ def test_what_is_no_origin_is_refused(origin):
 
 
 def test_the_snippet_for_node_sends_an_event(server, libraries):
-    snippets = {snippet["id"]: snippet["code"] for snippet in server.call("snippets")["snippets"]}
-    code = snippets["node"].replace("YOUR_BASE_URL", f"http://{server.address}")
-    code = code.replace("YOUR_WRITE_KEY", key_for(server, "snippet"))
+    code = snippet_of(server, "node", server.address, key_for(server, "snippet"))
     subprocess.run(["node", "--input-type=module", "-e", code], cwd=libraries, check=True)
     assert server.take("snippet", 1)[0]["key"] == "user-1"

@@ -117,7 +117,7 @@ function Settings({ subject, use, choice }) {
     ["Consent categories", names(tenant?.consent_categories)],
     ["Further limited to", use.source && names(tenant?.events)],
     ["Filter", filters.length > 0 && html`<code>${visible(filters.join("; "))}</code>`],
-    ...hiddenFacts(tenant),
+    ...hiddenFacts(use, tenant),
   ]);
 }
 

@@ -69,12 +69,19 @@ function fixedIn(http, list) {
     : [];
 }
 
-/** Returns the rows that a tenant's settings have about hidden fields. */
-export function hiddenFacts(tenant) {
-  const shown = (paths) => paths?.length > 0 && html`<code>${visible(paths.join(", "))}</code>`;
+/** Lists some of a tenant's paths after those that the destination has for all tenants. */
+const withShared = (use, list, paths = []) =>
+  visible([...new Set([...use[list], ...paths])].join(", "));
+
+/** Returns the rows about hidden fields, for an entry of DescribeTenant and the tenant's settings. */
+export function hiddenFacts(use, tenant) {
+  function shown(list) {
+    const paths = withShared(use, list, tenant?.http?.[list]);
+    return paths && html`<code>${paths}</code>`;
+  }
   return [
-    ["Dropped fields", shown(tenant?.http?.drop_fields)],
-    ["Hashed fields", shown(tenant?.http?.hash_fields)],
+    ["Dropped fields", shown("drop_fields")],
+    ["Hashed fields", shown("hash_fields")],
   ];
 }
 
@@ -97,10 +104,11 @@ export function hideFields(use, payload) {
     fields: (_, { http, suggestions }) =>
       Object.entries(LISTS).map(([list, { label, help }]) => {
         const fixed = fixedIn(http, list);
+        const always = withShared(use, list, fixed);
         return {
           key: `http.${list}`,
           label,
-          help: fixed.length ? `${help}. We always add: ${visible(fixed.join(", "))}` : help,
+          help: always ? `${help}. We always add: ${always}` : help,
           initial: http?.[list].filter((path) => !fixed.includes(path)).join("\n"),
           control: pathsControl(label, suggestions),
         };

@@ -22,7 +22,7 @@ function Settings({ use }) {
       .map((one) => [visible(needLabel(one)), shownNeed(one)]),
     ["Events", tenant && (visible(tenant.events.join(", ")) || "All events")],
     ["Filter", filter && html`<code>${visible(filter)}</code>`],
-    ...hiddenFacts(tenant),
+    ...hiddenFacts(use, tenant),
   ]);
 }
 

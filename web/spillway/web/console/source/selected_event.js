@@ -80,9 +80,23 @@ function Outcomes({ tenant, event, warehouses, view }) {
   return loaded(found, () => html`<ul class="rows outcomes">${targets.map(row)}</ul>`);
 }
 
-function verdict({ violations, action, checked, has_plan: hasPlan }) {
-  if (!checked)
-    return html`<p class="muted small">This page has not checked the event for violations.</p>`;
+/** A check needs the content. Without it, dispatchers' findings for the same name are the best hint. */
+function Unchecked({ tenant, event }) {
+  const { violations = [] } =
+    useCall("ListViolations", { tenant }, { ms: SLOW_POLL_MS }).data ?? {};
+  const named = violations.filter((one) => one.event === event.event_name);
+  const distinct = [...new Map(named.map((one) => [`${one.rule} ${one.field}`, one])).values()];
+  const found = html`
+    <div class="notice warn">
+      <strong>Events with this name have recently had these violations.</strong>
+      <ul>${distinct.map((one) => html`<li>${violationSentence(one)}</li>`)}</ul>
+    </div>`;
+  return html`
+    <p class="muted small">This page has not checked the event for violations.</p>
+    ${distinct.length > 0 && found}`;
+}
+
+function verdict({ violations, action, has_plan: hasPlan }) {
   if (!violations.length) return hasPlan && html`<p>${badge("good", "no violations")}</p>`;
   return html`
     <div class="notice warn">
@@ -108,7 +122,7 @@ export const SelectedEvent = ({ tenant, event, warehouses, view }) => html`
     <p class="muted small">
       ${time(event.time)}${event.message_id && html` · ${eventLink(event.message_id, { tenant, key: event.key })}`}
     </p>
-    ${verdict(event)}
+    ${event.checked ? verdict(event) : html`<${Unchecked} tenant=${tenant} event=${event} />`}
     <h4>Destinations</h4>
     <${Outcomes} tenant=${tenant} event=${event} warehouses=${warehouses} view=${view} />
     <h4>Content as received</h4>
