@@ -76,7 +76,6 @@ NEEDED |= {
     for request in (method.input_type for method in (*SIMPLE, *METHODS.values()))
     if request.name not in NEEDED and "destination" in request.fields_by_name
 }
-del NEEDED["GetPlanRequest"]  # only dispatchers and loaders name a destination
 # Responses have every field that cannot be unset (see `json_form.plain`). Of those that can, nodes
 # always set these.
 ALWAYS_SET = {

@@ -249,10 +249,7 @@ func (x *SetPlanResponse) GetDifferences() []string {
 type GetPlanRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The tenant.
-	Tenant string `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
-	// The destination for which a dispatcher or loader needs the plan. If set, the permission to
-	// deliver that destination is enough.
-	Destination   string `protobuf:"bytes,2,opt,name=destination,proto3" json:"destination,omitempty"`
+	Tenant        string `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -290,13 +287,6 @@ func (*GetPlanRequest) Descriptor() ([]byte, []int) {
 func (x *GetPlanRequest) GetTenant() string {
 	if x != nil {
 		return x.Tenant
-	}
-	return ""
-}
-
-func (x *GetPlanRequest) GetDestination() string {
-	if x != nil {
-		return x.Destination
 	}
 	return ""
 }
@@ -570,10 +560,9 @@ const file_spillway_v1_plans_proto_rawDesc = "" +
 	"\x0fSetPlanResponse\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x18\n" +
 	"\acreated\x18\x02 \x01(\bR\acreated\x12 \n" +
-	"\vdifferences\x18\x03 \x03(\tR\vdifferences\"J\n" +
+	"\vdifferences\x18\x03 \x03(\tR\vdifferences\"(\n" +
 	"\x0eGetPlanRequest\x12\x16\n" +
-	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12 \n" +
-	"\vdestination\x18\x02 \x01(\tR\vdestination\"@\n" +
+	"\x06tenant\x18\x01 \x01(\tR\x06tenant\"@\n" +
 	"\x0fGetPlanResponse\x12-\n" +
 	"\x04plan\x18\x01 \x01(\v2\x19.spillway.v1.TrackingPlanR\x04plan\"+\n" +
 	"\x11DeletePlanRequest\x12\x16\n" +

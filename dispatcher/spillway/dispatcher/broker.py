@@ -102,9 +102,7 @@ class ClientBroker:
 
     async def plan(self, destination: str, tenant: str) -> TrackingPlan | None:
         """See Broker."""
-        return await self._reporting.get_plan(
-            tenant, destination=destination, timeout=READ_SECONDS_MAX
-        )
+        return await self._reporting.get_plan(tenant, timeout=READ_SECONDS_MAX)
 
     def leader_of_tenant(self, destination: str, tenant: str) -> str:
         """See Broker."""

@@ -282,7 +282,7 @@ class Broker(Protocol):
         SpillwayError."""
 
     async def plan(self, destination: str, tenant: str) -> TrackingPlan | None:
-        """Returns a tenant's tracking plan, by the right to lease a destination. Raises
+        """Returns a tenant's tracking plan, which is the same in all destinations. Raises
         SpillwayError."""
 
     def leader_of_tenant(self, destination: str, tenant: str) -> str:

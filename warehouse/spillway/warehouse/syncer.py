@@ -173,7 +173,7 @@ class Syncer:
         async with turn.worker((connection.host, connection.port)), self._workers.session() as ask:
             sync = Sync(ask, archive, wanted, seconds)
             # Only now, since the plans of all waiting syncs could take much memory.
-            plan = await self._admin.get_plan(owner, destination=destination.name)
+            plan = await self._admin.get_plan(owner)
             cleaning = cleaning_of(destination, tenant.name, with_rules, self._keyring, plan)
             await sync.open(connection, cleaning)
             if is_test:

@@ -38,11 +38,10 @@ class PlanCalls(Calls):
         return PlanChange(response.digest, response.created, tuple(response.differences))
 
     async def get_plan(
-        self, tenant: str, *, destination: str = "", timeout: float = TIMEOUT_SECONDS
+        self, tenant: str, *, timeout: float = TIMEOUT_SECONDS
     ) -> TrackingPlan | None:
-        """Returns a tenant's tracking plan, or None if it has none. With `destination`, the
-        permission to deliver that destination is enough."""
-        request = pb.GetPlanRequest(tenant=tenant, destination=destination)
+        """Returns a tenant's tracking plan, or None if it has none."""
+        request = pb.GetPlanRequest(tenant=tenant)
         response = await self._call(request, timeout)
         return from_pb(TrackingPlan, response.plan) if response.HasField("plan") else None
 

@@ -777,14 +777,9 @@ class Admin:
             self._admin.set_plan(tenant, document, etag=etag, dry_run=dry_run, timeout=timeout)
         )
 
-    def get_plan(
-        self, tenant: str, *, destination: str = "", timeout: float = TIMEOUT_SECONDS
-    ) -> TrackingPlan | None:
-        """Returns a tenant's tracking plan, or None if it has none. With `destination`, the
-        permission to deliver that destination is enough."""
-        return self._loop.run(
-            self._admin.get_plan(tenant, destination=destination, timeout=timeout)
-        )
+    def get_plan(self, tenant: str, *, timeout: float = TIMEOUT_SECONDS) -> TrackingPlan | None:
+        """Returns a tenant's tracking plan, or None if it has none."""
+        return self._loop.run(self._admin.get_plan(tenant, timeout=timeout))
 
     def delete_plan(self, tenant: str, *, timeout: float = TIMEOUT_SECONDS) -> bool:
         """Removes a tenant's tracking plan, and returns whether it had one. Events that the plan

@@ -10,9 +10,10 @@ import hashlib
 from collections.abc import Iterator
 from typing import Any
 
+import grpc
 import msgspec
 from spillway.broker.core import features, rows
-from spillway.broker.core.access import ADMIN, ANY, LEASE, READ
+from spillway.broker.core.access import ANY, READ
 from spillway.broker.core.queue_names import PLANS, Subject, plan_subject, tenant_of
 from spillway.broker.errors import EtagMismatch, RequestError
 from spillway.broker.runtime.base.admission import CHECKS
@@ -133,32 +134,28 @@ class PlanHandlers:
 
     async def GetPlan(self, request: pb.GetPlanRequest, context: Any) -> pb.GetPlanResponse:
         """See admin_service.proto."""
-        await self._authorize(request)
+        permissions = current().permissions
+        if permissions is not None and not permissions.covers_tenant(READ, request.tenant):
+            raise denied(current(), "read or admin", ANY, request.tenant)
+
         subject, number = self._home(request.tenant)
-        # This node's directory may be behind a lease, so it cannot say that there is no plan.
-        response = await self._shards.forward(number, request, pb.GetPlanResponse)
+        # This node's directory may be behind a lease, so its feature level does not prove that
+        # there is no plan. A leader that does not know the call does, as it holds that level down.
+        try:
+            response = await self._shards.forward(number, request, pb.GetPlanResponse)
+        except grpc.aio.AioRpcError as error:
+            if error.code() is not grpc.StatusCode.UNIMPLEMENTED:
+                raise
+            return pb.GetPlanResponse()
         if response is not None:
             return response
+
         row = (await self._proven(number)).state.plans.get(subject)
         if row is None:
             return pb.GetPlanResponse()
         response = pb.GetPlanResponse(plan=_summary(subject, row))
         response.plan.document = row.document.decode()
         return response
-
-    async def _authorize(self, request: pb.GetPlanRequest) -> None:
-        """Raises PermissionDenied unless the caller may read the tenant, or deliver its events."""
-        permissions = current().permissions
-        if permissions is None or permissions.covers_tenant(READ, request.tenant):
-            return
-        name = request.destination
-        if name and (permissions.allows(LEASE, name) or permissions.allows(ADMIN, name)):
-            await self._meta_leader.known("destination", name)
-            destination = self._meta_leader.meta.get(name)
-            # Plans do not apply to other destinations, so their consumers have no use for one.
-            if destination is None or destination.http is not None:
-                return
-        raise denied(current(), "read or admin", name or ANY, request.tenant)
 
     async def ListPlans(self, request: pb.ListPlansRequest, context: Any) -> pb.ListPlansResponse:
         """See admin_service.proto."""

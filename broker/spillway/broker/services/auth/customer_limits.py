@@ -105,10 +105,8 @@ def resends_as_customer(permissions: Permissions, request: Any) -> bool:
 def is_paced(permissions: Permissions, rule: Rule) -> bool:
     """Returns whether a call counts towards a token's rate of calls. What producers and consumers
     need never does: thousands may share a token."""
-    # Consumers need one wide call, GetPlan. Producers need none.
     if (rule.traffic or rule.action is None) and (
-        permissions.allows_anywhere(LEASE)
-        or (permissions.allows_anywhere(PRODUCE) and not rule.wide)
+        permissions.allows_anywhere(PRODUCE) or permissions.allows_anywhere(LEASE)
     ):
         return False
     return not permissions.allows_all_tenants_somewhere(READ) or manages_as_customer(permissions)

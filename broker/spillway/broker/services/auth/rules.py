@@ -227,10 +227,10 @@ _SERVICES = {
         ),
         "ExchangeLoginCodes": Rule(_destination, reads=True, writes=True),
         "SwapLoginState": Rule(_destination, reads=True, writes=True),
-        # Tracking plans. The handler of GetPlan checks for a scope to read or to deliver.
+        # Tracking plans. The handler of GetPlan checks the permission for the tenant.
         "SetPlan": EVERYTHING,
         "DeletePlan": EVERYTHING,
-        "GetPlan": _ANY_TOKEN._replace(wide=True),
+        "GetPlan": _ANY_READER,
         "ListPlans": Rule(_everything, READ, reads=True, scans=True),
         # Erasure. A tenant that could erase itself would shed its limits, and could lift an
         # operator's suppression.

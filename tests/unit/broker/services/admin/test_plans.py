@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import json
 
+import grpc
 import pytest
-from spillway.broker.core.access import EVENTS, LEASE, PRODUCE, READ, Permissions, Scope
+from spillway.broker.core.access import ADMIN, EVENTS, LEASE, PRODUCE, READ, Permissions, Scope
 from spillway.broker.core.directory import Directory, is_restored
 from spillway.broker.core.entry import VERSION_OF_DROPS, Enqueue, HeadsEntry
 from spillway.broker.runtime.base.meta_group import DIRECTORY_ROWS
@@ -15,6 +16,7 @@ from spillway.broker.runtime.replica.plans import PlanChanges
 from spillway.broker.services.auth.customer_limits import is_paced
 from spillway.broker.services.auth.rules import rule_of
 from spillway.broker.services.rpc.principal import Principal, enter
+from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.contract.http.guard import TRACKING_PLANS, says
 from spillway.contract.limits import PAYLOAD_BYTES_CEILING
 from spillway.contract.plans.plan import PLAN_BYTES_MAX
@@ -37,8 +39,8 @@ async def put(world, plan=PLAN, tenant="t", **fields):
     )
 
 
-async def get(world, tenant="t", **fields):
-    return (await world.admin("GetPlan", pb.GetPlanRequest(tenant=tenant, **fields))).plan
+async def get(world):
+    return (await world.admin("GetPlan", pb.GetPlanRequest(tenant="t"))).plan
 
 
 async def delete(world):
@@ -116,6 +118,21 @@ async def test_plans_wait_for_their_level(leader):
     leader.node.meta.directory.level = 6
     with pytest.raises(Refused, match="needs 7"):
         await put(leader)
+
+
+async def test_a_leader_of_an_older_version_has_no_plan(leader, monkeypatch):
+    async def forward(*_):
+        raise grpc.aio.AioRpcError(grpc.StatusCode.UNIMPLEMENTED, None, None)
+
+    leader.node.meta.directory.level = 6
+    monkeypatch.setattr(ShardLeaders, "forward", forward)
+    assert not (await get(leader)).digest
+
+
+async def test_a_node_that_has_not_learned_of_the_level_still_finds_a_plan(leader):
+    await put(leader)
+    leader.node.meta.directory.level = 6
+    assert (await get(leader)).digest
 
 
 @pytest.mark.parametrize("field", ["plan_digest", "plan_tenant"])
@@ -227,26 +244,23 @@ async def test_a_consumer_without_endpoints_gets_only_tenants_without_a_plan(lea
 
 
 @pytest.mark.parametrize(
-    ("scope", "destination", "allowed"),
+    ("scope", "allowed"),
     [
-        (Scope(READ, "d", "t"), "", True),
-        (Scope(LEASE, "d"), "d", True),
-        (Scope(READ, "*", "other"), "d", False),
-        (Scope(LEASE, "d"), "", False),
-        (Scope(LEASE, "pulled"), "d", False),
-        (Scope(LEASE, "pulled"), "pulled", False),
-        (Scope(PRODUCE), "d", False),
+        (Scope(READ, "d", "t"), True),
+        (Scope(ADMIN, "d"), True),  # as dispatchers and loaders have
+        (Scope(READ, "*", "other"), False),
+        (Scope(LEASE, "d"), False),
+        (Scope(PRODUCE), False),
     ],
 )
-async def test_who_may_read_a_plan(leader, scope, destination, allowed):
-    leader.know("pulled")
+async def test_who_may_read_a_plan(leader, scope, allowed):
     await put(leader)
     enter(Principal("caller", Permissions([scope])))
     if allowed:
-        assert (await get(leader, destination=destination)).document
+        assert (await get(leader)).document
     else:
         with pytest.raises(Refused, match="PERMISSION_DENIED"):
-            await get(leader, destination=destination)
+            await get(leader)
 
 
 def test_a_customer_that_also_produces_reads_its_plan_at_a_limited_rate():
@@ -254,4 +268,4 @@ def test_a_customer_that_also_produces_reads_its_plan_at_a_limited_rate():
     customer = Permissions([Scope(READ, "d", "t"), Scope(PRODUCE, "d", "t")])
     assert is_paced(customer, get_plan)
     assert not is_paced(customer, rule_of("/spillway.v1.AdminService/GetCaller"))
-    assert not is_paced(Permissions([Scope(LEASE, "d")]), get_plan)
+    assert not is_paced(Permissions([Scope(LEASE, "d"), Scope(ADMIN, "d")]), get_plan)
