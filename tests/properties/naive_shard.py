@@ -72,6 +72,7 @@ class NaiveQueue:
     attempts: int = 0
     not_before: int = 0
     quarantine: str | None = None  # why the head is held
+    expiries: int = 0  # since it was last held
     # Dropped since a message behind all of them was finished.
     missing: set[int] = field(default_factory=set)
     # Everything that is missing is between these two, both included.
@@ -215,9 +216,11 @@ class NaiveShard:
             if lease and lease.deadline <= self.now:
                 queue = self.queues[lease.queue]
                 self._count(lease.queue, "expired")
-                if queue.quarantine is not None:
+                queue.expiries += 1
+                if queue.quarantine is not None and queue.expiries <= 2:
                     self._end(lease, EXPIRED, out)
                     continue
+                queue.quarantine = None
                 self._count(lease.queue, "failed")
                 self._count(lease.queue, "retried")
                 if expire.fate:
@@ -500,6 +503,7 @@ class NaiveShard:
                 queue.quarantine = None
             if outcome == HOLD:
                 queue.quarantine, queue.not_before = settle.reason, argument
+                queue.expiries = 0
             elif outcome == RETRY:
                 queue.attempts += not (
                     queue.attempts

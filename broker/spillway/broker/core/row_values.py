@@ -47,6 +47,10 @@ class Quarantine(NamedTuple):
     # CRC-32 of the tenant's endpoint in the lease that ended with HOLD, and so of its plan. It is 0
     # without an endpoint, and if an earlier leader granted the lease.
     endpoint: Number = 0
+    # How many more leases may expire before the quarantine ends. Each HOLD renews this, so a crash
+    # of a dispatcher costs a held event no attempt. One that crashes every dispatcher does use up
+    # its attempts.
+    expiries_left: Number = 2
 
 
 QUARANTINED_VERSION = 2

@@ -367,13 +367,21 @@ class Leases:
         queue = self.live.get(expire.token)
         if queue is None or queue.deadline > effects.now_ms:
             return
+
         queue.counters.expired += 1
-        if queue.quarantine is not None:
-            # The head was only offered to be checked again. If this counted as an attempt, crashes
-            # of dispatchers would make a dead letter of it.
-            self.end(queue, EXPIRED, effects)
-            self._queues.head_changed(queue, effects)
-            return
+        held = queue.quarantine
+        if held is not None and held.expiries_left:
+            queue.quarantine = held._replace(expiries_left=held.expiries_left - 1)
+        else:
+            self._expire_as_attempt(queue, expire, effects)
+
+        self.end(queue, EXPIRED, effects)
+        # Only this saves the queue, and hands it back to the scheduler for another consumer.
+        self._queues.head_changed(queue, effects)
+
+    def _expire_as_attempt(self, queue: Queue, expire: Expire, effects: Effects) -> None:
+        """Counts an expiry as a failed attempt of the first message that is left."""
+        queue.quarantine = None
         queue.counters.retried += 1
         if expire.fate == KEEP:
             # `LeaseTracker` gives a message up by this count, such as one that crashes every
@@ -391,11 +399,9 @@ class Leases:
                 )
         else:
             self._drop_head(queue, expire.fate, expire.reason, effects)
+
         self._failures.note(queue.key, queue.attempts, effects.wall_ms, EXPIRED, expire.reason)
         effects.counted.append((queue.tenant.subject, FAILED, 1))
-        self.end(queue, EXPIRED, effects)
-        # Only this saves the queue, and hands it back to the scheduler for another consumer.
-        self._queues.head_changed(queue, effects)
 
     def _drop_head(self, queue: Queue, fate: int, reason: str, effects: Effects) -> None:
         """Makes a dead letter of the first message that is left, or discards it. It leaves the

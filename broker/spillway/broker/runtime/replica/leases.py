@@ -119,6 +119,6 @@ class LeaseTracker(EntrySource):
         self._state.ensure(queue, 1)
         age_ms = now - max(queue.front[0].enqueue_ms, queue.held_ms)
         dead = dead_reason(policy, queue.attempts + 1, age_ms)
-        if dead is None or queue.quarantine is not None:
+        if dead is None or (queue.quarantine is not None and queue.quarantine.expiries_left):
             return e.Expire(token, e.KEEP, 0, "")
         return e.Expire(token, e.GONE if policy.discard else e.DEAD, 0, dead)

@@ -138,6 +138,20 @@ async def test_a_changed_plan_releases_the_queue_in_order(scene, world, monkeypa
     assert await scene.released() == [b"1", b"2"]
 
 
+async def test_a_released_event_whose_leases_keep_expiring_is_given_up(scene, world):
+    await scene.hold()
+    await scene.set_plan("Second")
+    assert await scene.released()
+    for expected in (0, True), (0, True), (1, False):
+        world.tick(QUARANTINE_MS)
+        scene.restart()
+        assert await scene.take()
+        assert [(queue.attempts, queue.held) for queue in await scene.stuck()] == [expected]
+    world.tick(QUARANTINE_MS)
+    assert len(await scene.dead()) == 1
+    assert await scene.released() == [b"2"]
+
+
 async def test_a_time_to_live_ends_a_hold(scene, world):
     await scene.hold()
     await scene.setup(SHARED, ttl={"seconds": 60})
