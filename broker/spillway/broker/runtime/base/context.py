@@ -75,7 +75,8 @@ class Context:
     login_codes: LoginCodes = field(default_factory=LoginCodes)
     is_warehouse: Callable[[str], bool] = lambda destination: False
     """Returns whether a destination is a warehouse; see `warehouses`."""
-    hides_fields: Callable[[str, bytes], bool] = lambda destination, endpoint: False
+    reason_to_withhold: Callable[[str, bytes], str] = lambda destination, endpoint: ""
+    """Returns why a plain consumer must not get a lease; see `ignored_rules`."""
 
     def now_ms(self) -> int:
         """Returns milliseconds since 1970: the time that goes into log entries."""

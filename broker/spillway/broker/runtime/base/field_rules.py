@@ -11,12 +11,13 @@ from spillway.contract.http.inheritance import under_owner
 from spillway.v1.http_pb2 import Endpoint
 
 _ENTRY = guard_of(RULE_LISTS[0])
+GUARD_NAME = _ENTRY.encode()  # as it appears in serialized settings
 _GUARD = Endpoint(secrets={_ENTRY: guard_reference(["field_rules"])}).SerializeToString()
 
 
 def is_guarded(destination: Destination) -> bool:
     """Returns whether a destination has the guard of the feature level that brought field rules."""
-    return destination.http is not None and _ENTRY.encode() in destination.http.delivery
+    return destination.http is not None and GUARD_NAME in destination.http.delivery
 
 
 def with_guard(settings: TenantSettings) -> TenantSettings:

@@ -1,26 +1,44 @@
-"""Recognizes stored settings that drop or hash fields, so that `replica.grants` can keep their
-leases from consumers that would ignore them."""
+"""Recognizes leases with a tracking plan or field rules, so that `replica.grants` can keep them
+from consumers that would ignore those."""
 
 from __future__ import annotations
 
 from functools import lru_cache
 
 from spillway.broker.core.directory import Destination
+from spillway.broker.runtime.base.field_rules import GUARD_NAME, is_guarded
+from spillway.broker.runtime.base.plan_leases import PLAN_GUARD
+from spillway.broker.runtime.base.warehouses import warehouse_of
 from spillway.v1.admin_service_pb2 import HttpTarget
 from spillway.v1.http_pb2 import Endpoint
 
+PLAN_IGNORED = (
+    "the tenant has a tracking plan, which this consumer cannot apply; deliver with a dispatcher "
+    "of 0.7.0 or newer"
+)
 RULES_IGNORED = (
     "fields must be dropped or hashed, which this consumer cannot do; deliver with a dispatcher of "
     "0.7.0 or newer"
 )
 
 
-def hides_fields(destination: Destination | None, endpoint: bytes) -> bool:
-    """Returns whether a destination or a tenant's serialized endpoint has field rules."""
+def reason_to_withhold(destination: Destination | None, endpoint: bytes) -> str:
+    """Returns why a consumer that asks for no endpoints must not get a lease, or "" if it may.
+    `endpoint` is the tenant's, serialized."""
     if destination is None or destination.http is None:
-        return False
+        return ""
+    # Plans and field rules always come with the guard, so settings without it need no parsing.
+    if GUARD_NAME not in endpoint and not is_guarded(destination):
+        return ""
+    if warehouse_of(destination):
+        return ""  # The loader reads both itself.
+
+    if endpoint.endswith(PLAN_GUARD):
+        return PLAN_IGNORED
     own = Endpoint.FromString(endpoint)
-    return bool(own.drop_fields or own.hash_fields) or _has_rules(destination.http.delivery)
+    if own.drop_fields or own.hash_fields or _has_rules(destination.http.delivery):
+        return RULES_IGNORED
+    return ""
 
 
 @lru_cache(maxsize=256)

@@ -15,10 +15,6 @@ from spillway.v1.http_pb2 import Endpoint
 PLAN_GUARD = Endpoint(
     secrets={guard_of(TRACKING_PLANS): guard_reference([TRACKING_PLANS])}
 ).SerializeToString()
-PLAN_IGNORED = (
-    "the tenant has a tracking plan, which this consumer cannot apply; deliver with a dispatcher "
-    "of 0.7.0 or newer"
-)
 
 
 def plan_endpoint(tenant: str, digest: str) -> bytes:

@@ -11,14 +11,12 @@ from typing import Final
 
 from spillway.broker.core.entry import Grant, HeadsEntry
 from spillway.broker.core.queue import Queue
-from spillway.broker.core.queue_names import QueueName
+from spillway.broker.core.queue_names import DestinationName, QueueName
 from spillway.broker.core.scheduler import Pick
 from spillway.broker.core.shard import Effects, Shard
 from spillway.broker.core.urgency import NONE, NOW, Urgency
-from spillway.broker.runtime.base.ignored_rules import RULES_IGNORED
 from spillway.broker.runtime.base.lease_buffers import LeaseBuffer
 from spillway.broker.runtime.base.lease_frames import extend_run, run_parts
-from spillway.broker.runtime.base.plan_leases import PLAN_GUARD, PLAN_IGNORED
 from spillway.broker.runtime.base.tracing import TracedLeases
 from spillway.broker.runtime.replica.bundle import Bundle
 from spillway.broker.runtime.replica.entry_source import EntrySource, Proposal
@@ -64,6 +62,8 @@ class PendingGrants(EntrySource):
         self._traced = traced
         self._pending: list[PendingGrant] = []
         self._in_flight: list[Pick] = []
+        # The destinations that were found to have no field rules, while one entry is applied.
+        self._without_rules: set[DestinationName] = set()
 
     def add(self, pick: Pick, messages: int, deadline_ms: int) -> None:
         """Proposes a lease of the first messages of a picked queue."""
@@ -97,6 +97,7 @@ class PendingGrants(EntrySource):
         """Sends the leases of the entry that was last filled, now that it is committed."""
         picks = self._in_flight
         self._in_flight = []
+        self._without_rules.clear()
         for i, queue in enumerate(effects.granted):
             pick = picks[i]
             if queue is not None:
@@ -120,19 +121,17 @@ class PendingGrants(EntrySource):
 
     def _would_ignore(self, pick: Pick, queue: Queue) -> str:
         """Returns a reason if a consumer would not learn of a tracking plan or of field rules.
-        Dispatchers before 0.4 are such, and look like any other consumer. The loader reads both
-        itself."""
+        Dispatchers before 0.4 are such, and look like any other consumer."""
         sink = pick.consumer.sink
         if not isinstance(sink, LeaseBuffer) or sink.endpoints:
             return ""
-        destination = queue.counters.name.decode()
-        if pick.endpoint.endswith(PLAN_GUARD):
-            reason = PLAN_IGNORED
-        elif self._context.hides_fields(destination, pick.endpoint):
-            reason = RULES_IGNORED
-        else:
+        destination = queue.counters.name
+        if not pick.endpoint and destination in self._without_rules:
             return ""
-        return "" if self._context.is_warehouse(destination) else reason
+        reason = self._context.reason_to_withhold(destination.decode(), pick.endpoint)
+        if not reason:
+            self._without_rules.add(destination)
+        return reason
 
     def _withhold(self, pick: Pick, queue: Queue, reason: str) -> None:
         """Parks a lease's tenant, and lets the consumer use its credit for other tenants."""
