@@ -297,29 +297,37 @@ class Directory:
                 self.colocation.follow(record)
             case OperatorStop():
                 self.operator_stops[record.subject] = record
+
             case Member():
                 self.members[record.node_id] = record
             case Demotion():
-                self.demotions[record.node_id] = self.demoted[record.node_id] = record
-                # `runtime.membership.demotions` makes a node hand over its groups for as long as it
-                # is in `demoted`, whatever the cause.
-                if record.cause is DemotionCause.NONE:
-                    del self.demoted[record.node_id]
+                self._add_demotion(record)
             case Home():
                 self.homes[record.shard] = record
+
             case Token():
-                # ListTokens pages through this list, and looks each id up in `tokens`.
-                if record.token_id not in self.tokens:
-                    insort(self.token_ids, record.token_id)
-                self.tokens[record.token_id] = record
-                if isinstance(record, WriteKey):
-                    self._write_keys.setdefault(record.tenant, {})[record.token_id] = record
+                self._add_token(record)
             case PlansEnabled():
                 self.has_plans = True
             case Level():
                 self.level = record.level
             case Identity():
                 self.identity = record
+
+    def _add_demotion(self, demotion: Demotion) -> None:
+        self.demotions[demotion.node_id] = self.demoted[demotion.node_id] = demotion
+        # `runtime.membership.demotions` makes a node hand over its groups for as long as it is in
+        # `demoted`, whatever the cause.
+        if demotion.cause is DemotionCause.NONE:
+            del self.demoted[demotion.node_id]
+
+    def _add_token(self, token: Token) -> None:
+        # ListTokens pages through this list, and looks each id up in `tokens`.
+        if token.token_id not in self.tokens:
+            insort(self.token_ids, token.token_id)
+        self.tokens[token.token_id] = token
+        if isinstance(token, WriteKey):
+            self._write_keys.setdefault(token.tenant, {})[token.token_id] = token
 
     def _put(self, record: Record, rows: _Rows) -> Record:
         """Keeps a record in memory and in its row, and returns it.
@@ -366,6 +374,7 @@ class Directory:
                 self._move(command, index, change, rows)
             case SetOperatorStop():
                 self._set_operator_stop(command, change, rows)
+
             case PutMember():
                 self._put_member(command, index, change, rows)
             case DropMember():
@@ -374,10 +383,12 @@ class Directory:
                 self._put_demotion(command.demotion, change, rows)
             case PlaceShards():
                 self._place_shards(command, index, change, rows)
+
             case EnablePlans():
                 self._put(PlansEnabled(index), rows)
             case Raise():
                 self._raise(command, index, change, rows)
+
             case PutToken():
                 self._put_token(command, index, change, rows)
             case DropToken():

@@ -214,9 +214,11 @@ class RecordWriter:
         if not body and name.startswith(DROPPED):
             self._count_erased(Subject(name.removeprefix(DROPPED)), copy_plan, effects)
             return False
+
         check_queue(name)
         for time_ms in (option.deliver_ms, option.expire_ms, option.remember_ms):
             check_time(time_ms)
+
         if option.digest:
             floor = 0
             if self._erasures.deleted_destinations:
@@ -231,6 +233,7 @@ class RecordWriter:
                 effects.duplicates[sequence] = original_sequence
                 self._usage.of(destination_of(_dedup_owner(name, copy_plan))).deduplicated += 1
                 return False
+
             # Charging each id would cost more rows than the id itself, so one pays for many.
             if not sequence % ID_SAMPLE:
                 self._usage.accounts.add_ids(
@@ -238,6 +241,7 @@ class RecordWriter:
                     body if copy_plan is None else b"",
                     option.remember_ms,
                 )
+
         if copy_plan is None:
             self._queues.append(
                 name,

@@ -22,6 +22,8 @@ from spillway.broker.core.entry import (
     Entry,
     HeadsEntry,
     Notes,
+    PlacementNote,
+    PutSettings,
 )
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.producers import Producers
@@ -450,16 +452,12 @@ class Shard:
     def _apply_notes(self, index: int, notes: Notes, version: int) -> None:
         """Applies the notes that follow the entry's other operations, except for erasures."""
         for put in notes.settings:
-            is_plan = destination_of(put.subject) == PLANS
-            row = self.plans.put(put.subject, put.row) if is_plan else put.row
-            self.settings.put(index, put.subject, row)
-            if not put.row:
-                # A tenant's credentials must not outlive its settings.
-                self.logins.remove(put.subject)
+            self._put_settings(index, put)
         for swap in notes.logins:
             self.logins.swap(swap)
         for put in notes.health:
             self.health.put(put.subject, put.row)
+
         for subject, hour_ms in notes.reported_skips:
             self.skips.mark_reported(subject, hour_ms)
         for attempted in notes.attempts:
@@ -470,21 +468,35 @@ class Shard:
             self.violations.add(violated, self.now_ms)
         if notes.storage is not None and version >= VERSION_OF_DROPS:
             self.metering.add_sample(notes.storage)
+
         for keep in notes.keeps:
             # This also writes the totals of what the entry has retained, so it is needed even if
             # nothing is dropped.
             self.kept.trim(keep, self.now_ms)
         self.kept.keeping.clear()
         self.log.end()
-        if (placed := notes.placed) is not None:
-            # Sequences must fit 63 bits, and need room to grow from here.
-            if placed.sequence >> 62:
-                raise CorruptEntry(f"the sequence {placed.sequence} is out of bounds")
-            # A later leader proposes nothing until its directory has this revision. Otherwise it
-            # would store messages in shards that their queues have left.
-            self.placed = max(self.placed, placed.revision)
-            self.now_ms = max(self.now_ms, placed.time_ms)
-            self.ahead = max(self.ahead, (placed.sequence >> SEQUENCE_SHIFT) - index)
+
+        if notes.placed is not None:
+            self._follow_placement(index, notes.placed)
+
+    def _put_settings(self, index: int, put: PutSettings) -> None:
+        """Stores or removes a tenant's settings, or its tracking plan."""
+        is_plan = destination_of(put.subject) == PLANS
+        row = self.plans.put(put.subject, put.row) if is_plan else put.row
+        self.settings.put(index, put.subject, row)
+        if not put.row:
+            # A tenant's credentials must not outlive its settings.
+            self.logins.remove(put.subject)
+
+    def _follow_placement(self, index: int, placed: PlacementNote) -> None:
+        # Sequences must fit 63 bits, and need room to grow from here.
+        if placed.sequence >> 62:
+            raise CorruptEntry(f"the sequence {placed.sequence} is out of bounds")
+        # A later leader proposes nothing until its directory has this revision. Otherwise it would
+        # store messages in shards that their queues have left.
+        self.placed = max(self.placed, placed.revision)
+        self.now_ms = max(self.now_ms, placed.time_ms)
+        self.ahead = max(self.ahead, (placed.sequence >> SEQUENCE_SHIFT) - index)
 
     # Checkpoint
 
