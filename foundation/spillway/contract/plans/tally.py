@@ -1,4 +1,4 @@
-"""Counts the violations of one tenant at one destination, until they are reported. Pure."""
+"""Counts the violations of one tenant by kind. Pure."""
 
 from __future__ import annotations
 

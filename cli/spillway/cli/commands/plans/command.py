@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
 app = typer.Typer(no_args_is_help=True, help="Manages tracking plans. See docs/deliver/plans.md.")
 
+COUNT_COLUMNS = ("event", "field", "rule", "action", "count")
+
 TenantName = Annotated[str, typer.Argument(help="The tenant.", metavar="TENANT")]
 Store = Annotated[
     str,
@@ -149,21 +151,21 @@ async def check(
     Counts violations by event, field and rule. Without any plan, it checks only Segment's
     specification. Exits with 1 if there are violations, and with 3 if there are no events."""
     async with opened_archive(store, "--from") as archive:
-        from spillway.cli.commands.plans.tally import Kind, Tally
+        from spillway.cli.commands.plans.trial import Trial
 
-        tally = Tally(await _plan_to_try(admin, tenant, file))
-        await _read(admin, archive, tenant, since, until, tally.add)
+        trial = Trial(await _plan_to_try(admin, tenant, file))
+        await _read(admin, archive, tenant, since, until, trial.add)
+
     output = Output.JSON if as_json else output
-    counts = tally.counts.most_common()
+    counts = trial.rows()
     if counts and output is Output.TABLE:
-        rows = ((*kind, str(count)) for kind, count in counts)
-        print_list(counts, output, (*Kind._fields, "count"), rows)
+        print_list(counts, output, COUNT_COLUMNS, (tuple(map(str, row)) for row in counts))
     print_done(
-        f"{plural(tally.events, 'event')} checked, {tally.violating or 'none'} with violations",
+        f"{plural(trial.events, 'event')} checked, {trial.violating or 'none'} with violations",
         output,
-        events=tally.events,
-        violating_events=tally.violating,
-        violations=[{**kind._asdict(), "count": count} for kind, count in counts],
+        events=trial.events,
+        violating_events=trial.violating,
+        violations=[dict(zip(COUNT_COLUMNS, row, strict=True)) for row in counts],
     )
     return EXIT_FAILED if counts else 0
 

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from spillway.cli.commands.plans import tally
+from spillway.cli.commands.plans import trial
 from spillway.cli.commands.plans.inference import Inference
 from spillway.contract.plans.checker import check_schemas
 from spillway.contract.plans.plan import EVENTS_MAX, parse_plan
@@ -30,10 +30,10 @@ def inferred(events):
         inference.add(name, payload)
     plan = parse_plan(msgspec.json.encode(inference.plan()))
     list(check_schemas(plan))
-    counted = tally.Tally(plan)
+    counted = trial.Trial(plan)
     for name, payload in payloads:
         counted.add(name, payload)
-    assert not counted.counts
+    assert not counted.rows()
     return inference
 
 
@@ -69,8 +69,8 @@ def test_a_plan_stays_within_each_limit(events):
 
 
 def test_further_kinds_of_violations_are_counted_together(monkeypatch):
-    monkeypatch.setattr(tally, "KINDS_MAX", 1)
-    counted = tally.Tally(parse_plan(b'{"events": {"A": {}}}'))
+    monkeypatch.setattr(trial, "KINDS_MAX", 1)
+    counted = trial.Trial(parse_plan(b'{"events": {"A": {}}}'))
     for name in "BCDEB":
         counted.add(name, b"{}")
-    assert {kind.event: count for kind, count in counted.counts.items()} == {"B": 2, tally.OTHER: 3}
+    assert counted.rows() == [(*trial.OTHERS_SHOWN, 3), ("B", "", "unplanned_event", "report", 2)]

@@ -1,34 +1,23 @@
-"""Counts how events violate a tracking plan. Pure."""
+"""Tries a tracking plan on events, for `spillway plan check`. Pure."""
 
 from __future__ import annotations
 
-from collections import Counter
-from typing import NamedTuple
-
 from spillway.contract.plans.checker import Checker
 from spillway.contract.plans.plan import Plan
+from spillway.contract.plans.tally import OTHERS, Tally
 
 # Events choose their names and keys, so there is no end to the kinds of violations. Those beyond
-# this many are counted under OTHER.
+# this many are counted together.
 KINDS_MAX = 10_000
-OTHER = "(other)"
+OTHERS_SHOWN = ("(other violations)", "", "", "")
 
 
-class Kind(NamedTuple):
-    """Says what is counted together."""
-
-    event: str
-    field: str
-    rule: str
-    action: str
-
-
-class Tally:
+class Trial:
     """Checks events as a dispatcher would."""
 
     def __init__(self, plan: Plan) -> None:
         self.events = self.violating = 0
-        self.counts: Counter[Kind] = Counter()
+        self._tally = Tally()
         self._plan = plan
         self._checkers = {name: Checker(plan.rule_for(name)) for name in plan.events}
 
@@ -38,8 +27,11 @@ class Tally:
         checked = checker.check(payload)
         self.events += 1
         self.violating += bool(checked.violations)
-        for field, rule in checked.violations:
-            kind = Kind(name, field, rule, checked.action)
-            if kind not in self.counts and len(self.counts) >= KINDS_MAX:
-                kind = kind._replace(event=OTHER, field=OTHER)
-            self.counts[kind] += 1
+        self._tally.add(name, checked, KINDS_MAX)
+
+    def rows(self) -> list[tuple[str, str, str, str, int]]:
+        """Returns the event, field, rule, action and count of each kind, the most common first."""
+        return [
+            (*(OTHERS_SHOWN if kind == OTHERS else kind), count)
+            for kind, count in self._tally.counts.most_common()
+        ]
