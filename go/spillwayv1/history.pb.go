@@ -228,9 +228,12 @@ type TenantAttempts struct {
 	Attempts []*Attempt `protobuf:"bytes,3,rep,name=attempts,proto3" json:"attempts,omitempty"`
 	// Up to 100 kinds of violations of the tracking plan, for ListViolations. `attempts` may then be
 	// empty. Since 0.7.0.
-	Violations    []*ViolationCount `protobuf:"bytes,4,rep,name=violations,proto3" json:"violations,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Violations []*ViolationCount `protobuf:"bytes,4,rep,name=violations,proto3" json:"violations,omitempty"`
+	// How long ago the first of these violations was found. They are dropped if one of the tenant's
+	// users has been erased since, as they may name that user. Since 0.7.0.
+	ViolationsAgeMs uint32 `protobuf:"varint,5,opt,name=violations_age_ms,json=violationsAgeMs,proto3" json:"violations_age_ms,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *TenantAttempts) Reset() {
@@ -289,6 +292,13 @@ func (x *TenantAttempts) GetViolations() []*ViolationCount {
 		return x.Violations
 	}
 	return nil
+}
+
+func (x *TenantAttempts) GetViolationsAgeMs() uint32 {
+	if x != nil {
+		return x.ViolationsAgeMs
+	}
+	return 0
 }
 
 // Response of RecordAttempts.
@@ -722,14 +732,15 @@ const file_spillway_v1_history_proto_rawDesc = "" +
 	"\x06failed\x18\v \x01(\rR\x06failed\x12\x16\n" +
 	"\x06tenant\x18\f \x01(\tR\x06tenant\"N\n" +
 	"\x15RecordAttemptsRequest\x125\n" +
-	"\atenants\x18\x01 \x03(\v2\x1b.spillway.v1.TenantAttemptsR\atenants\"\xb9\x01\n" +
+	"\atenants\x18\x01 \x03(\v2\x1b.spillway.v1.TenantAttemptsR\atenants\"\xe5\x01\n" +
 	"\x0eTenantAttempts\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x120\n" +
 	"\battempts\x18\x03 \x03(\v2\x14.spillway.v1.AttemptR\battempts\x12;\n" +
 	"\n" +
 	"violations\x18\x04 \x03(\v2\x1b.spillway.v1.ViolationCountR\n" +
-	"violations\"\x18\n" +
+	"violations\x12*\n" +
+	"\x11violations_age_ms\x18\x05 \x01(\rR\x0fviolationsAgeMs\"\x18\n" +
 	"\x16RecordAttemptsResponse\"p\n" +
 	"\x13ListAttemptsRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x16\n" +

@@ -125,10 +125,15 @@ class TenantAttempts(_message.Message):
     TENANT_FIELD_NUMBER: _builtins.int
     ATTEMPTS_FIELD_NUMBER: _builtins.int
     VIOLATIONS_FIELD_NUMBER: _builtins.int
+    VIOLATIONS_AGE_MS_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The destination's name."""
     tenant: _builtins.str
     """The tenant's name."""
+    violations_age_ms: _builtins.int
+    """How long ago the first of these violations was found. They are dropped if one of the tenant's
+    users has been erased since, as they may name that user. Since 0.7.0.
+    """
     @_builtins.property
     def attempts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Attempt]:
         """Up to 40 attempts of at most 2 KiB each, the oldest first."""
@@ -146,10 +151,11 @@ class TenantAttempts(_message.Message):
         tenant: _builtins.str = ...,
         attempts: _abc.Iterable[Global___Attempt] | None = ...,
         violations: _abc.Iterable[_violations_pb2.ViolationCount] | None = ...,
+        violations_age_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "destination", b"destination", "tenant", b"tenant", "violations", b"violations"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "destination", b"destination", "tenant", b"tenant", "violations", b"violations", "violations_age_ms", b"violations_age_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

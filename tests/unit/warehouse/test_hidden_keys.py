@@ -9,6 +9,7 @@ from spillway.archive.objects import Archive
 from spillway.archive.wanted import Wanted
 from spillway.client import Destination
 from spillway.contract.hashing import digest_of
+from spillway.contract.plans.tally import Tally
 from spillway.system.stores import Directory
 from spillway.warehouse.cleaning import Cleaning
 from spillway.warehouse.reading import SharedArchive, TenantArchive
@@ -44,7 +45,7 @@ class Tables:
         async def ask(job):
             return msgspec.json.decode(worker.respond(msgspec.json.encode(job)), type=Response)
 
-        sync = Sync(ask, archive, Wanted(Destination("d"), [], None), 999)
+        sync = Sync(ask, archive, Wanted(Destination("d"), [], None), 999, Tally())
         connection = Connection("parquet", "dir", "", None, str(self.folder), "acme", {})
         await sync.open(connection, Cleaning("", dropped, (), secret))
         assert await sync.run(event.unix_ms + 1)

@@ -2,6 +2,7 @@
 
 import pytest
 from spillway.archive.objects import HOUR_MS
+from spillway.contract.plans.tally import Tally
 from spillway.system.stores import Directory
 from spillway.warehouse.reading import SharedArchive, TenantArchive
 from spillway.warehouse.sync import Sync
@@ -23,5 +24,5 @@ async def test_deferred_changes_of_users_are_merged(
         return Response(unmerged_since_ms=steps.pop() if isinstance(job, MergeUsers) else None)
 
     archive = TenantArchive(SharedArchive(Directory(tmp_path), None), "acme")
-    assert await Sync(ask, archive, None, seconds).run(NOW_MS) == finished
+    assert await Sync(ask, archive, None, seconds, Tally()).run(NOW_MS) == finished
     assert len(steps) == steps_left

@@ -44,10 +44,13 @@ class Sync:
     """Its methods raise WarehouseError for a fault of the tenant's, and SpillwayError or StoreError
     for one of the operator's."""
 
-    def __init__(self, ask: Ask, archive: TenantArchive, wanted: Wanted, seconds: float) -> None:
-        """After `seconds`, it stops as soon as it has made some progress."""
+    def __init__(
+        self, ask: Ask, archive: TenantArchive, wanted: Wanted, seconds: float, violations: Tally
+    ) -> None:
+        """After `seconds`, it stops as soon as it has made some progress. `violations` gets the
+        counts of each commit."""
         self.loaded = 0  # events
-        self.violations = Tally()
+        self._violations = violations
         self.gap = ""  # says which events had left the archive before they could be loaded
         self.progress = Progress(archive.tenant)
         self._ask = ask
@@ -116,7 +119,7 @@ class Sync:
         self.loaded += len(self._events) - response.events_left
         self._events, self._event_bytes = [], 0
         for kind, count in response.violations:
-            self.violations.count(kind, count)
+            self._violations.count(kind, count)
         if response.progress is not None:
             self.progress.secret_check = response.progress.secret_check
             self.progress.cursor = response.progress.cursor

@@ -58,7 +58,6 @@ class _Result(NamedTuple):
     answer: str  # for the tenant
     events: int = 0
     finished: bool = True
-    violations: Tally | None = None
 
 
 class Syncer:
@@ -102,14 +101,15 @@ class Syncer:
         try:
             async with self._turns.take((run.destination, run.tenant)) as turn:
                 began = time.time()
-                result = await self._attempt(run, turn, seconds, is_test)
+                violations = Tally()  # A sync that fails may have committed some events before.
+                result = await self._attempt(run, turn, seconds, is_test, violations)
         except NoTurn:
             run.release()
             return
 
         self.syncs[run.destination, result.outcome] += 1
         self.events[run.destination] += result.events
-        await self._record(run, message.id if is_test else "sync", began, result)
+        await self._record(run, message.id if is_test else "sync", began, result, violations)
         if result.outcome == FAILED:
             run.throttled(reason=result.answer)
         elif not result.finished:
@@ -121,9 +121,11 @@ class Syncer:
         else:
             run.skip(reason=result.answer)  # a failure would count towards disabling the tenant
 
-    async def _attempt(self, run: LeasedRun, turn: Turn, seconds: float, is_test: bool) -> _Result:
+    async def _attempt(
+        self, run: LeasedRun, turn: Turn, seconds: float, is_test: bool, violations: Tally
+    ) -> _Result:
         try:
-            return await self._sync(run, turn, seconds, is_test)
+            return await self._sync(run, turn, seconds, is_test, violations)
         except NoTurn:
             raise
         except Busy:
@@ -141,7 +143,9 @@ class Syncer:
             log.exception("cannot sync tenant %r of %r", run.tenant, run.destination)
             return _Result(ERROR, OUR_FAULT)
 
-    async def _sync(self, run: LeasedRun, turn: Turn, seconds: float, is_test: bool) -> _Result:
+    async def _sync(
+        self, run: LeasedRun, turn: Turn, seconds: float, is_test: bool, violations: Tally
+    ) -> _Result:
         destination = await self._admin.get_destination(run.destination)
         tenant = await self._admin.get_tenant(run.destination, run.tenant)
         if tenant is None or tenant.http is None:
@@ -171,7 +175,7 @@ class Syncer:
         archive = TenantArchive(self.archive, owner)
 
         async with turn.worker((connection.host, connection.port)), self._workers.session() as ask:
-            sync = Sync(ask, archive, wanted, seconds)
+            sync = Sync(ask, archive, wanted, seconds, violations)
             # Only now, since the plans of all waiting syncs could take much memory.
             plan = await self._admin.get_plan(owner)
             cleaning = cleaning_of(destination, tenant.name, with_rules, self._keyring, plan)
@@ -191,13 +195,14 @@ class Syncer:
             self.gaps[run.destination] += 1
             log.warning("tenant %r of %r: %s", run.tenant, run.destination, sync.gap)
             answer += f"; {sync.gap}"
-        return _Result(LOADED, answer, sync.loaded, finished, sync.violations)
+        return _Result(LOADED, answer, sync.loaded, finished)
 
-    async def _record(self, run: LeasedRun, message_id: str, began: float, result: _Result) -> None:
+    async def _record(
+        self, run: LeasedRun, message_id: str, began: float, result: _Result, violations: Tally
+    ) -> None:
         request = RecordAttemptsRequest()
         report = request.tenants.add(destination=run.destination, tenant=run.tenant)
-        if result.violations is not None:
-            result.violations.write_to(report)
+        violations.write_to(report, time.time() - began)
         report.attempts.add(
             start_unix_ms=int(began * 1000),
             duration_ms=max(0, int((time.time() - began) * 1000)),

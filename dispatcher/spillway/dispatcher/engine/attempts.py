@@ -17,9 +17,8 @@ import logging
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Final
 
-from spillway.client.errors import SpillwayError
+from spillway.client.errors import SpillwayError, Unavailable
 from spillway.contract.limits import ATTEMPTS_KEPT
-from spillway.contract.plans.tally import Tally
 from spillway.contract.trial import TEST_KEY_PREFIX, TESTS_KEPT
 from spillway.dispatcher.engine.violations import Violations
 from spillway.dispatcher.ports import RELEASED, Action, Broker, Message, Outcome, Report, Run
@@ -100,8 +99,8 @@ class AttemptLog:
     so texts are made only at the end."""
 
     def __init__(self, broker: Broker) -> None:
-        self.violations = Violations()
-        self._tallies: dict[_Key, Tally] = {}  # those that go with the failures of this pass
+        self.violations = Violations(lambda: asyncio.get_running_loop().time())
+        self._violating: set[_Key] = set()  # whose counts go with the failures of this pass
         self._broker = broker
         self._waiting: dict[_Key, list[_Attempt]] = {}
         self._counts = [0, 0]  # of the successes that wait, and of the failures
@@ -166,9 +165,9 @@ class AttemptLog:
         recent.append(_Attempt(report, seconds, run, message, outcome, messages, failed))
 
     async def report_round(self, pause: Callable[[float], Awaitable[None]]) -> None:
-        """Reports to each leader for which attempts wait, with a `pause` after each. What a leader
-        does not take is dropped."""
-        self._take_violations(VIOLATING_MAX)
+        """Reports to each leader for which attempts wait, with a `pause` after each. Attempts that
+        a leader does not take are dropped, and counts of violations wait for another pass."""
+        self._choose_violating(VIOLATING_MAX)
         self._sort()
         leaders = list(self._by_leader)
         seconds = max(REPORT_SECONDS, len(leaders) * LEADER_SECONDS)
@@ -188,12 +187,13 @@ class AttemptLog:
 
     async def report(self) -> None:
         """Reports to all leaders at once, for a dispatcher that stops."""
-        self._take_violations(WAITING_MAX)
+        self._choose_violating(WAITING_MAX)
         self._sort()
         await asyncio.gather(
             *[self._send(self._take(leader, SUCCESSES_MAX)) for leader in list(self._by_leader)]
         )
         await self._send_tests()
+        _log_dropped(self.violations.total(), "the dispatcher stops, and could not report them")
 
     async def report_tests(self) -> None:
         """Sends the attempts of test events as soon as there are any, until it is cancelled."""
@@ -202,12 +202,10 @@ class AttemptLog:
             await self._send_tests()
             await asyncio.sleep(TESTS_PAUSE_SECONDS)
 
-    def _take_violations(self, most: int) -> None:
-        for (destination, tenant), tally in self.violations.take(most).items():
+    def _choose_violating(self, most: int) -> None:
+        for destination, tenant in self.violations.next_subjects(most):
             key = (destination, tenant, True)
-            waiting = self._tallies.setdefault(key, Tally())
-            for kind, count in tally.counts.items():
-                waiting.count(kind, count)
+            self._violating.add(key)
             if key not in self._waiting:
                 self._waiting[key] = []
                 self._unsorted.append(key)
@@ -248,20 +246,28 @@ class AttemptLog:
         await self._send(tests)
 
     async def _send(self, waiting: dict[_Key, list[_Attempt]]) -> None:
-        try:
-            for request in self._requests(waiting):
+        for request in self._requests(waiting):
+            made_at = self.violations.now()
+            try:
                 await self._broker.record(request)
-        except SpillwayError as error:
-            log.debug("cannot report delivery attempts to the cluster: %s", error)
+            except SpillwayError as error:
+                log.debug("cannot report delivery attempts to the cluster: %s", error)
+                if isinstance(error, Unavailable):
+                    for report in request.tenants:
+                        self.violations.put_back(report, made_at)
+                else:  # A retry would be refused, too, and with it the attempts of other tenants.
+                    counts = [kind.count for one in request.tenants for kind in one.violations]
+                    _log_dropped(sum(counts), str(error))
+                return
 
     def _requests(self, waiting: dict[_Key, list[_Attempt]]) -> Iterator[pb.RecordAttemptsRequest]:
         request, count = pb.RecordAttemptsRequest(), 0
-        tallies = {key: self._tallies.pop(key) for key in self._tallies.keys() & waiting.keys()}
         for key, attempts in waiting.items():
             report = request.tenants.add(destination=key[0], tenant=key[1])
-            if (tally := tallies.get(key)) is not None:
-                tally.write_to(report)
-                count += len(tally.counts)
+            if key in self._violating:
+                self._violating.remove(key)
+                _log_dropped(self.violations.move_to(report), "they could not be reported in time")
+                count += len(report.violations)
             add = report.attempts.add
             for attempt in attempts:
                 add(
@@ -283,3 +289,8 @@ class AttemptLog:
                 request, count = pb.RecordAttemptsRequest(), 0
         if count:
             yield request
+
+
+def _log_dropped(violations: int, why: str) -> None:
+    if violations:
+        log.warning("%d violations of tracking plans are not counted: %s", violations, why)

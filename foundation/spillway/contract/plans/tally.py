@@ -29,7 +29,8 @@ class Tally:
         has_room = kind in self.counts or len(self.counts) < kinds_max
         self.counts[kind if has_room else OTHERS] += count
 
-    def write_to(self, report: TenantAttempts) -> None:
-        """Adds the counts to a part of a RecordAttempts call."""
+    def write_to(self, report: TenantAttempts, age_seconds: float) -> None:
+        """Adds the counts to a part of a RecordAttempts call, with the age of the first."""
+        report.violations_age_ms = max(0, int(age_seconds * 1000))
         for (event, field, rule, action), count in self.counts.items():
             report.violations.add(event=event, field=field, rule=rule, action=action, count=count)

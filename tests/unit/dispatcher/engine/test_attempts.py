@@ -6,9 +6,12 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
+from spillway.client.errors import SpillwayError, Unavailable
 from spillway.contract.limits import ATTEMPTS_KEPT
+from spillway.contract.plans.results import Checked, Violation
 from spillway.contract.trial import TEST_KEY_PREFIX, TESTS_KEPT
 from spillway.dispatcher.engine.attempts import (
+    AT_ONCE,
     LEADER_SECONDS,
     REPORT_SECONDS,
     SAMPLE_SECONDS,
@@ -17,6 +20,7 @@ from spillway.dispatcher.engine.attempts import (
     WAITING_MAX,
     AttemptLog,
 )
+from spillway.dispatcher.engine.violations import AGE_SECONDS_MAX, Violations
 from spillway.dispatcher.ports import DELIVERED, Action, Outcome, Report
 
 
@@ -175,3 +179,42 @@ async def test_sampling_begins_at_the_same_rate_in_a_large_cluster() -> None:
         cluster.note(range(UNSAMPLED_MAX), sequence)
     await cluster.log.report_round(cluster.pause)
     assert {len(one.attempts) for call in cluster.calls for one in call} == {4}
+
+
+@pytest.mark.parametrize(
+    ("error", "seconds", "is_kept"),
+    [
+        (Unavailable("down"), 60, True),
+        (Unavailable("down"), AGE_SECONDS_MAX + 1, False),
+        (SpillwayError("refused"), 60, False),
+    ],
+)
+async def test_violations_whose_report_fails_are_reported_later_or_logged(
+    error, seconds, is_kept, caplog
+) -> None:
+    cluster, tenants = Cluster(1), range(3 * AT_ONCE)
+    cluster.log.violations = Violations(lambda: cluster.seconds)
+    checked = Checked([Violation("total", "type")], "report")
+    for tenant in tenants:
+        run = SimpleNamespace(destination="d", tenant=str(tenant), shard=0)
+        cluster.log.violations.note(run, SimpleNamespace(sequence=1), "Paid", checked)
+
+    async def record_only_once(request) -> None:
+        if cluster.calls:
+            raise error
+        await Cluster.record(cluster, request)
+
+    cluster.record = record_only_once
+    await cluster.log.report_round(cluster.pause)
+    await cluster.log.report_round(cluster.pause)
+    del cluster.record
+    cluster.seconds = seconds
+    await cluster.log.report()
+
+    reports = [report for call in cluster.calls for report in call]
+    reported = sum(kind.count for report in reports for kind in report.violations)
+    lost = sum(line.args[0] for line in caplog.records if line.levelname == "WARNING")
+    assert reported + lost == len(tenants)
+    assert (not lost) == is_kept
+    if is_kept:
+        assert reports[-1].violations_age_ms == seconds * 1000

@@ -44,7 +44,8 @@ from spillway.v1.history_pb2 import Attempt
 CLOCK_SKEW_MS = 5_000
 REDACTED = "(removed by an erasure: the response to a batch may name any of its users)"
 _NO_OPTION = Option(0, 0, b"", 0)
-# Counts of violations have no time or key. Dispatchers report them well within this time.
+# Counts of violations have no key. For this long after an erasure, they may come from a lease that
+# was granted before it.
 LATE_REPORTS_MS = 30_000
 
 
@@ -125,7 +126,7 @@ class PendingErasures(EntrySource):
             notes.violations = [
                 report
                 for report in notes.violations
-                if not self._was_just_erased(report.subject, entry.now_ms)
+                if not self.was_just_erased(report.subject, entry.now_ms)
             ]
         for enqueue, batch in zip(entry.enqueues, batches, strict=True):
             if dropped := self._dropped(batch):
@@ -180,12 +181,12 @@ class PendingErasures(EntrySource):
             return []
         return marks
 
-    def _was_just_erased(self, subject: Subject, now_ms: int) -> bool:
-        """Returns whether a tenant's reported violations may still be those of an erased user."""
+    def was_just_erased(self, subject: Subject, since_ms: int) -> bool:
+        """Returns whether violations that were found from `since_ms` on may be an erased user's."""
         tenant = tenant_of(subject)
         for owner in (tenant, without_endpoint(tenant)):
             marks = self._erasures.marked.get(owner)
-            if marks is not None and now_ms <= marks.ended_ms + LATE_REPORTS_MS:
+            if marks is not None and since_ms <= marks.ended_ms + LATE_REPORTS_MS:
                 return True
         return False
 

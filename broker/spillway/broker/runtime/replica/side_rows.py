@@ -113,11 +113,13 @@ class SideRows(EntrySource):
             if self._unapplied.get(put.subject) is put:
                 del self._unapplied[put.subject]
 
-    def add_attempts(self, attempted: AddAttempts | AddViolations) -> None:
-        """Proposes attempts or counts of violations, unless too many wait."""
-        if self._attempts_bytes < ATTEMPTS_BYTES_MAX:
-            self._attempts.append(attempted)
-            self._attempts_bytes += _size(attempted)
+    def add_attempts(self, attempted: AddAttempts | AddViolations) -> bool:
+        """Proposes attempts or counts of violations. Returns False instead if too many wait."""
+        if self._attempts_bytes >= ATTEMPTS_BYTES_MAX:
+            return False
+        self._attempts.append(attempted)
+        self._attempts_bytes += _size(attempted)
+        return True
 
     def sweep(self, now: int, led_since_ms: int) -> bool:
         """Proposes to drop retained messages and rows of the delivery log beyond their limits, and

@@ -3,15 +3,16 @@
 Dispatchers report their HTTP attempts, so that operators and customers can see what a receiver
 responded. The tenant's home shard stores the last few successes and failures. Recording is not
 reliable: attempts that cannot reach that shard's leader are dropped. Counts of violations of the
-tracking plan come with the same reports, and `diagnosis.violations` lists them.
+tracking plan come with the same reports, and `diagnosis.violations` lists them. Dropping those is
+logged.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import defaultdict
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
 from heapq import nlargest
 from typing import Any
 
@@ -40,6 +41,8 @@ from spillway.contract.plans.checker import FIELD_BYTES_MAX
 from spillway.contract.plans.plan import ACTIONS
 from spillway.contract.text import cut, printable
 from spillway.v1 import history_pb2 as pb
+
+log = logging.getLogger(__name__)
 
 # All attempts of a tenant share one row, whose size this bounds.
 ATTEMPT_BYTES_MAX = 2048
@@ -75,9 +78,13 @@ class AttemptHandlers:
         by_leader: defaultdict[str, pb.RecordAttemptsRequest] = defaultdict(
             pb.RecordAttemptsRequest
         )
+        leaderless = []
         for number, report in self._record(request):
             if (leader := self._shards.leaders.of(number)) is not None:
                 by_leader[leader].tenants.append(report)
+            else:
+                leaderless.append(report)
+        _log_dropped(leaderless, "their shard has no leader")
         await asyncio.gather(*(self._pass_on(*part) for part in by_leader.items()))
         return pb.RecordAttemptsResponse()
 
@@ -86,7 +93,8 @@ class AttemptHandlers:
     ) -> pb.RecordAttemptsResponse:
         """Records attempts that another node has passed on. Drops those of shards that this node no
         longer leads."""
-        self._record(request)
+        others = self._record(request)
+        _log_dropped((report for _, report in others), "their shard has a new leader")
         return pb.RecordAttemptsResponse()
 
     def _record(self, request: pb.RecordAttemptsRequest) -> list[tuple[int, pb.TenantAttempts]]:
@@ -100,7 +108,7 @@ class AttemptHandlers:
             if meta.get(report.destination) is not None
         ]
 
-        others = []
+        others, without_room = [], []
         # Below this feature level an entry cannot carry attempts, so they are dropped.
         for report, operation, violations in operations if meta.feature(features.NOTES) else ():
             number = shard_of_tenant(operation.subject, shards.count)
@@ -110,7 +118,11 @@ class AttemptHandlers:
                 if report.attempts:
                     shard.side_rows.add_attempts(operation)
                 if violations.counts and meta.feature(features.VIOLATIONS):
-                    shard.side_rows.add_attempts(violations)
+                    found_ms = self._now_ms() - report.violations_age_ms
+                    is_erased = shard.erasures.was_just_erased(violations.subject, found_ms)
+                    if not is_erased and not shard.side_rows.add_attempts(violations):
+                        without_room.append(report)
+
                 # A list for all tenants reads those that reported last, so note the tenant's last
                 # success and its last failure.
                 last_by_success = {attempt.outcome == ACK: attempt for attempt in report.attempts}
@@ -123,11 +135,14 @@ class AttemptHandlers:
                 shard.wake()
             else:
                 others.append((number, report))
+        _log_dropped(without_room, "too many reports wait in their shard")
         return others
 
     async def _pass_on(self, leader: str, request: pb.RecordAttemptsRequest) -> None:
-        with suppress(Unavailable, grpc.aio.AioRpcError):
+        try:
             await self._shards.at(leader, "RecordAttempts", request, timeout=PASS_ON_SECONDS)
+        except (Unavailable, grpc.aio.AioRpcError):
+            _log_dropped(request.tenants, f"{leader} did not confirm them")
 
     async def ListAttempts(
         self, request: pb.ListAttemptsRequest, context: Any
@@ -233,6 +248,11 @@ class AttemptHandlers:
                 ]
             )
             yield
+
+
+def _log_dropped(reports: Iterable[pb.TenantAttempts], why: str) -> None:
+    if count := sum(kind.count for report in reports for kind in report.violations):
+        log.warning("%d violations of tracking plans are not counted: %s", count, why)
 
 
 def _operation_for(i: int, report: pb.TenantAttempts) -> AddAttempts:

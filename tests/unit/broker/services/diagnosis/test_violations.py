@@ -8,6 +8,7 @@ import pytest
 from spillway.broker.core.access import READ, Scope
 from spillway.broker.core.shard.violations import KEPT_MS, KINDS_MAX
 from spillway.broker.runtime.jobs.erasure import driver
+from spillway.broker.runtime.replica import side_rows
 from spillway.broker.runtime.replica.erasures import LATE_REPORTS_MS
 from spillway.broker.services.diagnosis import violations
 from spillway.v1 import admin_service_pb2 as pb
@@ -40,8 +41,9 @@ async def world(leader):
     await leader.node.expansion_job.stop()
 
 
-async def report(world, destination="crm", tenant="acme", **fields):
+async def report(world, destination="crm", tenant="acme", age_ms=0, **fields):
     part = {"destination": destination, "tenant": tenant, "violations": [PRICE | fields]}
+    part["violations_age_ms"] = age_ms
     await world.admin("RecordAttempts", RecordAttemptsRequest(tenants=[part]))
     world.tick(0)
 
@@ -116,6 +118,13 @@ async def test_the_erasure_of_a_user_removes_the_counts_and_late_reports(world, 
     driving.cancel()
     await report(world, field="ada")
     world.tick(LATE_REPORTS_MS + 1)
+    await report(world, field="ada", age_ms=LATE_REPORTS_MS)
     await report(world)
     assert [found.field for found in (await listed(world)).violations] == ["price"]
     assert (await listed(world, "beta")).violations
+
+
+async def test_counts_that_a_node_drops_are_logged(world, monkeypatch, caplog):
+    monkeypatch.setattr(side_rows, "ATTEMPTS_BYTES_MAX", 0)
+    await report(world, count=7)
+    assert [line.args[0] for line in caplog.records if line.levelname == "WARNING"] == [7]
