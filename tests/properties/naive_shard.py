@@ -106,6 +106,8 @@ class Outcome:
     """Holds what an entry did."""
 
     enqueued: list[int] = field(default_factory=list)
+    # The tokens of expired leases that counted as no attempt.
+    still_held: set[int] = field(default_factory=set, compare=False)
     settled: list[int] = field(default_factory=list)
     granted: list[NaiveQueue | None] = field(default_factory=list)
     ended_leases: list[tuple[int, bytes, int]] = field(default_factory=list)
@@ -218,6 +220,7 @@ class NaiveShard:
                 self._count(lease.queue, "expired")
                 queue.expiries += 1
                 if queue.quarantine is not None and queue.expiries <= 2:
+                    out.still_held.add(expire.token)
                     self._end(lease, EXPIRED, out)
                     continue
                 queue.quarantine = None

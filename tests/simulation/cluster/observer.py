@@ -258,9 +258,11 @@ class Observer:
                         [lease.run[seen[token]]],
                         "dead" if fate == e.DEAD else "discarded",
                     )
-                elif (token, lease.queue, e.EXPIRED) in out.ended_leases and lease.run[
-                    seen[token]
-                ] not in quarantined:
+                elif (
+                    token,
+                    lease.queue,
+                    e.EXPIRED,
+                ) in out.ended_leases and token not in out.still_held:
                     self._note([lease.run[seen[token]]], "failed")
                 self._end(lease)
 
