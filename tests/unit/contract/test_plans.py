@@ -1,6 +1,8 @@
 """Tests tracking plans, and the checking of events against them."""
 
 import json
+import re
+from itertools import product
 
 import pytest
 from spillway.contract import exact_json
@@ -123,6 +125,45 @@ def test_the_cost_tells_slow_checks_from_usual_ones(schema, event, is_short):
     assert checker.is_within(json.dumps(event).encode(), 4000) == is_short
 
 
+@pytest.mark.parametrize(
+    "pattern",
+    [
+        r"^(?!\.)(?!.*\.\.)[a.]*a@a$",
+        r"^(?=.{1,3}\.?$)(a|@)+",
+        r"^(?!^[.@]*$|a[)|])\(?a*\.?",
+        r"^(?:a)[(?=]",
+    ],
+)
+def test_a_pattern_may_begin_with_lookaheads(pattern):
+    schema = {"properties": {"a": {"pattern": pattern, "allOf": [{"minLength": 1}]}}}
+    checker = Checker(accepted(events={"Paid": schema}).rule_for("Paid"))
+
+    def passes(value):
+        return not checker.check(json.dumps({"a": value}).encode()).violations
+
+    assert passes(1) and not passes("")
+    for length in range(1, 7):
+        for text in map("".join, product("a.@", repeat=length)):
+            assert passes(text) == bool(re.search(pattern, text)), text
+
+
+def test_tuples_and_references_by_id_work_as_typebox_writes_them():
+    definitions = {
+        "Pair": {"items": [{"type": "string"}, {"type": "number"}], "additionalItems": False},
+        "Call": {"properties": {"pair": {"$ref": "Pair"}}},
+        "Unused": {"items": {"$ref": "Pair"}},
+    }
+    module = {name: schema | {"$id": name} for name, schema in definitions.items()}
+    events = {"Paid": {"$defs": module, "$ref": "Call"}}
+    assert not check(paid() | {"pair": ["a", 1]}, events=events).violations
+    assert check(paid() | {"pair": ["a", "b"]}, events=events).violations == [("pair", "type")]
+
+
+def test_an_export_from_segment_is_recognized():
+    with pytest.raises(ValueError, match="Segment"):
+        parse_plan(b'{"name": "Shop", "rules": []}')
+
+
 DOUBLING = {str(n): {"anyOf": [{"$ref": f"#/$defs/{n + 1}"}] * 9} for n in range(8)} | {"8": {}}
 
 
@@ -137,6 +178,10 @@ DOUBLING = {str(n): {"anyOf": [{"$ref": f"#/$defs/{n + 1}"}] * 9} for n in range
         ({"$ref": "#/$defs/0", "$defs": DOUBLING}, "too large"),
         ({"$ref": "#/x"}, "nowhere"),
         ({"pattern": "(?!a)"}, "lookaround"),
+        ({"pattern": "^(?!a)b|c"}, "lookaround"),
+        ({"pattern": "^(?!a)?b"}, "lookaround"),
+        ({"pattern": "^" + "(?=a)" * 100}, "too large"),
+        ({"$ref": "A", "$defs": {"A": {"$id": "A", "not": {"$ref": "A"}}}}, "itself"),
         ({"pattern": "(?i)[\0-\U0010ffff]"}, "flags"),
         ({"allOf": [{"pattern": "(a{99}){99}"}] * 10}, "too large"),
         ({"properties": {"a": {"type": "text"}}}, "properties.a.type"),

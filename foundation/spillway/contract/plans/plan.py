@@ -57,6 +57,11 @@ def parse_plan(document: bytes) -> Plan:
     try:
         plan = msgspec.json.decode(document.decode("utf-8-sig"), type=Plan)
     except msgspec.ValidationError as error:
+        if _has_rules(document):
+            raise ValueError(
+                "this looks like an export from Segment; put the schema of each rule into "
+                "events, under the name of its event"
+            ) from None
         fields = ", ".join(Plan.__struct_fields__)
         raise ValueError(f"{shown_name(str(error))}; a plan has the fields {fields}") from None
     except (ValueError, RecursionError) as error:
@@ -77,6 +82,13 @@ def parse_plan(document: bytes) -> Plan:
             raise ValueError(f"actions: {shown_name(name)!r} has no schema; add it to events")
         _check_action(f"actions.{name}", action, ACTIONS)
     return plan
+
+
+def _has_rules(document: bytes) -> bool:
+    try:
+        return "rules" in msgspec.json.decode(document, type=dict[str, msgspec.Raw])
+    except (ValueError, RecursionError):
+        return False
 
 
 def _check_action(field: str, action: str, allowed: tuple[str, ...]) -> None:

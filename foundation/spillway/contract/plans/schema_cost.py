@@ -12,6 +12,8 @@ import re
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
+from spillway.contract.plans.patterns import TOKEN, has_lookaround, split_lookaheads
+
 # A unit of size takes about 3 µs to compile, and 600 bytes afterwards.
 SIZE_MAX: Final = 10_000
 DEPTH_MAX: Final = 32
@@ -29,11 +31,9 @@ _REPEATED: Final = (
     *("items", "additionalItems", "contains", "propertyNames"),
     *("additionalProperties", "patternProperties", *_UNEVALUATED),
 )
-# An escape, a class, a counted repetition with its highest count, or any other character.
-_TOKEN: Final = re.compile(
-    r"\\[pPxu]\{[^}]*\}|\\.|\[(?:\\.|[^\]\\])*\]|\{\s*(?:\d*\s*,\s*)?(\d+)\s*,?\s*\}|.", re.DOTALL
-)
 _FLAGS: Final = re.compile(r"\(\?[a-z-]", re.IGNORECASE)
+# The last draft in which `items` may be a list.
+_DRAFT_2019: Final = "https://json-schema.org/draft/2019-09/schema"
 
 
 class Cost(NamedTuple):
@@ -55,10 +55,20 @@ class Cost(NamedTuple):
 def cost_of(schema: Any) -> Cost:
     """Raises ValueError if a schema is too large, or has a reference that is not allowed.
 
-    It removes the schema's ids, which could lead the validator's references elsewhere than those
-    that were counted. Exports from Segment have many, and also empty lists that draft 4 refuses.
+    It changes the schema into the one that the validator must get. That has no ids, which could
+    lead references elsewhere than those that were counted. It also rewrites what generators emit
+    and the validator would refuse: empty lists of required fields, lookaheads, references by id,
+    and tuples of an older draft.
     """
-    return _Counter(schema).count(schema, 1)
+    counter = _Counter(schema)
+    cost = counter.count(schema, 1)
+    if counter.has_references_by_id:
+        # The validator also resolves the references of unused definitions.
+        for definition in list(schema["$defs"].values()):
+            counter.count(definition, 1)
+    if counter.tuple_keywords == {"items"}:
+        schema.setdefault("$schema", _DRAFT_2019)
+    return cost
 
 
 def target_of(reference: Any, root: Any) -> Any:
@@ -88,6 +98,19 @@ def _tidy(schema: dict[str, Any]) -> None:
         del schema["required"]
 
 
+def _ids_of_definitions(root: Any) -> set[str]:
+    """Returns the definitions whose name is also their `$id`, as in a module of TypeBox."""
+    definitions = root.get("$defs") if isinstance(root, dict) else None
+    if not isinstance(definitions, dict):
+        return set()
+    return {
+        name
+        for name, schema in definitions.items()
+        # A name like a pointer would be rewritten again on each visit, to lead elsewhere.
+        if isinstance(schema, dict) and schema.get("$id") == name and "#" not in name
+    }
+
+
 def _plain(steps: int) -> Cost:
     return Cost(steps, steps, steps)
 
@@ -100,18 +123,21 @@ class _Counter:
     def __init__(self, root: Any) -> None:
         self._root = root
         self._visits = 0
+        self._ids = _ids_of_definitions(root)
+        self.has_references_by_id = False
+        self.tuple_keywords: set[str] = set()
 
     def count(self, schema: Any, depth: int) -> Cost:
         self._visits += 1
         if depth > DEPTH_MAX:
             raise ValueError(
                 f"refers to itself, or is nested more than {DEPTH_MAX} levels deep; write out the "
-                "levels that events have"
+                "levels that events have, and put {} where any value is allowed"
             )
         if isinstance(schema, list):
             parts = [self.count(one, depth + 1) for one in schema]
         elif isinstance(schema, dict):
-            _tidy(schema)
+            self._rewrite(schema)
             parts = [self._keyword(name, value, depth + 1) for name, value in list(schema.items())]
             # To learn what is unevaluated, the validator goes through the other keywords again.
             if any(name in schema for name in _UNEVALUATED):
@@ -125,6 +151,21 @@ class _Counter:
                 f"where a pattern counts as {_PATTERN_SIZE} or more; simplify it"
             )
         return total
+
+    def _rewrite(self, schema: dict[str, Any]) -> None:
+        _tidy(schema)
+        self.tuple_keywords.update(
+            name for name in ("items", "prefixItems") if isinstance(schema.get(name), list)
+        )
+        if isinstance(reference := schema.get("$ref"), str) and reference in self._ids:
+            schema["$ref"] = f"#/$defs/{reference}"
+            self.has_references_by_id = True
+
+        pattern, others = schema.get("pattern"), schema.get("allOf", [])
+        if isinstance(pattern, str) and len(pattern) <= PATTERN_LENGTH_MAX:
+            rest, lookaheads = split_lookaheads(pattern)
+            if lookaheads and isinstance(others, list):
+                schema.update(pattern=rest, allOf=[*others, *lookaheads])
 
     def _keyword(self, name: str, value: Any, depth: int) -> Cost:
         if name in ("$ref", "$dynamicRef", "$recursiveRef"):
@@ -161,6 +202,11 @@ class _Counter:
 def _cost_of_pattern(pattern: str) -> Cost:
     if len(pattern) > PATTERN_LENGTH_MAX:
         raise ValueError(f"has a pattern of more than {PATTERN_LENGTH_MAX} characters; shorten it")
+    if has_lookaround(pattern):
+        raise ValueError(
+            f"has a lookaround in the pattern {pattern[:100]!r}; only lookaheads right after the "
+            'first ^ are supported, so remove it, or use "format" instead of the pattern'
+        )
     unicode_classes = pattern.lower().count("\\p")
     # Compiling one wide class without regard to case takes 20 ms.
     if _FLAGS.search(pattern) and ("[" in pattern or unicode_classes):
@@ -168,7 +214,7 @@ def _cost_of_pattern(pattern: str) -> Cost:
 
     # For each open group, the states of its parts so far.
     groups: list[list[int]] = [[1]]
-    for token in _TOKEN.finditer(pattern):
+    for token in TOKEN.finditer(pattern):
         if token[1]:
             groups[-1][-1] *= max(1, int(token[1]))
         elif token[0] == "(":
