@@ -169,7 +169,7 @@ class Upkeep:
                 for shard in self._shards.led()
                 if has_ttl
                 or shard.leases.watched
-                or shard.maintenance.expiring
+                or shard.maintenance.needs_sweep
                 or shard.state.kept.destinations()
                 or shard.state.accounts.has_ids
             ]

@@ -31,6 +31,7 @@ from spillway.broker.runtime.replica.entry_source import (
     complete_waiter,
     fail_waiters,
 )
+from spillway.broker.runtime.replica.expiry_search import ExpirySearch
 
 # These limits keep an entry small and quick to apply. What exceeds them waits for the next entry.
 TRIMS_PER_ENTRY_MAX = 256
@@ -103,6 +104,7 @@ class PendingMaintenance(EntrySource):
         self._ttl_destinations = ttl_destinations
         self._sweep_at = expiry_scan.positions
         self.expiring = expiry_scan.destinations
+        self._search = ExpirySearch(state)
         self._outbox_trimmed = outbox_trimmed
         self._in_flight: _EntryWaiters | None = None
         self._trims: list[Trim] = []
@@ -212,6 +214,11 @@ class PendingMaintenance(EntrySource):
             fail_waiters([future])
         return future
 
+    @property
+    def needs_sweep(self) -> bool:
+        """Whether any message may have a time to live of its own."""
+        return bool(self.expiring) or not self._search.is_done
+
     def sweep(self, now: int) -> bool:
         """Scans for messages whose time has passed in some queues of destinations with a time to
         live. Returns whether there are any.
@@ -222,6 +229,7 @@ class PendingMaintenance(EntrySource):
         state = self._state
         queues_left = SWEEP_QUEUES_MAX
         found = False
+        self.expiring.update(dict.fromkeys(self._search.step(now)))
 
         for destination in dict.fromkeys((*self._ttl_destinations(), *self.expiring)):
             counters = state.counters.get(destination)
