@@ -353,8 +353,9 @@ async def delete(
 ) -> None:
     """Deletes tenant settings.
 
-    The tenants' messages stay queued, and are sent to the destination's URL if it has one. If
-    DESTINATION is the source of a route, this removes all of the tenants' subscriptions."""
+    The tenants' messages stay queued, and are sent to the destination's URL if it has one, without
+    the tenants' own field rules. To prevent that, `purge` them first. If DESTINATION is the source
+    of a route, this removes all of the tenants' subscriptions."""
     if bool(tenants) == every:
         raise typer.BadParameter("give either tenants or --all", param_hint="TENANT")
 

@@ -21,7 +21,11 @@ from spillway.contract.http.guard import TRACKING_PLANS, says
 from spillway.contract.limits import PAYLOAD_BYTES_CEILING
 from spillway.contract.plans.plan import PLAN_BYTES_MAX
 from spillway.v1 import plans_pb2 as pb
-from spillway.v1.admin_service_pb2 import CreateDestinationRequest, UpdateTenantsRequest
+from spillway.v1.admin_service_pb2 import (
+    CreateDestinationRequest,
+    DeleteTenantsRequest,
+    UpdateTenantsRequest,
+)
 from spillway.v1.http_pb2 import Endpoint
 from spillway.v1.queue_service_pb2 import OUTCOME_RETRY
 
@@ -196,6 +200,16 @@ async def test_leases_name_the_plan_of_their_owner(leader):
         assert says(found[subject], TRACKING_PLANS)
     assert found["d", "t#2"].url == "https://second.example/"
     assert [found[subject] for subject in others] == [Endpoint()] * len(others)
+
+
+async def test_a_plan_outlasts_the_settings_of_its_tenant(leader):
+    await leader.change(http={"url": URL})
+    await leader.set_tenant(http={"url": "https://own.example/", "drop_fields": ["a"]})
+    digest = (await put(leader)).digest
+    await leader.put("d", b"{}")
+    await leader.admin("DeleteTenants", DeleteTenantsRequest(destination="d", tenants=["t"]))
+    [found] = map(endpoint, await leased(leader, dispatcher(leader)))
+    assert (found.url, found.drop_fields, found.plan_digest) == ("", [], digest)
 
 
 async def test_a_changed_or_deleted_plan_ends_backoffs(leader):
