@@ -4800,7 +4800,9 @@ type StuckQueue struct {
 	// The last failed attempt; unset if none is known.
 	LastFailure *Failure `protobuf:"bytes,9,opt,name=last_failure,json=lastFailure,proto3" json:"last_failure,omitempty"`
 	// The first message violates the tracking plan, and `last_failure` says how. Since 0.7.0.
-	Held          bool `protobuf:"varint,10,opt,name=held,proto3" json:"held,omitempty"`
+	Held bool `protobuf:"varint,10,opt,name=held,proto3" json:"held,omitempty"`
+	// The queue's shard. Since 0.7.0.
+	Shard         uint32 `protobuf:"varint,11,opt,name=shard,proto3" json:"shard,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4903,6 +4905,13 @@ func (x *StuckQueue) GetHeld() bool {
 		return x.Held
 	}
 	return false
+}
+
+func (x *StuckQueue) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
 }
 
 // Request of RetryStuckQueues.
@@ -10388,7 +10397,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x17ListStuckQueuesResponse\x12/\n" +
 	"\x06queues\x18\x01 \x03(\v2\x17.spillway.v1.StuckQueueR\x06queues\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12%\n" +
-	"\x0eshards_missing\x18\x03 \x03(\rR\rshardsMissing\"\xe5\x02\n" +
+	"\x0eshards_missing\x18\x03 \x03(\rR\rshardsMissing\"\xfb\x02\n" +
 	"\n" +
 	"StuckQueue\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x10\n" +
@@ -10403,7 +10412,8 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x06leased\x18\b \x01(\bR\x06leased\x127\n" +
 	"\flast_failure\x18\t \x01(\v2\x14.spillway.v1.FailureR\vlastFailure\x12\x12\n" +
 	"\x04held\x18\n" +
-	" \x01(\bR\x04held\"\x82\x01\n" +
+	" \x01(\bR\x04held\x12\x14\n" +
+	"\x05shard\x18\v \x01(\rR\x05shard\"\x82\x01\n" +
 	"\x17RetryStuckQueuesRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x1b\n" +
 	"\x06tenant\x18\x02 \x01(\tH\x00R\x06tenant\x88\x01\x01\x12\x15\n" +

@@ -103,7 +103,7 @@ type Delivery struct {
 	Destination string `protobuf:"bytes,2,opt,name=destination,proto3" json:"destination,omitempty"`
 	// The tenant's name, with the suffix of an additional endpoint.
 	Tenant string `protobuf:"bytes,3,opt,name=tenant,proto3" json:"tenant,omitempty"`
-	// The message's ordering key.
+	// The message's ordering key. Lists show an ellipsis if field rules hide the user's id.
 	Key string `protobuf:"bytes,4,opt,name=key,proto3" json:"key,omitempty"`
 	// The producer's message id. If there is none, the uid that receivers see: SHARD-SEQUENCE-TAG.
 	MessageId string `protobuf:"bytes,5,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`

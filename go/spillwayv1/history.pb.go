@@ -39,7 +39,7 @@ type Attempt struct {
 	Outcome Outcome `protobuf:"varint,4,opt,name=outcome,proto3,enum=spillway.v1.Outcome" json:"outcome,omitempty"`
 	// The start of the response body, or why there was no response.
 	Answer string `protobuf:"bytes,5,opt,name=answer,proto3" json:"answer,omitempty"`
-	// The message's ordering key.
+	// The message's ordering key. Lists show an ellipsis if field rules hide the user's id.
 	Key string `protobuf:"bytes,6,opt,name=key,proto3" json:"key,omitempty"`
 	// The id that the message's producer gave it.
 	MessageId string `protobuf:"bytes,7,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`

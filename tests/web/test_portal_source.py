@@ -187,6 +187,9 @@ def test_a_customer_skips_a_held_event_and_a_corrected_plan_releases_the_other(p
         return [event["event"] for event in received(hub, "globex", destination)]
 
     add_customer(hub, "globex", on_violation="hold")
+    # The delivery log of this destination then names no user, and the event must still be found.
+    hiding = {"name": "globex", "http": {"hash_fields": ["userId"]}}
+    hub.call("PatchTenants", destination="crm", tenants=[hiding], update_mask=["http.hash_fields"])
     track(hub, "globex", "Order Completed", "Signed Out")
     for name in TITLES:
         block_until(

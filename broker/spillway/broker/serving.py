@@ -65,6 +65,7 @@ from spillway.broker.services.peer.filter_trials import FilterTrials
 from spillway.broker.services.peer.incidents import IncidentService
 from spillway.broker.services.peer.member import MemberService
 from spillway.broker.services.peer.tenant_settings import SettingsService
+from spillway.broker.services.rpc.hidden_users import HiddenUsers
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.broker.services.traffic.acks import Acks
@@ -148,6 +149,7 @@ def explain_of(node: Node, peer: bool = False) -> Explainer:
         node.context.config.shards,
         node.context.admission,
     )
+    hidden_users = HiddenUsers(node.meta, shards, node.settings)
     return Explainer(
         meta_leader,
         shards,
@@ -156,7 +158,7 @@ def explain_of(node: Node, peer: bool = False) -> Explainer:
         node.members,
         node.status,
         node.context.now_ms,
-        AttemptHandlers(meta_leader, shards, node.context.now_ms).ListAttempts,
+        AttemptHandlers(meta_leader, shards, hidden_users, node.context.now_ms).ListAttempts,
     )
 
 
@@ -179,7 +181,8 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
     )
 
     trials = FilterTrials(node.context, shards, node.links)
-    deliveries = Deliveries(node.context, meta_leader, shards)
+    hidden_users = HiddenUsers(node.meta, shards, node.settings)
+    deliveries = Deliveries(node.context, meta_leader, shards, hidden_users)
     counts = DeliveryCounts(meta_leader, shards, now_ms)
     names = EventNames(node.context, node.meta, shards, deliveries)
     warnings = SettingWarnings(
@@ -203,7 +206,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         warnings,
     )
 
-    attempts = AttemptHandlers(meta_leader, shards, now_ms)
+    attempts = AttemptHandlers(meta_leader, shards, hidden_users, now_ms)
     exchanges = CodeExchanges(meta_leader, node.context.login_codes)
     oauth = OAuthFlow(
         meta_leader,
@@ -265,7 +268,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
             explain,
             MissedTargets(node.context, meta_leader.meta, node.settings),
         ),
-        TenantOverview(node.meta, shards, explain, gates, now_ms),
+        TenantOverview(node.meta, shards, explain, gates, hidden_users, now_ms),
         DeadLetterSummary(meta_leader, shards),
         deliveries,
         names,

@@ -2817,6 +2817,7 @@ class StuckQueue(_message.Message):
     LEASED_FIELD_NUMBER: _builtins.int
     LAST_FAILURE_FIELD_NUMBER: _builtins.int
     HELD_FIELD_NUMBER: _builtins.int
+    SHARD_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     """The queue's tenant."""
     key: _builtins.str
@@ -2831,6 +2832,8 @@ class StuckQueue(_message.Message):
     """The first message is being tried right now."""
     held: _builtins.bool
     """The first message violates the tracking plan, and `last_failure` says how. Since 0.7.0."""
+    shard: _builtins.int
+    """The queue's shard. Since 0.7.0."""
     @_builtins.property
     def since_time(self) -> _timestamp_pb2.Timestamp:
         """When the first message first failed. May be inexact after a restart of all replicas."""
@@ -2856,10 +2859,11 @@ class StuckQueue(_message.Message):
         leased: _builtins.bool = ...,
         last_failure: Global___Failure | None = ...,
         held: _builtins.bool = ...,
+        shard: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["last_failure", b"last_failure", "retry_time", b"retry_time", "since_time", b"since_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "held", b"held", "key", b"key", "last_failure", b"last_failure", "leased", b"leased", "messages", b"messages", "retry_time", b"retry_time", "sequence", b"sequence", "since_time", b"since_time", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "held", b"held", "key", b"key", "last_failure", b"last_failure", "leased", b"leased", "messages", b"messages", "retry_time", b"retry_time", "sequence", b"sequence", "shard", b"shard", "since_time", b"since_time", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

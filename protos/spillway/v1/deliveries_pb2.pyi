@@ -85,7 +85,7 @@ class Delivery(_message.Message):
     tenant: _builtins.str
     """The tenant's name, with the suffix of an additional endpoint."""
     key: _builtins.str
-    """The message's ordering key."""
+    """The message's ordering key. Lists show an ellipsis if field rules hide the user's id."""
     message_id: _builtins.str
     """The producer's message id. If there is none, the uid that receivers see: SHARD-SEQUENCE-TAG."""
     event_name: _builtins.str

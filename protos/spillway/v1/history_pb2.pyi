@@ -54,7 +54,7 @@ class Attempt(_message.Message):
     answer: _builtins.str
     """The start of the response body, or why there was no response."""
     key: _builtins.str
-    """The message's ordering key."""
+    """The message's ordering key. Lists show an ellipsis if field rules hide the user's id."""
     message_id: _builtins.str
     """The id that the message's producer gave it."""
     shard: _builtins.int

@@ -143,7 +143,7 @@ async def deliver(shared, http, payload, traceparent=SAMPLED):
     await log.report()
 
     attempts = [one for tenant in broker.reported.tenants for one in tenant.attempts]
-    # Search and erasure find an attempt by these two, as they find the message.
+    # Search and erasure find an attempt by these two. Nodes hide them: test_hidden_users.py.
     for attempt in attempts:
         attempt.key = attempt.message_id = ""
     texts = [*map(str, attempts), *(span.to_json() for span in spans.get_finished_spans())]

@@ -17,10 +17,12 @@ from spillway.broker.core.policy import Limit, Retention
 from spillway.broker.core.queue_names import DestinationName, Subject
 
 # The traits are bits. Each says that some tenant has had: any settings, a URL, an endpoint (which
-# may have credentials), a limit, a storage quota, a quota on age, a mapping, consent categories.
-# MAPPINGS needs feature level 5, and CONSENT 7.
-SOME, URLS, LOGINS, LIMITS, BUDGETS, AGES, MAPPINGS, CONSENT = (1 << bit for bit in range(8))
-ALL_TRAITS = 2 * CONSENT - 1
+# may have credentials), a limit, a storage quota, a quota on age, a mapping, consent categories,
+# fields to drop or hash. MAPPINGS needs feature level 5, and the last two 7.
+SOME, URLS, LOGINS, LIMITS, BUDGETS, AGES, MAPPINGS, CONSENT, FIELD_RULES = (
+    1 << bit for bit in range(9)
+)
+ALL_TRAITS = 2 * FIELD_RULES - 1
 
 
 class Subscription(
@@ -94,8 +96,8 @@ class TenantSettings(
 
     @property
     def traits(self) -> int:
-        """The traits that its destination must have, except MAPPINGS: the core does not read
-        endpoints.
+        """The traits that its destination must have, except MAPPINGS and FIELD_RULES: the core does
+        not read endpoints.
 
         Readers check a bit before they look for its setting, so a setting whose bit is missing is
         stored but ignored. For example, the scheduler needs any bit, `runtime.limits.budgets` needs

@@ -68,7 +68,9 @@ class Telemetry:
             sender = self._spans = otlp.SpanSender(config.otlp_endpoint, who)
             # This switches tracing on: the runtime makes spans only if `instruments.tracing` is
             # set.
-            tracing = context.instruments.tracing = Tracer(sender.take, config.trace_sample_ratio)
+            tracing = context.instruments.tracing = Tracer(
+                sender.take, config.trace_sample_ratio, hides_keys=context.may_have_field_rules
+            )
             self.collector.spans = lambda: (tracing.made, tracing.dropped, sender.lost)
 
     async def listen(self, seen: Seen | None) -> None:

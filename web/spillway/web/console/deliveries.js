@@ -1,7 +1,7 @@
 // Shows the delivery log, with filters and paging: in the console and in the portal.
 import { viewer } from "./access.js";
 import { call } from "./api.js";
-import { Paged, badge, table } from "./parts.js";
+import { HIDDEN, Paged, badge, table } from "./parts.js";
 import { html, useState } from "./ui.js";
 import { localTime, name, number, visible } from "./words.js";
 
@@ -132,7 +132,7 @@ export function Deliveries({ tenant, destination, titles = {}, reasons = true, l
         ...((destination === undefined || deliveries.some(endpointOf)) && {
           Destination: (one) => titleOf(one.destination) + endpointOf(one),
         }),
-        User: (one) => visible(one.key),
+        User: (one) => (one.key === HIDDEN ? "Hidden" : visible(one.key)),
         Outcome: (one) =>
           html`${outcomeOf(one)}${reasonOf(one) && html`<div class="muted small">${reasonOf(one)}</div>`}`,
         "Status#": (one) => one.status || "–",

@@ -15,8 +15,18 @@ export const link = (subject) =>
   html`<a href=${href("show", subject)}>${name(subject.key ?? subject.tenant ?? subject.destination)}</a>`;
 export const customerLink = (tenant) =>
   html`<a href=${href("customer", { tenant })}>${name(tenant)}</a>`;
-export const eventLink = (id, { tenant, key }) =>
-  html`<a href=${href("event", { id, tenant, key })}>${name(id)}</a>`;
+
+/** Nodes show this in place of a secret, and of a user's id that field rules hide. */
+export const HIDDEN = "…";
+export const unlessHidden = (text) => (text === HIDDEN ? undefined : text);
+/** Returns the address of an event's page. An event whose id is hidden has none. */
+export const eventHref = (id, { tenant, key }) =>
+  id === HIDDEN ? undefined : href("event", { id, tenant, key: unlessHidden(key) });
+export const eventLink = (id, owner) => html`<a href=${eventHref(id, owner)}>${name(id)}</a>`;
+/** Returns whether a record of the delivery log is about the first event of a stuck queue. */
+export const isHeadOf = (queue, { key, shard, sequence }) =>
+  sequence === queue.sequence && (key === HIDDEN ? shard === queue.shard : key === queue.key);
+
 export const badge = (tone, text) => html`<span class="badge ${tone}">${text}</span>`;
 
 /** Returns the name of the page that the address names, and its query. */

@@ -19,7 +19,7 @@ from spillway.broker.core.diagnosis.sent_names import SentNames
 from spillway.broker.core.directory.colocation import Colocation
 from spillway.broker.core.policy import Policy
 from spillway.broker.core.queue_names import DestinationName, QueueName, Subject
-from spillway.broker.core.tenant_settings import NO_SETTINGS, Tenancy
+from spillway.broker.core.tenant_settings import FIELD_RULES, NO_SETTINGS, Tenancy
 from spillway.broker.runtime.base.admission import Admission
 from spillway.broker.runtime.base.idle_timer import IdleTimer
 from spillway.broker.runtime.base.login_codes import LoginCodes
@@ -96,3 +96,9 @@ class Context:
         """Ends the node if a task ended with an error. Add it as the task's callback."""
         if not task.cancelled() and (error := task.exception()) is not None:
             self.fatal(error)
+
+    def may_have_field_rules(self, destination: DestinationName) -> bool:
+        """Returns whether a destination has field rules, or any of its tenants has had some. It is
+        for spans, which cannot wait for a tenant's settings."""
+        traits = self.tenancy(destination).traits
+        return bool(traits & FIELD_RULES) or self.hides_fields(destination.decode(), b"")

@@ -25,8 +25,10 @@ from spillway.broker.core import outcomes
 from spillway.broker.core.entry import ACK, DISCARD, EXTEND, REJECT, RELEASE, RETRY, SKIP
 from spillway.broker.core.meter import OUTCOMES
 from spillway.broker.core.queue_names import (
+    DestinationName,
     QueueName,
     decode_queue,
+    destination_of,
     names_of_copies,
     plain_queue_of,
     tenant_and_key_of,
@@ -109,16 +111,18 @@ class Tracer:
         emit: Callable[[bytes], None],
         ratio: float = 0.0,
         monotonic: Callable[[], float] = time.monotonic,
+        hides_keys: Callable[[DestinationName], bool] = lambda destination: False,
     ) -> None:
         self._emit = emit
+        self._hides_keys = hides_keys
         # The broker begins a trace for a message whose 32-bit hash is below this; with 0, never.
         self._threshold = int(ratio * (1 << 32))
         self._monotonic = monotonic
         # For a message that went back to its queue, (shard, sequence) -> (time in ns, outcome). Its
         # next wait span begins then.
         self._returned: BoundedMap[tuple[int, int], tuple[int, int]] = BoundedMap(RETURNED_MAX)
-        # Caches `_encode_common`, by the kind of span and the queue.
-        self._known: BoundedMap[tuple[str, QueueName], bytes] = BoundedMap(KNOWN_MAX)
+        # Caches `_encode_common`, by the kind of span, the queue and whether its key is hidden.
+        self._known: BoundedMap[tuple[str, QueueName, bool], bytes] = BoundedMap(KNOWN_MAX)
         # The spans that were emitted, and those over the rate limit. `metrics.exporters` reads
         # both.
         self.made = self.dropped = 0
@@ -337,9 +341,10 @@ class Tracer:
     ) -> None:
         """Emits a child of the context's span, or with `root` that span itself. Times are in ns."""
         queue = plain_queue_of(queue)
-        common = self._known.get((kind, queue))
+        is_hidden = self._hides_keys(destination_of(queue))
+        common = self._known.get((kind, queue, is_hidden))
         if common is None:
-            common = self._encode_common(kind, queue, shard)
+            common = self._encode_common(kind, queue, shard, is_hidden)
         self.made += 1
         trace_id, creator_id = context
         span_id = creator_id if root else (random.getrandbits(64) or 1).to_bytes(8, "big")
@@ -356,7 +361,7 @@ class Tracer:
             )
         )
 
-    def _encode_common(self, kind: str, queue: QueueName, shard: int) -> bytes:
+    def _encode_common(self, kind: str, queue: QueueName, shard: int, is_hidden: bool) -> bytes:
         """Returns, and remembers, what all spans of a kind and a queue have in common."""
         destination, tenant, key = decode_queue(queue)
         common = (
@@ -365,7 +370,7 @@ class Tracer:
             + _DESTINATION.text(destination)
             + _TENANT.text(tenant)
             + _PARTITION.text(str(shard))
-            + (_KEY.text(key) if key else b"")
+            + (_KEY.text(key) if key and not is_hidden else b"")
         )
-        self._known[kind, queue] = common
+        self._known[kind, queue, is_hidden] = common
         return common

@@ -31,6 +31,7 @@ from spillway.broker.runtime.peers.all_leaders import RequiredShards
 from spillway.broker.runtime.replica.leader import Leader
 from spillway.broker.services.rpc.failures import newest_first, public_attempt
 from spillway.broker.services.rpc.fields import check_name, check_size
+from spillway.broker.services.rpc.hidden_users import HiddenUsers
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
@@ -65,10 +66,15 @@ class AttemptHandlers:
     """Takes reported attempts to the tenants' home shards, and reads them from there."""
 
     def __init__(
-        self, meta_leader: MetaLeader, shards: ShardLeaders, now_ms: Callable[[], int]
+        self,
+        meta_leader: MetaLeader,
+        shards: ShardLeaders,
+        hidden_users: HiddenUsers,
+        now_ms: Callable[[], int],
     ) -> None:
         self._meta_leader = meta_leader
         self._shards = shards
+        self._hidden_users = hidden_users
         self._now_ms = now_ms
 
     async def RecordAttempts(
@@ -149,9 +155,11 @@ class AttemptHandlers:
     ) -> pb.ListAttemptsResponse:
         """See admin_service.proto."""
         await self._meta_leader.check_subject(request.destination, request.tenant)
-        return await (
+        response = await (
             self._of_all_tenants(request) if request.all_tenants else self._of_tenant(request)
         )
+        await self._hidden_users.hide_in([(request.destination, one) for one in response.attempts])
+        return response
 
     async def ListAttemptsHere(
         self, request: pb.ListAttemptsRequest, local: LocalShards

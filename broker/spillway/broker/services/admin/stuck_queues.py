@@ -380,6 +380,7 @@ def _described(leader: Leader, name: QueueName, since_ms: int) -> pb.StuckQueue 
         attempts=queue.attempts,
         leased=queue.token > 0,
         held=queue.quarantine is not None,
+        shard=leader.number,
     )
     # `Pager` merges the leaders' lists by this time, and makes the page token from it. Without it,
     # each page would begin at the start again.

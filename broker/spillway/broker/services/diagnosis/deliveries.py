@@ -39,6 +39,7 @@ from spillway.broker.runtime.replica.leader import Leader
 from spillway.broker.services.auth.access import denied
 from spillway.broker.services.diagnosis.search_log import delivery_proto, is_past, names_in
 from spillway.broker.services.rpc.fields import check_destination, check_name, check_size
+from spillway.broker.services.rpc.hidden_users import HiddenUsers
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import Pager, page_size, place_token, token_place
@@ -122,10 +123,17 @@ class Deliveries:
     """Serves `ListDeliveries` to clients, and `ListDeliveriesHere` to the node that a client has
     asked."""
 
-    def __init__(self, context: Context, meta_leader: MetaLeader, shards: ShardLeaders) -> None:
+    def __init__(
+        self,
+        context: Context,
+        meta_leader: MetaLeader,
+        shards: ShardLeaders,
+        hidden_users: HiddenUsers,
+    ) -> None:
         self._context = context
         self._meta_leader = meta_leader
         self._shards = shards
+        self._hidden_users = hidden_users
 
     async def ListDeliveries(
         self, request: pb.ListDeliveriesRequest, context: Any
@@ -161,6 +169,11 @@ class Deliveries:
         parts, missing = await self._shards.ask_each(partial(self._ask, asked), RequiredShards.PART)
         await _merge(self._shards.spare_time, request, parts, response)
         response.shards_missing.extend(missing)
+        # A caller who names the user knows the id already, and may need the message ids to resend.
+        if not request.HasField("key"):
+            await self._hidden_users.hide_in(
+                [(one.destination, one) for one in response.deliveries]
+            )
         return response
 
     async def _ask(

@@ -25,6 +25,7 @@ from spillway.broker.services.diagnosis.needs import add_needs
 from spillway.broker.services.diagnosis.tenant_search import SIMILAR_MAX, TenantSearch
 from spillway.broker.services.rpc.ended_logins import has_ended
 from spillway.broker.services.rpc.fields import check_destination, check_name, check_size
+from spillway.broker.services.rpc.hidden_users import HiddenUsers
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.pages import PAGE_BYTES_MAX, PAGE_MAX, take_page
 from spillway.broker.services.rpc.principal import current
@@ -66,10 +67,12 @@ class TenantOverview:
         shards: ShardLeaders,
         explain: Explainer,
         gates: Gates,
+        hidden_users: HiddenUsers,
         now_ms: Callable[[], int],
     ) -> None:
         self._meta = meta
         self._shards = shards
+        self._hidden_users = hidden_users
         self._explain = explain
         self._gates = gates
         self._now_ms = now_ms
@@ -118,6 +121,9 @@ class TenantOverview:
 
         response.truncated |= not await self._shards.scan_for(
             self._add_overviews(parts, sources, response), SEARCH_SECONDS
+        )
+        await self._hidden_users.hide_in(
+            [(one.destination, one.last_attempt) for one in response.destinations]
         )
         # Nothing was found, so the name may be incomplete.
         if tenant and not parts and not named:

@@ -1,7 +1,7 @@
 // Turns what a destination declares into the fields of a form. A `use` is an entry of DescribeTenant.
 import { FIELDS } from "../fields.js";
 import { nameLabel } from "../labels.js";
-import { HIDDEN } from "./settings.js";
+import { HIDDEN } from "../parts.js";
 
 const OWN_CLIENT = {
   token_url: "token URL",

@@ -1,11 +1,10 @@
 // Turns the table of fields into forms, and the settings of a tenant into their texts and back.
 import { FIELDS, PARTS } from "../fields.js";
-import { Copyable } from "../parts.js";
+import { Copyable, HIDDEN } from "../parts.js";
 import { html } from "../ui.js";
 import { sentence, visible } from "../words.js";
 import { fieldError, filled } from "./form.js";
 
-export const HIDDEN = "…";
 const OF_PORTAL = ["http.oauth2.code_grant", "http.oauth2.grant_details"]; // only a login in the portal writes these
 const LINES_MAX = 10; // more differences are folded
 const TITLES = {

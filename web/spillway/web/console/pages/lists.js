@@ -15,6 +15,7 @@ import {
   link,
   loaded,
   table,
+  unlessHidden,
 } from "../parts.js";
 import { attemptsTable, idOf } from "../requests.js";
 import { syncsTable } from "../syncs.js";
@@ -127,7 +128,8 @@ export function Attempts({ subject, replays, hidden, warehouse }) {
   const again = (one) =>
     !one.failed &&
     one.messages === 1 &&
-    changeButton(changes.sendAgain({ ...subject, key: one.key }, idOf(one)));
+    unlessHidden(idOf(one)) &&
+    changeButton(changes.sendAgain({ ...subject, key: unlessHidden(one.key) }, idOf(one)));
   const show = ({ attempts }) =>
     attemptsTable(attempts, "No recent HTTP requests.", subject, replays && again);
   return !hidden && html`<${Section} title="Last requests">${loaded(answer, show)}<//>`;

@@ -1,9 +1,9 @@
 // Shows the log of deliveries of a customer, or of a tenant in one destination.
 import { Deliveries } from "../deliveries.js";
-import { Section, href } from "../parts.js";
+import { Section, eventHref } from "../parts.js";
 import { html } from "../ui.js";
 
-const linkOf = ({ message_id: id, tenant, key }) => href("event", { id, tenant, key });
+const linkOf = (delivery) => eventHref(delivery.message_id, delivery);
 
 /** `tools` are the names that its filter offers. */
 export const Log = ({ tenant, destination, tools = [] }) => html`

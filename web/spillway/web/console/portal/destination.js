@@ -10,7 +10,7 @@ import { Deliveries } from "../deliveries.js";
 import { Drops } from "../drops.js";
 import { History } from "../history.js";
 import { Letters } from "../letters.js";
-import { Folded, Heading, Section, facts, href, loaded, table } from "../parts.js";
+import { Folded, Heading, Section, eventHref, facts, isHeadOf, loaded, table } from "../parts.js";
 import { attemptsTable } from "../requests.js";
 import { html } from "../ui.js";
 import { name, number, plural, sentence, time, visible } from "../words.js";
@@ -35,7 +35,7 @@ const FAILURES = 200; // in which the events that hold up users are looked for
 
 export const HOME = html`<a href="#/">Destinations</a>`;
 
-const eventPage = (one) => href("event", { id: one.message_id, key: one.key });
+const eventPage = (one) => eventHref(one.message_id, { key: one.key });
 
 const reasonIn =
   (uses) =>
@@ -81,8 +81,7 @@ function HeldUp({ subject, use, stuck, more }) {
     live: false,
     after: stuck.map((one) => one.sequence).join(),
   }).data?.deliveries;
-  const eventOf = (queue) =>
-    failures?.find((one) => one.key === queue.key && one.sequence === queue.sequence);
+  const eventOf = (queue) => failures?.find((one) => isHeadOf(queue, one));
   const linkTo = (event) =>
     event && html`<a href=${eventPage(event)}>${name(event.event_name || event.message_id)}</a>`;
   return html`

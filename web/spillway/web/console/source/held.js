@@ -3,7 +3,7 @@ import { viewer } from "../access.js";
 import { call, filling, useCall } from "../api.js";
 import { skipEvent } from "../changes/deliveries.js";
 import { changeButton } from "../changes/dialog.js";
-import { Section, href, loaded, table } from "../parts.js";
+import { Section, eventHref, isHeadOf, loaded, table } from "../parts.js";
 import { html } from "../ui.js";
 import { violationsIn } from "../violation_words.js";
 import { age, name, number } from "../words.js";
@@ -24,12 +24,12 @@ async function withEvents({ destination, tenant }, queues, options) {
   const { deliveries } = await call("ListDeliveries", request, options);
   return queues.map((queue) => ({
     ...queue,
-    event: deliveries.find((one) => one.key === queue.key && one.sequence === queue.sequence),
+    event: deliveries.find((one) => isHeadOf(queue, one)),
   }));
 }
 
 const linkToEvent = ({ message_id: id, event_name: title, tenant, key }) =>
-  html`<a href=${href("event", { id, tenant, key })}>${name(title || id)}</a>`;
+  html`<a href=${eventHref(id, { tenant, key })}>${name(title || id)}</a>`;
 
 async function heldIn(method, subjects, options) {
   const found = { queues: [], more: false };

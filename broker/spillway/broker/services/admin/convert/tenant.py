@@ -9,7 +9,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from spillway.broker.core.policy import Limit, Retention, TenantPolicy
-from spillway.broker.core.tenant_settings import MAPPINGS, UNSET, Subscription, TenantSettings
+from spillway.broker.core.tenant_settings import (
+    FIELD_RULES,
+    MAPPINGS,
+    UNSET,
+    Subscription,
+    TenantSettings,
+)
 from spillway.broker.errors import RequestError
 from spillway.broker.services.admin.convert.destination import (
     parse_consent_categories,
@@ -17,6 +23,7 @@ from spillway.broker.services.admin.convert.destination import (
     tenant_policy_proto,
 )
 from spillway.broker.services.admin.convert.endpoints import check_endpoint
+from spillway.broker.services.admin.convert.field_rules import has_rules
 from spillway.broker.services.admin.convert.http_target import checked
 from spillway.broker.services.rpc.fields import check_name, check_size, entry
 from spillway.contract.event_names import (
@@ -178,7 +185,11 @@ def traits_of(tenant: pb.Tenant) -> int:
     )
     # Multiplying by a boolean adds the bit MAPPINGS only if there is a mapping. By that bit,
     # `http_target.warnings` knows that a new batch setting may break tenants' mappings.
-    return settings.traits | MAPPINGS * tenant.http.HasField("mapping")
+    return (
+        settings.traits
+        | MAPPINGS * tenant.http.HasField("mapping")
+        | FIELD_RULES * has_rules(tenant.http)
+    )
 
 
 def _parse_subscriptions(
