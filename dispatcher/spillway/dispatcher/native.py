@@ -19,10 +19,10 @@ _PACKAGES = {
         "slots"
     ),
     "dispatcher.http": (
-        "batch_request clean_message cleaning delivery headers mapped recent sender statuses "
-        "tenant_senders tenant_target"
+        "batch_request clean_message cleaning delivery headers mapped plans recent sender "
+        "statuses tenant_senders tenant_target"
     ),
-    "dispatcher.mapping": "body_memory cleaning_steps mapper runner writing",
+    "dispatcher.mapping": "body_memory cleaning_steps mapper mappers runner writing",
     "dispatcher.http1": "connection pool response timeouts",
     "primitives": "fair_share",
 }

@@ -34,6 +34,9 @@ from spillway.v1.queue_service_pb2 import BundleDemand
 # How long the batches of one bundle should take. It is longer than the time for a single run,
 # because a bundle costs a lease for each queue.
 SLICE_SECONDS = 0.25
+# How long mapping a bundle should take. What is not mapped in twice that time is given back, and
+# must be read and sent by the broker again.
+MAPPING_SECONDS = 0.5
 AGAIN_SECONDS = 0.2  # before a batch that has failed once is sent again
 
 
@@ -51,6 +54,9 @@ class BatchCourier:
         self.settings = settings
         # The part of a bundle's events that its filter lets pass, as a moving average.
         self._passing = 1.0
+        # How long it takes to map a bundle, and how many messages it has, as moving averages.
+        self._mapping_seconds = 0.0
+        self._mapping_messages = 0.0
 
     def joins(self, nodes: int) -> bool:
         """Returns whether the bundles of so many node processes are to be joined; see `joining`."""
@@ -58,12 +64,16 @@ class BatchCourier:
 
     def demand(self, nodes: int = 1) -> BundleDemand:
         """Returns what bundles to ask for: as many batches as can be sent in a slice of time, and
-        more where events are skipped."""
+        more where events are skipped, but no more than can be mapped in time."""
         settings = self.settings
         sent = max(1, int(SLICE_SECONDS / self._courier.request_seconds))
         batches = min(BUNDLE_BATCHES_MAX, round(sent / max(self._passing, 1 / BUNDLE_BATCHES_MAX)))
+        messages = settings.messages_max or BATCH_MESSAGES
+        mappable = self._mapping_messages * MAPPING_SECONDS
+        if batches * messages * self._mapping_seconds > mappable:
+            batches = max(1, int(mappable / self._mapping_seconds / messages))
         return BundleDemand(
-            messages=settings.messages_max or BATCH_MESSAGES,
+            messages=messages,
             bytes=settings.bytes_max or BATCH_BYTES,
             wait_ms=round(1000 * (settings.wait or 0)),
             one_per_queue=self._channel.target.partial,
@@ -147,7 +157,7 @@ class BatchCourier:
 
     async def _prepare(self, delivery: BatchDelivery, runs: Sequence[Run]) -> bool:
         """Maps a bundle. Gives it back and returns False if the target has changed meanwhile."""
-        prepared = False
+        prepared, began = False, self._monotonic()
         try:
             await delivery.prepare(runs)
             prepared = self._channel is self._courier.channel
@@ -155,6 +165,10 @@ class BatchCourier:
             if not prepared:
                 for run in runs:
                     self._courier.settle(run, 0, RELEASED)
+
+        seconds, messages = self._monotonic() - began, sum([run.count for run in runs])
+        self._mapping_seconds += LATENCY_GAIN * (seconds - self._mapping_seconds)
+        self._mapping_messages += LATENCY_GAIN * (messages - self._mapping_messages)
         return prepared
 
     def _settle(self, delivery: BatchDelivery, progress: list[Progress], mapped: int) -> None:

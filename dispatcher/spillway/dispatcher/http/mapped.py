@@ -265,9 +265,7 @@ class TenantMapping:
 
 def line_of(mapped: Mapped) -> RequestLine:
     """Returns the method, path and query of a request."""
-    return RequestLine(
-        mapped.method, mapped.path, mapped.query, mapped.headers or (), mapped.omitted
-    )
+    return RequestLine(mapped.method, mapped.path, mapped.query, mapped.headers or ())
 
 
 def body_with(mapped: Mapped, payload: bytes, headers: dict[str, str], content_type: str) -> bytes:

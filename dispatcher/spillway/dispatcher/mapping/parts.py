@@ -36,7 +36,6 @@ class Mapped(msgspec.Struct, array_like=True, tag=True):
     path: str = ""
     query: str = ""
     headers: dict[str, str] | None = None
-    omitted: tuple[str, ...] = ()  # headers to leave out, in lower case
 
 
 class Filtered(msgspec.Struct, array_like=True, tag=True):

@@ -16,7 +16,6 @@ class RequestLine(NamedTuple):
     path: str = ""  # begins with "/"
     query: str = ""
     header_names: Iterable[str] = ()  # a customer's headers and login do not replace these
-    omitted: tuple[str, ...] = ()  # headers to leave out, in lower case
 
     def has(self, header: str) -> bool:
         """Returns whether the mapping gave a header, which is named as `alike` reads it."""

@@ -7,8 +7,9 @@ import asyncio
 
 import pytest
 from spillway.client import Batch, HttpTarget
+from spillway.contract.limits import BUNDLE_BATCHES_MAX
 from spillway.dispatcher.engine.attempts import AttemptLog
-from spillway.dispatcher.engine.batch_courier import BatchCourier
+from spillway.dispatcher.engine.batch_courier import MAPPING_SECONDS, BatchCourier
 from spillway.dispatcher.engine.blame import BELIEVED
 from spillway.dispatcher.engine.courier import RUN_MESSAGES_MAX, SKIPPED_IN_A_TURN, Courier, Gate
 from spillway.dispatcher.ports import (
@@ -48,7 +49,8 @@ class Mapped:
     def __init__(self, batch=None):
         self.target = Target("d", HttpTarget(batch=batch))
         self.broker, self.sent, self.gaps = FakeBroker(), [], []
-        self.courier = Courier(self, Clocks(lambda: 0.0), AttemptLog(self.broker))
+        self.now = 0.0
+        self.courier = Courier(self, Clocks(lambda: self.now), AttemptLog(self.broker))
         self.batching = batch and BatchCourier(self.courier, batch)
 
     def delivery(self, run):
@@ -251,6 +253,22 @@ async def test_bundles_grow_while_most_is_skipped():
     for _ in range(10):
         await mapped.deliver("---")
     assert mapped.batching.demand().batches > 2 * before
+
+
+async def test_bundles_have_no_more_events_than_can_be_mapped_in_time():
+    mapped = Mapped(Batch(messages_max=2))
+
+    async def take_long():
+        mapped.now += 2 * MAPPING_SECONDS
+
+    mapped.meanwhile = take_long
+    await mapped.deliver("a" * 13)
+    assert mapped.batching.demand().batches == 3
+
+    del mapped.meanwhile
+    for _ in range(10):
+        await mapped.deliver("a" * 6)
+    assert mapped.batching.demand().batches == BUNDLE_BATCHES_MAX
 
 
 @pytest.mark.parametrize(("partial", "sent"), [(False, ["ab", "cd"]), (True, ["ad", "b", "c"])])
