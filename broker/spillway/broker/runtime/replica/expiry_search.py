@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass
 
-from spillway.broker.core.queue_names import DestinationName, is_internal, prefix_of
+from spillway.broker.core.queue_names import DestinationName, is_internal, just_after, prefix_of
 from spillway.broker.core.shard import Shard
 
 # Each step reads the heads of this many queues, perhaps from disk. There is one step a second.
@@ -67,7 +67,7 @@ class ExpirySearch:
             if any(head.expire_ms for head in heads):
                 found.append(current.destination)
             elif len(names) == room:
-                current.start = names[-1] + b"\0"
+                current.start = just_after(names[-1])
                 self._running.append(current)
             elif current.has_inherited:
                 self._resting.append((now + AGAIN_MS, current.destination))
