@@ -35,10 +35,15 @@ def reason_to_withhold(destination: Destination | None, endpoint: bytes) -> str:
 
     if endpoint.endswith(PLAN_GUARD):
         return PLAN_IGNORED
+    return RULES_IGNORED if hides_fields(destination, endpoint) else ""
+
+
+def hides_fields(destination: Destination | None, endpoint: bytes) -> bool:
+    """Returns whether a destination or a tenant's serialized endpoint has field rules."""
+    if destination is None or destination.http is None:
+        return False
     own = Endpoint.FromString(endpoint)
-    if own.drop_fields or own.hash_fields or _has_rules(destination.http.delivery):
-        return RULES_IGNORED
-    return ""
+    return bool(own.drop_fields or own.hash_fields) or _has_rules(destination.http.delivery)
 
 
 @lru_cache(maxsize=256)
