@@ -19,7 +19,7 @@ from spillway.broker.runtime.base.admission import Admission
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.disk import Disk
 from spillway.broker.runtime.base.idle_timer import IdleTimer
-from spillway.broker.runtime.base.ignored_rules import reason_to_withhold
+from spillway.broker.runtime.base.ignored_rules import hides_fields, reason_to_withhold
 from spillway.broker.runtime.base.load import Load
 from spillway.broker.runtime.base.mapping_checks import MappingChecks
 from spillway.broker.runtime.base.meta_group import MetaRuntime
@@ -141,6 +141,7 @@ class Node:
             tenancy=meta.tenancy,
             feature=meta.feature,
             colocation=meta.directory.colocation,
+            hides_fields=lambda name, endpoint: hides_fields(self.meta.get(name), endpoint),
             reason_to_withhold=lambda name, endpoint: reason_to_withhold(
                 self.meta.get(name), endpoint
             ),

@@ -75,6 +75,8 @@ class Context:
     login_codes: LoginCodes = field(default_factory=LoginCodes)
     is_warehouse: Callable[[str], bool] = lambda destination: False
     """Returns whether a destination is a warehouse; see `warehouses`."""
+    hides_fields: Callable[[str, bytes], bool] = lambda destination, endpoint: False
+    """Returns whether a destination or a tenant's serialized endpoint has field rules."""
     reason_to_withhold: Callable[[str, bytes], str] = lambda destination, endpoint: ""
     """Returns why a plain consumer must not get a lease; see `ignored_rules`."""
 
