@@ -100,7 +100,7 @@ class ClientBroker:
             if found.http is not None and not found.http.warehouse
         }
 
-    async def plan(self, destination: str, tenant: str) -> TrackingPlan | None:
+    async def plan(self, tenant: str) -> TrackingPlan | None:
         """See Broker."""
         return await self._reporting.get_plan(tenant, timeout=READ_SECONDS_MAX)
 

@@ -11,7 +11,7 @@ from spillway.system.native import Library
 _PACKAGES = {
     "client": "held_leases leases",
     "client.consumer": "consumer gathering on_demand settlements",
-    "contract": "exact_json field_rules",
+    "contract": "exact_json field_rules field_search",
     "contract.plans": "checker segment",
     "contract.mapping": "expression json_values reads",
     "dispatcher.engine": (

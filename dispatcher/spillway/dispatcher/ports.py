@@ -281,7 +281,7 @@ class Broker(Protocol):
         """Returns the etags of all destinations with an HTTP target, by name. Raises
         SpillwayError."""
 
-    async def plan(self, destination: str, tenant: str) -> TrackingPlan | None:
+    async def plan(self, tenant: str) -> TrackingPlan | None:
         """Returns a tenant's tracking plan, which is the same in all destinations. Raises
         SpillwayError."""
 

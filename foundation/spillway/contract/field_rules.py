@@ -9,10 +9,11 @@ import hmac
 from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from typing import Any, Final
-from urllib.parse import unquote_plus
+from urllib.parse import unquote, unquote_plus
 
 from spillway.contract import exact_json
-from spillway.contract.field_paths import Path, covers, parse_path, stands_for_items
+from spillway.contract.field_paths import covers, parse_path
+from spillway.contract.field_search import FieldSearch
 from spillway.contract.hidden_message import Hidden
 
 UNREADABLE: Final = "the payload is not a JSON object or array, so its fields cannot be hidden"
@@ -21,6 +22,10 @@ UNREADABLE: Final = "the payload is not a JSON object or array, so its fields ca
 PART_LENGTH_MIN: Final = 6
 # Segment's API makes one of these the ordering key.
 _IDENTITIES: Final = (("userId",), ("anonymousId",), (None,))
+# A step takes up to about 0.2 µs. That is a visit to a value, or a search in so many characters.
+_STEP_CHARACTERS: Final = 64
+_VALUE_STEPS: Final = 50  # for hashing a value
+_SHORT_STEPS: Final = 75_000
 _BLOCK_BYTES: Final = 64
 _INNER_PAD: Final = bytes([byte ^ 0x36 for byte in range(256)])
 _OUTER_PAD: Final = bytes([byte ^ 0x5C for byte in range(256)])
@@ -59,11 +64,22 @@ class FieldRules:
 
     def __init__(self, drop_fields: Sequence[str], hash_fields: Sequence[str]) -> None:
         """Raises ValueError."""
-        self._dropped = [parse_path(text) for text in drop_fields]
-        self._hashed = [parse_path(text) for text in hash_fields]
-        named = zip([*drop_fields, *hash_fields], self._dropped + self._hashed, strict=True)
+        dropped = [parse_path(text) for text in drop_fields]
+        to_hash = [parse_path(text) for text in hash_fields]
+        self._dropped, self._hashed = FieldSearch(dropped), FieldSearch(to_hash)
+        named = zip([*drop_fields, *hash_fields], dropped + to_hash, strict=True)
         self._outermost_first = sorted(named, key=lambda rule: len(rule[1]))
-        self._hides_user = any(path in _IDENTITIES for path in self._dropped + self._hashed)
+        self._hides_user = any(path in _IDENTITIES for path in dropped + to_hash)
+
+    def is_short(self, payload: bytes, headers: Mapping[str, str]) -> bool:
+        """Returns whether `apply` is certain to take only milliseconds. Each value may be visited
+        for each branch of the paths, and be looked for in each header."""
+        each_value = _VALUE_STEPS + self._dropped.branches + self._hashed.branches
+        if headers:
+            each_value += len(headers) + sum(map(len, headers.values())) // _STEP_CHARACTERS
+        values = _SHORT_STEPS // each_value
+        # The first bound saves counting.
+        return len(payload) <= 2 * values or exact_json.values_max(payload) <= values
 
     def apply(
         self, secret: bytes, payload: bytes, key: str, message_id: str, headers: Mapping[str, str]
@@ -82,12 +98,11 @@ class FieldRules:
         """Works as `apply`, on the result of `exact_json.decode`, which it changes."""
         if not isinstance(event, dict) and not isinstance(event, list):
             return None
-        values: list[str] = []
+        values = [key] if key and self._hides_user else []
         try:
-            for field in _fields(event, self._dropped):
+            for field in self._dropped.fields_in(event):
                 _collect(field.value, values)
-                if field.name in field.parent:  # unless another path has named it, too
-                    del field.parent[field.name]
+                del field.parent[field.name]
             self._hash(event, hasher, values)
             if _repeats(message_id, values):
                 original_id, message_id = message_id, hasher.of(message_id)
@@ -99,7 +114,7 @@ class FieldRules:
         except (ValueError, RecursionError):
             return None
 
-        if key and (self._hides_user or _repeats(key, values)):
+        if _repeats(key, values):
             key = hasher.of(key)
         kept: dict[str, str] = {}
         for header in headers:
@@ -108,7 +123,7 @@ class FieldRules:
         return Hidden(payload, key, message_id, kept)
 
     def _hash(self, event: Any, hasher: Hasher, values: list[str]) -> None:
-        for field in _fields(event, self._hashed):
+        for field in self._hashed.fields_in(event):
             value = field.value
             # With a hash for "no value", all anonymous users would look like one user.
             if value is not None and value != "":
@@ -126,68 +141,30 @@ class FieldRules:
         return ""
 
 
-class _Field:
-    """Has the value that was found, so that a field which two paths name is not hashed twice."""
-
-    def __init__(self, parent: dict[str, Any], name: str, value: Any) -> None:
-        self.parent = parent
-        self.name = name
-        self.value = value
-
-
-def _fields(event: Any, paths: list[Path]) -> list[_Field]:
-    """Returns each field that the paths name."""
-    found: list[_Field] = []
-    for path in paths:
-        _find(event, path, 0, found)
-    return found
-
-
-def _find(value: Any, path: Path, depth: int, found: list[_Field]) -> None:
-    wanted = path[depth]
-    if isinstance(value, dict):
-        if wanted is None:
-            for name in value:
-                _follow(value, name, path, depth + 1, found)
-        elif wanted in value:
-            _follow(value, wanted, path, depth + 1, found)
-    elif isinstance(value, list):
-        step = int(depth + 1 < len(path) and stands_for_items(wanted))
-        for item in value:
-            _find(item, path, depth + step, found)
-
-
-def _follow(parent: dict[str, Any], name: str, path: Path, depth: int, found: list[_Field]) -> None:
-    """Goes on from a field that the first `depth` keys of a path lead to."""
-    value = parent[name]
-    # A path that ends with the items of an array hides the array.
-    if depth == len(path) or (isinstance(value, list) and all(map(stands_for_items, path[depth:]))):
-        found.append(_Field(parent, name, value))
-    else:
-        _find(value, path, depth, found)
-
-
 def _collect(value: Any, values: list[str]) -> None:
-    """Adds the texts and whole numbers in a value."""
+    """Adds the texts and numbers in a value."""
     if isinstance(value, str):
         if value:
             values.append(value)
-    elif type(value) is int:
-        values.append(str(value))
     elif type(value) is dict or type(value) is list:
         for item in value.values() if type(value) is dict else value:
             _collect(item, values)
+    elif value is not None and not isinstance(value, bool):
+        values.append(exact_json.encode(value).decode())
 
 
 def _repeats(text: str, values: list[str]) -> bool:
     if not text:
         return False
-    # A header such as Referer has its values percent-encoded.
-    return _contains(text, values) or ("%" in text and _contains(unquote_plus(text), values))
+    # A header such as Referer has its values percent-encoded, with or without + for a space.
+    return (
+        _contains(text, values)
+        or ("%" in text and _contains(unquote(text), values))
+        or ("+" in text and _contains(unquote_plus(text), values))
+    )
 
 
 def _contains(text: str, values: list[str]) -> bool:
-    for value in values:
-        if value in text and (len(value) >= PART_LENGTH_MIN or len(value) == len(text)):
-            return True
-    return False
+    return any(
+        value == text or (len(value) >= PART_LENGTH_MIN and value in text) for value in values
+    )

@@ -163,7 +163,8 @@ def steps(world: DispatcherWorld) -> None:
             for one in world.receivers.requests
             if [one.tenant.site.name, one.tenant.name][: len(names)] == names
         ]
-        failed = sum(bool(one.refused) for one in requests) + world.unread_plans[subject]
+        failed = sum(bool(one.refused) for one in requests)
+        failed += sum(world.unread_plans[tenant] for tenant in names[1:])
         failed += sum(
             [one.tenant.site.name, one.tenant.name][: len(names)] == names for one in unmapped
         )

@@ -166,7 +166,7 @@ class DispatcherWorld(World):
             aws.SimulatedAws(self) if scene.kind == "small" and self.seed % AWS_EVERY == 1 else None
         )
         self.steps: dict[bytes, int] = {}  # gate -> its highest step
-        self.unread_plans: Counter[bytes] = Counter()  # gate -> failed reads of its tenant's plan
+        self.unread_plans: Counter[str] = Counter()  # tenant -> failed reads of its plan
         # Event -> when it was last leased, if it was the first of that lease.
         self.leased_at: dict[str, float] = {}
         self.versions = versions.Versions(self)
@@ -656,12 +656,12 @@ class _SlowReads(ClientBroker):
         self._seconds = world.scene.read_seconds
         self._unread_plans = world.unread_plans
 
-    async def plan(self, destination: str, tenant: str) -> TrackingPlan | None:
+    async def plan(self, tenant: str) -> TrackingPlan | None:
         """See Broker."""
         try:
-            return await super().plan(destination, tenant)
+            return await super().plan(tenant)
         except Unavailable:
-            self._unread_plans[f"{destination}\0{tenant}".encode()] += 1
+            self._unread_plans[tenant] += 1
             raise
 
     async def target(self, destination: str, revision_min: int = 0) -> tuple[str, Target | None]:

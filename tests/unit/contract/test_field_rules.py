@@ -21,6 +21,8 @@ def digest(text):
         ("a.b", '{"a":{"b":1,"c":1.10},"b":1e400}', '{"a":{"c":1.10},"b":1e400}'),
         ("a.b", '[{"a":[[{"b":1}],2]}]', '[{"a":[[{}],2]}]'),
         ("a.*.b", '{"a":[{"b":1,"c":2}]}', '{"a":[{"c":2}]}'),
+        ("a.*.b", '{"a":[{"c":{"b":1}}]}', '{"a":[{"c":{}}]}'),
+        ("*.b", '[{"a":{"b":1}}]', '[{"a":{}}]'),
         ("a.0.b", '{"a":[{"b":1},{"b":2}]}', '{"a":[{},{}]}'),
         ("a.*", '{"a":["b"]}', "{}"),
         ("*.b", '{"a":{"b":1},"c":{"b":2},"d":3}', '{"a":{},"c":{},"d":3}'),
@@ -63,6 +65,39 @@ def test_key_id_and_headers_repeat_no_hidden_value():
     assert FieldRules(["userId"], []).apply(SECRET, b"{}", "ada", "", {}).key == digest("ada")
     assert (rules.hides(path_text(["traits", mail])), rules.hides("traits2")) == ("traits", "")
     assert FieldRules(["a.*.b"], []).hides("a.b.ada") == "a.*.b"
+
+
+@pytest.mark.parametrize("paths", [["a"], ["a.b", "a"], ["a", "a.b"]])
+def test_the_hash_of_an_object_does_not_depend_on_other_paths_to_hash(paths):
+    hidden = FieldRules([], paths).apply(SECRET, b'{"a":{"b":1}}', "", "", {})
+    assert json.loads(hidden.payload) == {"a": digest('{"b":1}')}
+
+
+def test_the_key_of_a_hidden_user_is_hidden_even_if_the_payload_lacks_it():
+    hidden = FieldRules([], ["userId"]).apply(SECRET, b"{}", "user-1", "user-1.7", {"u": "user-1"})
+    assert (hidden.id, hidden.headers) == (digest("user-1.7"), {})
+
+
+@pytest.mark.parametrize(
+    ("value", "header"),
+    [
+        (b'"two words"', "/?q=two+words"),
+        (b'"a+b@example.com"', "/a+b%40example.com"),
+        (b"52.520008", "52.520008"),
+        (b"52.520000", "lat=52.520000"),
+    ],
+)
+def test_a_header_repeats_no_encoded_text_and_no_number(value, header):
+    assert (
+        not FieldRules(["a"], []).apply(SECRET, b'{"a":%b}' % value, "", "", {"h": header}).headers
+    )
+
+
+def test_many_values_are_not_short_with_many_wildcards_or_long_headers():
+    payload = json.dumps({"a": ["ab"] * 600}).encode()
+    assert FieldRules([], ["a.*"]).is_short(payload, {"h": "a" * 200})
+    assert not FieldRules([], ["a"]).is_short(payload, {"h": "a" * 8000})
+    assert not FieldRules([], [f"a.{index}.b" for index in range(100)]).is_short(payload, {})
 
 
 @pytest.mark.parametrize("payload", [b"", b"a=1", b'"{}"', b'{"a":NaN}', b"{}{}", b"[" * 9999])

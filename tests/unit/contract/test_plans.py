@@ -3,10 +3,12 @@
 import json
 import re
 from itertools import product
+from unittest.mock import Mock
 
 import pytest
 from spillway.contract import exact_json
 from spillway.contract.event_names import name_of
+from spillway.contract.plans import schema_cost
 from spillway.contract.plans.checker import VIOLATIONS_MAX, Checker, check_schemas
 from spillway.contract.plans.plan import parse_plan
 
@@ -64,7 +66,7 @@ def test_violations_name_field_and_rule(event, violations):
     assert checked.payload is None
 
 
-@pytest.mark.parametrize("number", [b"1.1", b"1.10", b"1e1"])
+@pytest.mark.parametrize("number", [b"1.1", b"1.10", b"1e1", b"1e999"])
 @pytest.mark.parametrize(
     "schema", [{"maximum": 1}, {"not": {"type": "number"}}, {"type": "string"}]
 )
@@ -72,6 +74,29 @@ def test_the_quick_check_accepts_no_wrong_number(schema, number):
     checker = Checker(accepted(events={"Paid": {"properties": {"a": schema}}}).rule_for("Paid"))
     for payload, is_valid in ((b'{"a": %b}' % number, False), (b'{"a": "text"}', True)):
         assert checker.accepts(exact_json.decode(payload), payload) is is_valid
+
+
+@pytest.mark.parametrize(
+    "payload", [b'{"type": "x", "a": 1e999}', b'{"type": "identify", "anonymousId": 0.00}']
+)
+def test_the_quick_check_agrees_with_the_full_one_on_odd_numbers(payload):
+    checker = Checker(accepted(events={"Paid": {"required": ["type"]}}).rule_for("Paid"))
+    is_valid = not checker.check(payload).violations
+    assert checker.accepts(exact_json.decode(payload), payload) is is_valid
+
+
+@pytest.mark.parametrize("is_used", [True, False])
+def test_counting_stops_as_soon_as_a_schema_is_too_large(monkeypatch, is_used):
+    counted = Mock(wraps=schema_cost._cost_of_pattern)
+    monkeypatch.setattr(schema_cost, "_cost_of_pattern", counted)
+    definitions = {f"d{number}": {"$ref": "long"} for number in range(100)}
+    schema = {
+        "$defs": {"long": {"$id": "long", "pattern": "a" * 1000}, **definitions},
+        "allOf": [{"$ref": "long"}] * (100 if is_used else 1),
+    }
+    with pytest.raises(ValueError, match="too large"):
+        accepted(events={"Paid": schema})
+    assert counted.call_count < 30
 
 
 def test_the_quick_check_accepts_a_price_that_ends_with_zero():

@@ -360,7 +360,7 @@ class FakeBroker:
         """See Broker."""
         return ""
 
-    async def plan(self, destination: str, tenant: str) -> None:
+    async def plan(self, tenant: str) -> None:
         """See Broker. No tenant has one."""
 
     async def record(self, attempts: object) -> None:

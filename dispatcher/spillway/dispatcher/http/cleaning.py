@@ -108,9 +108,12 @@ class Cleaner:
             ):
                 return None
 
+        headers = message.headers
         if (rules := self._sender.field_rules) is None:
-            return CleanMessage(message, Hidden(payload, key, message.id, message.headers))
-        parts = rules.apply_to(hasher, event, key, message.id, message.headers)
+            return CleanMessage(message, Hidden(payload, key, message.id, headers))
+        if not rules.is_short(payload, headers):
+            return None
+        parts = rules.apply_to(hasher, event, key, message.id, headers)
         return None if parts is None else CleanMessage(message, parts)
 
     def _compiled(self, plan: PlanSteps, name: str) -> PlanEvaluator | None:
@@ -123,9 +126,7 @@ class Cleaner:
         Raises ValueError if the key for hashes cannot be read."""
         sender, runner, payload = self._sender, self._shared.runner, message.payload
         if self._lacks_plan:
-            plan = await self._shared.plans.fetched(
-                run.destination, sender.plan_tenant, sender.plan_digest
-            )
+            plan = await self._shared.plans.fetched(sender.plan_tenant, sender.plan_digest)
             if isinstance(plan, Outcome):
                 return plan
             self._plan, self._lacks_plan = plan, False

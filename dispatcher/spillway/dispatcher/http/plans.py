@@ -18,11 +18,11 @@ KEPT_BYTES_MAX = 256 << 20  # enough for 5,000 plans of 30 events
 EVENT_BYTES = 500  # of memory for each event name, beside its schema
 AGAIN_SECONDS = 1.0  # for which a tenant is parked if its plan cannot be fetched
 
-FetchPlan = Callable[[str, str], Awaitable[TrackingPlan | None]]
+FetchPlan = Callable[[str], Awaitable[TrackingPlan | None]]
 """See Broker.plan."""
 
 
-async def no_plans(destination: str, tenant: str) -> TrackingPlan | None:
+async def no_plans(tenant: str) -> TrackingPlan | None:
     """Is the FetchPlan of a program without a cluster."""
     raise Unavailable("there is no cluster")
 
@@ -59,20 +59,18 @@ class Plans:
         self._known.move_to_end(tenant)
         return plan
 
-    async def fetched(
-        self, destination: str, tenant: str, digest: str
-    ) -> PlanSteps | Outcome | None:
+    async def fetched(self, tenant: str, digest: str) -> PlanSteps | Outcome | None:
         """Returns the plan with a digest or a later one, or None if it has been deleted since. If
         it cannot be read, returns the outcome for the tenant's messages."""
         key = tenant, digest
         if (task := self._fetching.get(key)) is None:
-            task = self._fetching[key] = asyncio.create_task(self._read(destination, tenant))
+            task = self._fetching[key] = asyncio.create_task(self._read(tenant))
             task.add_done_callback(lambda _: self._fetching.pop(key))
         return await asyncio.shield(task)
 
-    async def _read(self, destination: str, tenant: str) -> PlanSteps | Outcome | None:
+    async def _read(self, tenant: str) -> PlanSteps | Outcome | None:
         try:
-            if (stored := await self._fetch(destination, tenant)) is None:
+            if (stored := await self._fetch(tenant)) is None:
                 return None
             plan = PlanSteps(stored)
         except (SpillwayError, ValueError) as error:

@@ -6,7 +6,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final
 
-from spillway.contract.exact_json import values_max
 from spillway.contract.field_rules import UNREADABLE, FieldRules
 from spillway.contract.plans.checker import Checker
 from spillway.contract.plans.plan import Rule
@@ -16,7 +15,6 @@ from spillway.dispatcher.mapping.parts import CHECK, HIDE, Evaluated, Failed, St
 SHORT_BYTES: Final = 64 << 10
 SHORT_STEPS: Final = 4000
 SHORT_SCHEMA_SIZE: Final = 3000
-SHORT_VALUES: Final = 1000
 
 
 def check_step(rule: Rule) -> Step:
@@ -89,10 +87,7 @@ class FieldEvaluator:
 
     def is_short(self, content: bytes, variables: Variables) -> bool:
         """See Evaluator."""
-        size = len(content)
-        return size <= 2 * SHORT_VALUES or (
-            size <= SHORT_BYTES and values_max(content) <= SHORT_VALUES
-        )
+        return len(content) <= SHORT_BYTES and self._rules.is_short(content, variables["headers"])
 
     def evaluate(self, content: bytes, variables: Variables) -> Evaluated:
         """See Evaluator."""

@@ -6,6 +6,7 @@ A violation names a field and a rule, and never quotes a value.
 from __future__ import annotations
 
 import re
+import sys
 from bisect import bisect
 from codecs import BOM_UTF8
 from collections.abc import Iterator, Sequence
@@ -46,12 +47,19 @@ _OPENING: Final = frozenset(
 # The validator compares integers beyond 64 bits slowly, and each with all others in `uniqueItems`.
 _LONG_INTEGER: Final = re.compile(rb"[:,\[]\s*-?\d{19}")
 _COMPARISON_STEPS: Final = 8
-_decode: Final = msgspec.json.Decoder().decode
 
 Location = Sequence[str | int]
 
 
 VALID: Final = Checked()
+
+
+def _finite(text: str) -> float:
+    """Reads a number. The validator would not take the infinity of 1e999 for one."""
+    return max(-sys.float_info.max, min(float(text), sys.float_info.max))
+
+
+_decode: Final = msgspec.json.Decoder(float_hook=_finite).decode
 
 
 def unchecked(rule: Rule, why: str) -> Checked:
@@ -165,7 +173,8 @@ class Checker:
                 message = cut(printable(error.message), FIELD_BYTES_MAX)
                 if message.endswith('"regex"'):
                     message += (
-                        "; a pattern can have no lookaround, backreference or huge repetition"
+                        "; a pattern can have no backreference, and for a huge repetition, use + "
+                        "with maxLength"
                     )
                 raise ValueError(f"is not a valid JSON Schema at {place}: {message}") from None
             except jsonschema_rs.ReferencingError:
@@ -173,7 +182,7 @@ class Checker:
         return self._validator
 
     def _schema(self) -> tuple[Any, Cost]:
-        schema = _decode(self._rule.schema)
+        schema = msgspec.json.decode(self._rule.schema)
         if not isinstance(schema, dict | bool):
             raise ValueError('must be a JSON Schema, such as {"required": ["userId"]}')
         cost = cost_of(schema)  # first, because it refuses references that go in a circle

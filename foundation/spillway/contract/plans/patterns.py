@@ -9,9 +9,11 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-# An escape, a class, a counted repetition with its highest count, or any other character.
+# An escape, a class, a counted repetition with its highest count, or any other character. What is
+# never closed takes the rest of the pattern, which would otherwise be read again for each bracket.
 TOKEN: Final = re.compile(
-    r"\\[pPxu]\{[^}]*\}|\\.|\[(?:\\.|[^\]\\])*\]|\{\s*(?:\d*\s*,\s*)?(\d+)\s*,?\s*\}|.", re.DOTALL
+    r"\\[pPxu]\{[^}]*\}?|\\.|\[(?:\\.|[^\]\\])*\]?|\{\s*+(?:\d*+\s*+,\s*+)?(\d++)\s*+,?\s*+\}|.",
+    re.DOTALL,
 )
 _LOOKAHEADS: Final = ("(?=", "(?!")
 _LOOKAROUNDS: Final = (*_LOOKAHEADS, "(?<=", "(?<!")

@@ -64,6 +64,7 @@ def cost_of(schema: Any) -> Cost:
     cost = counter.count(schema, 1)
     if counter.has_references_by_id:
         # The validator also resolves the references of unused definitions.
+        counter.size = 0
         for definition in list(schema["$defs"].values()):
             counter.count(definition, 1)
     if counter.tuple_keywords == {"items"}:
@@ -122,13 +123,13 @@ def _sum(*parts: Cost) -> Cost:
 class _Counter:
     def __init__(self, root: Any) -> None:
         self._root = root
-        self._visits = 0
+        self.size = 0  # so far, which lets counting stop early
         self._ids = _ids_of_definitions(root)
         self.has_references_by_id = False
         self.tuple_keywords: set[str] = set()
 
     def count(self, schema: Any, depth: int) -> Cost:
-        self._visits += 1
+        size_before = self.size
         if depth > DEPTH_MAX:
             raise ValueError(
                 f"refers to itself, or is nested more than {DEPTH_MAX} levels deep; write out the "
@@ -143,9 +144,11 @@ class _Counter:
             if any(name in schema for name in _UNEVALUATED):
                 parts *= 3
         else:
+            self.size += 1
             return _plain(1)
         total = _sum(_plain(1), *parts)
-        if max(total.size, self._visits) > SIZE_MAX:
+        self.size = size_before + total.size
+        if self.size > SIZE_MAX:
             raise ValueError(
                 f"is too large: with each $ref expanded, it has more than {SIZE_MAX:,} checks, "
                 f"where a pattern counts as {_PATTERN_SIZE} or more; simplify it"

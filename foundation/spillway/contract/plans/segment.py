@@ -33,7 +33,8 @@ def faults_of(call: dict[str, Any]) -> list[tuple[str, str]]:
         return []
 
     faults = []
-    if kind != "alias" and not call.get("anonymousId"):
+    anonymous_id = call.get("anonymousId")
+    if kind != "alias" and not (anonymous_id and type(anonymous_id) in (str, int)):
         required += ("userId",)
     for field in required:
         value = call.get(field)

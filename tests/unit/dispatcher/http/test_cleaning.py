@@ -25,7 +25,7 @@ def paid(total, **more):
 def with_plan(api, action, schema=SCHEMA):
     """Returns the endpoint of a lease with that plan."""
 
-    async def fetch(destination, tenant):
+    async def fetch(tenant):
         api.fetches += 1
         if isinstance(action, Exception):
             raise action

@@ -1,0 +1,107 @@
+"""Finds the fields of an event that a list of paths names. Pure.
+
+The paths are merged into a tree, so each value is visited once however many paths lead to it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from spillway.contract.field_paths import Path, stands_for_items
+
+
+class Field:
+    """Is one entry of an object."""
+
+    def __init__(self, parent: dict[str, Any], name: str, value: Any) -> None:
+        self.parent = parent
+        self.name = name
+        self.value = value
+
+
+class _Node:
+    """Stands for the paths that begin with the same keys."""
+
+    def __init__(self) -> None:
+        self.by_name: dict[str, _Node] = {}
+        self.any_name: _Node | None = None
+        self.for_items: list[_Node] = []  # those of the above whose key is a star or an index
+        self.ends = False
+        self.ends_with_items = False  # such a path names the array as a whole
+
+    def child(self, key: str | None) -> _Node:
+        """Returns the node after a key, and adds it if it is new."""
+        node = self.any_name if key is None else self.by_name.get(key)
+        if node is None:
+            node = _Node()
+            if key is None:
+                self.any_name = node
+            else:
+                self.by_name[key] = node
+            if stands_for_items(key):
+                self.for_items.append(node)
+        return node
+
+
+class FieldSearch:
+    """Searches events for the fields of some paths."""
+
+    def __init__(self, paths: Sequence[Path]) -> None:
+        self._start = [_Node()]
+        self.branches = 0
+        """The number of stars and indexes. The work for each value can grow with it."""
+
+        for path in paths:
+            nodes = list(self._start)
+            for key in path:
+                nodes.append(nodes[-1].child(key))
+                self.branches += stands_for_items(key)
+            nodes[-1].ends = True
+            for depth in range(len(path) - 1, 0, -1):
+                if not stands_for_items(path[depth]):
+                    break
+                nodes[depth].ends_with_items = True
+
+    def fields_in(self, event: Any) -> list[Field]:
+        """Returns each named field once, except for those inside another one."""
+        found: list[Field] = []
+        _search(event, self._start, found)
+        return found
+
+
+def _search(value: Any, nodes: list[_Node], found: list[Field]) -> None:
+    if isinstance(value, dict):
+        if len(nodes) == 1 and nodes[0].any_name is None:  # the usual case skips all other keys
+            for name, node in nodes[0].by_name.items():
+                if name in value:
+                    _visit(value, name, [node], found)
+        else:
+            for name in value:
+                if following := _after(name, nodes):
+                    _visit(value, name, following, found)
+    elif isinstance(value, list):
+        # A star or an index may stand for the items, or else for a key in them.
+        if after_items := [child for node in nodes for child in node.for_items]:
+            nodes = list(dict.fromkeys(nodes + after_items))
+        for item in value:
+            _search(item, nodes, found)
+
+
+def _after(name: str, nodes: list[_Node]) -> list[_Node]:
+    following = []
+    for node in nodes:
+        if (child := node.by_name.get(name)) is not None:
+            following.append(child)
+        if node.any_name is not None:
+            following.append(node.any_name)
+    return following
+
+
+def _visit(parent: dict[str, Any], name: str, nodes: list[_Node], found: list[Field]) -> None:
+    value = parent[name]
+    for node in nodes:
+        if node.ends or (node.ends_with_items and isinstance(value, list)):
+            found.append(Field(parent, name, value))
+            return
+    _search(value, nodes, found)
