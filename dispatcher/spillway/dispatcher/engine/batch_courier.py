@@ -37,6 +37,8 @@ SLICE_SECONDS = 0.25
 # How long mapping a bundle should take. What is not mapped in twice that time is given back, and
 # must be read and sent by the broker again.
 MAPPING_SECONDS = 0.5
+# So one bundle that is mapped quickly makes up for all the slow ones of another tenant.
+MAPPABLE_MAX = BUNDLE_BATCHES_MAX / LATENCY_GAIN
 AGAIN_SECONDS = 0.2  # before a batch that has failed once is sent again
 
 
@@ -54,9 +56,9 @@ class BatchCourier:
         self.settings = settings
         # The part of a bundle's events that its filter lets pass, as a moving average.
         self._passing = 1.0
-        # How long it takes to map a bundle, and how many messages it has, as moving averages.
-        self._mapping_seconds = 0.0
-        self._mapping_messages = 0.0
+        self._batch_messages = settings.messages_max or BATCH_MESSAGES
+        # How many batches can be mapped in MAPPING_SECONDS, as a moving average.
+        self._mappable = float(BUNDLE_BATCHES_MAX)
 
     def joins(self, nodes: int) -> bool:
         """Returns whether the bundles of so many node processes are to be joined; see `joining`."""
@@ -68,16 +70,12 @@ class BatchCourier:
         settings = self.settings
         sent = max(1, int(SLICE_SECONDS / self._courier.request_seconds))
         batches = min(BUNDLE_BATCHES_MAX, round(sent / max(self._passing, 1 / BUNDLE_BATCHES_MAX)))
-        messages = settings.messages_max or BATCH_MESSAGES
-        mappable = self._mapping_messages * MAPPING_SECONDS
-        if batches * messages * self._mapping_seconds > mappable:
-            batches = max(1, int(mappable / self._mapping_seconds / messages))
         return BundleDemand(
-            messages=messages,
+            messages=self._batch_messages,
             bytes=settings.bytes_max or BATCH_BYTES,
             wait_ms=round(1000 * (settings.wait or 0)),
             one_per_queue=self._channel.target.partial,
-            batches=batches,
+            batches=min(batches, max(1, int(self._mappable))),
             aligned=self.joins(nodes),
         )
 
@@ -166,9 +164,9 @@ class BatchCourier:
                 for run in runs:
                     self._courier.settle(run, 0, RELEASED)
 
-        seconds, messages = self._monotonic() - began, sum([run.count for run in runs])
-        self._mapping_seconds += LATENCY_GAIN * (seconds - self._mapping_seconds)
-        self._mapping_messages += LATENCY_GAIN * (messages - self._mapping_messages)
+        batches = sum([run.count for run in runs]) / self._batch_messages
+        mappable = batches * MAPPING_SECONDS / max(self._monotonic() - began, 1e-9)
+        self._mappable += LATENCY_GAIN * (min(mappable, MAPPABLE_MAX) - self._mappable)
         return prepared
 
     def _settle(self, delivery: BatchDelivery, progress: list[Progress], mapped: int) -> None:

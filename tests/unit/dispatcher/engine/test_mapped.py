@@ -262,12 +262,12 @@ async def test_bundles_have_no_more_events_than_can_be_mapped_in_time():
         mapped.now += 2 * MAPPING_SECONDS
 
     mapped.meanwhile = take_long
-    await mapped.deliver("a" * 13)
+    for _ in range(20):
+        await mapped.deliver("a" * 13)
     assert mapped.batching.demand().batches == 3
 
     del mapped.meanwhile
-    for _ in range(10):
-        await mapped.deliver("a" * 6)
+    await mapped.deliver("a", tenant="quick")
     assert mapped.batching.demand().batches == BUNDLE_BATCHES_MAX
 
 
