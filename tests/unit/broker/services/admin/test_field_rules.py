@@ -136,3 +136,16 @@ def test_commas_separate_paths_in_cells_and_options():
         assert tenant.http.drop_fields == ("a.b", r"c\,d", r"e\ f")
     with pytest.raises(InvalidArgument, match="commas"):
         from_csv("userId context.ip")
+
+
+@pytest.mark.parametrize("omits", [False, True])
+async def test_a_null_that_cannot_remove_our_header_gets_a_warning(leader, omits):
+    http = {"mapping": {"headers": '{"Spillway-Key": null}'}}
+    destination = {"name": "d", "http": http | {"url": URL, "omit_message_headers": omits}}
+    changed = await leader.admin(
+        "UpdateDestination", pb.UpdateDestinationRequest(destination=destination)
+    )
+    request = pb.UpdateTenantsRequest(destination="d", tenants=[{"name": "t", "http": http}])
+    (tenant,) = (await leader.admin("UpdateTenants", request)).changes
+    for warnings in (changed.warnings, tenant.warnings):
+        assert any("Spillway-Key" in text for text in warnings) is not omits

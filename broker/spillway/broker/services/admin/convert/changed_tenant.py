@@ -47,6 +47,7 @@ from spillway.broker.services.admin.convert.inherited_credentials import (
     customer_url_warnings,
     tenant_warnings,
 )
+from spillway.broker.services.admin.convert.kept_headers import kept_headers
 from spillway.broker.services.admin.convert.oauth_grants import check_lender
 from spillway.broker.services.admin.convert.patches import Path, patched
 from spillway.broker.services.admin.convert.sealing import Sealer
@@ -342,6 +343,8 @@ def described(
                 unreachable("http.url", tenant.http.url, http.allow_private_addresses, withheld)
             )
             change.warnings.extend(tenant_warnings(http, tenant.http))
+        if not http.omit_message_headers:
+            change.warnings.extend(kept_headers("http", tenant.http.mapping))
         if http.HasField("signature") and not customer:
             change.warnings.extend(without_key("http", effective(http, tenant.http).target))
         if http.url_per_tenant and not tenant.http.url:

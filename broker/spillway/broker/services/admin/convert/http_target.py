@@ -27,6 +27,7 @@ from spillway.broker.services.admin.convert.endpoints import (
     unresolved,
 )
 from spillway.broker.services.admin.convert.inherited_credentials import destination_warnings
+from spillway.broker.services.admin.convert.kept_headers import kept_headers
 from spillway.broker.services.admin.convert.signature import check_signature, without_key
 from spillway.broker.services.rpc.fields import count, duration, entry
 from spillway.broker.services.rpc.wrapper_notes import values_of_wrapper, without_notes
@@ -258,6 +259,8 @@ def warnings(
         )
     if http.url_per_tenant or traits & URLS:
         found += destination_warnings(field, http_proto(http, secrets=False))
+    if not delivery.omit_message_headers:
+        found += kept_headers(field, delivery.mapping)
     if delivery.HasField("signature"):
         found += without_key(field, http_proto(http, secrets=True))
     if before is not None and before.signing_secrets and not http.signing_secrets:
