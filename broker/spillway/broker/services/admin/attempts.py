@@ -114,7 +114,7 @@ class AttemptHandlers:
             if meta.get(report.destination) is not None
         ]
 
-        others, without_room = [], []
+        others, without_room, erased = [], [], []
         # Below this feature level an entry cannot carry attempts, so they are dropped.
         for report, operation, violations in operations if meta.feature(features.NOTES) else ():
             number = shard_of_tenant(operation.subject, shards.count)
@@ -125,8 +125,9 @@ class AttemptHandlers:
                     shard.side_rows.add_attempts(operation)
                 if violations.counts and meta.feature(features.VIOLATIONS):
                     found_ms = self._now_ms() - report.violations_age_ms
-                    is_erased = shard.erasures.was_just_erased(violations.subject, found_ms)
-                    if not is_erased and not shard.side_rows.add_attempts(violations):
+                    if shard.erasures.was_just_erased(violations.subject, found_ms):
+                        erased.append(report)
+                    elif not shard.side_rows.add_attempts(violations):
                         without_room.append(report)
 
                 # A list for all tenants reads those that reported last, so note the tenant's last
@@ -142,6 +143,7 @@ class AttemptHandlers:
             else:
                 others.append((number, report))
         _log_dropped(without_room, "too many reports wait in their shard")
+        _log_dropped(erased, "they may name fields of a user who has been erased since")
         return others
 
     async def _pass_on(self, leader: str, request: pb.RecordAttemptsRequest) -> None:
