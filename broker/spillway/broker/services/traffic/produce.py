@@ -183,7 +183,7 @@ class Intake:
         if (
             producer is None
             or self._disk.full
-            or (producer and not _is_usable_as_it_is(producer, permissions))
+            or (producer and not _is_usable_as_it_is(producer, _may_replay(permissions)))
         ):
             return None
         config = self._context.config
@@ -288,7 +288,8 @@ class Intake:
             _check_producer(request.producer, self.peer)
             # Two clients may have chosen the same id. A shard would drop the records of one as
             # duplicates of the other's, so the id is extended by its origin.
-            if _needs_origin(request.producer, permissions) and self._meta.feature(PRODUCERS):
+            may_replay = _may_replay(permissions)
+            if _needs_origin(request.producer, may_replay) and self._meta.feature(PRODUCERS):
                 request.origins = origins
         if self.peer and view.choices:
             # Without the peer's choices, filters would run again here, and a direct record that has
@@ -510,23 +511,24 @@ def _choices_of(view: ProduceRequestView) -> dict[int, Choice]:
 
 
 @lru_cache(maxsize=1024)
-def _is_usable_as_it_is(producer: str, permissions: Permissions | None) -> bool:
+def _is_usable_as_it_is(producer: str, may_replay: bool) -> bool:
     """Returns whether an ASCII id is valid, and needs no origin."""
     return (
         producer.isprintable()
         and len(producer) <= PRODUCER_ID_BYTES_MAX
-        and not _needs_origin(producer, permissions)
+        and not _needs_origin(producer, may_replay)
     )
 
 
-def _needs_origin(producer: str, permissions: Permissions | None) -> bool:
-    """Returns whether an id could be another producer's, or only poses as a replay's.
+def _needs_origin(producer: str, may_replay: bool) -> bool:
+    """Returns whether an id could be another producer's, or only poses as a replay's. The records
+    of a replay without an origin do not count as usage."""
+    return not is_unique(producer) or (producer.startswith(REPLAY_PREFIX) and not may_replay)
 
-    The records of a replay without an origin do not count as usage. A real replay follows all
-    erasures, so its token may read everything.
-    """
-    is_operator = permissions is None or permissions.everything[READ]
-    return not is_unique(producer) or (producer.startswith(REPLAY_PREFIX) and not is_operator)
+
+def _may_replay(permissions: Permissions | None) -> bool:
+    """A real replay follows all erasures, so its token may read everything."""
+    return permissions is None or permissions.everything[READ]
 
 
 def _check_producer(name: str, peer: bool) -> None:
