@@ -190,6 +190,7 @@ def test_a_customer_skips_a_held_event_and_a_corrected_plan_releases_the_other(p
     # The delivery log of this destination then names no user, and the event must still be found.
     hiding = {"name": "globex", "http": {"hash_fields": ["userId"]}}
     hub.call("PatchTenants", destination="crm", tenants=[hiding], update_mask=["http.hash_fields"])
+    hub.call("live-events", tenant="globex")
     track(hub, "globex", "Order Completed", "Signed Out")
     for name in TITLES:
         block_until(
@@ -200,6 +201,12 @@ def test_a_customer_skips_a_held_event_and_a_corrected_plan_releases_the_other(p
     enter(page, hub, "globex")
     held = rows_of(page, "Held events")
     expect(held).to_have_text([re.compile("adaOrder Completed.*properties.currency.*missing")] * 2)
+    for name, state in ("Order Completed", "held"), ("Signed Out", "waiting"):
+        page.get_by_role("button", name=name).click()
+        expect(page.locator(".outcomes .badge")).to_have_text([state] * 2)
+    expect(page.locator(".outcomes")).not_to_contain_text("currency")
+    page.get_by_text("Tracking plan", exact=True).click()
+    expect(page.locator(".plan tbody tr")).to_have_text(["propertiesNo", "properties.currencyYes"])
     in_its_words(page)
     inspect(page, "portal-held")
     change(page, "Skip the event", "ada", "skipped", within=held.filter(has_text="Acme CRM"))

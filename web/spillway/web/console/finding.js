@@ -105,8 +105,16 @@ export const messagesOf = (copies) => [
 
 export const fateOf = (copy) => copy.fate.replace("MESSAGE_FATE_", "").toLowerCase();
 
+const inHeldQueue = (copy) => copy.explanation?.cause === "STALL_CAUSE_HELD";
+
+/** A queue's explanation names the violation of its first event, for which later ones are not to blame. */
+export const behindHeld = (copy) =>
+  inHeldQueue(copy) &&
+  copy.ahead > 0 &&
+  "It waits behind an earlier event of the same user, which the tracking plan holds.";
+
 /** A copy's own `held` means that it waits in a holding queue, and not that a plan holds it. */
 export const fateBadge = (copy) =>
-  copy.explanation?.cause === "STALL_CAUSE_HELD"
+  inHeldQueue(copy) && !behindHeld(copy)
     ? badge("warn", "held")
     : badge(...FATES[copy.held ? "waiting" : fateOf(copy)]);

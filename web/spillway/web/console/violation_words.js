@@ -40,7 +40,7 @@ const ACTIONS = {
   report: { tone: "", word: "sent anyway", effect: "It is sent anyway." },
   omit: {
     tone: "",
-    word: "unplanned fields removed",
+    word: "field removed",
     effect: "It is sent without any fields that are not in the plan.",
   },
   hold: {
@@ -54,6 +54,10 @@ const ACTIONS = {
 export const ruleWords = (rule) => RULES.get(rule) ?? `breaks the rule “${visible(rule)}”`;
 
 export const actionWords = (action) => ACTIONS[action] ?? { tone: "", word: visible(action) };
+
+/** Omitting removes only unplanned fields. One with a wrong value is sent as it is. */
+export const resultOf = ({ action, rule }) =>
+  actionWords(action === "omit" && rule !== "unplanned_field" ? "report" : action);
 
 export const violationSentence = ({ field, rule }) =>
   `${field ? `“${visible(field)}”` : "The event"} ${ruleWords(rule)}.`;

@@ -99,7 +99,7 @@ function WithoutTools({ tenant, answer }) {
 
 const SentNames = ({ tenant }) => loaded(useSentNames(tenant), namesTable);
 
-function Known({ tenant, answer }) {
+function Known({ tenant, answer, usage }) {
   // A warehouse's messages are syncs, which its own page lists.
   const delivered = answer.destinations.filter((use) => !use.warehouse);
   const sum = (field) =>
@@ -112,6 +112,7 @@ function Known({ tenant, answer }) {
       <${Ask} label="Event id" button="Find" then=${(id) => id && (location.hash = href("event", { id: id.trim(), tenant }))} />
     <//>
     ${delivered.length > 0 && html`<${History} request=${historyOf(tenant, delivered)} />`}
+    ${usage}
     <${Log} tenant=${tenant} tools=${delivered.map((use) => use.destination)} />
     <${Folded} title="Recent event names"><${SentNames} tenant=${tenant} /><//>`;
 }
@@ -119,17 +120,17 @@ function Known({ tenant, answer }) {
 export function Customer({ query, access }) {
   const tenant = query.get("tenant") ?? "";
   const described = useCustomer(tenant);
+  const usage = access.everywhere(tenant) && html`<${Usage} tenant=${tenant} />`;
   const show = (answer) =>
     answer.destinations.length
-      ? html`<${Known} tenant=${tenant} answer=${answer} />`
+      ? html`<${Known} tenant=${tenant} answer=${answer} usage=${usage} />`
       : answer.searching
         ? searching(answer)
-        : html`<${WithoutTools} tenant=${tenant} answer=${answer} />`;
+        : html`<${WithoutTools} tenant=${tenant} answer=${answer} />${usage}`;
   return html`
     <${Heading} kind="Customer" title=${name(tenant)}>
       <a href=${href("source", { tenant })}>Source and live events</a>
       ${described.data && [subscribe(tenant), makeLink(tenant, described.data.destinations), erase(tenant)].map(changeButton)}
     <//>
-    ${loaded(described, show)}
-    ${described.data && access.everywhere(tenant) && html`<${Usage} tenant=${tenant} />`}`;
+    ${loaded(described, show)}`;
 }

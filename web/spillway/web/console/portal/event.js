@@ -4,6 +4,7 @@ import { changeButton } from "../changes/dialog.js";
 import { reasonOf } from "../customer_text.js";
 import {
   Finding,
+  behindHeld,
   copyId,
   fateBadge,
   fateOf,
@@ -36,7 +37,9 @@ function Copy({ customer, id, copy, tool }) {
         ${changeButton(fate === "dead_letter" ? putBack(owner, { shard, sequence }) : copy.kept && sendAgain({ ...owner, key }, id))}
       </div>
       ${facts({
-        Reason: copy.explanation ? waiting(copy.explanation)[2] : reason && reasonOf(reason),
+        Reason: copy.explanation
+          ? behindHeld(copy) || waiting(copy.explanation)[2]
+          : reason && reasonOf(reason),
         Name: visible(copy.event_name || delivery?.event_name || ""),
         User: visible(key),
         Received: time(copy.enqueue_time),

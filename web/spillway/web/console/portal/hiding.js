@@ -108,7 +108,7 @@ export function hideFields(use, payload) {
         return {
           key: `http.${list}`,
           label,
-          help: always ? `${help}. We always add: ${always}` : help,
+          help: always ? `${help}. Always hidden: ${always}` : help,
           initial: http?.[list].filter((path) => !fixed.includes(path)).join("\n"),
           control: pathsControl(label, suggestions),
         };

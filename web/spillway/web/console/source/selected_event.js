@@ -2,7 +2,7 @@
 import { viewer } from "../access.js";
 import { call, useCall } from "../api.js";
 import { reasonOf } from "../customer_text.js";
-import { fateBadge, fateOf } from "../finding.js";
+import { behindHeld, fateBadge, fateOf } from "../finding.js";
 import { Json } from "../json.js";
 import { badge, eventLink, loaded } from "../parts.js";
 import { html, useState } from "../ui.js";
@@ -58,7 +58,8 @@ function outcomeAt(target, copy, view) {
     return [badge("", "loads in syncs"), "The warehouse's page shows how far it is loaded."];
   if (!target.copied) return [badge("", "not sent"), sentence(visible(target.sentence))];
   if (!copy) return [badge("", "queued"), "There is no record of its delivery."];
-  if (copy.explanation) return [fateBadge(copy), view.whyWaiting(copy.explanation)];
+  if (copy.explanation)
+    return [fateBadge(copy), behindHeld(copy) || view.whyWaiting(copy.explanation)];
   const reason = copy.reason || copy.delivery?.reason;
   return [fateBadge(copy), reason && (viewer.customer ? reasonOf(reason) : visible(reason))];
 }

@@ -7,6 +7,7 @@
 import { html } from "../ui.js";
 import { Held } from "./held.js";
 import { LiveEvents } from "./live.js";
+import { Plan } from "./plan.js";
 import { Setup } from "./setup.js";
 import { Violations } from "./violations.js";
 
@@ -17,4 +18,5 @@ export const Source = ({ tenant, uses, view }) => html`
   <${Setup} tenant=${tenant} />
   <${LiveEvents} tenant=${tenant} warehouses=${uses.filter(isLoaded)} view=${view} />
   <${Held} uses=${view.shown(uses)} view=${view} />
-  <${Violations} tenant=${tenant} />`;
+  <${Violations} tenant=${tenant} />
+  <${Plan} tenant=${tenant} />`;

@@ -2,7 +2,7 @@
 import { useCall } from "../api.js";
 import { Section, badge, loaded, table } from "../parts.js";
 import { html, useState } from "../ui.js";
-import { actionWords, ruleWords } from "../violation_words.js";
+import { resultOf, ruleWords } from "../violation_words.js";
 import { age, name, number, plural, sentence, visible } from "../words.js";
 
 const POLL_MS = 5000;
@@ -17,7 +17,7 @@ export function Violations({ tenant }) {
       Event: (one) => html`<strong>${name(one.event)}</strong>`,
       Field: (one) => (one.field ? html`<code>${visible(one.field)}</code>` : "The whole event"),
       Problem: (one) => sentence(ruleWords(one.rule)),
-      Result: (one) => badge(actionWords(one.action).tone, actionWords(one.action).word),
+      Result: (one) => badge(resultOf(one).tone, resultOf(one).word),
       "Events#": (one) => number(one.count),
       "Last seen#": (one) => `${age(one.last_time, at)} ago`,
     })}
@@ -25,7 +25,7 @@ export function Violations({ tenant }) {
     ${overflow && html`<p class="muted">There are too many kinds to list them all, so this leaves out ${plural(overflow.count, "violation")}.</p>`}`;
   return html`
     <${Section} title="Violations">
-      <p class="muted">A tracking plan says which events and fields are expected. Events are checked against it on their way to a destination.</p>
+      <p class="muted">A tracking plan says which events and fields are expected. Events are checked against it on their way to a destination. Without a plan, nothing is counted here.</p>
       ${loaded(listed, show)}
     <//>`;
 }
