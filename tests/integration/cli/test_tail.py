@@ -6,6 +6,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -82,6 +83,14 @@ def test_without_a_plan_the_specification_applies_and_text_stays_text(hub):
     said = hub.run("tail", "beta", "--count", "2")
     assert "event (required)" in said and nameless["targets"][1]["sentence"] in said
     assert "forged" in said and "\x1b" not in said and "\nforged" not in said
+
+
+def test_usage_takes_dates_and_violations_says_that_there_is_no_plan(hub):
+    since = datetime.now(UTC).date() - timedelta(days=1)
+    hub.send("events", "{}", tenant="delta")
+    report = "usage", "delta", "--total", "--since", str(since), "-o", "csv"
+    block_until(lambda: f'"delta","{since} 00:00",1,' in hub.run(*report))
+    assert "plan apply" in hub.run("violations", "delta")
 
 
 def test_an_operator_creates_rotates_and_revokes_a_write_key(hub):

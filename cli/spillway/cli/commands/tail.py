@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from spillway.cli.frame.running import command
 from spillway.cli.options.shared import Stream, StreamFormat
-from spillway.cli.output.formatting import silent_shards, when
+from spillway.cli.output.formatting import plural, silent_shards, when
 from spillway.cli.output.json_values import plain, with_payload
 from spillway.cli.output.printing import print_line, remark, say
 from spillway.contract.text import printable
@@ -99,6 +99,23 @@ def _outcome(target: LiveTarget, copies: Copies) -> tuple[str, str]:
     return word, copy.sentence or word
 
 
+def _brief(target: LiveTarget, copies: Copies) -> str:
+    """Returns the usual outcomes in a few words, so that a stream of events stays readable."""
+    word, sentence = _outcome(target, copies)
+    if (copy := copies.get((target.destination, target.tenant))) is None:
+        return sentence
+    if word == "delivered":
+        return word
+    if word == "dead_letter":
+        return f"dead letter: {copy.reason}"
+    if word == "leased" and not copy.reason:
+        return "being delivered"
+    if word == "waiting" and copy.explanation:
+        place = f"waiting behind {plural(copy.ahead, 'event')}" if copy.ahead else word
+        return f"{place}: {copy.explanation.sentence}"
+    return sentence
+
+
 def _print_json(event: LiveEvent, copies: Copies) -> None:
     content = plain(replace(event, payload=None))
     for target, shown in zip(event.targets, content["targets"], strict=True):
@@ -118,7 +135,7 @@ def _print_text(event: LiveEvent, copies: Copies) -> None:
         field = violation.field or "the event"
         lines.append(f"  violation: {field} ({violation.rule}); action: {event.action}")
     for target in event.targets:
-        lines.append(f"  {target.destination}/{target.tenant}: {_outcome(target, copies)[1]}")
+        lines.append(f"  {target.destination}/{target.tenant}: {_brief(target, copies)}")
     if not event.targets:
         lines.append("  no destination is connected")
     # `say` keeps line breaks, with which a payload could pose as another event.

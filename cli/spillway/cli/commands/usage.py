@@ -28,6 +28,14 @@ class Report(enum.StrEnum):
     CSV = "csv"
 
 
+def _day_or_moment(text: str) -> datetime:
+    """Other commands ask for an offset from UTC. Here a date is clear, since days are in UTC."""
+    try:
+        return datetime.strptime(text, "%Y-%m-%d").replace(tzinfo=UTC)
+    except ValueError:
+        return moment_or_ago(text)
+
+
 @command(
     app,
     examples=(
@@ -41,18 +49,18 @@ async def usage(
     since: Annotated[
         datetime | None,
         typer.Option(
-            parser=moment_or_ago,
+            parser=_day_or_moment,
             metavar="TIME",
             help=(
-                "Start with the hour that contains this time: 2030-01-01T00:00:00Z, or 7d (ago). "
-                "Usage is kept for 70 days."
+                "Start with the hour that contains this time: 2030-01-01 (in UTC), "
+                "2030-01-01T08:00:00Z, or 7d (ago). Usage is kept for 70 days."
             ),
         ),
     ] = None,
     until: Annotated[
         datetime | None,
         typer.Option(
-            parser=moment_or_ago, metavar="TIME", help="Only hours that begin before this time."
+            parser=_day_or_moment, metavar="TIME", help="Only hours that begin before this time."
         ),
     ] = None,
     hourly: Annotated[bool, typer.Option("--hourly", help="Show hours instead of days.")] = False,

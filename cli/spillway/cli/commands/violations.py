@@ -42,14 +42,26 @@ async def violations(
     ]
     if found.overflow is not None:
         rows.append(("(other violations)", "", "", "", *_counts(found.overflow)))
+    nothing = f"tenant {quoted(tenant)} has no recent violations"
+    if not rows and not found.shards_missing and await _lacks_plan(admin, tenant):
+        nothing += "; without a plan, its events are not checked (see `spillway plan apply`)"
     print_list(
         found,
         output,
         ("event", "field", "rule", "action", "count", "first", "last", "destinations"),
         rows,
-        f"tenant {quoted(tenant)} has no recent violations",
+        nothing,
     )
     return LeftOut(0, silent_shards(found.shards_missing)).told()
+
+
+async def _lacks_plan(admin: Admin, tenant: str) -> bool:
+    from spillway.client import PermissionDenied
+
+    try:
+        return await admin.get_plan(tenant) is None
+    except PermissionDenied:  # the token may still read violations
+        return False
 
 
 def _counts(violation: Violation) -> tuple[str, ...]:

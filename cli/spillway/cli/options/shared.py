@@ -249,7 +249,9 @@ def moment(text: str | datetime) -> datetime:
         except (ValueError, TypeError):
             raise typer.BadParameter(f"{text!r} is not {_TIMES}") from None
     if found.tzinfo is None:
-        raise typer.BadParameter(f"{text!r} has no offset from UTC: add Z or +01:00")
+        raise typer.BadParameter(
+            f"{text!r} has no offset from UTC: add Z or +01:00, as in {found.isoformat()}Z"
+        )
     return found
 
 
