@@ -25,7 +25,7 @@ from bench.harness.counters import DELIVERED, SETTLED, STOP, Counters
 from bench.harness.ledger import Customer, Tally
 from bench.roles import plan_cases
 from bench.roles.losses import Copy, account_for
-from bench.roles.mapping_cases import VALUES, order
+from bench.roles.mapping_cases import USER_ID, VALUES, order
 from bench.roles.storing import create, store
 from bench.roles.throughput import until_finish
 from testkit.http_server import Request, Server, response
@@ -56,7 +56,11 @@ class Backlog(NamedTuple):
     def queue(self, number: int) -> tuple[str, str, str]:
         """Returns the destination, tenant and key of a queue."""
         key, tenant = divmod(number // self.destinations, self.tenants)
-        return f"d{number % self.destinations}", f"t{tenant}", f"k{key}"
+        return (
+            f"d{number % self.destinations}",
+            f"t{tenant}",
+            f"user-{key:05}" if self.orders else f"k{key}",
+        )
 
 
 async def configure(
@@ -94,7 +98,7 @@ async def store_events(counters: Counters, addresses: list[str], backlog: list[A
         destination, tenant, key = size.queue(queue)
         mark = b'"%d %d"' % (queue, position + 1)
         payload = (
-            order(mark)
+            order(mark).replace(USER_ID.encode(), key.encode())  # as in Segment's API
             if size.orders
             else (b'{"details":%b,"text":"' % mark).ljust(PAYLOAD_BYTES - 2, b"x") + b'"}'
         )

@@ -38,11 +38,12 @@ _TEXT = "event.context.userAgent.substring(0, 100)" + f'.replace("", "{"x" * 99}
 TOO_SLOW = f'cel.bind(text, {_TEXT}, lists.range(5000).all(i, !text.matches("[a-w]+yy")))'
 TOO_LARGE = f'size({_TEXT}.replace("x", "{"y" * 2700}"))'
 
+USER_ID = "user-48213"
 _ORDER: dict[str, Any] = {
     "type": "track",
     "event": "Order Completed",
     "messageId": "0b1f6c1e-52a4-4d0b-9a57-3c8e7f2d9b10",
-    "userId": "user-48213",
+    "userId": USER_ID,
     "anonymousId": "7d3e9a40-16cb-4f7a-8e25-b90c4a61f3d8",
     "timestamp": "2026-03-14T09:26:53.589Z",
     "context": {
