@@ -9,22 +9,22 @@ import msgspec
 
 encode: Final = msgspec.json.Encoder().encode
 _FLOAT_DIGITS: Final = 15
+_PLAIN_MIN: Final = 0.0001  # smaller numbers may be written with an exponent
 
 
-def _is_kept_by_float(text: str) -> bool:
+def _is_kept_by_float(text: str, value: float) -> bool:
     """Recognizes most of the numbers that a float does not change, without writing them."""
-    return (
-        len(text) <= _FLOAT_DIGITS
-        and not text.endswith("0")
-        and "e" not in text
-        and "E" not in text
-        and ".0000" not in text  # tiny numbers are written with an exponent
-    )
+    if len(text) > _FLOAT_DIGITS or ord(text[-1]) == ord("0"):
+        return False
+    for at in range(len(text)):  # when compiled, this is faster than a search
+        if ord(text[at]) > ord("9"):  # an exponent
+            return False
+    return abs(value) >= _PLAIN_MIN
 
 
 def _fraction(text: str) -> object:
     value = float(text)
-    if _is_kept_by_float(text):
+    if _is_kept_by_float(text, value):
         return value
     return value if encode(value) == text.encode() else msgspec.Raw(text)
 

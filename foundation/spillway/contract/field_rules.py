@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Mapping, Sequence
+from functools import lru_cache
 from hashlib import sha256
 from typing import Any, Final
 from urllib.parse import unquote, unquote_plus
@@ -26,11 +27,13 @@ _IDENTITIES: Final = (("userId",), ("anonymousId",), (None,))
 _STEP_CHARACTERS: Final = 64
 _VALUE_STEPS: Final = 50  # for hashing a value
 _SHORT_STEPS: Final = 75_000
+_SECRETS_KEPT: Final = 8192  # each takes about 1 KiB
 _BLOCK_BYTES: Final = 64
 _INNER_PAD: Final = bytes([byte ^ 0x36 for byte in range(256)])
 _OUTER_PAD: Final = bytes([byte ^ 0x5C for byte in range(256)])
 
 
+@lru_cache(_SECRETS_KEPT)
 def tenant_secret(hash_key: str, tenant: str) -> bytes:
     """Returns the secret for a tenant's hashes. Tenants may share the key of their destination, and
     must not be able to compute each other's hashes."""
@@ -39,10 +42,18 @@ def tenant_secret(hash_key: str, tenant: str) -> bytes:
 
 def hashed(secret: bytes, text: str) -> str:
     """Returns the HMAC-SHA-256 of a text under a `tenant_secret`."""
-    # This is RFC 2104 written out, because the module hmac takes three times as long.
+    # This is RFC 2104 written out, because the module hmac takes several times as long.
+    keyed_inner, keyed_outer = _keyed_hashes(secret)
+    inner, outer = keyed_inner.copy(), keyed_outer.copy()
+    inner.update(text.encode())
+    outer.update(inner.digest())
+    return str(outer.hexdigest())
+
+
+@lru_cache(_SECRETS_KEPT)
+def _keyed_hashes(secret: bytes) -> tuple[Any, Any]:
     block = secret.ljust(_BLOCK_BYTES, b"\0")
-    inner = sha256(block.translate(_INNER_PAD) + text.encode()).digest()
-    return sha256(block.translate(_OUTER_PAD) + inner).hexdigest()
+    return sha256(block.translate(_INNER_PAD)), sha256(block.translate(_OUTER_PAD))
 
 
 class Hasher:
@@ -116,11 +127,9 @@ class FieldRules:
 
         if _repeats(key, values):
             key = hasher.of(key)
-        kept: dict[str, str] = {}
-        for header in headers:
-            if not _repeats(text := headers[header], values):
-                kept[header] = text
-        return Hidden(payload, key, message_id, kept)
+        if headers:
+            headers = {name: text for name, text in headers.items() if not _repeats(text, values)}
+        return Hidden(payload, key, message_id, headers)
 
     def _hash(self, event: Any, hasher: Hasher, values: list[str]) -> None:
         for field in self._hashed.fields_in(event):

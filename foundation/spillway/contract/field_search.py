@@ -25,6 +25,7 @@ class _Node:
 
     def __init__(self) -> None:
         self.by_name: dict[str, _Node] = {}
+        self.after_names: list[tuple[str, list[_Node]]] = []  # the same, as `_search` needs it
         self.any_name: _Node | None = None
         self.for_items: list[_Node] = []  # those of the above whose key is a star or an index
         self.ends = False
@@ -39,6 +40,7 @@ class _Node:
                 self.any_name = node
             else:
                 self.by_name[key] = node
+                self.after_names.append((key, [node]))
             if stands_for_items(key):
                 self.for_items.append(node)
         return node
@@ -73,9 +75,9 @@ class FieldSearch:
 def _search(value: Any, nodes: list[_Node], found: list[Field]) -> None:
     if isinstance(value, dict):
         if len(nodes) == 1 and nodes[0].any_name is None:  # the usual case skips all other keys
-            for name, node in nodes[0].by_name.items():
+            for name, following in nodes[0].after_names:
                 if name in value:
-                    _visit(value, name, [node], found)
+                    _visit(value, name, following, found)
         else:
             for name in value:
                 if following := _after(name, nodes):

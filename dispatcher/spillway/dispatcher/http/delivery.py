@@ -98,6 +98,7 @@ class HttpDelivery:
 
     __slots__ = (
         "_channel",
+        "_cleaned_key",
         "_mapped",
         "_mapping",
         "_run",
@@ -113,6 +114,7 @@ class HttpDelivery:
         self._run = run
         self._sender = sender = channel.senders.of(run.tenant, run.endpoint)
         self._run_headers = run_headers(run)
+        self._cleaned_key: str | None = None  # that is in those headers
         self._mapping = None if sender.steps is None else TenantMapping(sender, sender.steps, run)
         self._mapped = UNCHANGED  # the message that is sent next
         self.own_endpoint = sender.own_endpoint
@@ -142,6 +144,10 @@ class HttpDelivery:
         if mapping is not None:
             if (cleaned := mapping.cleaned) is not None:
                 message = cleaned
+                # With field rules, every message of the run is cleaned, and so sets its key.
+                if cleaned.key != self._cleaned_key:
+                    self._cleaned_key = cleaned.key
+                    self._run_headers["Spillway-Key"] = encode(cleaned.key)
                 if traced and cleaned.id and channel.tracing is not None:
                     channel.tracing.replace_message_id(cleaned.id)
             if not sender.has_mapping:
@@ -154,8 +160,6 @@ class HttpDelivery:
         headers = request_headers(
             self._run_headers, self._run.shard, message, gap, known_type, body
         )
-        if cleaned is not None:
-            headers["Spillway-Key"] = encode(cleaned.key)
         if sender.steering:
             headers = without_steering(headers, sender.steering, content_type)
         if mapping is not None:

@@ -79,7 +79,12 @@ class TenantMapping:
             body = mapped.body
             if body is None and self.cleaned is not None:
                 body = self.cleaned.payload
-            if body is not None and not self._hold(len(body) - len(message.payload)):
+            # The first test spares a small body the copy that reading the payload makes.
+            if (
+                body is not None
+                and len(body) > self._memory.own_bytes
+                and not self._hold(len(body) - len(message.payload))
+            ):
                 return _outcome(_NO_ROOM)
         return mapped
 

@@ -135,8 +135,6 @@ class TenantSender:
         "_authenticator",
         "_customer_login",
         "_fresh_until",
-        "_hash_secret",
-        "_hash_secret_for",
         "_lacks_value",
         "_login_server",
         "_sender",
@@ -208,7 +206,6 @@ class TenantSender:
                 hide_step(dropped, hashed),
             )
         self.cleans = bool(plan_digest or dropped or hashed)
-        self._hash_secret, self._hash_secret_for = b"", ("", "")
 
         mapping = stored.target.mapping
         self.has_mapping = mapping is not None
@@ -253,9 +250,7 @@ class TenantSender:
         self.prepare()
         if not (key := self.target.http.hash_key):
             raise ValueError("http.hash_key is missing; apply the field rules again")
-        if self._hash_secret_for != (key, tenant):
-            self._hash_secret, self._hash_secret_for = tenant_secret(key, tenant), (key, tenant)
-        return self._hash_secret
+        return tenant_secret(key, tenant)
 
     def batch(self) -> Batch | None:
         """Returns the settings for its batches, with the wrapper in clear. Loads `values` if the
