@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import pytest
 from aiohttp import ClientSession, hdrs, web
 from aiohttp.test_utils import TestServer
-from spillway.client import HttpTarget
+from spillway.client import Batch, HttpTarget
 from spillway.client.errors import PermissionDenied
 from spillway.dispatcher.dispatcher import Dispatcher
 from spillway.dispatcher.engine.counts import Counts
@@ -712,6 +712,18 @@ def test_patterns(patterns: list[str], name: str, fits: bool) -> None:
 def test_states(counts: Counts, state: str | None) -> None:
     """A destination's state is that of its last second with requests."""
     assert state_of(counts) == state
+
+
+@pytest.mark.parametrize("form", [{}, {"batch": Batch()}], ids=["single", "batch"])
+async def test_an_unsent_dead_letter_leaves_the_state(receiver: Receiver, form: dict) -> None:
+    """A payload that cannot be read says nothing about the destination."""
+    broker = FakeBroker(changed(target(receiver, "a"), drop_fields=("b",), hash_key="key", **form))
+    broker.put("a", b"unreadable")
+    async with dispatching(broker) as dispatcher:
+        await broker.until(lambda: bool(broker.dead))
+        destination = dispatcher.destinations.active["a"]
+        await spin(lambda: destination.reported.rejected == 1)
+        assert (destination.state, destination.courier.failures_in_a_row) == (None, 0)
 
 
 async def test_no_header_blocks_its_message(receiver: Receiver) -> None:

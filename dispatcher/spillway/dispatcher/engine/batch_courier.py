@@ -193,7 +193,7 @@ class BatchCourier:
                 outcome = RELEASED
             elif outcome is run_progress.unfit and outcome.action is not Action.RELEASE:
                 if outcome.action is Action.REJECT:
-                    courier.count(outcome, 0)
+                    courier.count_unsent(outcome)
                 elif self._channel is courier.channel:
                     outcome = run_progress.failure = courier.unmapped(
                         delivery,

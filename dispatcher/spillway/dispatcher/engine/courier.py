@@ -109,6 +109,7 @@ class Courier:
         """
         self.target = channel.target
         self.counts = Counts()
+        self.rejected_unsent = 0  # the part of `counts.rejected` that no receiver has seen
         self.latency = Histogram()  # of all requests, in ms
         self.last_failure = ""  # the reason for the latest request without success
         self.last_failure_at: float | None = None  # seconds since 1970
@@ -315,7 +316,7 @@ class Courier:
                 request, guess, Event(run.key, run.shard, message.sequence), now
             )
         if outcome.action is not Action.RELEASE:
-            self.count(outcome, 0)
+            self.count_unsent(outcome)
             noted = replace(outcome, detail=outcome.detail or outcome.reason)
             self.attempts.note(
                 Report(guess, {}, None, False, self._wall(), 0, None),
@@ -440,6 +441,15 @@ class Courier:
             )
         elif outcome.action is ACK and tenant in self._throttled:
             del self._throttled[tenant]
+
+    def count_unsent(self, outcome: Outcome) -> None:
+        """Counts a message that got no request. Its rejection is no failure of the destination."""
+        if outcome.action is Action.REJECT:
+            self.counts.rejected += 1
+            self.rejected_unsent += 1
+            self.last_failure, self.last_failure_at = outcome.reason, self._wall()
+        else:
+            self.count(outcome, 0)
 
     def count(self, outcome: Outcome, code: int, messages: int = 1) -> None:
         """Counts messages with an outcome."""

@@ -70,6 +70,7 @@ class ActiveDestination:
         self.state: str | None = None  # as last reported; None until something was sent
         self.gate = Gate.OPEN  # as last reported
         self.reported = Counts()  # of the courier, when its state was last looked at
+        self.reported_unsent = 0  # its `rejected_unsent` at that time
 
     def __repr__(self) -> str:
         return (

@@ -126,8 +126,11 @@ def _report(destination: ActiveDestination, courier: Courier) -> None:
     """Logs a destination's state if it has changed."""
     counts = courier.counts.copy()
     gate = courier.gate
-    state = state_of(counts.since(destination.reported), gate is Gate.OPEN) or destination.state
-    destination.reported = counts
+    recent = counts.since(destination.reported)
+    # A message that was rejected without a request says nothing about the destination.
+    recent.rejected -= courier.rejected_unsent - destination.reported_unsent
+    state = state_of(recent, gate is Gate.OPEN) or destination.state
+    destination.reported, destination.reported_unsent = counts, courier.rejected_unsent
     if (state, gate) == (destination.state, destination.gate):
         return
 
