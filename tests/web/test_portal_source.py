@@ -312,3 +312,27 @@ def test_an_operator_rotates_a_key_and_sees_live_events_and_usage(page, hub):
         page.get_by_text("Usage as a table").click()
         expect(page.locator(".usage th").first).to_have_text(heading)
     inspect(page, "usage")
+
+
+def test_a_wrong_value_is_not_shown_as_omitted(page, hub):
+    add_customer(hub, "omits")
+    schema = {"properties": {"properties": {"properties": {"total": {"type": "number"}}}}}
+    plan = {"on_violation": "omit", "events": {"Paid": schema}}
+    hub.call("SetPlan", tenant="omits", document=json.dumps(plan))
+    track(hub, "omits", "Paid", total="42", extra=1)
+    block_until(lambda: hub.call("ListViolations", tenant="omits")["violations"])
+    enter(page, hub, "omits")
+    rows = rows_of(page, "Violations")
+    expect(rows.filter(has_text="total")).to_contain_text("sent anyway")
+    expect(rows.filter(has_text="extra")).to_contain_text("field removed")
+
+
+def test_the_history_of_a_tenant_leaves_out_the_archive(page, hub):
+    enter(page, hub, "acme")
+    summed = """async (uses) => {
+      const { historyOf } = await import("/console/history.js");
+      return historyOf("acme", uses).destinations;
+    }"""
+    crm = {"destination": "crm", "http": True}
+    assert page.evaluate(summed, [{"destination": "archive", "http": False}, crm]) == ["crm"]
+    assert page.evaluate(summed, [{"destination": "jobs", "http": False}]) == ["jobs"]

@@ -68,7 +68,7 @@ function Figures({
 }
 
 /** `request` is that of GetHistory. A failure is told only here, as the rest of the page does not need it. */
-export function History({ request }) {
+export function History({ request, uses = [] }) {
   const [chosen, choose] = useState("Last hour");
   const span = SPANS[chosen];
   const { data, error } = useCall(
@@ -79,6 +79,8 @@ export function History({ request }) {
   const gaps = data && [
     error && "These are the last known figures.",
     data.complete_since_time && `Data is complete since ${time(data.complete_since_time)}.`,
+    uses.some((one) => !one.http && !request.destinations.includes(one.destination)) &&
+      "Only HTTP destinations are counted.",
     data.truncated && "These totals are incomplete.",
     data.nodes_missing.length > 0 &&
       (viewer.customer
@@ -102,8 +104,11 @@ export function History({ request }) {
     </section>`;
 }
 
-/** Returns the request for a customer's entries of DescribeTenant. */
-export const historyOf = (tenant, uses) => ({
-  tenant,
-  destinations: [...new Set(uses.map((one) => one.destination))].slice(0, 100),
-});
+/**
+ * Returns the request for a customer's entries of DescribeTenant. If it has HTTP destinations, only
+ * those count: the archiver is a plain consumer that waits on purpose, and would dominate the latency.
+ */
+export function historyOf(tenant, uses) {
+  const summed = uses.some((one) => one.http) ? uses.filter((one) => one.http) : uses;
+  return { tenant, destinations: [...new Set(summed.map((one) => one.destination))].slice(0, 100) };
+}

@@ -111,7 +111,7 @@ function Known({ tenant, answer, usage }) {
       ${ownerOf(tenant) !== tenant && html`<p class="muted">This may be an additional endpoint of ${customerLink(ownerOf(tenant))}.</p>`}
       <${Ask} label="Event id" button="Find" then=${(id) => id && (location.hash = href("event", { id: id.trim(), tenant }))} />
     <//>
-    ${delivered.length > 0 && html`<${History} request=${historyOf(tenant, delivered)} />`}
+    ${delivered.length > 0 && html`<${History} request=${historyOf(tenant, delivered)} uses=${delivered} />`}
     ${usage}
     <${Log} tenant=${tenant} tools=${delivered.map((use) => use.destination)} />
     <${Folded} title="Recent event names"><${SentNames} tenant=${tenant} /><//>`;

@@ -21,7 +21,7 @@ export function AllDeliveries({ customer, catalogue }) {
         </section>`;
     }
     return html`
-      <${History} request=${historyOf(customer, delivered)} />
+      <${History} request=${historyOf(customer, delivered)} uses=${delivered} />
       <${Log} tenant=${customer} uses=${uses} titles=${titlesOf(logged)} />`;
   }
   return html`
