@@ -141,6 +141,22 @@ async def test_a_reload_adds_what_an_earlier_plan_has_held(hub):
     assert len(set(hub.warehouse.select("user_id", "tracks"))) == 2
 
 
+@only_postgres
+async def test_a_sync_that_fails_after_a_commit_reports_its_violations(hub, monkeypatch):
+    async def fail_after_loading(self, until_ms):
+        if self.loaded:
+            raise sync.WarehouseError("disconnected")
+        return True
+
+    monkeypatch.setattr(sync.Sync, "_merge_users", fail_after_loading)
+    await hub.admin.set_plan(hub.name, json.dumps({"events": {"Paid": {"required": ["note"]}}}))
+    await hub.history(1, 2)
+    await hub.connect(since="2020-01-01")
+    await hub.answered(lambda answer: answer == "disconnected")
+    violations = (await hub.admin.violations(hub.name)).violations
+    assert {one.field: one.count for one in violations}["note"] == 2
+
+
 async def test_history_is_loaded_in_steps_from_the_chosen_time(hub, monkeypatch):
     monkeypatch.setattr(sync, "COMMIT_EVENTS", 1)
     monkeypatch.setattr("spillway.warehouse.loader.SYNC_SECONDS", 0)

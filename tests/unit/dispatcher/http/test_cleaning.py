@@ -144,3 +144,16 @@ async def test_a_payload_that_cannot_be_read_is_not_sent(api, form):
         [{"a": float("nan")}], drop_fields=("a",), hash_key="key", **form
     )
     assert (received(api), settlements[0][0]) == ([], "reject")
+
+
+@both_forms
+async def test_the_empty_plan_counts_calls_that_segment_does_not_accept(api, form):
+    async def fetch(tenant):
+        return TrackingPlan(tenant=tenant, document="{}", digest="first")
+
+    api.shared.plans = Plans(fetch)
+    call = paid(1) | {"type": "track"}
+    events = [call, call | {"userId": "ada"}, {"type": "invoice.paid"}]
+    await api.deliver(events, own={"plan_digest": "first", "plan_tenant": "acme"}, **form)
+    assert received(api) == events
+    assert await reported(api) == [("Paid", "userId", "required", "report", 1)]

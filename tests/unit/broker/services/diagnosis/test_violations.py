@@ -108,7 +108,9 @@ async def test_a_customer_sees_no_hidden_destination_and_no_other_tenant(world):
     assert list(map(counts, (await listed(world)).violations)) == [(1, {"crm": 1})]
 
 
-async def test_the_erasure_of_a_user_removes_the_counts_and_late_reports(world, monkeypatch):
+async def test_the_erasure_of_a_user_removes_the_counts_and_late_reports(
+    world, monkeypatch, caplog
+):
     monkeypatch.setattr(driver, "POLL_SECONDS", 0)
     for tenant in "acme", "acme#2", "beta":
         await report(world, tenant=tenant, field="ada")
@@ -118,10 +120,12 @@ async def test_the_erasure_of_a_user_removes_the_counts_and_late_reports(world, 
     driving.cancel()
     await report(world, field="ada")
     world.tick(LATE_REPORTS_MS + 1)
-    await report(world, field="ada", age_ms=LATE_REPORTS_MS)
+    await report(world, field="ada", count=7, age_ms=LATE_REPORTS_MS)
     await report(world)
     assert [found.field for found in (await listed(world)).violations] == ["price"]
     assert (await listed(world, "beta")).violations
+    warnings = [line for line in caplog.records if line.levelname == "WARNING"]
+    assert [line.args[0] for line in warnings if "erased" in line.getMessage()] == [1, 7]
 
 
 async def test_counts_that_a_node_drops_are_logged(world, monkeypatch, caplog):
