@@ -72,7 +72,11 @@ def told_failure(failure: Failure | None) -> str:
     if failure is None:
         return ""
     age = span(max((datetime.now(UTC) - failure.fail_time).total_seconds(), 0.0))
-    kind = {"expired": "its lease expired", "retry": "failed", "hold": "held"}.get(
-        failure.kind.name.lower(), failure.kind.name.lower()
-    )
+    # A rejected message has left its queue, so it is never the one that waits now.
+    kind = {
+        "expired": "its lease expired",
+        "retry": "failed",
+        "hold": "held",
+        "reject": "rejected an earlier message",
+    }.get(failure.kind.name.lower(), failure.kind.name.lower())
     return f"{kind} {age} ago" + (f": {failure.reason}" if failure.reason else "")

@@ -35,7 +35,8 @@ from spillway.v1 import source_pb2 as pb
 
 # A day is enough to deploy a new key to servers. Apps take weeks to be updated.
 GRACE_MS = 86_400_000
-GRACE_MS_MAX = 30 * GRACE_MS
+GRACE_DAYS_MAX = 30
+GRACE_MS_MAX = GRACE_DAYS_MAX * 86_400_000
 # The leader does not know the caller, so a forwarding node names its token in the metadata.
 ISSUER = "spillway-key-issuer"
 
@@ -183,6 +184,8 @@ def _checked_grace_ms(request: pb.CreateWriteKeyRequest) -> int:
         return GRACE_MS
     if not request.replaces:
         raise RequestError("grace", "is for the old key; name that in `replaces`")
+    if request.grace.seconds * 1000 > GRACE_MS_MAX:
+        raise RequestError("grace", f"must be at most {GRACE_DAYS_MAX} days")
     return duration_ms("grace", request.grace, 0, GRACE_MS_MAX)
 
 

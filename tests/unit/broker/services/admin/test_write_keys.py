@@ -231,3 +231,10 @@ async def test_the_scope_to_issue_is_stored_only_once_all_nodes_can_read_it(worl
     world.node.meta.directory.level = features.WRITE_KEYS - 1
     with pytest.raises(Refused, match="feature level"):
         await world.admin("CreateToken", request)
+
+
+async def test_the_limit_of_the_grace_period_is_given_in_days(world):
+    old = (await create(world)).key.token_id
+    with pytest.raises(Refused, match="30 days"):
+        await create(world, replaces=old, grace={"seconds": 40 * 86_400})
+    await create(world, replaces=old, grace={"seconds": 30 * 86_400})
