@@ -127,6 +127,20 @@ async def apply(
             ),
         ),
     ] = None,
+    drop_field: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="PATH",
+            help="Drop this field of each event; repeatable. Replaces the list; '' empties it.",
+        ),
+    ] = None,
+    hash_field: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="PATH",
+            help="Hash this field of each event; repeatable. Replaces the list; '' empties it.",
+        ),
+    ] = None,
     later_only: Annotated[
         bool,
         typer.Option(
@@ -168,6 +182,8 @@ async def apply(
         or value_file
         or event
         or category
+        or drop_field
+        or hash_field
         or fields
         or field_files
         or (tenant, url, wanted, disabled, etag) != (None,) * 5
@@ -185,7 +201,12 @@ async def apply(
         )
     check_one_stdin("--value-file", *(value_file or ()), *(field_files or ()))
     values, texts = named_values("--value", value, value_file), field_texts(fields, field_files)
-    http = Endpoint(url or "", values={name: text for name, text in values.items() if text})
+    http = Endpoint(
+        url or "",
+        values={name: text for name, text in values.items() if text},
+        drop_fields=tuple(filter(None, drop_field or ())),
+        hash_fields=tuple(filter(None, hash_field or ())),
+    )
     given = Tenant(
         tenant or "",
         None if http == Endpoint() else http,
@@ -204,6 +225,8 @@ async def apply(
         [f"http.values.{name}" for name in values]
         + ["events"] * bool(event)
         + ["consent_categories"] * bool(category)
+        + ["http.drop_fields"] * bool(drop_field)
+        + ["http.hash_fields"] * bool(hash_field)
     )
 
     settings, paths = with_texts(given, texts), mask + update_mask(texts)
