@@ -189,7 +189,9 @@ type SetPlanResponse struct {
 	// Whether the tenant had no plan.
 	Created bool `protobuf:"varint,2,opt,name=created,proto3" json:"created,omitempty"`
 	// What differs from the stored plan, for people. Empty if the plans mean the same.
-	Differences   []string `protobuf:"bytes,3,rep,name=differences,proto3" json:"differences,omitempty"`
+	Differences []string `protobuf:"bytes,3,rep,name=differences,proto3" json:"differences,omitempty"`
+	// Up to 20 probable mistakes in the schemas, such as a misspelled keyword, for people.
+	Warnings      []string `protobuf:"bytes,4,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -241,6 +243,13 @@ func (x *SetPlanResponse) GetCreated() bool {
 func (x *SetPlanResponse) GetDifferences() []string {
 	if x != nil {
 		return x.Differences
+	}
+	return nil
+}
+
+func (x *SetPlanResponse) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
 	}
 	return nil
 }
@@ -556,11 +565,12 @@ const file_spillway_v1_plans_proto_rawDesc = "" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x1a\n" +
 	"\bdocument\x18\x02 \x01(\tR\bdocument\x12\x12\n" +
 	"\x04etag\x18\x03 \x01(\tR\x04etag\x12#\n" +
-	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\"e\n" +
+	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\"\x81\x01\n" +
 	"\x0fSetPlanResponse\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x18\n" +
 	"\acreated\x18\x02 \x01(\bR\acreated\x12 \n" +
-	"\vdifferences\x18\x03 \x03(\tR\vdifferences\"(\n" +
+	"\vdifferences\x18\x03 \x03(\tR\vdifferences\x12\x1a\n" +
+	"\bwarnings\x18\x04 \x03(\tR\bwarnings\"(\n" +
 	"\x0eGetPlanRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\"@\n" +
 	"\x0fGetPlanResponse\x12-\n" +

@@ -173,6 +173,8 @@ class PlanChange:
     """Whether the tenant had no plan."""
     differences: tuple[str, ...]
     """What differs from the plan that was stored, for people."""
+    warnings: tuple[str, ...] = ()
+    """Probable mistakes in the schemas, such as a misspelled keyword."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17spillway/v1/plans.proto\x12\x0bspillway.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\x86\x01\n\x0cTrackingPlan\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x10\n\x08\x64ocument\x18\x02 \x01(\t\x12\x0e\n\x06\x64igest\x18\x03 \x01(\t\x12\x13\n\x0b\x65vent_count\x18\x04 \x01(\r\x12/\n\x0bupdate_time\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"W\n\x0eSetPlanRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x10\n\x08\x64ocument\x18\x02 \x01(\t\x12\x0c\n\x04\x65tag\x18\x03 \x01(\t\x12\x15\n\rvalidate_only\x18\x04 \x01(\x08\"G\n\x0fSetPlanResponse\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12\x0f\n\x07\x63reated\x18\x02 \x01(\x08\x12\x13\n\x0b\x64ifferences\x18\x03 \x03(\t\" \n\x0eGetPlanRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\":\n\x0fGetPlanResponse\x12\'\n\x04plan\x18\x01 \x01(\x0b\x32\x19.spillway.v1.TrackingPlan\"#\n\x11\x44\x65letePlanRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\"%\n\x12\x44\x65letePlanResponse\x12\x0f\n\x07\x64\x65leted\x18\x01 \x01(\x08\"9\n\x10ListPlansRequest\x12\x11\n\tpage_size\x18\x01 \x01(\r\x12\x12\n\npage_token\x18\x02 \x01(\t\"V\n\x11ListPlansResponse\x12(\n\x05plans\x18\x01 \x03(\x0b\x32\x19.spillway.v1.TrackingPlan\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\tB\x18Z\x16spillway/v1;spillwayv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17spillway/v1/plans.proto\x12\x0bspillway.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\x86\x01\n\x0cTrackingPlan\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x10\n\x08\x64ocument\x18\x02 \x01(\t\x12\x0e\n\x06\x64igest\x18\x03 \x01(\t\x12\x13\n\x0b\x65vent_count\x18\x04 \x01(\r\x12/\n\x0bupdate_time\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"W\n\x0eSetPlanRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x10\n\x08\x64ocument\x18\x02 \x01(\t\x12\x0c\n\x04\x65tag\x18\x03 \x01(\t\x12\x15\n\rvalidate_only\x18\x04 \x01(\x08\"Y\n\x0fSetPlanResponse\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12\x0f\n\x07\x63reated\x18\x02 \x01(\x08\x12\x13\n\x0b\x64ifferences\x18\x03 \x03(\t\x12\x10\n\x08warnings\x18\x04 \x03(\t\" \n\x0eGetPlanRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\":\n\x0fGetPlanResponse\x12\'\n\x04plan\x18\x01 \x01(\x0b\x32\x19.spillway.v1.TrackingPlan\"#\n\x11\x44\x65letePlanRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\"%\n\x12\x44\x65letePlanResponse\x12\x0f\n\x07\x64\x65leted\x18\x01 \x01(\x08\"9\n\x10ListPlansRequest\x12\x11\n\tpage_size\x18\x01 \x01(\r\x12\x12\n\npage_token\x18\x02 \x01(\t\"V\n\x11ListPlansResponse\x12(\n\x05plans\x18\x01 \x03(\x0b\x32\x19.spillway.v1.TrackingPlan\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\tB\x18Z\x16spillway/v1;spillwayv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -38,17 +38,17 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SETPLANREQUEST']._serialized_start=210
   _globals['_SETPLANREQUEST']._serialized_end=297
   _globals['_SETPLANRESPONSE']._serialized_start=299
-  _globals['_SETPLANRESPONSE']._serialized_end=370
-  _globals['_GETPLANREQUEST']._serialized_start=372
-  _globals['_GETPLANREQUEST']._serialized_end=404
-  _globals['_GETPLANRESPONSE']._serialized_start=406
-  _globals['_GETPLANRESPONSE']._serialized_end=464
-  _globals['_DELETEPLANREQUEST']._serialized_start=466
-  _globals['_DELETEPLANREQUEST']._serialized_end=501
-  _globals['_DELETEPLANRESPONSE']._serialized_start=503
-  _globals['_DELETEPLANRESPONSE']._serialized_end=540
-  _globals['_LISTPLANSREQUEST']._serialized_start=542
-  _globals['_LISTPLANSREQUEST']._serialized_end=599
-  _globals['_LISTPLANSRESPONSE']._serialized_start=601
-  _globals['_LISTPLANSRESPONSE']._serialized_end=687
+  _globals['_SETPLANRESPONSE']._serialized_end=388
+  _globals['_GETPLANREQUEST']._serialized_start=390
+  _globals['_GETPLANREQUEST']._serialized_end=422
+  _globals['_GETPLANRESPONSE']._serialized_start=424
+  _globals['_GETPLANRESPONSE']._serialized_end=482
+  _globals['_DELETEPLANREQUEST']._serialized_start=484
+  _globals['_DELETEPLANREQUEST']._serialized_end=519
+  _globals['_DELETEPLANRESPONSE']._serialized_start=521
+  _globals['_DELETEPLANRESPONSE']._serialized_end=558
+  _globals['_LISTPLANSREQUEST']._serialized_start=560
+  _globals['_LISTPLANSREQUEST']._serialized_end=617
+  _globals['_LISTPLANSRESPONSE']._serialized_start=619
+  _globals['_LISTPLANSRESPONSE']._serialized_end=705
 # @@protoc_insertion_point(module_scope)

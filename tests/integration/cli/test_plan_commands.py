@@ -106,3 +106,25 @@ def test_a_wrong_file_is_named_with_its_fault(run, tmp_path, text, named):
     for words in (["apply"], ["check", "--from", tmp_path]):
         error = run("plan", *words, "wrong", "-f", file, code=2)
         assert named in error and file.name in error
+
+
+def test_a_misspelled_keyword_gets_a_warning(address, command_line, tmp_path):
+    write_archive(archive := tmp_path / "archive", ("typo", "ada", {}))
+    (file := tmp_path / "plan.json").write_text('{"events": {"Paid": {"requird": ["a"]}}}')
+    for words in (["apply", "--dry-run"], ["check", "--from", str(archive)]):
+        code, _, errors = command_line(
+            "plan", *words, "typo", "-f", str(file), "--address", address
+        )
+        assert code == 0 and "events.Paid.requird" in errors and '"required"' in errors
+
+
+def test_a_tenant_has_options_for_its_field_rules(run):
+    def rules(*options):
+        run("tenant", "apply", "ads", "acme", *options)
+        http = json.loads(run("tenant", "export", "ads"))["http"]
+        return http.get("drop_fields", []), http["hash_fields"]
+
+    run("destination", "apply", "ads", "--url", "https://ads.example/")
+    assert rules("--drop-field=a", "--drop-field=b", "--hash-field=c") == (["a", "b"], ["c"])
+    assert rules("--drop-field", "") == ([], ["c"])
+    assert "combined" in run("tenant", "apply", "ads", "-f", "any.csv", "--hash-field=c", code=2)

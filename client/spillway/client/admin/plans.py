@@ -35,7 +35,9 @@ class PlanCalls(Calls):
             tenant=tenant, document=document, etag=etag, validate_only=dry_run
         )
         response = await self._call(request, timeout, timeout / 2)
-        return PlanChange(response.digest, response.created, tuple(response.differences))
+        return PlanChange(
+            response.digest, response.created, tuple(response.differences), tuple(response.warnings)
+        )
 
     async def get_plan(
         self, tenant: str, *, timeout: float = TIMEOUT_SECONDS

@@ -1,6 +1,7 @@
 """Defines tracking plans, and checks events against them. Pure.
 
 checker.py      checks events against one rule
+mistakes.py     warns of schemas that are valid, but probably mistaken
 patterns.py     reads the regular expressions in a schema
 plan.py         reads a plan, and finds the rule for an event's name
 results.py      violations, and what follows from them

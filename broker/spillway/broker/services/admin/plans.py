@@ -32,6 +32,7 @@ from spillway.broker.services.rpc.principal import current
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.contract.hashing import shard_of_tenant
 from spillway.contract.plans.checker import check_schemas
+from spillway.contract.plans.mistakes import find_mistakes
 from spillway.contract.plans.plan import Plan, parse_plan
 from spillway.v1 import plans_pb2 as pb
 
@@ -63,11 +64,15 @@ class PlanHandlers:
         subject, number = self._home(request.tenant)
         self._meta_leader.meta.require(features.PLANS, "tracking plans: ")
         plan, document = await self._checked(request.document)
+        warnings: list[str] = []
+        if not self._shards.peer:
+            await self._context.spare_time.finish(find_mistakes(plan, warnings), CHECKS)
         if not request.validate_only:
             await self._store.enable_plans()
         response = await self._shards.forward(number, request, pb.SetPlanResponse, CHANGE_SECONDS)
         if response is None:
             response = await self._set_here(request, subject, number, plan, document)
+        response.warnings.extend(warnings)
         note(digest=response.digest, differences=list(response.differences))
         return response
 

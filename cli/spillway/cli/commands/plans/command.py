@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -112,6 +112,7 @@ async def apply(
     except InvalidArgument as error:
         field = str(file) if error.field == "document" else error.field
         raise InvalidArgument(field, error.description) from None
+    _warn(change.warnings)
     state = "created" if change.created else "changed" if change.differences else "unchanged"
     heading = f"the plan of {tenant!r} {'would be' if dry_run else 'is'} {state}"
     print_done(
@@ -152,8 +153,13 @@ async def check(
     specification. Exits with 1 if there are violations, and with 3 if there are no events."""
     async with opened_archive(store, "--from") as archive:
         from spillway.cli.commands.plans.trial import Trial
+        from spillway.contract.plans.mistakes import find_mistakes
 
-        trial = Trial(await _plan_to_try(admin, tenant, file))
+        plan = await _plan_to_try(admin, tenant, file)
+        warnings: list[str] = []
+        list(find_mistakes(plan, warnings))
+        _warn(warnings)
+        trial = Trial(plan)
         await _read(admin, archive, tenant, since, until, trial.add)
 
     output = Output.JSON if as_json else output
@@ -203,6 +209,11 @@ async def delete(
         tenant=tenant,
         deleted=deleted,
     )
+
+
+def _warn(warnings: Iterable[str]) -> None:
+    for warning in warnings:
+        remark(f"warning: {warning}")
 
 
 async def _plan_to_try(admin: Admin, tenant: str, file: Path | None) -> Plan:

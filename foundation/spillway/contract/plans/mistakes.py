@@ -1,0 +1,153 @@
+"""Finds schemas that are valid, but probably not what their author meant. Pure.
+
+JSON Schema ignores unknown keywords, and generators add their own, such as `labels`. So only those
+that resemble a real keyword, or a misplaced field, get a warning.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any, Final
+
+from spillway.contract.event_names import NAME_FIELDS, shown_name
+from spillway.contract.plans.plan import Plan
+from spillway.contract.plans.schema_cost import target_of
+from spillway.contract.plans.segment import CALL_FIELDS, CALL_TYPES
+
+WARNINGS_MAX: Final = 20  # a generated plan repeats its mistake for every event
+
+_COMBINING: Final = ("allOf", "anyOf", "oneOf")
+_WITH_SCHEMAS: Final = (
+    *_COMBINING,
+    *("items", "prefixItems", "additionalItems", "unevaluatedItems", "contains"),
+    *("additionalProperties", "unevaluatedProperties", "propertyNames"),
+)
+_WITH_NAMED_SCHEMAS: Final = (
+    *("properties", "patternProperties", "dependentSchemas", "dependencies"),
+    *("$defs", "definitions"),
+)
+_CONDITIONS: Final = ("not", "if", "then", "else")  # too close to other words to be suggested
+_SUGGESTED: Final = (
+    *_WITH_SCHEMAS,
+    *_WITH_NAMED_SCHEMAS,
+    *("$ref", "type", "enum", "const", "required", "dependentRequired", "format", "pattern"),
+    *("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum", "multipleOf", "uniqueItems"),
+    *("minLength", "maxLength", "minItems", "maxItems", "minContains", "maxContains"),
+    *("minProperties", "maxProperties"),
+)
+# These annotations may contain something that looks like a schema.
+_ANNOTATIONS: Final = ("default", "example", "examples", "labels", "metadata", "contentSchema")
+_KEYWORD_LENGTH_MAX: Final = 30  # more than any real keyword has
+_PLACE_LENGTH_MAX: Final = 500  # bounds the memory for deeply nested definitions
+_TYPES: Final = ("string", "number", "integer", "boolean", "object", "array")
+
+_WRAPPERS: Final = frozenset(("properties", "traits", "context"))
+_OTHER_CALL_FIELDS: Final = frozenset(
+    (
+        *CALL_FIELDS,
+        *("timestamp", "originalTimestamp", "sentAt", "receivedAt"),
+        *("integrations", "channel", "version", "name", "category"),
+    )
+)
+
+
+def find_mistakes(plan: Plan, warnings: list[str]) -> Iterator[None]:
+    """Adds to `warnings`, for a plan that `check_schemas` has accepted. It yields after each piece
+    of work, so that a node can do other things in between."""
+    unwrapped = []
+    has_calls = False
+    for name, text in plan.events.items():
+        schema = json.loads(bytes(text))
+        for place, keyword, value in _unknown_keywords(schema, f"events.{name}"):
+            if len(warnings) < WARNINGS_MAX and (remedy := _remedy(keyword, value)):
+                warnings.append(f"{place}: is not a JSON Schema keyword, and is ignored; {remedy}")
+            yield
+        fields = set(_top_fields(schema, schema))
+        if fields & _WRAPPERS:
+            has_calls = True
+        elif fields.isdisjoint(NAME_FIELDS) and (foreign := fields - _OTHER_CALL_FIELDS):
+            unwrapped.append((name, min(foreign)))
+        yield
+
+    # These come first, because they can stop every event.
+    warnings[:0] = [
+        _missing_wrapper(name, field) for name, field in unwrapped if _is_call(name, has_calls)
+    ]
+    del warnings[WARNINGS_MAX:]
+
+
+def _is_call(name: str, plan_has_calls: bool) -> bool:
+    """Guesses by the name, because a plain webhook rightly has its fields at the top. Segment's
+    convention is "Order Completed", while webhooks have names like "invoice.paid" or "push"."""
+    return name in CALL_TYPES or " " in name or (plan_has_calls and set(name).isdisjoint("./:"))
+
+
+def _missing_wrapper(name: str, field: str) -> str:
+    wrapper = "traits" if name in ("identify", "group") else "properties"
+    return (
+        f"events.{name}: expects {shown_name(field)!r} at the top of the event, where a Segment "
+        f"call does not have it; if the schema describes the call's {wrapper}, wrap it as "
+        f'{{"properties": {{"{wrapper}": SCHEMA}}}}'
+    )
+
+
+def _top_fields(schema: Any, root: Any) -> Iterator[str]:
+    if not isinstance(schema, dict):
+        return
+    for keyword, value in schema.items():
+        if keyword in ("properties", "required") and isinstance(value, dict | list):
+            yield from map(str, value)
+        elif keyword in _COMBINING and isinstance(value, list):
+            for part in value:
+                yield from _top_fields(part, root)
+        elif keyword == "$ref":
+            # TypeBox refers to a definition by its bare name.
+            pointer = value if value.startswith("#") else f"#/$defs/{value}"
+            with suppress(ValueError):  # its target may exist only in the rewritten schema
+                yield from _top_fields(target_of(pointer, root), root)
+
+
+def _unknown_keywords(root: Any, root_place: str) -> Iterator[tuple[str, str, Any]]:
+    """Yields the place, the keyword and its value."""
+    pending = [(root_place, root)]
+    while pending:
+        place, schema = pending.pop()
+        if isinstance(schema, list):
+            pending += [(_below(place, str(i)), part) for i, part in enumerate(schema)]
+        elif isinstance(schema, dict):
+            for keyword, value in schema.items():
+                if keyword in _WITH_SCHEMAS or keyword in _CONDITIONS:
+                    pending.append((_below(place, keyword), value))
+                elif keyword in _WITH_NAMED_SCHEMAS and isinstance(value, dict):
+                    parent = _below(place, keyword)
+                    pending += [(_below(parent, name), part) for name, part in value.items()]
+                elif keyword not in _SUGGESTED:
+                    yield _below(place, keyword), keyword, value
+
+
+def _below(place: str, name: str) -> str:
+    return f"{place}.{shown_name(name)}"[:_PLACE_LENGTH_MAX]
+
+
+def _remedy(keyword: str, value: Any) -> str:
+    """Returns "" for a keyword that is probably an annotation."""
+    if keyword in _ANNOTATIONS or keyword.startswith("x-"):
+        return ""
+    for spelling in _spellings(keyword[:_KEYWORD_LENGTH_MAX]):
+        if meant := _BY_SPELLING.get(spelling):
+            return f'did you mean "{meant}"?'
+    if isinstance(value, dict) and value.get("type") in _TYPES:
+        return 'if it is a field, wrap it in {"properties": ...}'
+    return ""
+
+
+def _spellings(keyword: str) -> list[str]:
+    """Returns a word, and the word without each of its letters. Two words that differ by one
+    missing, wrong or swapped letter have one of these in common."""
+    word = keyword.lower().replace("_", "")
+    return [word, *(word[:i] + word[i + 1 :] for i in range(len(word)))]
+
+
+_BY_SPELLING: Final = {spelling: word for word in _SUGGESTED for spelling in _spellings(word)}
