@@ -433,6 +433,9 @@ class AnyDelivery(Protocol):
 class Delivery(AnyDelivery, Protocol):
     """Sends the messages of one run, each in a request of its own."""
 
+    def prepare_early(self) -> None:
+        """Does a short part of the work of `prepare`, which needs no `release`."""
+
     async def prepare(self, message: Message, position: int) -> Outcome | None:
         """Maps the message at a position of the run for the next `send`, and returns within about
         4 seconds. Raises only for cancellation.
@@ -506,6 +509,9 @@ class Channel(Protocol):
     def close(self) -> None:
         """Closes idle connections now, and the others when their requests are done."""
 
+
+EarlyDelivery = tuple[Channel, Delivery]
+"""A delivery that was made before its run's turn, with the channel for which it is valid."""
 
 Transport = Callable[[Target], Channel]
 """Opens a channel. Raises ValueError if the target can never be used."""

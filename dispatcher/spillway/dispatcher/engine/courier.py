@@ -38,6 +38,7 @@ from spillway.dispatcher.ports import (
     Channel,
     Clocks,
     Delivery,
+    EarlyDelivery,
     Gap,
     Message,
     Outcome,
@@ -130,6 +131,7 @@ class Courier:
 
         self.request_seconds = SLICE_SECONDS  # what a request takes, as a moving average
         self._skipped = 0.0  # messages of a run with a mapping, as a moving average
+        self._has_mapped = False  # some run has needed `Delivery.prepare`
         self._parked = False  # the latest request found the endpoint down
         self._probes = 0  # requests under way that began while the destination was parked
         # tenant -> until when, by `monotonic`; None: the broker's backoff decides
@@ -200,7 +202,22 @@ class Courier:
 
     # One run
 
-    async def deliver(self, run: Run) -> Action:
+    def prepare_early(self, run: Run) -> EarlyDelivery | None:
+        """Begins to prepare a run that has just come, and returns what to pass to `deliver`.
+
+        Many runs come at once. Preparing them in a row takes far less time than doing so between
+        requests, each of which pushes that code out of the CPU's caches.
+        """
+        if not self._has_mapped:
+            return None
+        try:
+            delivery = self.channel.delivery(run)
+            delivery.prepare_early()
+        except Exception:  # `deliver` raises it again, where it affects only this run
+            return None
+        return self.channel, delivery
+
+    async def deliver(self, run: Run, early: EarlyDelivery | None = None) -> Action:
         """Sends a run's messages until one fails, all are done or the slice is used up; then
         settles them. Returns what became of the last one that was not skipped.
 
@@ -213,8 +230,9 @@ class Courier:
         if self.withholds((run,)):
             return Action.PARK
         channel = self.channel
-        delivery = channel.delivery(run)
-        maps = delivery.maps
+        delivery = early[1] if early is not None and early[0] is channel else channel.delivery(run)
+        if maps := delivery.maps:
+            self._has_mapped = True
         try:
             gap = run.gap
             begin = self._monotonic()

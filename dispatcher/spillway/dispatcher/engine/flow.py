@@ -168,6 +168,9 @@ class Flow:
         destination.lease_bytes = max(
             lease.size, max(1, int(destination.lease_bytes * LEASE_BYTES_FADE))
         )
+        if destination.batching is None:
+            lease.early = courier.prepare_early(run)
+
         task = None
         if node:
             self._line_up(destination, courier, lease)
@@ -233,7 +236,7 @@ class Flow:
             else:
                 for unsent in runs[1:]:  # they were asked for before batches were switched off
                     unsent.release()
-                action = await courier.deliver(run)
+                action = await courier.deliver(run, lease.early)
         except Exception:
             # A bug in one courier must not stop the others; once the lease expires, the queue goes
             # on.

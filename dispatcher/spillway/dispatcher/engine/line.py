@@ -24,7 +24,7 @@ from collections.abc import Sequence
 from math import exp
 from typing import Final
 
-from spillway.dispatcher.ports import Run
+from spillway.dispatcher.ports import EarlyDelivery, Run
 
 # At most this many seconds of work are leased ahead, which covers the longest rest of a node. It is
 # also how long a lease lets others go first.
@@ -46,7 +46,17 @@ USUAL_GAIN, USUAL_TIMES_MAX = 1 / 16, 4
 class Lease:
     """Holds a run or a bundle, from when it came until it is worked off or given back."""
 
-    __slots__ = ("began_at", "came_at", "generation", "node", "revision", "runs", "size", "tenant")
+    __slots__ = (
+        "began_at",
+        "came_at",
+        "early",
+        "generation",
+        "node",
+        "revision",
+        "runs",
+        "size",
+        "tenant",
+    )
 
     def __init__(
         self, runs: Sequence[Run], node: str, now: float, generation: int, revision: int = 0
@@ -59,6 +69,7 @@ class Lease:
         self.tenant: str = runs[0].tenant
         # Read now, because it shrinks as messages are settled.
         self.size: int = sum([run.bytes for run in runs])
+        self.early: EarlyDelivery | None = None
 
 
 class _Tenant:

@@ -53,8 +53,6 @@ class Cleaner:
         """Cleans a small event without violations, and parses it only once for that. Returns None
         for any other, which needs `clean`."""
         if run is not self._ahead_run or not 0 <= position - self._ahead_from < len(self._ahead):
-            if self._lacks_plan or not self._shared.runner.allows_unmetered(self._subject):
-                return None
             self._ahead = self._clean_ahead(run, position)
             self._ahead_run, self._ahead_from = run, position
         return self._ahead[position - self._ahead_from]
@@ -62,6 +60,8 @@ class Cleaner:
     def _clean_ahead(self, run: Run, first: int) -> list[CleanMessage | None]:
         """Cleans several messages in a row. With a request between them, each would find the CPU's
         caches cold."""
+        if self._lacks_plan or not self._shared.runner.allows_unmetered(self._subject):
+            return [None]
         if self._sender.field_rules is not None and not self._secret:
             try:
                 self._secret = self._sender.hash_secret(run.tenant)

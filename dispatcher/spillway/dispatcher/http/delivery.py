@@ -121,6 +121,11 @@ class HttpDelivery:
         self.own_mapping = sender.own_mapping
         self.maps = sender.steps is not None
 
+    def prepare_early(self) -> None:
+        """See Delivery."""
+        if self._mapping is not None:
+            self._mapping.clean_early(self._run)
+
     async def prepare(self, message: Message, position: int) -> Outcome | None:
         """See Delivery."""
         assert self._mapping is not None

@@ -72,6 +72,11 @@ class TenantMapping:
         self.sent_ids: dict[str, str] = {}
         """The ids that field rules have changed, by the uids of their messages."""
 
+    def clean_early(self, run: Run) -> None:
+        """Cleans the first messages of a run if they are usual, and keeps them for `event`."""
+        if self._cleaner is not None:
+            self._cleaner.usual(run, 0)
+
     async def event(self, run: Run, position: int, message: Message) -> Mapped | Outcome:
         """Returns what is sent for a message, or why nothing is; see Delivery.prepare."""
         mapped = UNCHANGED if self._is_ready(run, position) else await self._event(run, message)

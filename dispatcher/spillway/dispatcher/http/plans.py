@@ -62,6 +62,8 @@ class Plans:
     async def fetched(self, tenant: str, digest: str) -> PlanSteps | Outcome | None:
         """Returns the plan with a digest or a later one, or None if it has been deleted since. If
         it cannot be read, returns the outcome for the tenant's messages."""
+        if (plan := self.known(tenant, digest)) is not None:  # another run has fetched it meanwhile
+            return plan
         key = tenant, digest
         if (task := self._fetching.get(key)) is None:
             task = self._fetching[key] = asyncio.create_task(self._read(tenant))

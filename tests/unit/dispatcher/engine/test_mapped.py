@@ -61,7 +61,7 @@ class Mapped:
     def close(self):
         pass
 
-    release = close
+    release = prepare_early = close
 
     async def meanwhile(self):
         pass
@@ -245,6 +245,17 @@ async def test_runs_grow_while_most_is_skipped_and_let_other_tasks_run():
     for _ in range(40):
         await mapped.deliver("a")
     assert mapped.courier.run_messages_max == RUN_MESSAGES_MAX
+
+
+async def test_a_run_that_was_prepared_early_follows_a_change_of_the_target():
+    old, new = Mapped(), Mapped()
+    await old.deliver("a")
+    (run,) = old.lease("b")
+    early = old.courier.prepare_early(run)
+    assert early is not None
+    old.courier.change(new)
+    await old.courier.deliver(run, early)
+    assert (old.sent, new.sent) == (["a"], ["b"])
 
 
 async def test_bundles_grow_while_most_is_skipped():
