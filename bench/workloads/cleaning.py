@@ -21,8 +21,10 @@ from bench.workloads import dispatch, mapping
 
 BAR_US = 40  # more for each event
 # In the last two, each user has one event, so no work is shared within a run.
-BACKLOGS = mapping.BACKLOGS | {
-    "single-scattered": Backlog(10_000, 10_000, 10, orders=True),
+BACKLOGS = {
+    "single": Backlog(40_000, 4_000, 10, orders=True),
+    "batch": mapping.BACKLOGS["batch"],
+    "single-scattered": Backlog(30_000, 30_000, 10, orders=True),
     "batch-scattered": Backlog(30_000, 30_000, 10, batch=100, orders=True),
 }
 FIGURES = (*mapping.FIGURES, Figure("the libraries alone, us/event", "libraries_us"))
