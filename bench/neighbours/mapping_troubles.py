@@ -15,7 +15,7 @@ from bench.neighbours.scene import UNMARKED, UNMARKED_BYTES_PER_SECOND, Scene
 from bench.neighbours.troubles import Trouble
 from bench.roles import plan_cases
 from bench.roles.company import ANALYTICS
-from bench.roles.mapping_cases import VALUES
+from bench.roles.mapping_cases import VALUES, WHOLE
 from bench.roles.mapping_cost import dearest
 
 USUAL = (
@@ -119,11 +119,16 @@ class Planned(Mapped):
 
     def __init__(self, scene: Scene, on_loop: bool) -> None:
         self._plan, event = plan_cases.dearest(on_loop)
-        super().__init__(scene, [event], "")
+        # The mapping of the quiet customers would fail for this event.
+        super().__init__(scene, [event], WHOLE)
 
     async def prepare(self) -> None:
         await self.scene.client.admin.set_plan(self.tenant(0), self._plan)
         await super().prepare()
+
+
+class LargestPlan(Planned, OverLimit):
+    """One of its events takes seconds of CPU time, so none may arrive within a run."""
 
 
 def dearest_events(scene: Scene) -> Mapped:

@@ -45,7 +45,7 @@ TROUBLES: Rows = {
     "archiver-limited": archive.Limited,
     "archiver-killed": archive.Killed,
     "archiver-replay": archive.Replay,
-    "plan-dearest": lambda scene: mapping.Planned(scene, on_loop=False),
+    "plan-dearest": lambda scene: mapping.LargestPlan(scene, on_loop=False),
     "plan-on-loop": lambda scene: mapping.Planned(scene, on_loop=True),
     "mapping-dearest": mapping.dearest_events,
     "mapping-awkward": lambda scene: mapping.Mapped(scene, awkward(), DOZEN),
