@@ -20,8 +20,8 @@ from spillway.dispatcher.http.plans import PlanSteps
 from spillway.dispatcher.http.tenant_senders import TenantSender
 from spillway.dispatcher.mapping.cleaning_steps import PlanEvaluator, rule_of
 from spillway.dispatcher.mapping.parts import Evaluated, Failed, Step, Variables
-from spillway.dispatcher.mapping.workers import BUSY, BUSY_SECONDS, Subject
-from spillway.dispatcher.ports import Action, Message, Outcome, Run
+from spillway.dispatcher.mapping.workers import BUSY, BUSY_SECONDS, STALLED, Subject
+from spillway.dispatcher.ports import RELEASED, Action, Message, Outcome, Run
 
 _STOPPING: Final = {HOLD: Action.HOLD, DEAD_LETTER: Action.REJECT}
 _NO_VARIABLES: Final[Variables] = {}
@@ -158,7 +158,7 @@ class Cleaner:
             return CleanMessage(message, result)
         assert isinstance(result, Failed)
         if result.busy:
-            return _parked(result)
+            return _postponed(result)
         return Outcome(
             Action.REJECT, reason=UNREADABLE if result.reason == UNREADABLE else _TOO_LARGE
         )
@@ -169,7 +169,7 @@ class Cleaner:
         """Reports the violations of a message, and returns its outcome if they stop it."""
         if isinstance(result, Failed):
             if result.busy:
-                return _parked(result)
+                return _postponed(result)
             result = unchecked(rule_of(step), TOO_EXPENSIVE)
         assert isinstance(result, Checked)
         if not result.violations:
@@ -192,7 +192,9 @@ def _is_test(run: Run, message: Message) -> bool:
     return run.key.startswith(TEST_KEY_PREFIX) and TEST_HEADER in message.headers
 
 
-def _parked(failure: Failed) -> Outcome:
+def _postponed(failure: Failed) -> Outcome:
+    if failure is STALLED:
+        return RELEASED
     reason = failure.reason
     if failure is BUSY:
         reason = "the tenant's tracking plan or field rules have exceeded its share of CPU time"

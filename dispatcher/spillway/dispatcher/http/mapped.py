@@ -29,7 +29,7 @@ from spillway.dispatcher.mapping.parts import (
 )
 from spillway.dispatcher.mapping.request_line import RequestLine
 from spillway.dispatcher.mapping.steps import Steps
-from spillway.dispatcher.mapping.workers import BUSY_SECONDS
+from spillway.dispatcher.mapping.workers import BUSY_SECONDS, STALLED
 from spillway.dispatcher.ports import PARKING, RELEASED, SKIPPED, Action, Message, Outcome, Run
 
 TURN_SECONDS: Final = 0.0005  # how long a bundle is mapped before it yields to the event loop
@@ -196,7 +196,9 @@ class TenantMapping:
                     size += len(event)
 
                 now = clock()
-                if now - began > BUNDLE_SECONDS or (unfit is not None and unfit.action in PARKING):
+                if now - began > BUNDLE_SECONDS or (
+                    unfit is not None and (unfit is RELEASED or unfit.action in PARKING)
+                ):
                     encoded[id(run)] = (
                         events,
                         unfit or (RELEASED if len(events) < run.count else None),
@@ -327,6 +329,8 @@ def _outcome(found: Evaluated) -> Outcome:
     if isinstance(found, Verdict):
         reason = f"mapping.filter: {found.reason or 'rejected the event'}"
         return Outcome(Action.REJECT, reason=reason, detail=reason)
+    if found is STALLED:
+        return RELEASED
     assert isinstance(found, Failed)
     return (
         Outcome(Action.PARK, BUSY_SECONDS, found.reason, detail=found.reason)

@@ -15,7 +15,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from weakref import WeakValueDictionary
 
 import msgspec
-from spillway.dispatcher.mapping.parts import Evaluated, Failed, Step, Variables
+from spillway.dispatcher.mapping.parts import RESPONSE, Evaluated, Failed, Step, Variables
 from spillway.primitives.bounded_map import BoundedMap
 from spillway.system.child import CPU_SECONDS_MAX, MEMORY_BYTES_MAX, Child, fault_of_job
 
@@ -31,6 +31,9 @@ RESPONSE_SECONDS = 30.0  # for a worker's response, on a machine so busy that it
 # After an evaluation this long, a tenant's next ones do not wait for each other: that would hold
 # slots.
 SLOW_SECONDS = 0.05
+# A tenant is not known to be slow before its first evaluation has ended, and a worker may be
+# starting or get little CPU time. So its others also stop waiting if none has ended for this long.
+STALLED_SECONDS = 0.05
 SLOW_MAX = 4096  # such tenants that are remembered
 IDLE_SECONDS = 60.0
 NICENESS = 10  # where a worker shares a core with a busy dispatcher or node, it gets a tenth of it
@@ -39,6 +42,8 @@ Subject = tuple[str, str]
 """A destination and a tenant."""
 
 BUSY = Failed("mapping: the tenant has exceeded its share of CPU time", busy=True)
+STALLED = Failed("mapping: waiting for the tenant's other events", busy=True)
+"""Says that the message should free its slot, and come again."""
 _decode = msgspec.msgpack.Decoder(tuple[float, Evaluated]).decode
 
 
@@ -48,6 +53,51 @@ class Worker(Child):
     def __init__(self, urgent: bool) -> None:
         """See Child."""
         super().__init__("spillway.dispatcher.mapping.worker", NICENESS, urgent)
+
+
+class _Stalled(Exception):
+    """Says that an evaluation has stopped waiting for another one of its tenant."""
+
+
+class _TenantTurn:
+    """Lets the evaluations of one tenant go one after another."""
+
+    def __init__(self) -> None:
+        self.lock = asyncio.Lock()
+        self._ended = 0
+        self._clock = asyncio.get_running_loop().time
+        self._moved_at = self._clock()
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether it has been stalled for so long that more leases would only come in vain."""
+        return self._clock() - self._moved_at > WAIT_SECONDS
+
+    async def begin_unless_stalled(self) -> None:
+        """Takes the lock. Raises _Stalled."""
+
+        def look(ended: int) -> None:
+            nonlocal timer
+            if self._ended == ended:
+                patience.reschedule(loop.time())
+            else:
+                timer = loop.call_later(STALLED_SECONDS, look, self._ended)
+
+        loop = asyncio.get_running_loop()
+        timer = loop.call_later(STALLED_SECONDS, look, self._ended)
+        try:
+            async with asyncio.timeout(None) as patience:
+                await self.lock.acquire()
+        except TimeoutError:
+            raise _Stalled from None
+        finally:
+            timer.cancel()
+
+    def end(self) -> None:
+        """Releases the lock."""
+        self._ended += 1
+        self._moved_at = self._clock()
+        self.lock.release()
 
 
 class Workers:
@@ -66,7 +116,8 @@ class Workers:
         self._busy = 0
         self._most = most
         self._all = asyncio.Semaphore(most)
-        self._turns: WeakValueDictionary[Subject | str, asyncio.Semaphore] = WeakValueDictionary()
+        self._tenants: WeakValueDictionary[Subject, _TenantTurn] = WeakValueDictionary()
+        self._destinations: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         self._slow: BoundedMap[Subject, None] = BoundedMap(SLOW_MAX)
 
     async def evaluate(
@@ -74,12 +125,15 @@ class Workers:
     ) -> Evaluated:
         """See Runner."""
         try:
-            async with self._turn(subject):
+            # If a response were given up, its request would be sent again.
+            async with self._turn(subject, may_give_up=step.kind != RESPONSE):
                 seconds, result = await self._ask(
                     msgspec.msgpack.encode((step, content, variables)), subject not in self._slow
                 )
         except TimeoutError:
             return BUSY
+        except _Stalled:
+            return STALLED
         self._slow.pop(subject, None)
         if seconds > SLOW_SECONDS:
             self._slow[subject] = None
@@ -91,19 +145,18 @@ class Workers:
             self._retire(worker)
 
     @asynccontextmanager
-    async def _turn(self, subject: Subject) -> AsyncIterator[None]:
-        """Waits until a subject may have a worker. Raises TimeoutError."""
-        own = self._turns.setdefault(subject, asyncio.Semaphore(1))
-        if own.locked() and subject in self._slow:
+    async def _turn(self, subject: Subject, may_give_up: bool) -> AsyncIterator[None]:
+        """Waits until a subject may have a worker. Raises TimeoutError and _Stalled."""
+        own = self._tenants.setdefault(subject, _TenantTurn())
+        if own.lock.locked() and (subject in self._slow or (may_give_up and own.is_stuck)):
             raise TimeoutError
+        of_destination = self._destinations.setdefault(subject[0], asyncio.Semaphore(self._each))
         async with AsyncExitStack() as held:
             async with asyncio.timeout(WAIT_SECONDS):
-                for turn in (
-                    own,
-                    self._turns.setdefault(subject[0], asyncio.Semaphore(self._each)),
-                    self._all,
-                ):
-                    await held.enter_async_context(turn)
+                await (own.begin_unless_stalled() if may_give_up else own.lock.acquire())
+                held.callback(own.end)
+                await held.enter_async_context(of_destination)
+                await held.enter_async_context(self._all)
             yield
 
     async def _ask(self, job: bytes, urgent: bool) -> tuple[float, Evaluated]:

@@ -1,6 +1,7 @@
 """Tests deliveries with a tracking plan and field rules against a real server."""
 
 import json
+from unittest.mock import AsyncMock
 
 import pytest
 from spillway.client import Batch, HttpMapping, TrackingPlan, Unavailable
@@ -9,6 +10,7 @@ from spillway.contract.trial import TEST_HEADER, TEST_KEY_PREFIX
 from spillway.dispatcher.http.cleaning import AHEAD_MESSAGES_MAX
 from spillway.dispatcher.http.plans import Plans
 from spillway.dispatcher.mapping.runner import METERED_EVALUATIONS, OWN_SECONDS, Runner
+from spillway.dispatcher.mapping.workers import STALLED
 from spillway.dispatcher.ports import Clocks
 
 from tests.unit.dispatcher.http import test_mapped
@@ -111,6 +113,26 @@ async def test_a_plan_is_fetched_again_only_for_another_digest(api):
 async def test_nothing_is_sent_without_the_plan(api, form):
     settlements = await api.deliver([paid(1)], own=with_plan(api, Unavailable("away")), **form)
     assert (received(api), settlements[0][0]) == ([], "throttled")
+
+
+@both_forms
+@pytest.mark.parametrize("step", ["plan", "rules", "mapping"])
+async def test_events_behind_a_stalled_worker_are_given_back_unsent(api, monkeypatch, form, step):
+    monkeypatch.setattr(
+        api.shared.runner.workers, "evaluate", asked := AsyncMock(return_value=STALLED)
+    )
+    settings = {
+        "plan": {"own": with_plan(api, "report")},
+        "rules": {"drop_fields": ("a",), "hash_key": "key"},
+        "mapping": {"mapping": HttpMapping(body="event")},
+    }
+    large = paid(1, note="x" * 100_000)
+    settlements = await api.deliver([large], [large], **settings[step], **form)
+    assert (received(api), {one[0] for one in settlements}, asked.await_count) == (
+        [],
+        {"release"},
+        1,
+    )
 
 
 async def test_a_test_event_passes_any_plan(api):

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from spillway.dispatcher.mapping import workers
-from spillway.dispatcher.mapping.parts import REQUEST, Failed, Mapped, Step
+from spillway.dispatcher.mapping.parts import REQUEST, RESPONSE, Failed, Mapped, Step
 from spillway.dispatcher.mapping.runner import BUDGET_SECONDS, LOOP_PART, OWN_SECONDS, Runner
 from spillway.dispatcher.ports import Clocks
 from spillway.system.child import MEMORY_BYTES_MAX
@@ -122,6 +122,7 @@ async def test_a_tenant_has_one_worker_and_a_destination_leaves_one(monkeypatch,
 
     monkeypatch.setattr(pool, "_ask", ask)
     monkeypatch.setattr(workers, "WAIT_SECONDS", 250)
+    monkeypatch.setattr(workers, "STALLED_SECONDS", 250)
     jobs = asyncio.gather(
         *(
             pool.evaluate((destination, tenant), step("1"), tenant.encode(), {})
@@ -134,6 +135,26 @@ async def test_a_tenant_has_one_worker_and_a_destination_leaves_one(monkeypatch,
     release.set()
     await jobs
     assert running.index(b"c") < running.index(b"a", 1)
+
+
+async def test_only_responses_wait_behind_an_evaluation_that_does_not_end(monkeypatch):
+    pool, release = workers.Workers(), asyncio.Event()
+
+    async def ask(job, urgent):
+        await release.wait()
+        return 0.0, Mapped()
+
+    monkeypatch.setattr(pool, "_ask", ask)
+    monkeypatch.setattr(workers, "WAIT_SECONDS", 250)
+    first, response, event = (
+        asyncio.create_task(pool.evaluate(A, one, b"", {}))
+        for one in (step("1"), Step(RESPONSE, ()), step("1"))
+    )
+    assert await event is workers.STALLED
+    monkeypatch.setattr(workers._TenantTurn, "is_stuck", True)
+    assert await pool.evaluate(A, step("1"), b"", {}) is workers.BUSY
+    release.set()
+    assert await first == await response == await pool.evaluate(A, step("1"), b"", {}) == Mapped()
 
 
 async def test_a_cancelled_evaluation_ends_its_worker(runner, started):
