@@ -28,7 +28,7 @@ _IN_TURNS = ("neighbours", "release", "floors", "path")
 _WITH_ROWS = [name for name, one in WORKLOADS.items() if one.rows]
 _OPTIONS_OF = {
     **dict.fromkeys(("nodes", "seconds"), (*_IN_TURNS, "latency")),
-    "checkout": _IN_TURNS,
+    "checkout": (*_IN_TURNS, "cost"),
     **dict.fromkeys(Shape._fields, ("release",)),
     "peers": ("peers",),
     "batched_deliveries": ("release", "backlog"),
