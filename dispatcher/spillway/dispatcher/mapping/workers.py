@@ -75,6 +75,8 @@ class _TenantTurn:
 
     async def begin_unless_stalled(self) -> None:
         """Takes the lock. Raises _Stalled."""
+        loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle
 
         def look(ended: int) -> None:
             nonlocal timer
@@ -83,7 +85,6 @@ class _TenantTurn:
             else:
                 timer = loop.call_later(STALLED_SECONDS, look, self._ended)
 
-        loop = asyncio.get_running_loop()
         timer = loop.call_later(STALLED_SECONDS, look, self._ended)
         try:
             async with asyncio.timeout(None) as patience:
