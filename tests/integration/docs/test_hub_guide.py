@@ -187,7 +187,7 @@ def test_a_token_allows_only_its_job(hub):
     }
     for name, allowed in {
         "sender": ["send"],
-        "links": ["send", "read", "link"],
+        "links": ["read", "link"],
         "monitor": ["read"],
         "archiver": ["read"],
         "loader": ["read"],
