@@ -23,7 +23,8 @@ UNREADABLE: Final = "the payload is not a JSON object or array, so its fields ca
 PART_LENGTH_MIN: Final = 6
 # Segment's API makes one of these the ordering key.
 _IDENTITIES: Final = (("userId",), ("anonymousId",), (None,))
-# A step takes up to about 0.2 µs. That is a visit to a value, or a search in so many characters.
+# `is_short` estimates work in steps of up to about 0.2 µs. One step visits one value of an event,
+# or searches for it in _STEP_CHARACTERS characters of the headers.
 _STEP_CHARACTERS: Final = 64
 _VALUE_STEPS: Final = 50  # for hashing a value
 _SHORT_STEPS: Final = 75_000

@@ -74,7 +74,8 @@ class FieldSearch:
 
 def _search(value: Any, nodes: list[_Node], found: list[Field]) -> None:
     if isinstance(value, dict):
-        if len(nodes) == 1 and nodes[0].any_name is None:  # the usual case skips all other keys
+        # Without a star, looking up the keys that the paths name is faster than reading every key.
+        if len(nodes) == 1 and nodes[0].any_name is None:
             for name, following in nodes[0].after_names:
                 if name in value:
                     _visit(value, name, following, found)

@@ -319,6 +319,7 @@ class Permissions:
             )
         if self.everything[action]:
             return True
+
         key = action, destination, tenant
         allowed = self._decisions.get(key)
         if allowed is None:
@@ -335,6 +336,7 @@ class Permissions:
                 and len(destination) + len(tenant) <= NAMES_LENGTH_MAX
             ):
                 self._decisions[key] = allowed
+
         # A scope for `acme` may also cover its endpoint `acme#2`. That depends on the destination's
         # policy, which can change, so it is not cached. Only a refused action from READ on gets
         # this second check, and only if the tenant has an `owner` other than itself.

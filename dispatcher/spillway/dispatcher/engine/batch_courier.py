@@ -37,7 +37,8 @@ SLICE_SECONDS = 0.25
 # How long mapping a bundle should take. What is not mapped in twice that time is given back, and
 # must be read and sent by the broker again.
 MAPPING_SECONDS = 0.5
-# So one bundle that is mapped quickly makes up for all the slow ones of another tenant.
+# The cap on one sample of the number of batches that can be mapped in that time. It is high enough
+# that one quickly mapped bundle restores the full size after another tenant's slow ones.
 MAPPABLE_MAX = BUNDLE_BATCHES_MAX / LATENCY_GAIN
 AGAIN_SECONDS = 0.2  # before a batch that has failed once is sent again
 

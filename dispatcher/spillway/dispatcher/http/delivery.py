@@ -157,18 +157,21 @@ class HttpDelivery:
                     channel.tracing.replace_message_id(cleaned.id)
             if not sender.has_mapping:
                 mapping = None
+
         body = message.payload
         content_type, mapped = channel.target.http.content_type, self._mapped
         if mapping is not None and mapped.body is not None:
             content_type = content_type or mapping.steps.content_type
-        known_type = content_type or ("" if cleaned is None else JSON)
+        # Cleaning has parsed the payload as JSON, so its content type need not be detected.
+        default_type = content_type or ("" if cleaned is None else JSON)
         headers = request_headers(
-            self._run_headers, self._run.shard, message, gap, known_type, body
+            self._run_headers, self._run.shard, message, gap, default_type, body
         )
         if sender.steering:
             headers = without_steering(headers, sender.steering, content_type)
         if mapping is not None:
             body, line = body_with(mapped, body, headers, content_type), line_of(mapped)
+
         span = (
             _begin_span(channel, sender, message.attempt, headers, mapped.method)
             if traced
@@ -186,6 +189,7 @@ class HttpDelivery:
             if span is not None and channel.tracing is not None:
                 channel.tracing.ended(span, error)
             raise
+
         if span is not None:
             _end_span(channel, span, result, outcome)
         if result.judged is not None:

@@ -291,6 +291,7 @@ class Sender:
                 lines[lower or name.lower()] = f"{name}: {value}\r\n"
         if self._omits_headers:
             self._omit(lines, headers, line or RequestLine())
+
         own = self._own
         if line is not None and self._customer_headers:
             own = {
@@ -299,6 +300,7 @@ class Sender:
                 if name not in self._customer_headers or not line.has(alike(name))
             }
         lines.update(own)
+
         if self._signer is not None:
             for name, value in self._signer.headers(
                 headers["Spillway-Message-Id"], payload, self._wall()

@@ -103,7 +103,8 @@ class Checker:
         )
 
     def bytes_within(self, steps: int, bytes_max: int) -> int:
-        """Returns a size up to which every payload `is_within` so many steps."""
+        """Returns the payload size, at most `bytes_max`, up to which no check takes more than
+        `steps`. Returns -1 if the size alone cannot guarantee that."""
         cost = self.cost
         if cost.comparisons:
             return -1

@@ -345,6 +345,7 @@ class Tracer:
         common = self._known.get((kind, queue, is_hidden))
         if common is None:
             common = self._encode_common(kind, queue, shard, is_hidden)
+
         self.made += 1
         trace_id, creator_id = context
         span_id = creator_id if root else (random.getrandbits(64) or 1).to_bytes(8, "big")

@@ -106,6 +106,7 @@ class PendingMaintenance(EntrySource):
         self.expiring = expiry_scan.destinations
         self._search = ExpirySearch(state)
         self._outbox_trimmed = outbox_trimmed
+
         self._in_flight: _EntryWaiters | None = None
         self._trims: list[Trim] = []
         self._outbox_trim: Trim | None = None

@@ -239,6 +239,7 @@ def warnings(
     found += roles.advice(
         field, delivery, pb.HttpTarget.FromString(b"" if before is None else before.delivery)
     )
+
     if not delivery.secrets.keys() - {*GUARDS}:
         found += unresolved(f"{field}.secrets", (given.url, *given.headers.values()))
     found += [
@@ -247,6 +248,7 @@ def warnings(
         for name in dict.fromkeys(values_of_wrapper(given) or values_of_wrapper(http) or ())
         if name not in delivery.values and name not in delivery.secrets
     ][:WRAPPER_WARNINGS_MAX]
+
     if (
         traits & MAPPINGS
         and before is not None
@@ -257,6 +259,7 @@ def warnings(
             "their attempts fail if they do not fit the new one; to check them, export the "
             "tenants and apply that file with --dry-run"
         )
+
     if http.url_per_tenant or traits & URLS:
         found += destination_warnings(field, http_proto(http, secrets=False))
     if not delivery.omit_message_headers:
