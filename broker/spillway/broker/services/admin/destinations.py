@@ -286,6 +286,10 @@ class DestinationHandlers:
             )
         if request.allow_missing:
             return await self._those_that_exist(request)
+        if self._meta_leader.peer and self._meta.get(request.name) is None:
+            # This raises unless this process leads. `known` would pass the call on, and two
+            # processes that take each other for the leader would do so for ever.
+            await self._meta_leader.link()
         destination = await self._meta_leader.known("name", request.name)
         others = await self._known_here(request.other_names)
         response = pb.GetDestinationResponse(

@@ -145,6 +145,9 @@ class TenantChanges:
         names."""
         if len(request.places) != count("tenants", len(request.tenants), TENANTS_PER_REQUEST_MAX):
             raise RequestError("places", "must have an entry for each tenant")
+        # The client may just have changed a destination. Its tenants must not be checked against
+        # the version before that.
+        await self._meta_leader.catch_up(local.metadata.items())
         self._meta_leader.meta.require(features.PATCHES)
         items = []
         for place, tenant in zip(request.places, request.tenants, strict=True):
@@ -545,6 +548,7 @@ class TenantChanges:
                         keep_shared_url=request.keep_shared_url,
                     ),
                     timeout=CHANGE_SECONDS,
+                    metadata=self._meta_leader.applied_metadata(),
                 )
             else:
                 # An older leader would name a tenant by its index in the forwarded part. Checking

@@ -8,6 +8,7 @@ too, and a name counts as missing only if the leader says so.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from typing import Any, TypeVar
 
 import grpc
@@ -23,10 +24,9 @@ from spillway.primitives.waiting import wait_until
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.token_pb2 import RevokeTokenRequest, RevokeTokenResponse
 
-# Trailing metadata between nodes: the index in the meta group's log by which a change is applied.
+# Metadata between nodes: the index in the meta group's log up to which the sender has applied it.
 INDEX = "spillway-meta-index"
-# A response waits at most this long for this process to apply the change. It is committed either
-# way.
+# A call waits at most this long for this process to reach that index, and then goes on without it.
 BEHIND_SECONDS = 1.0
 BEHIND_POLL_SECONDS = 0.01
 
@@ -60,6 +60,15 @@ class MetaLeader:
         link = await self.link()
         return None if link is None else link.admin
 
+    async def _stub_for_lookups(self) -> Any:
+        """Is like `stub`, but also serves a call that another node has forwarded.
+
+        A shard's leader may lag behind that node, and then needs to ask, too. This makes no circle,
+        because the handlers of GetDestination and GetRoute do not pass another node's call on.
+        """
+        leader = await self._leaders.find_meta()
+        return None if leader == self._leaders.own else self._links.to(leader).admin
+
     async def forward(
         self,
         request: Any,
@@ -79,13 +88,19 @@ class MetaLeader:
             request, timeout=seconds, **options
         )
         response: Response = await call
-        index = next(
-            (int(value) for key, value in await call.trailing_metadata() or () if key == INDEX), 0
-        )
+        await self.catch_up(await call.trailing_metadata() or ())
+        return response
+
+    def applied_metadata(self) -> tuple[tuple[str, str]]:
+        """Returns the metadata with which another process can `catch_up` with this one."""
+        return ((INDEX, str(self.meta.applied_index)),)
+
+    async def catch_up(self, metadata: Iterable[tuple[str, str]]) -> None:
+        """Waits briefly until the directory is as new here as at the sender of some metadata."""
+        index = next((int(value) for key, value in metadata if key == INDEX), 0)
         await wait_until(
             lambda: self.meta.applied_index >= index, BEHIND_SECONDS, BEHIND_POLL_SECONDS
         )
-        return response
 
     def report_applied(self, context: Any) -> None:
         """Reports to a forwarding process which entry it has to wait for. Call it after each
@@ -95,7 +110,7 @@ class MetaLeader:
         change.
         """
         if self.peer:
-            context.set_trailing_metadata(((INDEX, str(self.meta.applied_index)),))
+            context.set_trailing_metadata(self.applied_metadata())
 
     async def revoke(self, token_id: str) -> None:
         """Revokes a token or a portal link. Raises NotFound, Unavailable, or what the leader
@@ -121,9 +136,9 @@ class MetaLeader:
             if asyncio.get_running_loop().time() > deadline:
                 raise Unavailable("this node has not caught up with the meta group")
 
-            stub = await self.stub()
+            stub = await self._stub_for_lookups()
             if stub is None:
-                # This process leads. It may have applied more entries while `stub` waited for an
+                # This process leads. It may have applied more entries while it waited for an
                 # election.
                 if self.meta.get(name) is None:
                     raise self._missing(field, name)
@@ -162,7 +177,7 @@ class MetaLeader:
         """Returns a route once this node knows it as the meta group's leader does; None if it does
         not exist. Raises Unavailable, or what the leader raises."""
         revision = 0
-        if (stub := await self.stub()) is not None:
+        if (stub := await self._stub_for_lookups()) is not None:
             try:
                 revision = int(
                     (

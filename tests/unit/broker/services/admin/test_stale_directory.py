@@ -91,6 +91,17 @@ async def test_only_the_leader_says_that_there_is_none() -> None:
     assert names == ["none"]
 
 
+async def test_another_nodes_lookup_is_not_passed_on() -> None:
+    """Two nodes that take each other for the leader would otherwise send it back and forth."""
+    names: list[str] = []
+    leader = follower({}, Leader(set(), names.append))
+    leader.peer = True
+    admin = DestinationHandlers(leader, None, 1 << 20, no_report, None, None, None, SPARE)
+    with pytest.raises(Unavailable):
+        await admin.GetDestination(GetDestinationRequest(name="new"), None)
+    assert not names
+
+
 @pytest.mark.parametrize(
     ("told", "index"),
     [((("other", "x"), (meta_leader.INDEX, "7")), 7), ((), 6), (((meta_leader.INDEX, "8"),), 7)],
