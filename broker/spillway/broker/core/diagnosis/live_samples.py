@@ -26,9 +26,19 @@ BYTES_MAX = 64 << 20
 TENANTS_MAX = 1024
 # A token with a wildcard can invent tenants, and must leave room for the viewers of others.
 ACCOUNT_TENANTS_MAX = 128
+# Several such tokens must leave room, too. So once this many places are taken, a token gets only as
+# many as one person needs.
+CROWDED_TENANTS = TENANTS_MAX // 2
+CROWDED_ACCOUNT_TENANTS_MAX = 4
 # A sample remembers for this many sources that it has left events out.
 SOURCES_MAX = 32
 _TARGET_BYTES = 128  # roughly what a target takes in memory
+
+
+def has_room(taken: int, taken_by_account: int) -> bool:
+    """Returns whether an account gets another place, among the samples or a round's viewers."""
+    most = ACCOUNT_TENANTS_MAX if taken < CROWDED_TENANTS else CROWDED_ACCOUNT_TENANTS_MAX
+    return taken < TENANTS_MAX and taken_by_account < most
 
 
 class SampledTarget(NamedTuple):
@@ -146,7 +156,7 @@ class LiveSamples:
         room: a new sample never displaces another."""
         sample = self.watched.get(tenant.encode())
         if sample is None:
-            if len(self.watched) >= TENANTS_MAX or self._counts[account] >= ACCOUNT_TENANTS_MAX:
+            if not has_room(len(self.watched), self._counts[account]):
                 return None
             sample = self.watched[tenant.encode()] = Sample(account, now_ms)
             self._counts[account] += 1

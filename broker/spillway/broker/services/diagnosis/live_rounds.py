@@ -17,10 +17,13 @@ import msgspec
 from spillway.broker.core.bounds import Number
 from spillway.broker.core.diagnosis.live_samples import (
     ACCOUNT_TENANTS_MAX,
+    CROWDED_ACCOUNT_TENANTS_MAX,
+    CROWDED_TENANTS,
     EVENTS_MAX,
     TENANTS_MAX,
     WATCH_MS,
     Excerpt,
+    has_room,
 )
 from spillway.broker.errors import RequestError, TooMuch
 from spillway.broker.runtime.base.context import Context
@@ -100,7 +103,7 @@ class LiveRounds:
     async def gather(self, tenant: str, account: str, positions: Positions) -> Gathered:
         """Takes part in the next round. Raises TooMuch."""
         place = len(self._viewers)
-        if place >= TENANTS_MAX or self._places[account] >= ACCOUNT_TENANTS_MAX:
+        if not has_room(place, self._places[account]):
             raise TooMuch("too many callers are watching live events at this node; retry later")
         self._viewers.append(_Viewer(tenant, crc32(account.encode()), positions))
         self._places[account] += 1
@@ -110,8 +113,9 @@ class LiveRounds:
         gathered = (await asyncio.shield(self._next_round))[place]
         if any(excerpt.refused for excerpt in gathered.excerpts.values()):
             raise TooMuch(
-                f"a token can watch {ACCOUNT_TENANTS_MAX} tenants at a time, and all tokens "
-                f"together {TENANTS_MAX}; stop watching one, and retry in a minute"
+                f"a token can watch {ACCOUNT_TENANTS_MAX} tenants at a time "
+                f"({CROWDED_ACCOUNT_TENANTS_MAX} once {CROWDED_TENANTS} are watched), and all "
+                f"tokens together {TENANTS_MAX}; stop watching one, and retry in a minute"
             )
         return gathered
 

@@ -274,3 +274,22 @@ async def test_watching_commits_nothing_and_does_not_handle_other_tenants(world,
     for _ in range(20):
         await look(world, cursor)
     assert entries() == before
+
+
+async def test_many_tokens_for_many_tenants_leave_room_for_a_newcomer(world, time):
+    admin = admin_service(world.node)
+
+    async def watch(account, number):
+        enter(Principal(account, Permissions([Scope(READ, "*", f"{account}-*")])))
+        await admin.ListLiveEvents(ListLiveEventsRequest(tenant=f"{account}-{number}"), Context())
+
+    numbers = range(live_samples.ACCOUNT_TENANTS_MAX)
+    flood = [watch(account, number) for account in "abcdefghij" for number in numbers]
+    errors = await time.finish(asyncio.gather(*flood, watch("new", 0), return_exceptions=True))
+    assert errors[-1] is None
+
+    # Samples outlast a round, so tokens that take turns could still fill the leader.
+    for account in range(100):
+        for number in numbers:
+            world.node.context.live_samples.watch(f"{account}-{number}", account, world.now)
+    await time.finish(watch("later", 0))
