@@ -246,7 +246,8 @@ type UsagePeriod struct {
 	Events uint64 `protobuf:"varint,2,opt,name=events,proto3" json:"events,omitempty"`
 	// The size of those events, with their ids and headers.
 	EventBytes uint64 `protobuf:"varint,3,opt,name=event_bytes,json=eventBytes,proto3" json:"event_bytes,omitempty"`
-	// Messages that were acknowledged, at all destinations and additional endpoints.
+	// Messages that were acknowledged, at all destinations and additional endpoints, except by an
+	// archiver.
 	Deliveries uint64 `protobuf:"varint,4,opt,name=deliveries,proto3" json:"deliveries,omitempty"`
 	// The sum of hourly measurements of the tenant's backlog, dead letters and retained messages.
 	StoredByteHours uint64 `protobuf:"varint,5,opt,name=stored_byte_hours,json=storedByteHours,proto3" json:"stored_byte_hours,omitempty"`

@@ -22,6 +22,7 @@ from spillway.client import (
     SpillwayError,
     StaleLease,
 )
+from spillway.contract.ids import ARCHIVER_PREFIX, unique_id
 from spillway.contract.limits import CREDIT_MESSAGES_MAX, RUN_MESSAGES_MAX
 from spillway.contract.text import arguments
 from spillway.system.stores import StoreError
@@ -110,6 +111,9 @@ class Archiver:
             lease_seconds=2 * self._every + 10,
             on_stale=self._lost,
         ) as self.consumer:
+            # With this session, archiving is not billed as a delivery. It must be set before the
+            # first await, at which the consumer subscribes.
+            self.consumer.session = unique_id(ARCHIVER_PREFIX)
             taking, copying = (
                 asyncio.create_task(self._take(self.consumer)),
                 asyncio.create_task(self._copy_erasures()),

@@ -9,6 +9,9 @@ import secrets
 SUFFIX_BYTES = 17  # how much `unique_id` adds to a name
 # Needs a letter: people choose numbers.
 _RANDOM = re.compile(r"(?:.*-)?(?=[0-9]*[a-f])[0-9a-f]{16}(?:[0-9a-f]{16})?\Z", re.DOTALL)
+# An archiver's session starts with this, and what it acknowledges does not count as usage. Replicas
+# compare it when they apply an entry, so it must never change.
+ARCHIVER_PREFIX = "spillway-archiver"
 REPLAY_PREFIX = "spillway-replay-"
 _REPLAY = re.compile(REPLAY_PREFIX + r"(\d{1,15})-", re.ASCII)
 

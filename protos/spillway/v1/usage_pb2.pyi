@@ -150,7 +150,9 @@ class UsagePeriod(_message.Message):
     event_bytes: _builtins.int
     """The size of those events, with their ids and headers."""
     deliveries: _builtins.int
-    """Messages that were acknowledged, at all destinations and additional endpoints."""
+    """Messages that were acknowledged, at all destinations and additional endpoints, except by an
+    archiver.
+    """
     stored_byte_hours: _builtins.int
     """The sum of hourly measurements of the tenant's backlog, dead letters and retained messages."""
     stored_bytes: _builtins.int

@@ -692,3 +692,12 @@ async def test_what_a_user_sent_after_an_erasure_is_replayed(scene):
         await until(lambda: archiver.events)
         await (await scene.replay()).run("replays/one")
     assert await scene.taken(3) == by_key(3)
+
+
+async def test_archived_events_are_not_billed_as_deliveries(scene):
+    await scene.send(3)
+    async with scene.archiving() as archiver:
+        await until(lambda: archiver.events == 3)
+    assert await scene.queued(scene.source) == 0
+    [used] = [one async for one in scene.admin.usage(scene.tenant, total=True)]
+    assert [(period.events, period.deliveries) for period in used.periods] == [(3, 0)]

@@ -65,6 +65,8 @@ class Copy(NamedTuple):
 class ArchiveWorld(World):
     """Has the cluster and the faults of the seed's World."""
 
+    archived_destinations = (ARCHIVED,)
+
     MEDDLES = False
     eraser: PipelineEraser
 

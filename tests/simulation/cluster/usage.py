@@ -73,11 +73,15 @@ class Accountant(Operator):
     def _expected(self) -> Bill:
         bill = Bill()
         received = self.world.received()
+        unbilled = (
+            NOTIFICATIONS,
+            *(f"{name}\0".encode() for name in self.world.archived_destinations),
+        )
         for observer in self.world.observers.values():
             bill += observer.accepted
             for sequence in observer.acked_by:
                 name = observer.bodies[sequence][0]
-                if (observer.shard, sequence) in received and not name.startswith(NOTIFICATIONS):
+                if (observer.shard, sequence) in received and not name.startswith(unbilled):
                     bill[_tenant_of(name), "deliveries"] += 1
         return bill
 

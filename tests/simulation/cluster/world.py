@@ -408,6 +408,8 @@ class Options:
 class World:
     """Runs one seed."""
 
+    archived_destinations: tuple[str, ...] = ()  # those that archivers consume
+
     # Whether operators may take away and add messages, by erasures, budgets and test events.
     MEDDLES = True
     LOOP, NODE = SimLoop, SimNode

@@ -39,6 +39,7 @@ class Effects:
 
     __slots__ = (
         "acked",
+        "archived",
         "base",
         "counted",
         "delayed",
@@ -87,6 +88,7 @@ class Effects:
         self.settled: list[int] = []  # per Settle: SettleStatus
         # Tenant's subject -> messages that were acknowledged.
         self.acked: dict[Subject, int] = {}
+        self.archived: dict[Subject, int] = {}  # the part of `acked` that went to archivers
         # (token, how many messages of that lease were skipped).
         self.skipped: list[tuple[int, int]] = []
         # (tenant's subject, kind, how many), except for `acked`.

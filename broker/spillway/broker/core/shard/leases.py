@@ -40,6 +40,7 @@ from spillway.broker.core.shard.gates import StoredGates
 from spillway.broker.core.shard.kept import KeptMessages
 from spillway.broker.core.shard.queues import Queues
 from spillway.broker.core.view import View
+from spillway.contract.ids import ARCHIVER_PREFIX
 from spillway.contract.reasons import is_for_key
 
 # A consumer repeats a settlement whose response was lost. For this many recent leases it then hears
@@ -212,6 +213,8 @@ class Leases:
             # `Shard.apply` also adds `acked` to the tenant's hourly counts.
             counters.acked_ms = effects.wall_ms
             effects.acked[subject] = effects.acked.get(subject, 0) + count
+            if queue.consumer.startswith(ARCHIVER_PREFIX):
+                effects.archived[subject] = effects.archived.get(subject, 0) + count
             if counters.meter is not None:
                 self._measure(queue, count, effects.now_ms)
             if effects.history is not None:

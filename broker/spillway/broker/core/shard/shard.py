@@ -408,7 +408,9 @@ class Shard:
             if effects.counted:
                 self.counts.add(effects.counted, wall_ms)
         if effects.acked and entry.version >= VERSION_OF_DROPS:
-            self._tally.deliver(effects.acked, [] if notes is None else notes.with_endpoints)
+            self._tally.deliver(
+                effects.acked, effects.archived, [] if notes is None else notes.with_endpoints
+            )
         # This feeds only the charts of the last day. `Leases` has added the deliveries.
         if effects.history is not None:
             for subject, kind, count in effects.counted:

@@ -77,13 +77,20 @@ class Tally:
             record = decode_outbox_record(body)
             self._add(tenant_in(record.tenant_and_key), 1, len(record.body))
 
-    def deliver(self, acked: dict[Subject, int], with_endpoints: list[DestinationName]) -> None:
-        """Counts an entry's deliveries. At some destinations, those of `acme#2` count for
-        `acme`."""
+    def deliver(
+        self,
+        acked: dict[Subject, int],
+        archived: dict[Subject, int],
+        with_endpoints: list[DestinationName],
+    ) -> None:
+        """Counts an entry's deliveries, which exclude what was only archived. At some destinations,
+        those of `acme#2` count for `acme`."""
         deliveries = self.deliveries
         for subject, count in acked.items():
             destination, tenant = split_subject(subject)
             if with_endpoints and destination in with_endpoints:
                 tenant = split_endpoint(tenant.decode())[0].encode()
-            if destination != NOTIFICATIONS:
+            if archived:
+                count -= archived.get(subject, 0)
+            if count and destination != NOTIFICATIONS:
                 deliveries[tenant] = deliveries.get(tenant, 0) + count

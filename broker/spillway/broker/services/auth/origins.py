@@ -11,12 +11,12 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable
 
-from spillway.broker.core.access import PRODUCE
+from spillway.broker.core.access import PRODUCE, READ
 from spillway.broker.core.producers import REJOINED
 from spillway.broker.core.queue_names import encode_queue, encode_subject
 from spillway.broker.services.rpc.principal import Principal
 from spillway.contract.hashing import shard_of
-from spillway.contract.ids import is_unique
+from spillway.contract.ids import ARCHIVER_PREFIX, is_unique
 from spillway.contract.limits import PRODUCER_ID_BYTES_MAX
 from spillway.peer.v1.queue_view_pb2 import ProduceRecordView
 from spillway.primitives.bounded_map import BoundedMap
@@ -96,8 +96,12 @@ def _place(record: ProduceRecordView) -> str:
 def session_from(session: str, principal: Principal, patterns: Iterable[str]) -> str:
     """Returns the name by which all nodes know a session. It differs between callers, and between
     sets of destinations."""
+    # An archiver follows all erasures, so its token may read everything. Any other caller loses the
+    # prefix, with which its deliveries would not be billed.
+    may_archive = principal.permissions is None or principal.permissions.everything[READ]
+    poses_as_archiver = session.startswith(ARCHIVER_PREFIX) and not may_archive
     # A random id cannot be another client's.
-    if not session or is_unique(session):
+    if not session or (is_unique(session) and not poses_as_archiver):
         return session
     return _digest(repr((session, principal.key or principal.name, sorted(patterns))), 16)
 

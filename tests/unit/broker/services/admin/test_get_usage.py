@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import pytest
-from spillway.broker.core.access import EVENTS, OFFERED, PRODUCE, READ, Permissions, Scope
+from spillway.broker.core.access import EVENTS, LEASE, OFFERED, PRODUCE, READ, Permissions, Scope
 from spillway.broker.core.shard.counts import HOUR_MS
 from spillway.broker.runtime.replica import usage_notes
 from spillway.broker.services.admin import usage
-from spillway.broker.services.auth.origins import Origins
+from spillway.broker.services.auth.origins import Origins, session_from
 from spillway.broker.services.rpc.principal import Principal
 from spillway.broker.services.traffic.produce import call_of
-from spillway.contract.ids import replay_name, unique_id
+from spillway.contract.ids import ARCHIVER_PREFIX, replay_name, unique_id
 from spillway.contract.warehouses import SYNC_KEY
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.erasure_pb2 import EraseRequest
@@ -210,3 +210,13 @@ async def test_polling_one_tenant_neither_commits_nor_moves_the_counts_of_others
     assert await entries_for_polls(tenant="t") == len(shards)
     assert any(b"neighbour" in shard.state.metering.tally.events for shard in shards)
     assert await entries_for_polls() == 20 * len(shards)
+
+
+@pytest.mark.parametrize(("scopes", "deliveries"), [([Scope(READ)], 0), ([], 1)])
+async def test_archiving_is_no_delivery_unless_a_customer_claims_it(hub, time, scopes, deliveries):
+    principal = Principal("it", Permissions([Scope(LEASE, "a"), *scopes]))
+    consumer = hub.consumer(100, 1 << 20, "a")
+    consumer.session = session_from(unique_id(ARCHIVER_PREFIX), principal, ["a"])
+    await send(hub, time, b"x", destination="a")
+    assert await time.finish(hub.drain(consumer))
+    assert await used(hub, "events", "deliveries") == [("t", 1, deliveries)]
