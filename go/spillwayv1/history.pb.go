@@ -232,8 +232,12 @@ type TenantAttempts struct {
 	// How long ago the first of these violations was found. They are dropped if one of the tenant's
 	// users has been erased since, as they may name that user. Since 0.7.0.
 	ViolationsAgeMs uint32 `protobuf:"varint,5,opt,name=violations_age_ms,json=violationsAgeMs,proto3" json:"violations_age_ms,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// A random number that stays the same when these violations are sent again. A leader does not
+	// count them if it has recently seen that number for the tenant. With 0, it always counts them.
+	// Since 0.7.0.
+	ViolationsId  uint64 `protobuf:"fixed64,6,opt,name=violations_id,json=violationsId,proto3" json:"violations_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *TenantAttempts) Reset() {
@@ -297,6 +301,13 @@ func (x *TenantAttempts) GetViolations() []*ViolationCount {
 func (x *TenantAttempts) GetViolationsAgeMs() uint32 {
 	if x != nil {
 		return x.ViolationsAgeMs
+	}
+	return 0
+}
+
+func (x *TenantAttempts) GetViolationsId() uint64 {
+	if x != nil {
+		return x.ViolationsId
 	}
 	return 0
 }
@@ -732,7 +743,7 @@ const file_spillway_v1_history_proto_rawDesc = "" +
 	"\x06failed\x18\v \x01(\rR\x06failed\x12\x16\n" +
 	"\x06tenant\x18\f \x01(\tR\x06tenant\"N\n" +
 	"\x15RecordAttemptsRequest\x125\n" +
-	"\atenants\x18\x01 \x03(\v2\x1b.spillway.v1.TenantAttemptsR\atenants\"\xe5\x01\n" +
+	"\atenants\x18\x01 \x03(\v2\x1b.spillway.v1.TenantAttemptsR\atenants\"\x8a\x02\n" +
 	"\x0eTenantAttempts\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x120\n" +
@@ -740,7 +751,8 @@ const file_spillway_v1_history_proto_rawDesc = "" +
 	"\n" +
 	"violations\x18\x04 \x03(\v2\x1b.spillway.v1.ViolationCountR\n" +
 	"violations\x12*\n" +
-	"\x11violations_age_ms\x18\x05 \x01(\rR\x0fviolationsAgeMs\"\x18\n" +
+	"\x11violations_age_ms\x18\x05 \x01(\rR\x0fviolationsAgeMs\x12#\n" +
+	"\rviolations_id\x18\x06 \x01(\x06R\fviolationsId\"\x18\n" +
 	"\x16RecordAttemptsResponse\"p\n" +
 	"\x13ListAttemptsRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x16\n" +

@@ -126,6 +126,7 @@ class TenantAttempts(_message.Message):
     ATTEMPTS_FIELD_NUMBER: _builtins.int
     VIOLATIONS_FIELD_NUMBER: _builtins.int
     VIOLATIONS_AGE_MS_FIELD_NUMBER: _builtins.int
+    VIOLATIONS_ID_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The destination's name."""
     tenant: _builtins.str
@@ -133,6 +134,11 @@ class TenantAttempts(_message.Message):
     violations_age_ms: _builtins.int
     """How long ago the first of these violations was found. They are dropped if one of the tenant's
     users has been erased since, as they may name that user. Since 0.7.0.
+    """
+    violations_id: _builtins.int
+    """A random number that stays the same when these violations are sent again. A leader does not
+    count them if it has recently seen that number for the tenant. With 0, it always counts them.
+    Since 0.7.0.
     """
     @_builtins.property
     def attempts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Attempt]:
@@ -152,10 +158,11 @@ class TenantAttempts(_message.Message):
         attempts: _abc.Iterable[Global___Attempt] | None = ...,
         violations: _abc.Iterable[_violations_pb2.ViolationCount] | None = ...,
         violations_age_ms: _builtins.int = ...,
+        violations_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "destination", b"destination", "tenant", b"tenant", "violations", b"violations", "violations_age_ms", b"violations_age_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "destination", b"destination", "tenant", b"tenant", "violations", b"violations", "violations_age_ms", b"violations_age_ms", "violations_id", b"violations_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

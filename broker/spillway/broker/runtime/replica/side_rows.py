@@ -25,6 +25,7 @@ from spillway.broker.core.shard import Effects, Shard
 from spillway.broker.core.urgency import NEXT_ROUND, NONE, NOW, Urgency
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.replica.entry_source import EntrySource, Proposal, fail_waiters
+from spillway.primitives.bounded_map import BoundedMap
 
 # The share of these rows in one entry, whose size Raft limits.
 NOTES_BYTES_MAX = 128 << 10
@@ -33,6 +34,8 @@ ATTEMPTS_BYTES_MAX = 2 << 20
 # What a report of violations counts for beside its texts. Each rewrites a row, so an entry must not
 # take thousands of small ones.
 VIOLATIONS_BYTES = 1024
+# A leader recognizes a retry of this many of its latest reports of violations, in about 1 MB.
+REPORTS_REMEMBERED = 4096
 # One entry drops old retained messages of at most this many destinations, so that it is quick to
 # apply.
 TRIMS_MAX = 8
@@ -57,6 +60,7 @@ class SideRows(EntrySource):
         self._logins: deque[tuple[SwapLogin, asyncio.Future[None]]] = deque()
         self._attempts: deque[AddAttempts | AddViolations] = deque()
         self._attempts_bytes = 0
+        self._reports: BoundedMap[tuple[Subject, int], None] = BoundedMap(REPORTS_REMEMBERED)
         self._trims: deque[DestinationName] = deque()
         # The skipped copies that a notification has reported. If this list is lost,
         # `jobs.skipped_copies` finds their rows again.
@@ -120,6 +124,16 @@ class SideRows(EntrySource):
         self._attempts.append(attempted)
         self._attempts_bytes += _size(attempted)
         return True
+
+    def add_violations(self, violations: AddViolations, report_id: int) -> bool:
+        """Works as `add_attempts`, but ignores a repeated report. An id of 0 is never a repeat."""
+        report = violations.subject, report_id
+        if report in self._reports:
+            return True
+        added = self.add_attempts(violations)
+        if added and report_id:
+            self._reports.put(report, None)
+        return added
 
     def sweep(self, now: int, led_since_ms: int) -> bool:
         """Proposes to drop retained messages and rows of the delivery log beyond their limits, and

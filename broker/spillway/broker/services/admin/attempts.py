@@ -10,9 +10,8 @@ logged.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from heapq import nlargest
 from typing import Any
 
@@ -35,6 +34,7 @@ from spillway.broker.services.rpc.hidden_users import HiddenUsers
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
+from spillway.contract.dropped_violations import log_dropped, violations_in
 from spillway.contract.event_names import shown_name
 from spillway.contract.hashing import shard_of_tenant
 from spillway.contract.limits import ATTEMPTS_KEPT, TENANTS_PER_REQUEST_MAX
@@ -42,8 +42,6 @@ from spillway.contract.plans.checker import FIELD_BYTES_MAX
 from spillway.contract.plans.plan import ACTIONS
 from spillway.contract.text import cut, printable
 from spillway.v1 import history_pb2 as pb
-
-log = logging.getLogger(__name__)
 
 # All attempts of a tenant share one row, whose size this bounds.
 ATTEMPT_BYTES_MAX = 2048
@@ -90,7 +88,7 @@ class AttemptHandlers:
                 by_leader[leader].tenants.append(report)
             else:
                 leaderless.append(report)
-        _log_dropped(leaderless, "their shard has no leader")
+        log_dropped(violations_in(leaderless), "their shard has no leader")
         await asyncio.gather(*(self._pass_on(*part) for part in by_leader.items()))
         return pb.RecordAttemptsResponse()
 
@@ -100,7 +98,7 @@ class AttemptHandlers:
         """Records attempts that another node has passed on. Drops those of shards that this node no
         longer leads."""
         others = self._record(request)
-        _log_dropped((report for _, report in others), "their shard has a new leader")
+        log_dropped(violations_in(report for _, report in others), "their shard has a new leader")
         return pb.RecordAttemptsResponse()
 
     def _record(self, request: pb.RecordAttemptsRequest) -> list[tuple[int, pb.TenantAttempts]]:
@@ -127,7 +125,7 @@ class AttemptHandlers:
                     found_ms = self._now_ms() - report.violations_age_ms
                     if shard.erasures.was_just_erased(violations.subject, found_ms):
                         erased.append(report)
-                    elif not shard.side_rows.add_attempts(violations):
+                    elif not shard.side_rows.add_violations(violations, report.violations_id):
                         without_room.append(report)
 
                 # A list for all tenants reads those that reported last, so note the tenant's last
@@ -142,15 +140,17 @@ class AttemptHandlers:
                 shard.wake()
             else:
                 others.append((number, report))
-        _log_dropped(without_room, "too many reports wait in their shard")
-        _log_dropped(erased, "they may name fields of a user who has been erased since")
+        log_dropped(violations_in(without_room), "too many reports wait in their shard")
+        log_dropped(
+            violations_in(erased), "they may name fields of a user who has been erased since"
+        )
         return others
 
     async def _pass_on(self, leader: str, request: pb.RecordAttemptsRequest) -> None:
         try:
             await self._shards.at(leader, "RecordAttempts", request, timeout=PASS_ON_SECONDS)
         except (Unavailable, grpc.aio.AioRpcError):
-            _log_dropped(request.tenants, f"{leader} did not confirm them")
+            log_dropped(violations_in(request.tenants), f"{leader} did not confirm them")
 
     async def ListAttempts(
         self, request: pb.ListAttemptsRequest, context: Any
@@ -258,11 +258,6 @@ class AttemptHandlers:
                 ]
             )
             yield
-
-
-def _log_dropped(reports: Iterable[pb.TenantAttempts], why: str) -> None:
-    if count := sum(kind.count for report in reports for kind in report.violations):
-        log.warning("%d violations of tracking plans are not counted: %s", count, why)
 
 
 def _operation_for(i: int, report: pb.TenantAttempts) -> AddAttempts:

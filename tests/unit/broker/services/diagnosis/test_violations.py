@@ -132,3 +132,12 @@ async def test_counts_that_a_node_drops_are_logged(world, monkeypatch, caplog):
     monkeypatch.setattr(side_rows, "ATTEMPTS_BYTES_MAX", 0)
     await report(world, count=7)
     assert [line.args[0] for line in caplog.records if line.levelname == "WARNING"] == [7]
+
+
+async def test_a_repeated_report_counts_once(world):
+    for number in (7, 8, 7):
+        part = {"destination": "crm", "tenant": "acme", "violations": [PRICE]}
+        request = RecordAttemptsRequest(tenants=[part | {"violations_id": number}])
+        await world.admin("RecordAttempts", request)
+        world.tick(0)
+    assert [found.count for found in (await listed(world)).violations] == [2]
