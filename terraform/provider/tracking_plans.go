@@ -44,14 +44,18 @@ func (p trackingPlans) create(ctx context.Context, c *cluster, values object, me
 }
 
 func (trackingPlans) update(ctx context.Context, c *cluster, _ object, message proto.Message) (*stored, error) {
-	_, err := c.admin.SetPlan(ctx, compacted(message))
-	return &stored{message: message}, err
+	response, err := c.admin.SetPlan(ctx, compacted(message))
+	return &stored{message: message, warnings: response.GetWarnings()}, err
 }
 
 func (trackingPlans) try(ctx context.Context, c *cluster, t trial) error {
 	request := compacted(t.message)
 	request.Etag, request.ValidateOnly = "", true
-	_, err := c.admin.SetPlan(ctx, request)
+	response, err := c.admin.SetPlan(ctx, request)
+	// Terraform folds warnings that have the same summary, and would show only the first.
+	if warnings := response.GetWarnings(); len(warnings) > 0 {
+		t.warn("Spillway warns about the tracking plan of "+toJSON(request.Tenant), strings.Join(warnings, "\n"))
+	}
 	if status.Code(err) == codes.InvalidArgument {
 		return &refused{spillway.Field(err), refusal(err)}
 	}
