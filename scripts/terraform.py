@@ -516,7 +516,7 @@ def resources() -> dict[str, Attribute]:
                     ),
                     *tenant,
                     *secrets,
-                    force_destroy("its messages and its dead letters"),
+                    force_destroy("its messages, its dead letters and its field rules"),
                 ],
             ),
             attribute(

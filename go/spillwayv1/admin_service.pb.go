@@ -8720,9 +8720,13 @@ type DeleteTenantsRequest struct {
 	// The name of a destination, or the source of a route.
 	Destination string `protobuf:"bytes,1,opt,name=destination,proto3" json:"destination,omitempty"`
 	// 1 to 1000 different tenants.
-	Tenants       []string `protobuf:"bytes,2,rep,name=tenants,proto3" json:"tenants,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Tenants []string `protobuf:"bytes,2,rep,name=tenants,proto3" json:"tenants,omitempty"`
+	// Also deletes settings that have `http.drop_fields` or `http.hash_fields`. Queued and later
+	// events can then be delivered with those fields. Without this, the call fails with
+	// INVALID_ARGUMENT if a tenant has such rules. Since 0.7.0.
+	DeleteFieldRules bool `protobuf:"varint,3,opt,name=delete_field_rules,json=deleteFieldRules,proto3" json:"delete_field_rules,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *DeleteTenantsRequest) Reset() {
@@ -8767,6 +8771,13 @@ func (x *DeleteTenantsRequest) GetTenants() []string {
 		return x.Tenants
 	}
 	return nil
+}
+
+func (x *DeleteTenantsRequest) GetDeleteFieldRules() bool {
+	if x != nil {
+		return x.DeleteFieldRules
+	}
+	return false
 }
 
 // Response of DeleteTenants.
@@ -10748,10 +10759,11 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\n" +
 	"incomplete\x18\x04 \x01(\bR\n" +
 	"incomplete\x12\x1e\n" +
-	"\vcan_be_kept\x18\x05 \x01(\bR\tcanBeKept\"R\n" +
+	"\vcan_be_kept\x18\x05 \x01(\bR\tcanBeKept\"\x80\x01\n" +
 	"\x14DeleteTenantsRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x18\n" +
-	"\atenants\x18\x02 \x03(\tR\atenants\"1\n" +
+	"\atenants\x18\x02 \x03(\tR\atenants\x12,\n" +
+	"\x12delete_field_rules\x18\x03 \x01(\bR\x10deleteFieldRules\"1\n" +
 	"\x15DeleteTenantsResponse\x12\x18\n" +
 	"\atenants\x18\x01 \x01(\rR\atenants\"L\n" +
 	"\x10GetTenantRequest\x12 \n" +

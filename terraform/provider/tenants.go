@@ -169,9 +169,21 @@ func tryParts(ctx context.Context, c *cluster, place string, tenant *pb.Tenant) 
 	return nil
 }
 
-func (tenants) checkEmpty(ctx context.Context, c *cluster, values object) error {
+func (t tenants) checkEmpty(ctx context.Context, c *cluster, values object) error {
 	name := textOf(values["name"])
+	found, err := t.get(ctx, c, values)
+	if err != nil {
+		return err
+	}
+	if http := found.message.(*pb.Tenant).GetHttp(); len(http.GetDropFields())+len(http.GetHashFields()) > 0 {
+		return hasFieldRules(name)
+	}
 	return ensureEmpty(ctx, c, textOf(values["destination"]), &name, false)
+}
+
+func hasFieldRules(tenant string) error {
+	return notEmpty(fmt.Errorf("%q has field rules, and without them its events can be delivered with the hidden fields; "+
+		"stop its events, and remove the rules first", tenant))
 }
 
 // replaceTenant patches all fields, as UpdateTenants would ignore the etag.
@@ -190,7 +202,11 @@ func (tenants) remove(ctx context.Context, c *cluster, values object) error {
 	if err := ensureEmpty(ctx, c, destination, &name, values[forceDestroy] == true); err != nil && status.Code(err) != codes.NotFound {
 		return err
 	}
-	_, err := c.admin.DeleteTenants(ctx, &pb.DeleteTenantsRequest{Destination: destination, Tenants: []string{name}})
+	_, err := c.admin.DeleteTenants(ctx, &pb.DeleteTenantsRequest{Destination: destination, Tenants: []string{name},
+		DeleteFieldRules: values[forceDestroy] == true})
+	if spillway.Field(err) == "delete_field_rules" {
+		return hasFieldRules(name)
+	}
 	return err
 }
 
@@ -225,7 +241,8 @@ func removeAllTenants(ctx context.Context, c *cluster, destination string) error
 			names = append(names, tenant.GetName())
 		}
 		if names != nil {
-			if _, err := c.admin.DeleteTenants(ctx, &pb.DeleteTenantsRequest{Destination: destination, Tenants: names}); err != nil {
+			deletion := &pb.DeleteTenantsRequest{Destination: destination, Tenants: names, DeleteFieldRules: true}
+			if _, err := c.admin.DeleteTenants(ctx, deletion); err != nil {
 				return err
 			}
 		}

@@ -4994,8 +4994,14 @@ class DeleteTenantsRequest(_message.Message):
 
     DESTINATION_FIELD_NUMBER: _builtins.int
     TENANTS_FIELD_NUMBER: _builtins.int
+    DELETE_FIELD_RULES_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The name of a destination, or the source of a route."""
+    delete_field_rules: _builtins.bool
+    """Also deletes settings that have `http.drop_fields` or `http.hash_fields`. Queued and later
+    events can then be delivered with those fields. Without this, the call fails with
+    INVALID_ARGUMENT if a tenant has such rules. Since 0.7.0.
+    """
     @_builtins.property
     def tenants(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """1 to 1000 different tenants."""
@@ -5005,10 +5011,11 @@ class DeleteTenantsRequest(_message.Message):
         *,
         destination: _builtins.str = ...,
         tenants: _abc.Iterable[_builtins.str] | None = ...,
+        delete_field_rules: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "tenants", b"tenants"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete_field_rules", b"delete_field_rules", "destination", b"destination", "tenants", b"tenants"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

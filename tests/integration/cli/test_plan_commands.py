@@ -128,3 +128,7 @@ def test_a_tenant_has_options_for_its_field_rules(run):
     assert rules("--drop-field=a", "--drop-field=b", "--hash-field=c") == (["a", "b"], ["c"])
     assert rules("--drop-field", "") == ([], ["c"])
     assert "combined" in run("tenant", "apply", "ads", "-f", "any.csv", "--hash-field=c", code=2)
+    delete = ("tenant", "delete", "ads", "acme", "--yes")
+    assert "--delete-field-rules" in run(*delete, code=2)
+    run(*delete, "--delete-field-rules")
+    assert "acme" not in run("tenant", "export", "ads")

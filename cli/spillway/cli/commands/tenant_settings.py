@@ -370,22 +370,31 @@ async def delete(
     every: Annotated[
         bool, typer.Option("--all", help="Delete the settings of all tenants.")
     ] = False,
+    delete_field_rules: Annotated[
+        bool,
+        typer.Option(
+            "--delete-field-rules",
+            help="Also delete field rules. The hidden fields can then be delivered.",
+        ),
+    ] = False,
     yes: Yes = False,
     output: Format = Output.TABLE,
     connection: Connection = HERE,
 ) -> None:
     """Deletes tenant settings.
 
-    The tenants' messages stay queued, and are sent to the destination's URL if it has one, without
-    the tenants' own field rules. To prevent that, `purge` them first. If DESTINATION is the source
-    of a route, this removes all of the tenants' subscriptions."""
+    The tenants' messages stay queued, and are sent to the destination's URL if it has one. To
+    prevent that, `purge` them first. A tenant with field rules needs --delete-field-rules. If
+    DESTINATION is the source of a route, this removes all of the tenants' subscriptions."""
     if bool(tenants) == every:
         raise typer.BadParameter("give either tenants or --all", param_hint="TENANT")
 
     async with admin_of(connection) as admin:
         names = tenants or [tenant.name async for tenant in admin.list_tenants(destination)]
         confirmed(f"delete the settings of {plural(len(names), 'tenant')} of {destination!r}?", yes)
-        count = await admin.delete_tenants(destination, names)
+        count = await admin.delete_tenants(
+            destination, names, delete_field_rules=delete_field_rules
+        )
         print_done(
             f"deleted the settings of {plural(count, 'tenant')}",
             output,

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from contextlib import suppress
 from datetime import datetime
 from itertools import islice
+from secrets import randbits
 from typing import Any
 
 import grpc
@@ -293,17 +294,24 @@ class TenantCalls(Calls):
             ) from None
 
     async def delete_tenants(
-        self, destination: str, names: Iterable[str], *, timeout: float = TIMEOUT_SECONDS
+        self,
+        destination: str,
+        names: Iterable[str],
+        *,
+        delete_field_rules: bool = False,
+        timeout: float = TIMEOUT_SECONDS,
     ) -> int:
         """Removes the settings of tenants, and returns how many had some. Their messages stay, and
-        follow the destination's settings."""
+        follow the destination's settings.
+
+        Raises InvalidArgument if a tenant has fields to drop or hash. With `delete_field_rules`,
+        those rules are deleted, too, so its events can be delivered with the hidden fields."""
         left, count = iter(dict.fromkeys([names] if isinstance(names, str) else names)), 0
         while chunk := list(islice(left, TENANTS_PER_REQUEST_MAX)):
-            count += (
-                await self._call(
-                    pb.DeleteTenantsRequest(destination=destination, tenants=chunk), timeout
-                )
-            ).tenants
+            request = pb.DeleteTenantsRequest(
+                destination=destination, tenants=chunk, delete_field_rules=delete_field_rules
+            )
+            count += (await self._call(request, timeout)).tenants
         return count
 
     async def get_tenant(
@@ -397,8 +405,11 @@ class TenantCalls(Calls):
 
     async def record(self, request: history_pb2.RecordAttemptsRequest, timeout: float) -> None:
         """Reports attempts, if possible to the process that stores those of the first tenant. For
-        the dispatcher."""
+        the dispatcher. It sets each missing `violations_id`, so that a retry counts only once."""
         tenants = request.tenants
+        for report in tenants:
+            if report.violations and not report.violations_id:
+                report.violations_id = randbits(64)
         leader = (
             self._router.watch.current.leader_of_tenant(tenants[0].destination, tenants[0].tenant)
             if tenants

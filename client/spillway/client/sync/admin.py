@@ -1050,13 +1050,24 @@ class Admin:
         )
 
     def delete_tenants(
-        self, destination: str, names: Iterable[str], *, timeout: float = TIMEOUT_SECONDS
+        self,
+        destination: str,
+        names: Iterable[str],
+        *,
+        delete_field_rules: bool = False,
+        timeout: float = TIMEOUT_SECONDS,
     ) -> int:
         """Removes the settings of tenants, and returns how many had some. Their messages stay, and
-        follow the destination's settings."""
+        follow the destination's settings.
+
+        Raises InvalidArgument if a tenant has fields to drop or hash. With `delete_field_rules`,
+        those rules are deleted, too, so its events can be delivered with the hidden fields."""
         return self._loop.run(
             self._admin.delete_tenants(
-                destination, names if isinstance(names, str) else list(names), timeout=timeout
+                destination,
+                names if isinstance(names, str) else list(names),
+                delete_field_rules=delete_field_rules,
+                timeout=timeout,
             )
         )
 

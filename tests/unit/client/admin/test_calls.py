@@ -61,3 +61,13 @@ async def test_attempts_go_to_their_leader_or_else_through_the_usual_process() -
     caller.down = "n2:1"
     await caller.admin.record(report, 60)
     assert caller.called == ["n2:1", "n0:1", "n2:1", "n0:1"]
+
+
+async def test_each_report_of_violations_has_its_own_id_and_keeps_it() -> None:
+    caller, ids = Caller(3), []
+    part = {"destination": "d", "violations": [{"count": 1}]}
+    first, second = (RecordAttemptsRequest(tenants=[part]) for _ in range(2))
+    for request in (first, first, second):
+        await caller.admin.record(request, 60)
+        ids.append(request.tenants[0].violations_id)
+    assert ids[0] == ids[1] != ids[2]

@@ -484,7 +484,7 @@ class TenantChanges:
             items = [await self._with_owner_key(item) for item in items]
 
         def describe(i: int, rows: RowChange) -> None:
-            changes[i] = described(items[i], *rows, request.as_customer, self._sealer.roles)
+            changes[i] = described(items[i], paths, *rows, request.as_customer, self._sealer.roles)
             # Reads hide signing secrets from customers, so this response is where one learns the
             # new secret.
             if not validate_only and stores_spare_secret(items[i], rows.new):

@@ -149,3 +149,38 @@ async def test_a_null_that_cannot_remove_our_header_gets_a_warning(leader, omits
     (tenant,) = (await leader.admin("UpdateTenants", request)).changes
     for warnings in (changed.warnings, tenant.warnings):
         assert any("Spillway-Key" in text for text in warnings) is not omits
+
+
+@each_list
+@pytest.mark.parametrize("customer", [False, True])
+async def test_rules_are_deleted_with_their_tenant_only_on_request(leader, name, customer):
+    async def delete(*tenants, **fields):
+        request = pb.DeleteTenantsRequest(destination="d", tenants=tenants, **fields)
+        return (await leader.admin("DeleteTenants", request)).tenants
+
+    await patch(leader, customer=customer, http={name: ["email"]})
+    for other in "abcdef":
+        await put(leader, other, {"url": URL})
+    for tenants in ("t", "abcdeft"):
+        with pytest.raises(Refused, match=r"delete_field_rules.*'t'"):
+            await delete(*tenants)
+    assert getattr(leased(leader, "t"), name) == ["email"]
+    assert await delete(*"abcdef") == 6
+    assert await delete("t", delete_field_rules=True) == 1
+
+
+@each_list
+@pytest.mark.parametrize("mask", ["*", "http"])
+async def test_an_operator_removes_no_rule_by_leaving_its_list_out(leader, name, mask):
+    await patch(leader, customer=False, http={name: ["email"]})
+    kept = await patch(leader, mask, customer=False)
+    assert getattr(leased(leader, "t"), name) == ["email"]
+    assert [text.partition(":")[0] for text in kept.warnings] == [f"http.{name}"]
+    assert not (await get(leader, "t")).set_by_customer
+
+    await patch(leader, mask, customer=False, etag=kept.etag)
+    assert not getattr(await get(leader, "t"), name)
+    await patch(leader, customer=False, http={name: ["email"]})
+    assert not (await patch(leader, customer=False, disabled=True)).warnings
+    await patch(leader, f"http.{name}", customer=False)
+    assert not getattr(await get(leader, "t"), name)

@@ -207,7 +207,10 @@ async def test_a_plan_outlasts_the_settings_of_its_tenant(leader):
     await leader.set_tenant(http={"url": "https://own.example/", "drop_fields": ["a"]})
     digest = (await put(leader)).digest
     await leader.put("d", b"{}")
-    await leader.admin("DeleteTenants", DeleteTenantsRequest(destination="d", tenants=["t"]))
+    await leader.admin(
+        "DeleteTenants",
+        DeleteTenantsRequest(destination="d", tenants=["t"], delete_field_rules=True),
+    )
     [found] = map(endpoint, await leased(leader, dispatcher(leader)))
     assert (found.url, found.drop_fields, found.plan_digest) == ("", [], digest)
 

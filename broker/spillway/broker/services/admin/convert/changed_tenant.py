@@ -40,6 +40,7 @@ from spillway.broker.services.admin.convert.endpoints import (
 from spillway.broker.services.admin.convert.field_rules import (
     has_rules,
     keep_hash_key,
+    kept_rules,
     settle_rules,
 )
 from spillway.broker.services.admin.convert.http_target import http_proto
@@ -232,6 +233,7 @@ def new_settings(
             given.http,
             paths,
             customer=request.as_customer,
+            has_etag=bool(given.etag),
         )
         inherits = has_rules(tenant.http) and bool(http_proto(place.http, secrets=True).hash_key)
         keep_hash_key(before.http, tenant.http, inherits=inherits, owner_key=item.owner_hash_key)
@@ -304,7 +306,12 @@ def stores_spare_secret(item: TenantEdit, row: bytes) -> bool:
 
 
 def described(
-    item: TenantEdit, old_row: bytes, new_row: bytes, customer: bool, roles: AwsRoles
+    item: TenantEdit,
+    paths: list[Path],
+    old_row: bytes,
+    new_row: bytes,
+    customer: bool,
+    roles: AwsRoles,
 ) -> pb.TenantChange:
     """Describes what a change does to a tenant. With `customer`, the warnings about the
     destination's credentials and network access are left out.
@@ -343,6 +350,8 @@ def described(
                 unreachable("http.url", tenant.http.url, http.allow_private_addresses, withheld)
             )
             change.warnings.extend(tenant_warnings(http, tenant.http))
+        if has_rules(tenant.http) and not customer:
+            change.warnings.extend(kept_rules(patched(tenant, item.given, paths).http, tenant.http))
         if not http.omit_message_headers:
             change.warnings.extend(kept_headers("http", tenant.http.mapping))
         if http.HasField("signature") and not customer:

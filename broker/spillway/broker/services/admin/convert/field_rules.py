@@ -53,6 +53,28 @@ def has_rules(http: Endpoint | HttpTarget) -> bool:
     return bool(http.drop_fields or http.hash_fields)
 
 
+def check_deletable(tenant: str, http: Endpoint) -> None:
+    """Raises RequestError if a tenant has rules. An empty backlog would not make their deletion
+    safe: they also cover later events, redrives, replays and additional endpoints."""
+    if has_rules(http):
+        raise RequestError(
+            "delete_field_rules",
+            f"is needed, because {tenant!r} has field rules, and without them its queued and later "
+            "events can be delivered with the hidden fields; stop its events and purge its "
+            "messages, then set this option (--delete-field-rules)",
+        )
+
+
+def kept_rules(wanted: Endpoint, new: Endpoint) -> list[str]:
+    """Returns a warning for each of an operator's lists that `settle_rules` has kept."""
+    return [
+        f"http.{name}: is kept, although this change leaves it out; to remove the rules, name it "
+        f"in a patch's update_mask, or use --{name.removesuffix('_fields')}-field ''"
+        for name in RULE_LISTS
+        if operator_paths(new, name) and not getattr(wanted, name)
+    ]
+
+
 def keep_hash_key(
     old: Endpoint | HttpTarget,
     new: Endpoint | HttpTarget,
@@ -84,6 +106,7 @@ def settle_rules(
     mask: Sequence[Path],
     *,
     customer: bool,
+    has_etag: bool,
 ) -> None:
     """Keeps the rules that a change merely leaves out, and lists the customer's in
     `set_by_customer`. Raises PermissionDenied."""
@@ -97,11 +120,21 @@ def settle_rules(
         if customer:
             theirs = _after_customer(field, name, old, new, named)
         else:
+            # A file that predates a rule must not reveal the field. An etag shows that the
+            # operator has read the rules.
+            if not (getattr(new, name) or named or has_etag):
+                getattr(new, name).extend(_without_marked(name, old, given))
             theirs = _after_operator(name, old, new, given, named)
         marks.update(rule_part(name, path) for path in theirs)
     # Otherwise a tenant without an endpoint would get an empty one.
     if marks or new.set_by_customer:
         new.set_by_customer[:] = sorted(marks)
+
+
+def _without_marked(name: str, old: Endpoint, given: Endpoint) -> list[str]:
+    """Returns a stored list without the customer's paths that the caller has evidently read."""
+    marked = set(given.set_by_customer).intersection(old.set_by_customer)
+    return [path for path in getattr(old, name) if rule_part(name, path) not in marked]
 
 
 def _after_customer(field: str, name: str, old: Endpoint, new: Endpoint, named: bool) -> set[str]:
