@@ -18,6 +18,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from typing import Final
 
 from spillway.client.errors import SpillwayError, Unavailable
+from spillway.contract.dropped_violations import log_dropped, violations_in
 from spillway.contract.limits import ATTEMPTS_KEPT
 from spillway.contract.trial import TEST_KEY_PREFIX, TESTS_KEPT
 from spillway.dispatcher.engine.violations import Violations
@@ -193,7 +194,7 @@ class AttemptLog:
             *[self._send(self._take(leader, SUCCESSES_MAX)) for leader in list(self._by_leader)]
         )
         await self._send_tests()
-        _log_dropped(self.violations.total(), "the dispatcher stops, and could not report them")
+        log_dropped(self.violations.total(), "the dispatcher stops, and could not report them")
 
     async def report_tests(self) -> None:
         """Sends the attempts of test events as soon as there are any, until it is cancelled."""
@@ -256,8 +257,7 @@ class AttemptLog:
                     for report in request.tenants:
                         self.violations.put_back(report, made_at)
                 else:  # A retry would be refused, too, and with it the attempts of other tenants.
-                    counts = [kind.count for one in request.tenants for kind in one.violations]
-                    _log_dropped(sum(counts), str(error))
+                    log_dropped(violations_in(request.tenants), str(error))
                 return
 
     def _requests(self, waiting: dict[_Key, list[_Attempt]]) -> Iterator[pb.RecordAttemptsRequest]:
@@ -266,7 +266,7 @@ class AttemptLog:
             report = request.tenants.add(destination=key[0], tenant=key[1])
             if key in self._violating:
                 self._violating.remove(key)
-                _log_dropped(self.violations.move_to(report), "they could not be reported in time")
+                log_dropped(self.violations.move_to(report), "they could not be reported in time")
                 count += len(report.violations)
             add = report.attempts.add
             for attempt in attempts:
@@ -289,8 +289,3 @@ class AttemptLog:
                 request, count = pb.RecordAttemptsRequest(), 0
         if count:
             yield request
-
-
-def _log_dropped(violations: int, why: str) -> None:
-    if violations:
-        log.warning("%d violations of tracking plans are not counted: %s", violations, why)

@@ -25,6 +25,7 @@ Subject = tuple[str, str]  # destination and tenant
 class _Waiting(NamedTuple):
     tally: Tally
     since: float  # when the first was found
+    report_id: int = 0  # set once they have been sent; nothing may be added then
 
 
 class Violations:
@@ -32,7 +33,8 @@ class Violations:
 
     def __init__(self, now: Callable[[], float]) -> None:
         self.now = now
-        self._waiting: dict[Subject, _Waiting] = {}
+        # A tenant's unconfirmed reports come before its new counts. No list is empty.
+        self._waiting: dict[Subject, list[_Waiting]] = {}
         self._kinds = 0
         self._counted: BoundedMap[tuple[str, str, int, int], None] = BoundedMap(REMEMBERED_MAX)
 
@@ -45,8 +47,10 @@ class Violations:
             return
 
         subject = run.destination, run.tenant
-        if (waiting := self._waiting.get(subject)) is None:
-            waiting = self._waiting[subject] = _Waiting(Tally(), self.now())
+        parts = self._waiting.setdefault(subject, [])
+        if not parts or parts[-1].report_id:
+            parts.append(_Waiting(Tally(), self.now()))
+        waiting = parts[-1]
         before = len(waiting.tally.counts)
         waiting.tally.add(event, checked, KINDS_MAX if self._kinds < WAITING_MAX else FEW_KINDS)
         self._kinds += len(waiting.tally.counts) - before
@@ -64,26 +68,33 @@ class Violations:
         if age_seconds > AGE_SECONDS_MAX:
             return waiting.tally.counts.total()
         waiting.tally.write_to(report, age_seconds)
+        report.violations_id = waiting.report_id
         return 0
 
     def put_back(self, report: TenantAttempts, made_at: float) -> None:
-        """Adds the counts of a report that has failed to those that were found since."""
+        """Keeps a failed report as it is. Its leader may have counted it, and then ignores all that
+        comes with the same id."""
         if not report.violations:
             return
         subject = report.destination, report.tenant
-        later = self._remove(subject)
-        tally = Tally() if later is None else later.tally
+        tally = Tally()
         for kind in report.violations:
             tally.count((kind.event, kind.field, kind.rule, kind.action), kind.count)
-        self._waiting[subject] = _Waiting(tally, made_at - report.violations_age_ms / 1000)
+        failed = _Waiting(tally, made_at - report.violations_age_ms / 1000, report.violations_id)
+        self._waiting.setdefault(subject, []).insert(0, failed)
         self._kinds += len(tally.counts)
 
     def total(self) -> int:
         """Returns how many violations are not reported yet."""
-        return sum(waiting.tally.counts.total() for waiting in self._waiting.values())
+        return sum(
+            waiting.tally.counts.total() for parts in self._waiting.values() for waiting in parts
+        )
 
     def _remove(self, subject: Subject) -> _Waiting | None:
-        waiting = self._waiting.pop(subject, None)
-        if waiting is not None:
-            self._kinds -= len(waiting.tally.counts)
+        if subject not in self._waiting:
+            return None
+        waiting, *later = self._waiting.pop(subject)
+        if later:
+            self._waiting[subject] = later
+        self._kinds -= len(waiting.tally.counts)
         return waiting

@@ -218,3 +218,20 @@ async def test_violations_whose_report_fails_are_reported_later_or_logged(
     assert (not lost) == is_kept
     if is_kept:
         assert reports[-1].violations_age_ms == seconds * 1000
+
+
+async def test_an_unconfirmed_report_is_repeated_unchanged() -> None:
+    cluster, run = Cluster(1), SimpleNamespace(destination="d", tenant="0", shard=0)
+    checked = Checked([Violation("total", "type")], "report")
+
+    async def lose_response(request) -> None:
+        request.tenants[0].violations_id = 7
+        del cluster.record
+        raise Unavailable("timed out")
+
+    cluster.record = lose_response
+    for sequence in range(3):
+        cluster.log.violations.note(run, SimpleNamespace(sequence=sequence), "Paid", checked)
+        await cluster.log.report_round(cluster.pause)
+    sent = [(one.violations_id, one.violations[0].count) for call in cluster.calls for one in call]
+    assert sent == [(7, 1), (0, 2)]
