@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from spillway.broker.core import directory as d
-from spillway.broker.core.access import ADMIN, LEASE, PRODUCE, Scope, Token
+from spillway.broker.core.access import ADMIN, LEASE, MANAGE, PRODUCE, READ, RESEND, Scope, Token
 from spillway.broker.errors import ConfigError, Unauthenticated
 from spillway.broker.services.rpc.principal import (
     AdminFile,
@@ -197,14 +197,8 @@ async def test_the_admin_file_lets_in_as_long_as_its_token_is_there(tmp_path: Pa
     file = AdminFile(str(path))
     world = World(file)
     principal = await world.authenticator.identify(Context(f"Bearer {ADMIN_TOKEN}"))
-    assert principal.permissions is not None and principal.permissions.everything == (
-        False,
-        False,
-        True,
-        True,
-        True,
-        True,
-    )
+    allowed = {action for action, has in enumerate(principal.permissions.everything) if has}
+    assert allowed == {ADMIN, READ, MANAGE, RESEND}
     assert not file.poll() and not world.authenticator.refusal(principal)
     path.write_text("another-token-of-enough-characters")
     assert file.poll() and "changed" in world.authenticator.refusal(principal)
