@@ -188,13 +188,21 @@ class AttemptLog:
 
     async def report(self) -> None:
         """Reports to all leaders at once, for a dispatcher that stops."""
+        try:
+            await self._report_to_all()
+            await self._send_tests()
+            # A tenant's newer counts wait behind its report that had to be repeated.
+            if self.violations.total():
+                await self._report_to_all()
+        finally:
+            log_dropped(self.violations.total(), "the dispatcher stops, and could not report them")
+
+    async def _report_to_all(self) -> None:
         self._choose_violating(WAITING_MAX)
         self._sort()
         await asyncio.gather(
             *[self._send(self._take(leader, SUCCESSES_MAX)) for leader in list(self._by_leader)]
         )
-        await self._send_tests()
-        log_dropped(self.violations.total(), "the dispatcher stops, and could not report them")
 
     async def report_tests(self) -> None:
         """Sends the attempts of test events as soon as there are any, until it is cancelled."""

@@ -22,6 +22,7 @@ from spillway.dispatcher.engine.attempts import (
 )
 from spillway.dispatcher.engine.violations import AGE_SECONDS_MAX, Violations
 from spillway.dispatcher.ports import DELIVERED, Action, Outcome, Report
+from spillway.v1.history_pb2 import TenantAttempts
 
 
 @pytest.mark.parametrize(("busy", "each"), [(5, ATTEMPTS_KEPT), (SUCCESSES_MAX, 1)])
@@ -235,3 +236,15 @@ async def test_an_unconfirmed_report_is_repeated_unchanged() -> None:
         await cluster.log.report_round(cluster.pause)
     sent = [(one.violations_id, one.violations[0].count) for call in cluster.calls for one in call]
     assert sent == [(7, 1), (0, 2)]
+
+
+async def test_a_dispatcher_that_stops_reports_what_waits_behind_an_unconfirmed_report() -> None:
+    cluster, run = Cluster(1), SimpleNamespace(destination="d", tenant="0", shard=0)
+    failed = TenantAttempts(destination="d", tenant="0", violations=[{"count": 2}], violations_id=7)
+    violations = cluster.log.violations
+    violations.put_back(failed, violations.now())
+    checked = Checked([Violation("total", "type")], "report")
+    violations.note(run, SimpleNamespace(sequence=0), "Paid", checked)
+
+    await cluster.log.report()
+    assert [one.violations[0].count for call in cluster.calls for one in call] == [2, 1]
