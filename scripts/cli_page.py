@@ -14,6 +14,7 @@ import re
 import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
+from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 from unittest import mock
@@ -102,7 +103,7 @@ class Leaf(NamedTuple):
 
 def leaves(group: Any = None, path: tuple[str, ...] = ()) -> Iterator[Leaf]:
     """Yields all commands but aliases, in the order of the help."""
-    group = group or typer.main.get_command(program())
+    group = group or _root()
     for name, command in group.commands.items():
         if command.hidden:
             continue
@@ -110,6 +111,11 @@ def leaves(group: Any = None, path: tuple[str, ...] = ()) -> Iterator[Leaf]:
             yield from leaves(command, (*path, name))
         else:
             yield Leaf((*path, name), command)
+
+
+@cache
+def _root() -> Any:
+    return typer.main.get_command(program())
 
 
 def plugin_parser(name: str) -> argparse.ArgumentParser:
@@ -264,6 +270,7 @@ def _shared() -> set[Option]:
     }
 
 
+@cache
 def _context(command: Any) -> Any:
     return command.make_context(command.name, [], resilient_parsing=True)
 

@@ -197,6 +197,7 @@ def class_of(module: str, name: str) -> ast.ClassDef:
     )
 
 
+@cache
 def origins(module: str) -> dict[str, str]:
     """Returns name -> the module to import it from, for what a module imports or defines."""
     found = {
