@@ -13,7 +13,7 @@ from spillway.client.model import Destination, Record, Route, RouteTarget
 
 from tests.go.tofu import MODULE, Tofu
 
-pytestmark = pytest.mark.xdist_group("terraform")
+pytestmark = pytest.mark.xdist_group("terraform-plans")
 URL = "https://a.example"
 READ = {"action": "read", "destinations": "*", "tenants": "*"}
 

@@ -15,7 +15,7 @@ from spillway.client.files.recipes import read_filled, recipes
 from tests.go.tofu import Tofu
 from tests.integration.certificates import ADMIN_TOKEN
 
-pytestmark = pytest.mark.xdist_group("terraform")
+pytestmark = pytest.mark.xdist_group("terraform-recipes")
 SECRET = "hush"
 PUBLIC = {
     "url": "https://a.example/In",

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-pytestmark = pytest.mark.xdist_group("terraform")
+pytestmark = pytest.mark.xdist_group("terraform-tracking-plans")
 PLAN = {
     "on_violation": "hold",
     "events": {"Zoë <paid>": {"required": ["userId"], "requierd": ["event"]}},
