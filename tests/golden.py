@@ -130,9 +130,9 @@ def pytest_make_collect_report(
     of them are selected."""
     report = yield
     if isinstance(collector, pytest.Module) and report.passed:
-        stale = {test for test in stored() if test.startswith(f"{collector.nodeid}::")} - set(
-            map(_key, report.result)
-        )
+        prefix = f"{collector.nodeid}::"
+        stale = {test for test in stored() if test.startswith(prefix)}
+        stale -= set(map(_key, report.result))
         if collector.config.getoption("rewrite_golden"):
             _rewrite(dict.fromkeys(stale, ""))
         elif stale:

@@ -341,15 +341,19 @@ class Page:
 
     def _once(self, shell: Shell, block: Block, command: Command, code: int, again: bool) -> None:
         deadline = time.monotonic() + OUTPUT_SECONDS
-        while True:
+
+        def agrees() -> bool:
             ended, printed = shell.run(self.there(command.text))
             given = [self.back(line) for line in printed]
             if ended == code and matches(command.output, given):
-                return
+                return True
             if not again or time.monotonic() > deadline:
                 raise self._wrong(
                     block, f"{command.text!r} ends with {ended} and prints", given, command.output
                 )
+            return False
+
+        block_until(agrees)
 
     def _await(self, shell: Shell, block: Block, name: str, expected: list[str]) -> None:
         deadline = time.monotonic() + OUTPUT_SECONDS

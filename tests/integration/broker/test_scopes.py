@@ -127,7 +127,7 @@ class Node:
         )
         ask = make(
             METHODS[name],
-            request_serializer=lambda m: m.SerializeToString(),
+            request_serializer=lambda m: m if isinstance(m, bytes) else m.SerializeToString(),
             response_deserializer=lambda data: data,
         )
         requests = Open(request) if kind.client_streaming else request
@@ -496,8 +496,9 @@ def test_a_long_text_gets_a_short_answer(node: Node, name: str) -> None:
     """A megabyte of text in any field is refused or cut, so no answer or error is long."""
     request = request_of(name)
     stretched(request, "x" * (1 << 20) if len(request.DESCRIPTOR.fields) < 3 else "x" * 100_000)
+    serialized = request.SerializeToString()  # only once, because some requests are very large
     for head, token in node.tokens.items():
-        said = node.call(name, request, token)[1]
+        said = node.call(name, serialized, token)[1]
         assert len(said) < 20_000, (head, said[:300])
 
 
