@@ -93,14 +93,9 @@ def test_scopes_allow_together_what_each_does() -> None:
         and not grants.allows(ADMIN, "b")
         and not grants.allows(ADMIN, "a", "")
     )
-    assert not any(grants.everything) and Permissions([Scope(LEASE)]).everything == (
-        False,
-        True,
-        False,
-        False,
-        False,
-        False,
-    )
+    assert not any(grants.everything)
+    everything = Permissions([Scope(LEASE)]).everything
+    assert [action for action, has in enumerate(everything) if has] == [LEASE]
     assert grants.settles(b"ab\0t\0k") and not grants.settles(b"b\0t\0k")
     assert of_patterns(grants.lease_patterns()).settles(b"ab\0t\0k") and not of_patterns(
         grants.lease_patterns()
