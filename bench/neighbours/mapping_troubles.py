@@ -13,9 +13,8 @@ from spillway.client import Endpoint, HttpMapping, Tenant
 from bench.harness.usage import children_of, descendants_cpu_seconds, rss_bytes
 from bench.neighbours.scene import UNMARKED, UNMARKED_BYTES_PER_SECOND, Scene
 from bench.neighbours.troubles import Trouble
-from bench.roles import plan_cases
 from bench.roles.company import ANALYTICS
-from bench.roles.mapping_cases import VALUES, WHOLE
+from bench.roles.mapping_cases import VALUES
 from bench.roles.mapping_cost import dearest
 
 USUAL = (
@@ -115,12 +114,12 @@ class OverLimit(Mapped):
 
 
 class Planned(Mapped):
-    """Its tracking plan and its events are the most expensive ones."""
+    """It has a tracking plan, and with `body` a mapping, too. The quiet customers have no mappings,
+    as in the run that this one is compared with."""
 
-    def __init__(self, scene: Scene, on_loop: bool) -> None:
-        self._plan, event = plan_cases.dearest(on_loop)
-        # The mapping of the quiet customers would fail for this event.
-        super().__init__(scene, [event], WHOLE)
+    def __init__(self, scene: Scene, plan: str, event: bytes, body: str = "") -> None:
+        super().__init__(scene, [event], body, quiet="")
+        self._plan = plan
 
     async def prepare(self) -> None:
         await self.scene.client.admin.set_plan(self.tenant(0), self._plan)

@@ -13,7 +13,8 @@ from bench.neighbours.rule import Bars
 from bench.neighbours.scene import Scene
 from bench.neighbours.tls_troubles import Closing
 from bench.neighbours.troubles import Flood, Trouble
-from bench.roles.mapping_cases import DOZEN, TOO_LARGE, TOO_SLOW, awkward, order
+from bench.roles import plan_cases
+from bench.roles.mapping_cases import DOZEN, TOO_LARGE, TOO_SLOW, WHOLE, awkward, order
 
 Rows = dict[str, Callable[[Scene], Trouble]]
 
@@ -45,8 +46,12 @@ TROUBLES: Rows = {
     "archiver-limited": archive.Limited,
     "archiver-killed": archive.Killed,
     "archiver-replay": archive.Replay,
-    "plan-dearest": lambda scene: mapping.LargestPlan(scene, on_loop=False),
-    "plan-on-loop": lambda scene: mapping.Planned(scene, on_loop=True),
+    "plan-dearest": lambda scene: mapping.LargestPlan(scene, *plan_cases.dearest(on_loop=False)),
+    "plan-on-loop": lambda scene: mapping.Planned(scene, *plan_cases.dearest(on_loop=True)),
+    "plan-mapped": lambda scene: mapping.LargestPlan(
+        scene, *plan_cases.dearest(on_loop=False), body=WHOLE
+    ),
+    "plan-valid": lambda scene: mapping.Planned(scene, plan_cases.USUAL, order()),
     "mapping-dearest": mapping.dearest_events,
     "mapping-awkward": lambda scene: mapping.Mapped(scene, awkward(), DOZEN),
     "mapping-none": lambda scene: mapping.Mapped(scene, awkward(), "", quiet=""),
