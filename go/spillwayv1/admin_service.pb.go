@@ -8150,7 +8150,8 @@ type PatchTenantsRequest struct {
 	// quoted in backticks. A listed field is cleared if the tenant in the request does not set it. An
 	// empty mask updates every field that is set, merging maps and replacing lists. In that case, a
 	// subscription keeps its filter unless you give a new one, and is enabled unless you set
-	// `disabled`.
+	// `disabled`. Without an etag, "http.drop_fields" and "http.hash_fields" are cleared only if they
+	// are listed by those names.
 	UpdateMask []string `protobuf:"bytes,3,rep,name=update_mask,json=updateMask,proto3" json:"update_mask,omitempty"`
 	// Dry run: validates the request and reports the differences.
 	ValidateOnly bool `protobuf:"varint,4,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`

@@ -4681,7 +4681,8 @@ class PatchTenantsRequest(_message.Message):
         quoted in backticks. A listed field is cleared if the tenant in the request does not set it. An
         empty mask updates every field that is set, merging maps and replacing lists. In that case, a
         subscription keeps its filter unless you give a new one, and is enabled unless you set
-        `disabled`.
+        `disabled`. Without an etag, "http.drop_fields" and "http.hash_fields" are cleared only if they
+        are listed by those names.
         """
 
     @_builtins.property

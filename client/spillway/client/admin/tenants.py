@@ -80,7 +80,8 @@ class TenantCalls(Calls):
         timeout: float = TIMEOUT_SECONDS,
     ) -> list[TenantChange]:
         """Creates or replaces tenant settings, and returns what changed for each tenant. `dry_run`
-        only validates and compares.
+        only validates and compares. An empty list of field rules keeps the stored one; to remove
+        that, name it in the mask of `patch_tenants`.
 
         Changing `events` or `filter` deletes queued messages that no longer match, and a dry run
         reports how many in `backlog`. Set `later_events_only` to deliver them anyway. That option
@@ -305,7 +306,8 @@ class TenantCalls(Calls):
         follow the destination's settings.
 
         Raises InvalidArgument if a tenant has fields to drop or hash. With `delete_field_rules`,
-        those rules are deleted, too, so its events can be delivered with the hidden fields."""
+        those rules are deleted, too, so its events can be delivered with the hidden fields. Tenants
+        are deleted 1,000 at a time, and an error does not undo the earlier requests."""
         left, count = iter(dict.fromkeys([names] if isinstance(names, str) else names)), 0
         while chunk := list(islice(left, TENANTS_PER_REQUEST_MAX)):
             request = pb.DeleteTenantsRequest(

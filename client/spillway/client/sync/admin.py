@@ -946,7 +946,8 @@ class Admin:
         timeout: float = TIMEOUT_SECONDS,
     ) -> list[TenantChange]:
         """Creates or replaces tenant settings, and returns what changed for each tenant. `dry_run`
-        only validates and compares.
+        only validates and compares. An empty list of field rules keeps the stored one; to remove
+        that, name it in the mask of `patch_tenants`.
 
         Changing `events` or `filter` deletes queued messages that no longer match, and a dry run
         reports how many in `backlog`. Set `later_events_only` to deliver them anyway. That option
@@ -1061,7 +1062,8 @@ class Admin:
         follow the destination's settings.
 
         Raises InvalidArgument if a tenant has fields to drop or hash. With `delete_field_rules`,
-        those rules are deleted, too, so its events can be delivered with the hidden fields."""
+        those rules are deleted, too, so its events can be delivered with the hidden fields. Tenants
+        are deleted 1,000 at a time, and an error does not undo the earlier requests."""
         return self._loop.run(
             self._admin.delete_tenants(
                 destination,

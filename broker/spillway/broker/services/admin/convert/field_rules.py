@@ -68,8 +68,9 @@ def check_deletable(tenant: str, http: Endpoint) -> None:
 def kept_rules(wanted: Endpoint, new: Endpoint) -> list[str]:
     """Returns a warning for each of an operator's lists that `settle_rules` has kept."""
     return [
-        f"http.{name}: is kept, although this change leaves it out; to remove the rules, name it "
-        f"in a patch's update_mask, or use --{name.removesuffix('_fields')}-field ''"
+        f"http.{name}: is kept, although this change has no such rules; to remove them, name it "
+        "in a patch's update_mask, apply an empty list with --merge, "
+        f"or use --{name.removesuffix('_fields')}-field ''"
         for name in RULE_LISTS
         if operator_paths(new, name) and not getattr(wanted, name)
     ]
