@@ -5,11 +5,6 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from spillway.contract.plans.checker import LISTING_STEPS_MAX, Checker
-from spillway.contract.plans.plan import parse_plan
-from spillway.contract.plans.schema_cost import SIZE_MAX
-from spillway.dispatcher.mapping.cleaning_steps import SHORT_STEPS
-
 NAME = "Order Completed"
 RULES = {"drop_fields": ("context.ip",), "hash_fields": ("userId",)}
 _TEXT, _NUMBER = {"type": "string"}, {"type": "number", "minimum": 0}
@@ -40,6 +35,12 @@ USUAL = _plan(
 def dearest(on_loop: bool) -> tuple[str, bytes]:
     """Returns a plan and an event for which nearly every step is an error, the slowest kind. The
     schema has the largest size that is accepted, or else the event just needs no worker."""
+    # The benchmarks also load this module with older checkouts, which have no plans.
+    from spillway.contract.plans.checker import LISTING_STEPS_MAX, Checker
+    from spillway.contract.plans.plan import parse_plan
+    from spillway.contract.plans.schema_cost import SIZE_MAX
+    from spillway.dispatcher.mapping.cleaning_steps import SHORT_STEPS
+
     failing = {"allOf": [False] * (50 if on_loop else SIZE_MAX - 10)}
     document = _plan({"properties": {"a": {"items": failing}}})
     checker = Checker(parse_plan(document.encode()).rule_for(NAME))
