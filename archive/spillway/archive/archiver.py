@@ -114,6 +114,7 @@ class Archiver:
             # With this session, archiving is not billed as a delivery. It must be set before the
             # first await, at which the consumer subscribes.
             self.consumer.session = unique_id(ARCHIVER_PREFIX)
+
             taking, copying = (
                 asyncio.create_task(self._take(self.consumer)),
                 asyncio.create_task(self._copy_erasures()),
@@ -126,6 +127,7 @@ class Archiver:
                     if self._stopping:
                         taking.cancel()
                     await self._write()
+
                 taking.cancel()
                 if not self.failure:
                     await self._write()

@@ -162,8 +162,10 @@ class HttpDelivery:
         content_type, mapped = channel.target.http.content_type, self._mapped
         if mapping is not None and mapped.body is not None:
             content_type = content_type or mapping.steps.content_type
-        # Cleaning has parsed the payload as JSON, so its content type need not be detected.
-        default_type = content_type or ("" if cleaned is None else JSON)
+        default_type = content_type
+        if not default_type and cleaned is not None:
+            # Cleaning has parsed the payload as JSON, so its content type need not be detected.
+            default_type = JSON
         headers = request_headers(
             self._run_headers, self._run.shard, message, gap, default_type, body
         )

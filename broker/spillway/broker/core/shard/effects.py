@@ -76,6 +76,7 @@ class Effects:
         # which goes back when its clock is corrected. The shard's clock stands still then, until
         # the time of day has caught up.
         self.wall_ms = 0
+
         self.base = 0  # sequence of the entry's first message
         # Per Enqueue: how many of its first records were stored before, or -1 if it was refused
         # because an earlier record is missing.
@@ -85,6 +86,7 @@ class Effects:
         self.sequences: dict[int, list[int]] = {}
         # (tenant's subject, how many) of copies that copy plans have skipped.
         self.overflows: list[tuple[Subject, int]] = []
+
         self.settled: list[int] = []  # per Settle: SettleStatus
         # Tenant's subject -> messages that were acknowledged.
         self.acked: dict[Subject, int] = {}
@@ -95,6 +97,7 @@ class Effects:
         self.counted: list[tuple[Subject, int, int]] = []
         # (tenant's subject, one of the reasons in `drops`, how many).
         self.dropped: list[tuple[Subject, int, int]] = []
+
         self.ready: list[QueueName] = []  # queues that may be leased now
         self.delayed: list[tuple[int, QueueName]] = []  # (ms since 1970, queue): ready then
         # Per Grant: the queue, freshly leased; None if refused.
@@ -102,6 +105,7 @@ class Effects:
         # (token, queue, outcome) of leases that ended.
         self.ended_leases: list[tuple[int, QueueName, int]] = []
         self.gates: list[tuple[Subject, int, int]] = []  # (subject, until, step) that changed
+
         # For each record with a known dedup id: the sequence that it would have had -> that of the
         # original message.
         self.duplicates: dict[int, int] = {}

@@ -213,6 +213,7 @@ class Leases:
             # `Shard.apply` also adds `acked` to the tenant's hourly counts.
             counters.acked_ms = effects.wall_ms
             effects.acked[subject] = effects.acked.get(subject, 0) + count
+            # `Tally.deliver` subtracts these, so that archiving does not count as usage.
             if queue.consumer.startswith(ARCHIVER_PREFIX):
                 effects.archived[subject] = effects.archived.get(subject, 0) + count
             if counters.meter is not None:
@@ -226,6 +227,7 @@ class Leases:
             effects.dropped.append((subject, drops.FILTER, count))
             # `SchedulerFeed` gives the rate limits back what they took for these messages.
             effects.skipped.append((queue.token, count))
+
         counters.leased -= count
         queue.lease_acked += count
         # Skipped messages are retained, too, so a replay brings back what a wrong filter left out.
@@ -238,6 +240,7 @@ class Leases:
             # No receiver has seen a skipped message, so the next delivery must still report the
             # gap: the messages that were dropped before it.
             queue.gap = gap
+
         if queue.lease_acked == queue.lease_size:
             self._remember(queue)
             self.end(queue, outcome, effects)

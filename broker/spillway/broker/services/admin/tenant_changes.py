@@ -145,10 +145,12 @@ class TenantChanges:
         names."""
         if len(request.places) != count("tenants", len(request.tenants), TENANTS_PER_REQUEST_MAX):
             raise RequestError("places", "must have an entry for each tenant")
+
         # The client may just have changed a destination. Its tenants must not be checked against
         # the version before that.
         await self._meta_leader.catch_up(local.metadata.items())
         self._meta_leader.meta.require(features.PATCHES)
+
         items = []
         for place, tenant in zip(request.places, request.tenants, strict=True):
             check_name(f"{place.field}.name", tenant.name, empty=True)
@@ -167,6 +169,7 @@ class TenantChanges:
             )
         if len({item.subject for item in items}) < len(items):
             raise RequestError("tenants", "has a tenant twice")
+
         return pb.PatchTenantsResponse(
             changes=await self._at_leaders(items, request, request.validate_only)
         )
@@ -535,6 +538,7 @@ class TenantChanges:
                     )
                     for item in (items[i] for i in positions)
                 ]
+
                 response = await self._shards.at(
                     leader,
                     "PatchTenants",
@@ -564,6 +568,7 @@ class TenantChanges:
                     ),
                     timeout=CHANGE_SECONDS,
                 )
+
             changes.update(zip(positions, response.changes, strict=True))
 
         await self._store.at_leaders([item.subject for item in items], here, there)

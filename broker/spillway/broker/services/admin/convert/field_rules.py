@@ -113,6 +113,7 @@ def settle_rules(
     `set_by_customer`. Raises PermissionDenied."""
     if customer and given.hash_key not in _NO_KEY:
         raise PermissionDenied(f"{field}.hash_key: only an operator can set this; leave it out")
+
     marks = {part for part in new.set_by_customer if not is_rule_part(part)}
     for name in RULE_LISTS:
         if not (getattr(old, name) or getattr(new, name)):
@@ -127,6 +128,7 @@ def settle_rules(
                 getattr(new, name).extend(_without_marked(name, old, given))
             theirs = _after_operator(name, old, new, given, named)
         marks.update(rule_part(name, path) for path in theirs)
+
     # Otherwise a tenant without an endpoint would get an empty one.
     if marks or new.set_by_customer:
         new.set_by_customer[:] = sorted(marks)
