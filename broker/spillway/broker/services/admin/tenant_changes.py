@@ -279,6 +279,12 @@ class TenantChanges:
                 or item.refused
                 or item.given.http.HasField("mapping")
                 or self._sealer.may_refuse(item.given.http)
+                # A destination without `http` accepts only the field rules that are stored.
+                or (
+                    isinstance(item.place, Destination)
+                    and item.place.http is None
+                    and item.given.http.ByteSize()
+                )
                 for item in items
             )
         ):

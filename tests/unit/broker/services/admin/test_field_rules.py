@@ -184,3 +184,66 @@ async def test_an_operator_removes_no_rule_by_leaving_its_list_out(leader, name,
     assert not (await patch(leader, customer=False, disabled=True)).warnings
     await patch(leader, f"http.{name}", customer=False)
     assert not getattr(await get(leader, "t"), name)
+
+
+@each_list
+@pytest.mark.parametrize("customer", [False, True])
+async def test_a_tenants_rules_outlast_a_time_without_http(leader, name, customer):
+    await patch(leader, customer=customer, http={name: ["email"]})
+    before = await get(leader, "t")
+    await leader.change()
+
+    assert bool((await leader.set_tenant()).warnings) is not customer
+    await patch(leader, "http")
+    await patch(leader, disabled=True)
+    assert await get(leader, "t") == before
+    exported = [{"name": "t", "http": before}, {"name": "other"}]
+    await leader.admin("UpdateTenants", pb.UpdateTenantsRequest(destination="d", tenants=exported))
+
+    await put(leader, None, {"url": URL})
+    assert getattr(leased(leader, "t"), name) == ["email"]
+
+
+@each_list
+async def test_without_http_a_rule_can_be_removed_but_nothing_added(leader, name):
+    await put(leader, "t", {name: ["email"]})
+    await leader.change()
+    for http in ({name: ["email", "ip"]}, {"url": URL}, {"hash_key": "k" * 16}):
+        with pytest.raises(Refused, match="url_per_tenant"):
+            await put(leader, "t", http)
+    await patch(leader, f"http.{name}", customer=False)
+    assert not getattr(await get(leader, "t"), name)
+
+
+@pytest.mark.parametrize("key", ["", "k" * 16])
+async def test_rules_that_used_the_destinations_key_have_one_when_http_returns(leader, key):
+    await put(leader, None, HASHING)
+    await put(leader, "t", {"hash_fields": ["email"]})
+    await leader.change()
+    await leader.set_tenant()
+    http = await put(leader, None, {"url": URL, "hash_key": key})
+    target = effective(http, await get(leader, "t")).target
+    assert target.hash_fields == ["email"]
+    assert target.hash_key and target.hash_key == (key or http.hash_key)
+
+
+@pytest.mark.parametrize(
+    ("http", "fields"),
+    [
+        (HASHING, []),
+        ({"url": URL}, ["http.hash_fields"]),
+        (None, ["http.hash_fields", "http.hash_key", "http"]),
+    ],
+)
+async def test_a_destination_that_loses_rules_gets_warnings(leader, http, fields):
+    await put(leader, None, HASHING)
+    await put(leader, "t", {"drop_fields": ["email"]})
+    destination = {"name": "d", "http": http}
+    tried = await leader.admin(
+        "ValidateDefinitions", pb.ValidateDefinitionsRequest(destinations=[destination])
+    )
+    changed = await leader.admin(
+        "UpdateDestination", pb.UpdateDestinationRequest(destination=destination)
+    )
+    for warnings in (tried.verdicts[0].warnings, changed.warnings):
+        assert [text.partition(":")[0].removeprefix("destination.") for text in warnings] == fields

@@ -38,6 +38,7 @@ from spillway.broker.services.admin.convert.endpoints import (
     unreachable,
 )
 from spillway.broker.services.admin.convert.field_rules import (
+    has_only_stored_rules,
     has_rules,
     keep_hash_key,
     kept_rules,
@@ -225,18 +226,21 @@ def new_settings(
             check_further_endpoint(field, None if old is None else before, tenant, target)
     else:
         keep_marks(field, before.http, tenant.http, given.http)
-    if place.http is not None:
-        settle_rules(
-            f"{field}.http",
-            before.http,
-            tenant.http,
-            given.http,
-            paths,
-            customer=request.as_customer,
-            has_etag=bool(given.etag),
-        )
-        inherits = has_rules(tenant.http) and bool(http_proto(place.http, secrets=True).hash_key)
-        keep_hash_key(before.http, tenant.http, inherits=inherits, owner_key=item.owner_hash_key)
+    # Rules also stay while the destination has no `http`, as it may get that back. It then gets a
+    # key, too.
+    settle_rules(
+        f"{field}.http",
+        before.http,
+        tenant.http,
+        given.http,
+        paths,
+        customer=request.as_customer,
+        has_etag=bool(given.etag),
+    )
+    inherits = has_rules(tenant.http) and (
+        place.http is None or bool(http_proto(place.http, secrets=True).hash_key)
+    )
+    keep_hash_key(before.http, tenant.http, inherits=inherits, owner_key=item.owner_hash_key)
     # A change that merely leaves out the signing secrets must not make a customer's URL unsigned.
     # They are removed only if the mask names them, or if an operator's etag shows that it has read
     # them.
@@ -244,7 +248,7 @@ def new_settings(
         # A warehouse gets no requests, so it needs no first secret.
         keep_signed(before.http, tenant.http, "" if warehouse_of(place) else item.spare_secret)
     settings = parse_tenant(field, tenant, old or UNSET, warehouse_of(place))
-    if settings.endpoint and place.http is None:
+    if place.http is None and not has_only_stored_rules(before.http, tenant.http):
         raise RequestError(
             f"{field}.http",
             f"needs a destination that is delivered by HTTP; give {place.name!r} a URL, "
@@ -341,6 +345,8 @@ def described(
             signed = http is not None and effective(http, tenant.http).target.signing_secrets
             signing = "signed with the destination's secrets" if signed else "not signed"
             change.warnings.append(no_longer_signed("http.signing_secrets", signing))
+    if has_rules(tenant.http) and not customer:
+        change.warnings.extend(kept_rules(patched(tenant, item.given, paths).http, tenant.http))
     if http is not None:
         if URL in tenant.http.set_by_customer:
             change.warnings.extend(customer_url_warnings(http, tenant.http))
@@ -350,8 +356,6 @@ def described(
                 unreachable("http.url", tenant.http.url, http.allow_private_addresses, withheld)
             )
             change.warnings.extend(tenant_warnings(http, tenant.http))
-        if has_rules(tenant.http) and not customer:
-            change.warnings.extend(kept_rules(patched(tenant, item.given, paths).http, tenant.http))
         if not http.omit_message_headers:
             change.warnings.extend(kept_headers("http", tenant.http.mapping))
         if http.HasField("signature") and not customer:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Sequence
 
+from spillway.broker.core.tenant_settings import FIELD_RULES
 from spillway.broker.errors import PermissionDenied, RequestError
 from spillway.broker.services.admin.convert.patches import Path
 from spillway.contract.field_paths import parse_path
@@ -76,23 +77,60 @@ def kept_rules(wanted: Endpoint, new: Endpoint) -> list[str]:
     ]
 
 
+def has_only_stored_rules(old: Endpoint, new: Endpoint) -> bool:
+    """Returns whether an endpoint has nothing but rules and a key that were stored before."""
+    fields = {descriptor.name for descriptor, _ in new.ListFields()}
+    return (
+        fields <= {*RULE_LISTS, "hash_key", "set_by_customer"}
+        and new.hash_key == old.hash_key
+        and all(set(getattr(new, name)) <= set(getattr(old, name)) for name in RULE_LISTS)
+    )
+
+
+def lost_rules(field: str, old: HttpTarget, new: HttpTarget | None, traits: int) -> list[str]:
+    """Returns warnings about what a destination no longer hides. `new` is None without HTTP.
+
+    A destination is always replaced as a whole, so a list that is left out cannot be told from one
+    that is removed on purpose.
+    """
+    found = [
+        f"{field}.{name}: this change removes the rules, so queued and later events can reveal "
+        "those fields; if that is not intended, set them with a client of 0.7.0 or newer"
+        for name in RULE_LISTS
+        if getattr(old, name) and (new is None or not getattr(new, name))
+    ]
+    if new is None and old.hash_key:
+        found.append(
+            f"{field}.hash_key: this change removes the key; to get the same hashes later, give "
+            "the same key again"
+        )
+    if new is None and traits & FIELD_RULES:
+        found.append(
+            f"{field}: without it, consumers get the fields that tenants drop or hash; those rules "
+            "apply again once the destination is delivered by HTTP"
+        )
+    return found
+
+
 def keep_hash_key(
     old: Endpoint | HttpTarget,
     new: Endpoint | HttpTarget,
     *,
     inherits: bool = False,
     owner_key: str = "",
+    for_tenants: bool = False,
 ) -> None:
     """Gives `new` the stored key, or its first one if it needs any.
 
     A tenant `inherits` if its destination has a key. `owner_key` is what an additional endpoint has
     used so far. It gets a copy, because its tenant's settings may be deleted before its own.
+    With `for_tenants`, a destination gets a key even if it has no rules itself.
     """
     if new.hash_key not in _NO_KEY:
         return
     if old.hash_key:
         new.hash_key = old.hash_key
-    elif has_rules(new) and not inherits:
+    elif for_tenants or (has_rules(new) and not inherits):
         # Dropping needs it, too: an ordering key that repeats a dropped value is hashed.
         new.hash_key = owner_key or secrets.token_urlsafe(32)
     elif new.hash_key:

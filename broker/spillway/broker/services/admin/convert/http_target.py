@@ -26,6 +26,7 @@ from spillway.broker.services.admin.convert.endpoints import (
     unreachable,
     unresolved,
 )
+from spillway.broker.services.admin.convert.field_rules import lost_rules
 from spillway.broker.services.admin.convert.inherited_credentials import destination_warnings
 from spillway.broker.services.admin.convert.kept_headers import kept_headers
 from spillway.broker.services.admin.convert.signature import check_signature, without_key
@@ -231,14 +232,15 @@ def warnings(
     what to do. `traits` are the bits that say which kinds of settings the destination's tenants
     have, `before` is the target that it replaces, and `given` is the request's, whose secrets are
     not sealed yet."""
+    old = pb.HttpTarget.FromString(b"" if before is None else before.delivery)
     if http is None:
-        return []
+        return [] if before is None else lost_rules(field, old, None, traits)
+
     given = given or http
     found = unreachable(f"{field}.url", http.url, http.allow_private_addresses)
     delivery = pb.HttpTarget.FromString(http.delivery)
-    found += roles.advice(
-        field, delivery, pb.HttpTarget.FromString(b"" if before is None else before.delivery)
-    )
+    found += roles.advice(field, delivery, old)
+    found += lost_rules(field, old, delivery, traits)
 
     if not delivery.secrets.keys() - {*GUARDS}:
         found += unresolved(f"{field}.secrets", (given.url, *given.headers.values()))
@@ -249,11 +251,7 @@ def warnings(
         if name not in delivery.values and name not in delivery.secrets
     ][:WRAPPER_WARNINGS_MAX]
 
-    if (
-        traits & MAPPINGS
-        and before is not None
-        and _batching(pb.HttpTarget.FromString(before.delivery)) != _batching(delivery)
-    ):
+    if traits & MAPPINGS and before is not None and _batching(old) != _batching(delivery):
         found.append(
             f"{field}.batch: the mappings of tenants were checked against the old setting, and "
             "their attempts fail if they do not fit the new one; to check them, export the "

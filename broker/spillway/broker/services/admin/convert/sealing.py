@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, TypeVar
 from msgspec.structs import replace
 from spillway.broker.core import directory as d
 from spillway.broker.core import features
-from spillway.broker.core.tenant_settings import TenantSettings
+from spillway.broker.core.tenant_settings import FIELD_RULES, TenantSettings
 from spillway.broker.errors import RequestError, Unavailable
 from spillway.broker.services.admin.convert.aws_roles import AwsRoles
 from spillway.broker.services.admin.convert.field_rules import keep_hash_key
@@ -86,7 +86,9 @@ class Sealer:
             else http_proto(before.http, secrets=True)
         )
         new = http_proto(wanted.http, secrets=True)
-        keep_hash_key(old, new)
+        # Tenants' rules may have used a key that was removed together with `http`.
+        lost_key = before is not None and before.http is None and bool(before.traits & FIELD_RULES)
+        keep_hash_key(old, new, for_tenants=lost_key)
         http = self._stored("destination.http", Owner(wanted.name), new, old)
         stored = stored_http(http)
         # Nodes cannot read a sealed wrapper, so the names of the values that it uses are noted
