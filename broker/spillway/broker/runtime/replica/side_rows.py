@@ -11,6 +11,7 @@ import asyncio
 from collections import deque
 
 from spillway.broker.core import features
+from spillway.broker.core.diagnosis.counted_reports import CountedReports
 from spillway.broker.core.entry import (
     AddAttempts,
     AddViolations,
@@ -19,13 +20,12 @@ from spillway.broker.core.entry import (
     PutSettings,
     SwapLogin,
 )
-from spillway.broker.core.policy import KEPT_BYTES
-from spillway.broker.core.queue_names import DestinationName, Subject
+from spillway.broker.core.policy import KEPT_BYTES, owner_subject
+from spillway.broker.core.queue_names import DestinationName, Subject, destination_of, tenant_of
 from spillway.broker.core.shard import Effects, Shard
 from spillway.broker.core.urgency import NEXT_ROUND, NONE, NOW, Urgency
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.replica.entry_source import EntrySource, Proposal, fail_waiters
-from spillway.primitives.bounded_map import BoundedMap
 
 # The share of these rows in one entry, whose size Raft limits.
 NOTES_BYTES_MAX = 128 << 10
@@ -34,8 +34,6 @@ ATTEMPTS_BYTES_MAX = 2 << 20
 # What a report of violations counts for beside its texts. Each rewrites a row, so an entry must not
 # take thousands of small ones.
 VIOLATIONS_BYTES = 1024
-# A leader recognizes a retry of this many of its latest reports of violations, in about 1 MB.
-REPORTS_REMEMBERED = 4096
 # One entry drops old retained messages of at most this many destinations, so that it is quick to
 # apply.
 TRIMS_MAX = 8
@@ -60,7 +58,7 @@ class SideRows(EntrySource):
         self._logins: deque[tuple[SwapLogin, asyncio.Future[None]]] = deque()
         self._attempts: deque[AddAttempts | AddViolations] = deque()
         self._attempts_bytes = 0
-        self._reports: BoundedMap[tuple[Subject, int], None] = BoundedMap(REPORTS_REMEMBERED)
+        self._reports = CountedReports()
         self._trims: deque[DestinationName] = deque()
         # The skipped copies that a notification has reported. If this list is lost,
         # `jobs.skipped_copies` finds their rows again.
@@ -132,7 +130,8 @@ class SideRows(EntrySource):
             return True
         added = self.add_attempts(violations)
         if added and report_id:
-            self._reports.put(report, None)
+            policy = self._context.policy(destination_of(violations.subject))
+            self._reports.add(tenant_of(owner_subject(policy, violations.subject)), report)
         return added
 
     def sweep(self, now: int, led_since_ms: int) -> bool:

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import cycle, product
 
 import pytest
 from spillway.broker.core.access import READ, Scope
+from spillway.broker.core.queue_names import encode_subject
 from spillway.broker.core.shard.violations import KEPT_MS, KINDS_MAX
 from spillway.broker.runtime.jobs.erasure import driver
 from spillway.broker.runtime.replica import side_rows
 from spillway.broker.runtime.replica.erasures import LATE_REPORTS_MS
 from spillway.broker.services.diagnosis import violations
+from spillway.contract.hashing import shard_of_tenant
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.history_pb2 import RecordAttemptsRequest
 from spillway.v1.violations_pb2 import ListViolationsRequest
@@ -141,3 +144,25 @@ async def test_a_repeated_report_counts_once(world):
         await world.admin("RecordAttempts", request)
         world.tick(0)
     assert [found.count for found in (await listed(world)).violations] == [2]
+
+
+async def test_a_repeat_is_recognized_after_many_reports_of_another_tenant(world):
+    async def record(subjects, numbers):
+        parts = [
+            {"destination": name, "tenant": tenant, "violations": [PRICE], "violations_id": number}
+            for (name, tenant), number in zip(cycle(subjects), numbers)
+        ]
+        await world.admin("RecordAttempts", RecordAttemptsRequest(tenants=parts))
+        world.tick(0)
+
+    def home(subject):
+        return shard_of_tenant(encode_subject(*subject), world.node.context.config.shards)
+
+    quiet = "crm", "acme"
+    endpoints = product(("crm", "lake"), (f"noisy#{number}" for number in range(2, 10)))
+    noisy = [subject for subject in endpoints if home(subject) == home(quiet)]
+    await record([quiet], [7])
+    for first in range(1, 8500, 100):
+        await record(noisy, range(first, first + 100))
+    await record([quiet], [7])
+    assert [found.count for found in (await listed(world, tenant="acme")).violations] == [1]
