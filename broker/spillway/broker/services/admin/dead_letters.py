@@ -196,6 +196,8 @@ class DeadLetterHandlers:
     ) -> AsyncIterator[pb.RedriveDeadLettersResponse]:
         """Counts the dead letters of this node's shards, or puts them back at a rate. Raises
         TooMuch at the end if some did not fit into a storage quota."""
+        # The client may just have corrected the destination for this redrive.
+        await self._meta_leader.catch_up(local.metadata.items())
         destination = self._meta_leader.meta.get(request.destination)
         # Messages for dispatchers are marked as redriven, so that mappings know they are out of
         # order.
@@ -294,7 +296,11 @@ class DeadLetterHandlers:
             # tenants. The refusal is raised at the end.
             with tolerating(TooMuch, refusals):
                 async for response in self._shards.stream(
-                    share.leader, share.shards, self.RedriveDeadLettersHere, part
+                    share.leader,
+                    share.shards,
+                    self.RedriveDeadLettersHere,
+                    part,
+                    self._meta_leader.applied_metadata(),
                 ):
                     if not response.done:
                         counts[i] = response.redriven

@@ -158,6 +158,9 @@ class ReplayHandler:
     ) -> pb.ReplayMessagesResponse:
         """Replays the shards of this node."""
         _check_ids(request)
+        # The client may just have raised a storage quota to make room for this replay.
+        await self._meta_leader.catch_up(local.metadata.items())
+
         part = pb.ReplayMessagesResponse()
         for leader in local.whole():
             _add(part, await self._replay(leader.number, request))
@@ -237,7 +240,12 @@ class ReplayHandler:
 
         async def call(asked: pb.ReplayMessagesRequest) -> pb.ReplayMessagesResponse:
             return await self._shards.ask(
-                leader, [number], self.ReplayMessagesHere, asked, LONG_CALL_SECONDS
+                leader,
+                [number],
+                self.ReplayMessagesHere,
+                asked,
+                LONG_CALL_SECONDS,
+                metadata=self._meta_leader.applied_metadata(),
             )
 
         if (

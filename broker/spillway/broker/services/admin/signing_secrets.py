@@ -73,6 +73,11 @@ class SigningSecrets:
             raise RequestError(
                 "signing_secret", f"is not {SIGNING_FORMS}; leave it out to get a random one"
             )
+
+        if self._shards.peer:
+            # The client may just have changed the destination, whose URL and secrets decide what a
+            # tenant's rotation does.
+            await self._meta_leader.catch_up(context.invocation_metadata() or ())
         destination = await self._meta_leader.known("destination", request.destination)
         # This is the feature level that brought the ends of secrets. It is needed even if nothing
         # is sealed.
@@ -130,7 +135,11 @@ class SigningSecrets:
         subject = encode_subject(destination.name, request.tenant)
         number = shard_of_tenant(subject, self._shards.count)
         response = await self._shards.forward(
-            number, request, RotateSigningSecretResponse, CHANGE_SECONDS
+            number,
+            request,
+            RotateSigningSecretResponse,
+            CHANGE_SECONDS,
+            metadata=self._meta_leader.applied_metadata(),
         )
         if response is not None:
             return response

@@ -248,21 +248,29 @@ class ShardLeaders:
         shards: list[int],
         here: Callable[[Any, LocalShards], AsyncIterator[Part]],
         request: Any,
+        metadata: Metadata = (),
     ) -> AsyncIterator[Part]:
         """Is like `ask`, for a call whose responses are a stream."""
         if leader == self.own:
-            return here(request, LocalShards(self.shards, self.count, shards, EVERY_TENANT, ()))
+            return here(
+                request, LocalShards(self.shards, self.count, shards, EVERY_TENANT, metadata)
+            )
         responses: AsyncIterator[Part] = self._call(
             leader,
             here.__name__.removesuffix(HERE),
             request,
             timeout=LONG_CALL_SECONDS,
-            metadata=metadata_of(shards),
+            metadata=metadata_of(shards) + metadata,
         )
         return responses
 
     async def forward(
-        self, shard: int, request: Any, kind: type[Part], seconds: float = CALL_SECONDS
+        self,
+        shard: int,
+        request: Any,
+        kind: type[Part],
+        seconds: float = CALL_SECONDS,
+        **options: Any,
     ) -> Part | None:
         """Forwards a request to a shard's leader, and returns its response, which has the type
         `kind`.
@@ -273,7 +281,7 @@ class ShardLeaders:
         return (
             None
             if leader == self.own
-            else await self.at(leader, method_of(request), request, timeout=seconds)
+            else await self.at(leader, method_of(request), request, timeout=seconds, **options)
         )
 
     async def at(self, node_id: str, method: str, request: Any, **options: Any) -> Any:

@@ -15,7 +15,7 @@ async def test_a_leader_that_fails_stops_the_others(time):
     """Otherwise they would run beside the next attempt, exceed the rate, and outlast the call."""
     stopped = []
 
-    async def stream(leader, shards, here, request):
+    async def stream(leader, shards, here, request, metadata):
         yield pb.RedriveDeadLettersResponse(redriven=1)
         if leader == "n1":
             raise Unavailable("the leader changed")
@@ -25,7 +25,8 @@ async def test_a_leader_that_fails_stops_the_others(time):
             stopped.append(leader)
             raise
 
-    handlers = DeadLetterHandlers(None, None, SimpleNamespace(stream=stream), None)
+    meta_leader = SimpleNamespace(applied_metadata=tuple)
+    handlers = DeadLetterHandlers(None, meta_leader, SimpleNamespace(stream=stream), None)
     shares = [_LeaderShare("n1", [1], 5), _LeaderShare("n2", [2], 5)]
     with pytest.raises(Unavailable):
         async for _ in handlers._redrive_shares(pb.RedriveDeadLettersRequest(), 10, shares):
