@@ -436,6 +436,10 @@ class Delivery(AnyDelivery, Protocol):
     def prepare_early(self) -> None:
         """Does a short part of the work of `prepare`, which needs no `release`."""
 
+    def prepare_at_once(self, position: int) -> Message | None:
+        """Returns the message at a position of the run if it is now ready for the next `send`.
+        Returns None if it needs `prepare`."""
+
     async def prepare(self, message: Message, position: int) -> Outcome | None:
         """Maps the message at a position of the run for the next `send`, and returns within about
         4 seconds. Raises only for cancellation.

@@ -8,6 +8,8 @@ from typing import Any, Final
 import msgspec
 
 encode: Final = msgspec.json.Encoder().encode
+_encode_into: Final = msgspec.json.Encoder().encode_into
+_USUAL_EVENT_BYTES: Final = 2048
 _FLOAT_DIGITS: Final = 15
 _PLAIN_MIN: Final = 0.0001  # smaller numbers may be written with an exponent
 
@@ -36,6 +38,14 @@ def decode(payload: bytes) -> Any:
     """Returns a value. A number that a float would change, such as 1.10, is a msgspec.Raw.
     Raises ValueError and RecursionError."""
     return _decode(payload if payload.startswith(b"{") else payload.removeprefix(BOM_UTF8))
+
+
+def encode_event(event: Any) -> bytes:
+    """Returns the same as `encode`, which begins with a tiny buffer and has to enlarge it many
+    times for an event."""
+    buffer = bytearray(_USUAL_EVENT_BYTES)
+    _encode_into(event, buffer)
+    return bytes(buffer)
 
 
 def values_max(payload: bytes) -> int:

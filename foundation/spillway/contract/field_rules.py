@@ -8,7 +8,8 @@ from __future__ import annotations
 import hmac
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
-from hashlib import sha256
+from importlib import import_module
+from importlib.util import find_spec
 from typing import Any, Final
 from urllib.parse import unquote, unquote_plus
 
@@ -29,6 +30,8 @@ _STEP_CHARACTERS: Final = 64
 _VALUE_STEPS: Final = 50  # for hashing a value
 _SHORT_STEPS: Final = 75_000
 _SECRETS_KEPT: Final = 8192  # each takes about 1 KiB
+# For a short text, OpenSSL spends most of its time on allocating. Python 3.11's own code does not.
+_sha256: Final = import_module("_sha256" if find_spec("_sha256") else "hashlib").sha256
 _BLOCK_BYTES: Final = 64
 _INNER_PAD: Final = bytes([byte ^ 0x36 for byte in range(256)])
 _OUTER_PAD: Final = bytes([byte ^ 0x5C for byte in range(256)])
@@ -43,9 +46,12 @@ def tenant_secret(hash_key: str, tenant: str) -> bytes:
 
 def hashed(secret: bytes, text: str) -> str:
     """Returns the HMAC-SHA-256 of a text under a `tenant_secret`."""
+    return _hmac(_keyed_hashes(secret), text)
+
+
+def _hmac(keyed: tuple[Any, Any], text: str) -> str:
     # This is RFC 2104 written out, because the module hmac takes several times as long.
-    keyed_inner, keyed_outer = _keyed_hashes(secret)
-    inner, outer = keyed_inner.copy(), keyed_outer.copy()
+    inner, outer = keyed[0].copy(), keyed[1].copy()
     inner.update(text.encode())
     outer.update(inner.digest())
     return str(outer.hexdigest())
@@ -54,21 +60,25 @@ def hashed(secret: bytes, text: str) -> str:
 @lru_cache(_SECRETS_KEPT)
 def _keyed_hashes(secret: bytes) -> tuple[Any, Any]:
     block = secret.ljust(_BLOCK_BYTES, b"\0")
-    return sha256(block.translate(_INNER_PAD)), sha256(block.translate(_OUTER_PAD))
+    return _sha256(block.translate(_INNER_PAD)), _sha256(block.translate(_OUTER_PAD))
 
 
 class Hasher:
-    """Hashes each text only once. Use it for a few events of one user, which repeat its id."""
+    """Hashes each text only once. The events of one user repeat its id, and so does their key."""
 
     def __init__(self, secret: bytes) -> None:
-        self._secret = secret
+        self._keyed = _keyed_hashes(secret)
         self._hashes: dict[str, str] = {}
 
     def of(self, text: str) -> str:
         """Returns what `hashed` does."""
         if (digest := self._hashes.get(text)) is None:
-            digest = self._hashes[text] = hashed(self._secret, text)
+            digest = self._hashes[text] = _hmac(self._keyed, text)
         return digest
+
+    def forget(self) -> None:
+        """Frees the texts so far."""
+        self._hashes.clear()
 
 
 class FieldRules:
@@ -122,7 +132,7 @@ class FieldRules:
                     event["messageId"] = message_id
             # Even if nothing was found: the original may have a key twice, with the value in the
             # one that was not read.
-            payload = exact_json.encode(event)
+            payload = exact_json.encode_event(event)
         except (ValueError, RecursionError):
             return None
 

@@ -131,7 +131,7 @@ class Courier:
 
         self.request_seconds = SLICE_SECONDS  # what a request takes, as a moving average
         self._skipped = 0.0  # messages of a run with a mapping, as a moving average
-        self._has_mapped = False  # some run has needed `Delivery.prepare`
+        self.has_mapped = False  # some run has needed `Delivery.prepare`
         self._parked = False  # the latest request found the endpoint down
         self._probes = 0  # requests under way that began while the destination was parked
         # tenant -> until when, by `monotonic`; None: the broker's backoff decides
@@ -208,8 +208,6 @@ class Courier:
         Many runs come at once. Preparing them in a row takes far less time than doing so between
         requests, each of which pushes that code out of the CPU's caches.
         """
-        if not self._has_mapped:
-            return None
         try:
             delivery = self.channel.delivery(run)
             delivery.prepare_early()
@@ -232,7 +230,7 @@ class Courier:
         channel = self.channel
         delivery = early[1] if early is not None and early[0] is channel else channel.delivery(run)
         if maps := delivery.maps:
-            self._has_mapped = True
+            self.has_mapped = True
         try:
             gap = run.gap
             begin = self._monotonic()
@@ -242,12 +240,15 @@ class Courier:
                     outcome = RELEASED
                     break
 
-                message = run.message_at(position)
-                if (
-                    maps
-                    and (unsent := await self._prepare(channel, delivery, run, message, position))
-                    is not None
-                ):
+                unsent: Outcome | None = None
+                if not maps:
+                    message = run.message_at(position)
+                elif (ready := delivery.prepare_at_once(position)) is not None:
+                    message = ready
+                else:
+                    message = run.message_at(position)
+                    unsent = await self._prepare(channel, delivery, run, message, position)
+                if unsent is not None:
                     if unsent.action is not Action.SKIP:
                         outcome = unsent
                         break

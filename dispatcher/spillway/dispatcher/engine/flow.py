@@ -76,6 +76,7 @@ class Flow:
         self._stepping = False  # a timer will call for a plan
 
         self._payload_bytes = 0  # of the runs, and of the leases that wait
+        self._unprepared: list[tuple[Courier, Lease]] = []  # that have come in this turn
         # Those with leases that wait, or did; while there are any, a timer is set.
         self._with_line: dict[ActiveDestination, None] = {}
         self.destinations = Destinations(broker, transport, clocks, self._changed, tracing)
@@ -168,8 +169,10 @@ class Flow:
         destination.lease_bytes = max(
             lease.size, max(1, int(destination.lease_bytes * LEASE_BYTES_FADE))
         )
-        if destination.batching is None:
-            lease.early = courier.prepare_early(run)
+        if destination.batching is None and courier.has_mapped:
+            if not self._unprepared:
+                self._running_loop().call_soon(self._prepare_early)
+            self._unprepared.append((courier, lease))
 
         task = None
         if node:
@@ -184,6 +187,17 @@ class Flow:
             task = self._start(destination, courier, lease)
         self._limit(destination)
         return task
+
+    def _prepare_early(self) -> None:
+        """Runs after a whole frame of leases has come, and before the first of their tasks."""
+        unprepared, self._unprepared = self._unprepared, []
+        for courier, lease in unprepared:
+            lease.early = courier.prepare_early(lease.runs[0])
+
+    def _running_loop(self) -> asyncio.AbstractEventLoop:
+        if self._loop is None:
+            self._loop = asyncio.get_running_loop()
+        return self._loop
 
     def _line_up(self, destination: ActiveDestination, courier: Courier, lease: Lease) -> None:
         """Puts a lease in line, unless it is a bundle that first waits for those of other
@@ -216,8 +230,7 @@ class Flow:
         self, destination: ActiveDestination, courier: Courier, lease: Lease
     ) -> asyncio.Task[None]:
         self.destinations.unreported.add(destination)
-        loop = self._loop = self._loop or asyncio.get_running_loop()
-        task = loop.create_task(self._deliver(destination, courier, lease))
+        task = self._running_loop().create_task(self._deliver(destination, courier, lease))
         for run in lease.runs:
             self.runs[run] = task
         return task

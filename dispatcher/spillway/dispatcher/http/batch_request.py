@@ -29,7 +29,8 @@ class BatchFormat:
     ) -> None:
         """`first` is a run of the tenant. If `content_type` is empty, the settings decide. `values`
         are for the wrapper."""
-        self._settings = settings
+        self._lines = settings.lines
+        self.has_envelopes = settings.envelope
         self._headers = {
             "Content-Type": content_type or (JSON_LINES if settings.lines else JSON),
             "Spillway-Destination": encode(first.destination),
@@ -57,13 +58,13 @@ class BatchFormat:
     def encode(self, run: Run) -> tuple[list[bytes], Outcome | None]:
         """See BatchDelivery. It stops at a payload that is not one JSON value, which could add
         events to a batch, or spoil all of it."""
-        events, unfit, lines = [], None, self._settings.lines
+        events, unfit, lines = [], None, self._lines
         for payload in run.payloads:
             if (event := _checked(payload, lines)) is None:
                 unfit = NOT_JSON
                 break
             events.append(event)
-        if self._settings.envelope:
+        if self.has_envelopes:
             events = [
                 _envelope(run, run.message_at(position), run.key, payload, not position)
                 for position, payload in enumerate(events)
@@ -78,10 +79,10 @@ class BatchFormat:
         event = mapped.body
         if event is None:
             if isinstance(message, CleanMessage):
-                event = _in_one_line(message.payload) if self._settings.lines else message.payload
-            elif (event := _checked(message.payload, self._settings.lines)) is None:
+                event = _in_one_line(message.payload) if self._lines else message.payload
+            elif (event := _checked(message.payload, self._lines)) is None:
                 return None
-        if self._settings.envelope:
+        if self.has_envelopes:
             key = message.key if isinstance(message, CleanMessage) else run.key
             event = _envelope(run, message, key, event, not any(before))
         return b"%b\n%b" % (mapped.action, event) if mapped.action else event

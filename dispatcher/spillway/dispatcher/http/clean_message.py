@@ -12,9 +12,10 @@ class CleanMessage:
     """Is a Message as its receiver may see it, together with its ordering key. Its payload is known
     to be a JSON object or array."""
 
-    def __init__(self, original: Message, parts: Hidden) -> None:
+    def __init__(self, original: Message, parts: Hidden, original_id: str) -> None:
         self.original = original
         self.id = parts.id
+        self.has_new_id = self.id != original_id
         self.headers: Mapping[str, str] = parts.headers
         self.payload = parts.payload
         self.key = parts.key

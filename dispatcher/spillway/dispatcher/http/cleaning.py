@@ -25,6 +25,8 @@ from spillway.dispatcher.ports import RELEASED, Action, Message, Outcome, Run
 
 _STOPPING: Final = {HOLD: Action.HOLD, DEAD_LETTER: Action.REJECT}
 _NO_VARIABLES: Final[Variables] = {}
+_NO_HEADERS: Final[dict[str, str]] = {}
+_NAME_FIELDS: Final = list(NAME_FIELDS)  # compiled code would rebuild a tuple for each loop
 USUAL_BYTES_MAX: Final = 4096
 AHEAD_MESSAGES_MAX: Final = 16
 AHEAD_SECONDS: Final = 0.0005
@@ -42,7 +44,13 @@ class Cleaner:
         if sender.plan_digest:
             self._plan = self._shared.plans.known(sender.plan_tenant, sender.plan_digest)
         self._lacks_plan = bool(sender.plan_digest) and self._plan is None
-        self._secret = b""  # once it was read
+        self.keeps_headers = True
+        """Whether usual messages keep their headers. Reading them is wasted if none are sent."""
+
+        # What `usual` has looked up, for the next messages.
+        self._hasher: Hasher | None = None
+        self._last_name = ""
+        self._last_evaluator: PlanEvaluator | None = None
 
         # The results of `usual` for some messages of one run, from a position on.
         self._ahead: list[CleanMessage | None] = []
@@ -62,33 +70,28 @@ class Cleaner:
         caches cold."""
         if self._lacks_plan or not self._shared.runner.allows_unmetered(self._subject):
             return [None]
-        if self._sender.field_rules is not None and not self._secret:
+        if self._sender.field_rules is not None and self._hasher is None:
             try:
-                self._secret = self._sender.hash_secret(run.tenant)
+                self._hasher = Hasher(self._sender.hash_secret(self._subject[1]))
             except ValueError:
                 return [None]
 
         clock = self._shared.clocks.monotonic
         began, seconds = clock(), 0.0
-        key, hasher = run.key, Hasher(self._secret)
-        evaluators: dict[str, PlanEvaluator | None] = {}  # by the names of events
+        key = run.key
         results: list[CleanMessage | None] = []
         for position in range(first, min(run.count, first + AHEAD_MESSAGES_MAX)):
-            cleaned = self._if_usual(run.message_at(position), key, hasher, evaluators)
+            cleaned = self._if_usual(run.message_at(position), key)
             results.append(cleaned)
             seconds = clock() - began
             if cleaned is None or seconds > AHEAD_SECONDS:
                 break
         self._shared.runner.note_unmetered(self._subject, len(results), seconds)
+        if self._hasher is not None:
+            self._hasher.forget()
         return results
 
-    def _if_usual(
-        self,
-        message: Message,
-        key: str,
-        hasher: Hasher,
-        evaluators: dict[str, PlanEvaluator | None],
-    ) -> CleanMessage | None:
+    def _if_usual(self, message: Message, key: str) -> CleanMessage | None:
         payload = message.payload
         if len(payload) > USUAL_BYTES_MAX or not payload.startswith(b"{"):
             return None
@@ -99,8 +102,9 @@ class Cleaner:
 
         if self._plan is not None:
             name = _name_in(event) or name_in_headers(message.headers)
-            if (evaluator := evaluators.get(name)) is None:
-                evaluator = evaluators[name] = self._compiled(self._plan, name)
+            if self._last_evaluator is None or name != self._last_name:
+                self._last_name, self._last_evaluator = name, self._compiled(self._plan, name)
+            evaluator = self._last_evaluator
             if (
                 evaluator is None
                 or not evaluator.is_short(payload, _NO_VARIABLES)
@@ -108,13 +112,15 @@ class Cleaner:
             ):
                 return None
 
-        headers = message.headers
+        message_id = message.id
+        headers = message.headers if self.keeps_headers else _NO_HEADERS
         if (rules := self._sender.field_rules) is None:
-            return CleanMessage(message, Hidden(payload, key, message.id, headers))
+            return CleanMessage(message, Hidden(payload, key, message_id, headers), message_id)
         if not rules.is_short(payload, headers):
             return None
-        parts = rules.apply_to(hasher, event, key, message.id, headers)
-        return None if parts is None else CleanMessage(message, parts)
+        assert self._hasher is not None
+        parts = rules.apply_to(self._hasher, event, key, message_id, headers)
+        return None if parts is None else CleanMessage(message, parts, message_id)
 
     def _compiled(self, plan: PlanSteps, name: str) -> PlanEvaluator | None:
         step = plan.by_name.get(name) or plan.by_name.get(shown_name(name), plan.unplanned)
@@ -146,7 +152,8 @@ class Cleaner:
         if sender.hide_step is None:
             if not is_changed:
                 return None
-            return CleanMessage(message, Hidden(payload, run.key, message.id, message.headers))
+            parts = Hidden(payload, run.key, message.id, message.headers)
+            return CleanMessage(message, parts, message.id)
         variables: Variables = {
             "secret": sender.hash_secret(run.tenant),
             "key": run.key,
@@ -155,7 +162,7 @@ class Cleaner:
         }
         result = await runner.evaluate(self._subject, sender.hide_step, payload, variables)
         if isinstance(result, Hidden):
-            return CleanMessage(message, result)
+            return CleanMessage(message, result, message.id)
         assert isinstance(result, Failed)
         if result.busy:
             return _postponed(result)
@@ -181,7 +188,7 @@ class Cleaner:
 
 
 def _name_in(event: dict[str, Any]) -> str:
-    for field in NAME_FIELDS:
+    for field in _NAME_FIELDS:
         name = event.get(field)
         if isinstance(name, str) and name:
             return name

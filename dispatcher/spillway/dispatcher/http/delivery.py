@@ -126,6 +126,12 @@ class HttpDelivery:
         if self._mapping is not None:
             self._mapping.clean_early(self._run)
 
+    def prepare_at_once(self, position: int) -> Message | None:
+        """See Delivery."""
+        assert self._mapping is not None
+        self.release()
+        return self._mapping.ready_at_once(self._run, position)
+
     async def prepare(self, message: Message, position: int) -> Outcome | None:
         """See Delivery."""
         assert self._mapping is not None
@@ -254,7 +260,10 @@ class HttpBatchDelivery:
 
     def encode(self, run: Run) -> tuple[list[bytes], Outcome | None]:
         """See BatchDelivery."""
-        return self._encoded.get(id(run), ([], RELEASED)) if self.maps else self._format.encode(run)
+        if not self.maps:
+            return self._format.encode(run)
+        encoded = self._encoded.get(id(run))
+        return ([], RELEASED) if encoded is None else encoded
 
     async def send(self, items: Sequence[Item], traced: bool) -> Report:
         """See BatchDelivery. Without a span of its own, the request goes on with the trace of its

@@ -77,6 +77,14 @@ class TenantMapping:
         if self._cleaner is not None:
             self._cleaner.usual(run, 0)
 
+    def ready_at_once(self, run: Run, position: int) -> Message | None:
+        """Returns a message if `cleaned` is now what is sent for it; otherwise it needs `event`."""
+        if not self._only_cleans or not self._is_ready(run, position):
+            return None
+        cleaned = self.cleaned
+        assert cleaned is not None
+        return cleaned.original if len(cleaned.payload) <= self._memory.own_bytes else None
+
     async def event(self, run: Run, position: int, message: Message) -> Mapped | Outcome:
         """Returns what is sent for a message, or why nothing is; see Delivery.prepare."""
         mapped = UNCHANGED if self._is_ready(run, position) else await self._event(run, message)
@@ -140,7 +148,7 @@ class TenantMapping:
 
     def _note_cleaned(self, run: Run, cleaned: CleanMessage) -> None:
         self.cleaned = cleaned
-        if cleaned.id and cleaned.id != cleaned.original.id:
+        if cleaned.has_new_id:
             self.sent_ids[uid_of(run, cleaned)] = cleaned.id
 
     def _map(self, run: Run, message: Message, key: str) -> Awaitable[Mapped | Outcome]:
@@ -172,11 +180,14 @@ class TenantMapping:
         began = yielded = clock()
         size, payloads = 0, sum([run.bytes for run in runs])
         encoded: dict[int, tuple[list[bytes], Outcome | None]] = {}
+        if self._cleaner is not None:
+            self._cleaner.keeps_headers = format.has_envelopes or not self._only_cleans
 
         for run in sorted(runs, key=_is_bulk):
             events: list[bytes] = []
             unfit: Outcome | None = None
-            while unfit is None and len(events) < run.count:
+            count = run.count
+            while unfit is None and len(events) < count:
                 mapped: Mapped | Outcome = UNCHANGED
                 if not self._is_ready(run, len(events)):
                     message = run.message_at(len(events))
@@ -201,7 +212,7 @@ class TenantMapping:
                 ):
                     encoded[id(run)] = (
                         events,
-                        unfit or (RELEASED if len(events) < run.count else None),
+                        unfit or (RELEASED if len(events) < count else None),
                     )
                     return encoded
                 if now - yielded > TURN_SECONDS:

@@ -34,7 +34,10 @@ COMPILED_CHARACTERS_MAX: Final = 2 << 20
 # The most evaluations of a tenant that are metered because unmetered ones have taken long. Even the
 # worst one adds less than OWN_SECONDS to each of them.
 METERED_EVALUATIONS: Final = 100
-METERED_SUBJECTS_MAX: Final = 4096
+# How far unmetered evaluations may overrun before any is metered, in multiples of OWN_SECONDS.
+# Their time includes that for which the kernel ran other processes, often a few milliseconds.
+TOLERATED_OVERRUN: Final = 30
+OVERRUN_SUBJECTS_MAX: Final = 4096
 
 
 class Runner:
@@ -49,7 +52,8 @@ class Runner:
         self._compiling = TokenBucket(LOOP_PART, COMPILING_SECONDS, self._now())
         # On the budget, since it was last full -> what it must have left for them.
         self._drawing: dict[Subject, float] = {}
-        self._metered: BoundedMap[Subject, int] = BoundedMap(METERED_SUBJECTS_MAX)  # how many more
+        # How many evaluations it takes to make up for the slow ones of a tenant.
+        self._overruns: BoundedMap[Subject, int] = BoundedMap(OVERRUN_SUBJECTS_MAX)
 
     def compiled(self, step: Step) -> Evaluator | None:
         """Returns a step if `evaluate` has compiled it."""
@@ -58,16 +62,22 @@ class Runner:
     def allows_unmetered(self, subject: Subject) -> bool:
         """Returns whether the caller may do short evaluations itself, because reading the CPU time
         would add a fifth to them. If not, it must use `evaluate` for the next one."""
-        if subject in self._metered and (left := self._metered.pop(subject)):
-            self._metered[subject] = left - 1
+        if self._overrun_of(subject) > TOLERATED_OVERRUN:
+            self._overruns[subject] -= 1
             return False
         return True
 
     def note_unmetered(self, subject: Subject, evaluations: int, seconds: float) -> None:
-        """Meters as many evaluations as it takes to make up for slow ones. The time may also have
-        gone to another process, so a small excess must cost little."""
-        if (excess := int(seconds / OWN_SECONDS) - evaluations) > 0:
-            self._metered[subject] = min(excess, METERED_EVALUATIONS)
+        """Counts the time that evaluations took beyond their own. Quick ones make up for it."""
+        before = self._overrun_of(subject)
+        overrun = before + int(seconds / OWN_SECONDS) - evaluations
+        if overrun > 0:
+            self._overruns[subject] = min(overrun, TOLERATED_OVERRUN + METERED_EVALUATIONS)
+        elif before:
+            del self._overruns[subject]
+
+    def _overrun_of(self, subject: Subject) -> int:
+        return self._overruns.get(subject, 0) if self._overruns else 0
 
     async def evaluate(
         self, subject: Subject, step: Step, content: bytes, variables: Variables

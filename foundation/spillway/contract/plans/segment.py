@@ -33,8 +33,7 @@ def faults_of(call: dict[str, Any]) -> list[tuple[str, str]]:
         return []
 
     faults = []
-    anonymous_id = call.get("anonymousId")
-    if kind != "alias" and not (anonymous_id and type(anonymous_id) in (str, int)):
+    if kind != "alias" and not _is_id(call.get("userId")) and not _is_id(call.get("anonymousId")):
         required += ("userId",)
     for field in required:
         value = call.get(field)
@@ -50,3 +49,7 @@ def faults_of(call: dict[str, Any]) -> list[tuple[str, str]]:
         if value is not None and not isinstance(value, dict) and value != []:
             faults.append((field, "type"))
     return faults
+
+
+def _is_id(value: object) -> bool:
+    return value != "" if isinstance(value, str) else type(value) is int and value != 0

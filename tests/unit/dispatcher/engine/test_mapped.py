@@ -63,6 +63,9 @@ class Mapped:
 
     release = prepare_early = close
 
+    def prepare_at_once(self, position):
+        return None
+
     async def meanwhile(self):
         pass
 

@@ -9,7 +9,12 @@ from spillway.contract.field_rules import hashed, tenant_secret
 from spillway.contract.trial import TEST_HEADER, TEST_KEY_PREFIX
 from spillway.dispatcher.http.cleaning import AHEAD_MESSAGES_MAX
 from spillway.dispatcher.http.plans import Plans
-from spillway.dispatcher.mapping.runner import METERED_EVALUATIONS, OWN_SECONDS, Runner
+from spillway.dispatcher.mapping.runner import (
+    METERED_EVALUATIONS,
+    OWN_SECONDS,
+    TOLERATED_OVERRUN,
+    Runner,
+)
 from spillway.dispatcher.mapping.workers import STALLED
 from spillway.dispatcher.ports import Clocks
 
@@ -82,10 +87,44 @@ async def test_a_mapping_sees_neither_omitted_nor_hidden_fields(api, form, size)
 @pytest.mark.parametrize(("turns", "metered"), [(4.5, 0), (7.5, 3), (9999, METERED_EVALUATIONS)])
 def test_slow_checks_make_the_next_ones_of_their_tenant_metered(turns, metered):
     runner = Runner(Clocks())
-    runner.note_unmetered(("d", "slow"), 4, turns * OWN_SECONDS)
+    runner.note_unmetered(("d", "slow"), 4, (TOLERATED_OVERRUN + turns) * OWN_SECONDS)
     assert runner.allows_unmetered(("d", "quiet"))
     allowed = [runner.allows_unmetered(("d", "slow")) for _ in range(metered + 1)]
     assert allowed == [False] * metered + [True]
+
+
+@pytest.mark.parametrize(("quick_tenant", "allowed"), [("slow", True), ("other", False)])
+def test_overruns_add_up_unless_quick_checks_of_their_tenant_make_up_for_them(
+    quick_tenant, allowed
+):
+    runner = Runner(Clocks())
+    runner.note_unmetered(("d", "slow"), 1, TOLERATED_OVERRUN * OWN_SECONDS)
+    runner.note_unmetered(("d", quick_tenant), TOLERATED_OVERRUN, 0.0)
+    runner.note_unmetered(("d", "slow"), 1, TOLERATED_OVERRUN * OWN_SECONDS)
+    assert runner.allows_unmetered(("d", "slow")) == allowed
+
+
+@pytest.mark.parametrize(
+    "form",
+    [
+        {"batch": Batch(envelope=True)},
+        {"batch": Batch(), "mapping": HttpMapping(body='{"headers": message.headers}')},
+    ],
+    ids=["envelope", "mapping"],
+)
+async def test_a_batch_keeps_the_headers_that_repeat_no_hidden_value(api, form):
+    headers = {"origin": "shop", "user": "ada"}
+    rules = {"drop_fields": ("user",), "hash_key": "key"}
+    await api.deliver([{"user": "ada"}], headers=headers, **rules, **form)
+    assert [event["headers"] for event in received(api)] == [{"origin": "shop"}]
+
+
+@both_forms
+async def test_each_event_is_checked_against_the_schema_of_its_own_name(api, form):
+    identify = {"type": "identify", "userId": "ada"}
+    events = [paid(1), identify, paid(2), identify, paid("three")]
+    await api.deliver(events, own=with_plan(api, "hold"), **form)
+    assert received(api) == events[:-1]
 
 
 @both_forms
