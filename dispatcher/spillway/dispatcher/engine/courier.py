@@ -243,7 +243,10 @@ class Courier:
                 unsent: Outcome | None = None
                 if not maps:
                     message = run.message_at(position)
-                elif (ready := delivery.prepare_at_once(position)) is not None:
+                elif (
+                    channel is self.channel
+                    and (ready := delivery.prepare_at_once(position)) is not None
+                ):
                     message = ready
                 else:
                     message = run.message_at(position)

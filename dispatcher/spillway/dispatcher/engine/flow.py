@@ -39,6 +39,8 @@ PAYLOAD_BYTES_MAX: Final = 128 << 20
 # does not limit its destination for ever.
 LEASE_BYTES_FADE: Final = 0.95
 LINE_SECONDS = 0.05  # how often leases that wait are checked
+# For preparing the leases that came in one turn. The rest are prepared when they get a slot.
+EARLY_SECONDS_MAX = 0.02
 
 
 class Flow:
@@ -191,8 +193,11 @@ class Flow:
     def _prepare_early(self) -> None:
         """Runs after a whole frame of leases has come, and before the first of their tasks."""
         unprepared, self._unprepared = self._unprepared, []
+        deadline = self._monotonic() + EARLY_SECONDS_MAX
         for courier, lease in unprepared:
             lease.early = courier.prepare_early(lease.runs[0])
+            if self._monotonic() > deadline:
+                return
 
     def _running_loop(self) -> asyncio.AbstractEventLoop:
         if self._loop is None:

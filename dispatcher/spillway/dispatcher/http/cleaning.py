@@ -72,7 +72,7 @@ class Cleaner:
             return [None]
         if self._sender.field_rules is not None and self._hasher is None:
             try:
-                self._hasher = Hasher(self._sender.hash_secret(self._subject[1]))
+                self._hasher = self._sender.hasher(self._subject[1])
             except ValueError:
                 return [None]
 
@@ -86,7 +86,9 @@ class Cleaner:
             seconds = clock() - began
             if cleaned is None or seconds > AHEAD_SECONDS:
                 break
-        self._shared.runner.note_unmetered(self._subject, len(results), seconds)
+        # A message that is not usual gets its own time in `clean`.
+        usual = len(results) - (results[-1] is None)
+        self._shared.runner.note_unmetered(self._subject, usual, seconds)
         if self._hasher is not None:
             self._hasher.forget()
         return results

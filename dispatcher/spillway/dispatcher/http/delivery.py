@@ -22,7 +22,6 @@ from spillway.dispatcher.http.batch_response import (
 from spillway.dispatcher.http.excerpt import without_echo
 from spillway.dispatcher.http.headers import (
     JSON,
-    encode,
     message_headers,
     request_headers,
     run_headers,
@@ -113,7 +112,7 @@ class HttpDelivery:
         self._channel = channel
         self._run = run
         self._sender = sender = channel.senders.of(run.tenant, run.endpoint)
-        self._run_headers = run_headers(run)
+        self._run_headers: dict[str, str] | None = None  # until the first request
         self._cleaned_key: str | None = None  # that is in those headers
         self._mapping = None if sender.steps is None else TenantMapping(sender, sender.steps, run)
         self._mapped = UNCHANGED  # the message that is sent next
@@ -155,14 +154,15 @@ class HttpDelivery:
         if mapping is not None:
             if (cleaned := mapping.cleaned) is not None:
                 message = cleaned
-                # With field rules, every message of the run is cleaned, and so sets its key.
-                if cleaned.key != self._cleaned_key:
-                    self._cleaned_key = cleaned.key
-                    self._run_headers["Spillway-Key"] = encode(cleaned.key)
                 if traced and cleaned.id and channel.tracing is not None:
                     channel.tracing.replace_message_id(cleaned.id)
             if not sender.has_mapping:
                 mapping = None
+
+        # The run's raw key never passes field rules here: with them, every message is cleaned.
+        key = None if cleaned is None else cleaned.key
+        if self._run_headers is None or key != self._cleaned_key:
+            self._run_headers, self._cleaned_key = run_headers(self._run, key), key
 
         body = message.payload
         content_type, mapped = channel.target.http.content_type, self._mapped

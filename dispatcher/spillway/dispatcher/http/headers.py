@@ -61,8 +61,8 @@ _check_json: Final = msgspec.json.Decoder(msgspec.Raw).decode
 _PRINTABLE = "!\"#$&'()*+,-./:;<=>?@[\\]^_`{|}~"
 
 
-def run_headers(run: Run) -> dict[str, str]:
-    """Returns the headers that all requests of a run share.
+def run_headers(run: Run, key: str | None = None) -> dict[str, str]:
+    """Returns the headers that all requests of a run share. `key` replaces the run's own.
 
     Names (`Spillway-Message-Id`, `-Destination`, `-Tenant`, `-Key`) are percent-encoded as UTF-8
     where they are not printable ASCII, and so are spaces and percent signs. So percent-decoding
@@ -73,7 +73,7 @@ def run_headers(run: Run) -> dict[str, str]:
         "Spillway-Fencing-Token": str(run.fencing_token),
         "Spillway-Destination": encode(run.destination),
         "Spillway-Tenant": encode(run.tenant),
-        "Spillway-Key": encode(run.key),
+        "Spillway-Key": encode(run.key if key is None else key),
     }
     if run.lane != "live":
         headers["Spillway-Lane"] = run.lane
