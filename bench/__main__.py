@@ -28,7 +28,7 @@ _IN_TURNS = ("neighbours", "release", "floors", "path")
 _WITH_ROWS = [name for name, one in WORKLOADS.items() if one.rows]
 _OPTIONS_OF = {
     **dict.fromkeys(("nodes", "seconds"), (*_IN_TURNS, "latency")),
-    "checkout": (*_IN_TURNS, "cost"),
+    "checkout": (*_IN_TURNS, "cost", "cleaning"),
     **dict.fromkeys(Shape._fields, ("release",)),
     "peers": ("peers",),
     "batched_deliveries": ("release", "backlog"),
@@ -130,8 +130,8 @@ def _parser() -> argparse.ArgumentParser:
         help=(
             "report medians of N rounds of "
             f"{', '.join(name for name, one in WORKLOADS.items() if one.repeated)} (default: 1), "
-            "of neighbours, latency, compiling, floors, path, go (3), of release, delivery-log "
-            "(5) and of tracing (16)"
+            "of neighbours, latency, compiling, floors, path, go (3), of release, delivery-log, "
+            "cleaning (5) and of tracing (16)"
         ),
     )
     parser.add_argument(

@@ -69,7 +69,7 @@ WORKLOADS = {
     "batches": Workload(dispatch.batches, repeated=True),
     "slow-urls": Workload(real_job.slow_urls),
     "mapping": Workload(mapping.measure, limits=False),
-    "cleaning": Workload(cleaning.measure, limits=False),
+    "cleaning": Workload(cleaning.measure, limits=False, rows=cleaning.BACKLOGS),
     "archive": Workload(archive.measure, limits=False),
     "warehouse": Workload(warehouse.measure, limits=False),
     "warehouse-neighbours": Workload(warehouse_neighbours.measure, limits=False),

@@ -52,6 +52,7 @@ TROUBLES: Rows = {
         scene, *plan_cases.dearest(on_loop=False), body=WHOLE
     ),
     "plan-valid": lambda scene: mapping.Planned(scene, plan_cases.USUAL, order()),
+    "plan-none": lambda scene: mapping.Mapped(scene, [order()], "", quiet=""),
     "mapping-dearest": mapping.dearest_events,
     "mapping-awkward": lambda scene: mapping.Mapped(scene, awkward(), DOZEN),
     "mapping-none": lambda scene: mapping.Mapped(scene, awkward(), "", quiet=""),

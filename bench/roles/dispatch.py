@@ -52,6 +52,7 @@ class Backlog(NamedTuple):
     orders: bool = False  # whether the events are like Segment's, and not only a text
     mapping: str = ""  # of the body
     cleaned: bool = False  # whether tenants have a tracking plan, and fields are hidden
+    violating: bool = False  # whether each order has a currency that this plan does not allow
 
     def queue(self, number: int) -> tuple[str, str, str]:
         """Returns the destination, tenant and key of a queue."""
@@ -102,6 +103,8 @@ async def store_events(counters: Counters, addresses: list[str], backlog: list[A
             if size.orders
             else (b'{"details":%b,"text":"' % mark).ljust(PAYLOAD_BYTES - 2, b"x") + b'"}'
         )
+        if size.violating:
+            payload = payload.replace(b'"EUR"', b'"GBP"')
         return Record(destination, payload, tenant, key)
 
     size = Backlog(*backlog)

@@ -104,17 +104,7 @@ def measure(
     dispatcher deliver it."""
     counters, (port,) = Counters(), free_ports(1)
     with open_nodes(directory, processes=processes) as nodes:
-        receiver = nodes.started.start(
-            Worker(
-                "count_events",
-                directory,
-                counters,
-                addresses=nodes.addresses,
-                port=port,
-                backlog=backlog,
-            )
-        )
-        receiver.reach(READY_CONSUMER)
+        receiver = start_receiver(nodes, counters, port, backlog)
         limit = _receiver_limit(
             nodes.started,
             receiver,
@@ -132,6 +122,22 @@ def measure(
     return found | {
         "of_receivers_limit": ratio(found["events_per_second"] / found["events_per_request"], limit)
     }
+
+
+def start_receiver(nodes: Nodes, counters: Counters, port: int, backlog: Backlog) -> Worker:
+    """Returns the receiver of a backlog, once it listens."""
+    receiver = nodes.started.start(
+        Worker(
+            "count_events",
+            nodes.directory,
+            counters,
+            addresses=nodes.addresses,
+            port=port,
+            backlog=backlog,
+        )
+    )
+    receiver.reach(READY_CONSUMER)
+    return receiver
 
 
 def deliver(nodes: Nodes, receiver: Worker, events: int, seconds_max: float) -> dict[str, Any]:
