@@ -46,7 +46,11 @@ def stands_for_items(key: str | None) -> bool:
 
 def path_text(keys: Iterable[str]) -> str:
     """Returns the path of the field that these keys lead to."""
-    return ".".join([_SPECIAL.sub(r"\\\g<0>", key) for key in keys])
+    return ".".join([_SPECIAL.sub(_escaped, key) for key in keys])
+
+
+def _escaped(special: re.Match[str]) -> str:
+    return "\\" + special[0]
 
 
 def covers(path: Path, field: str) -> bool:

@@ -31,6 +31,7 @@ _VALUE_STEPS: Final = 50  # for hashing a value
 _SHORT_STEPS: Final = 75_000
 _SECRETS_KEPT: Final = 8192  # each takes about 1 KiB
 # For a short text, OpenSSL spends most of its time on allocating. Python 3.11's own code does not.
+# Later versions lack that module, and get the same hashes from hashlib.
 _sha256: Final = import_module("_sha256" if find_spec("_sha256") else "hashlib").sha256
 _BLOCK_BYTES: Final = 64
 _INNER_PAD: Final = bytes([byte ^ 0x36 for byte in range(256)])
@@ -75,10 +76,6 @@ class Hasher:
         if (digest := self._hashes.get(text)) is None:
             digest = self._hashes[text] = _hmac(self._keyed, text)
         return digest
-
-    def forget(self) -> None:
-        """Frees the texts so far."""
-        self._hashes.clear()
 
 
 class FieldRules:

@@ -20,14 +20,17 @@ from aiohttp import ClientSession, hdrs, web
 from aiohttp.test_utils import TestServer
 from spillway.client import Batch, HttpTarget
 from spillway.client.errors import PermissionDenied
-from spillway.dispatcher.dispatcher import Dispatcher
+from spillway.dispatcher.dispatcher import Dispatcher, Outside
 from spillway.dispatcher.engine.counts import Counts
 from spillway.dispatcher.engine.courier import SLICE_SECONDS, Gate
 from spillway.dispatcher.engine.fallback_consumers import matcher
+from spillway.dispatcher.engine.flow import EARLY_SECONDS_MAX
+from spillway.dispatcher.http.delivery import HttpDelivery
+from spillway.dispatcher.http.network import open_network
 from spillway.dispatcher.http1.dial import AddressForbidden
 from spillway.dispatcher.monitor.probes import status_server
 from spillway.dispatcher.monitor.status_log import state_of
-from spillway.dispatcher.ports import Target
+from spillway.dispatcher.ports import Clocks, Target
 from standardwebhooks import Webhook, WebhookVerificationError
 
 from tests.golden import golden
@@ -1048,3 +1051,29 @@ async def test_many_dead_destinations_cost_the_living_nothing(receiver: Receiver
         assert shown(dispatcher, "a")["in_flight"] == 8 and receiver.running["/hang"] == 100
         receiver.unblocked.set()
         await broker.until(lambda: not any(broker.left(one.destination) for one in broker.known))
+
+
+@pytest.mark.parametrize(("seconds_each", "early"), [(0.0, 5), (0.6 * EARLY_SECONDS_MAX, 2)])
+async def test_leases_are_cleaned_early_only_for_a_limited_time(
+    receiver, monkeypatch, seconds_each, early
+):
+    prepared, prepare_early = [], HttpDelivery.prepare_early
+
+    def prepare_and_count(delivery):
+        prepared.append(delivery)
+        prepare_early(delivery)
+
+    monkeypatch.setattr(HttpDelivery, "prepare_early", prepare_and_count)
+    broker = FakeBroker(changed(target(receiver, "a"), drop_fields=("mail",), hash_key="key"))
+    event = b'{"mail": "ada@example.com"}'
+    broker.put("a", event)  # shows the dispatcher that this destination needs cleaning
+    outside = Outside(open_network(None, None), Clocks(lambda: len(prepared) * seconds_each))
+    async with dispatching(broker, outside=outside) as dispatcher:
+        await broker.until(lambda: not broker.left("a"))
+        for key in "vwxyz":
+            broker.put("a", event, key=key)
+            dispatcher._flow.deliver(broker._lease(broker.queues["a", "t", key], 1, 300.0))
+        await broker.until(lambda: not broker.left("a"))
+
+    assert len(prepared) == early
+    assert receiver.bodies("/a") == [b"{}"] * 6

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from spillway.contract.hidden_message import Hidden
+from spillway.contract.plans.results import Checked
 from spillway.dispatcher.ports import Message
 
 
@@ -19,6 +20,9 @@ class CleanMessage:
         self.headers: Mapping[str, str] = parts.headers
         self.payload = parts.payload
         self.key = parts.key
+        # Both are set if it has violations that must be reported when its turn comes.
+        self.event_name = ""
+        self.checked: Checked | None = None
 
     @property
     def sequence(self) -> int:

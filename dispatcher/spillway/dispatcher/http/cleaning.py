@@ -39,6 +39,7 @@ class Cleaner:
     def __init__(self, sender: TenantSender, subject: Subject) -> None:
         self._sender = sender
         self._subject = subject
+        self._tenant = subject[1]
         self._shared = sender.group.shared
         self._plan: PlanSteps | None = None
         if sender.plan_digest:
@@ -47,8 +48,7 @@ class Cleaner:
         self.keeps_headers = True
         """Whether usual messages keep their headers. Reading them is wasted if none are sent."""
 
-        # What `usual` has looked up, for the next messages.
-        self._hasher: Hasher | None = None
+        # The schema of the previous message, while `_clean_ahead` runs.
         self._last_name = ""
         self._last_evaluator: PlanEvaluator | None = None
 
@@ -58,8 +58,16 @@ class Cleaner:
         self._ahead_from = 0
 
     def usual(self, run: Run, position: int) -> CleanMessage | None:
-        """Cleans a small event without violations, and parses it only once for that. Returns None
-        for any other, which needs `clean`."""
+        """Cleans a small event that its plan lets pass, and reports its violations. Returns None
+        for any other event, which needs `clean`."""
+        cleaned = self.prepare(run, position)
+        if cleaned is not None and cleaned.checked is not None:
+            self._report(run, cleaned.original, cleaned.event_name, cleaned.checked)
+        return cleaned
+
+    def prepare(self, run: Run, position: int) -> CleanMessage | None:
+        """Does the work of `usual`, but reports nothing. The message may never get its turn here,
+        and would then be counted again by another dispatcher."""
         if run is not self._ahead_run or not 0 <= position - self._ahead_from < len(self._ahead):
             self._ahead = self._clean_ahead(run, position)
             self._ahead_run, self._ahead_from = run, position
@@ -68,11 +76,12 @@ class Cleaner:
     def _clean_ahead(self, run: Run, first: int) -> list[CleanMessage | None]:
         """Cleans several messages in a row. With a request between them, each would find the CPU's
         caches cold."""
-        if self._lacks_plan or not self._shared.runner.allows_unmetered(self._subject):
+        if self._lacks_plan or not self._shared.runner.allows_unmetered(self._tenant):
             return [None]
-        if self._sender.field_rules is not None and self._hasher is None:
+        hasher = None
+        if self._sender.field_rules is not None:
             try:
-                self._hasher = self._sender.hasher(self._subject[1])
+                hasher = Hasher(self._sender.hash_secret(self._tenant))
             except ValueError:
                 return [None]
 
@@ -81,19 +90,18 @@ class Cleaner:
         key = run.key
         results: list[CleanMessage | None] = []
         for position in range(first, min(run.count, first + AHEAD_MESSAGES_MAX)):
-            cleaned = self._if_usual(run.message_at(position), key)
+            cleaned = self._if_usual(run.message_at(position), key, hasher)
             results.append(cleaned)
             seconds = clock() - began
             if cleaned is None or seconds > AHEAD_SECONDS:
                 break
         # A message that is not usual gets its own time in `clean`.
         usual = len(results) - (results[-1] is None)
-        self._shared.runner.note_unmetered(self._subject, usual, seconds)
-        if self._hasher is not None:
-            self._hasher.forget()
+        self._shared.runner.note_unmetered(self._tenant, usual, seconds)
+        self._last_evaluator = None  # a waiting lease must not keep an evicted schema in memory
         return results
 
-    def _if_usual(self, message: Message, key: str) -> CleanMessage | None:
+    def _if_usual(self, message: Message, key: str, hasher: Hasher | None) -> CleanMessage | None:
         payload = message.payload
         if len(payload) > USUAL_BYTES_MAX or not payload.startswith(b"{"):
             return None
@@ -102,32 +110,57 @@ class Cleaner:
         except (ValueError, RecursionError):
             return None
 
-        if self._plan is not None:
-            name = _name_in(event) or name_in_headers(message.headers)
-            if self._last_evaluator is None or name != self._last_name:
-                self._last_name, self._last_evaluator = name, self._compiled(self._plan, name)
-            evaluator = self._last_evaluator
-            if (
-                evaluator is None
-                or not evaluator.is_short(payload, _NO_VARIABLES)
-                or not evaluator.accepts(event, payload)
-            ):
-                return None
+        plan = self._plan
+        if plan is None:
+            return self._hide(message, event, payload, key, hasher)
+        name = _name_in(event) or name_in_headers(message.headers)
+        evaluator = self._evaluator_for(plan, name)
+        if evaluator is None or not evaluator.is_short(payload, _NO_VARIABLES):
+            return None
+        if evaluator.accepts(event, payload):
+            return self._hide(message, event, payload, key, hasher)
+        if evaluator.stops_events or key.startswith(TEST_KEY_PREFIX):
+            return None
 
+        # Listing violations can take far longer than validating, so the runner meters it.
+        step = _step_for(plan, name)
+        checked = self._shared.runner.on_loop(self._subject, step, payload, _NO_VARIABLES)
+        if not isinstance(checked, Checked) or checked.action in _STOPPING:
+            return None
+        if checked.payload is not None:
+            payload, event = checked.payload, exact_json.decode(checked.payload)
+        cleaned = self._hide(message, event, payload, key, hasher)
+        if cleaned is not None and checked.violations:
+            cleaned.event_name, cleaned.checked = shown_name(name), checked
+        return cleaned
+
+    def _evaluator_for(self, plan: PlanSteps, name: str) -> PlanEvaluator | None:
+        """Returns the evaluator for an event name, if it has been compiled."""
+        if self._last_evaluator is None or name != self._last_name:
+            evaluator = self._shared.runner.compiled(_step_for(plan, name))
+            self._last_name = name
+            self._last_evaluator = evaluator if isinstance(evaluator, PlanEvaluator) else None
+        return self._last_evaluator
+
+    def _hide(
+        self,
+        message: Message,
+        event: dict[str, Any],
+        payload: bytes,
+        key: str,
+        hasher: Hasher | None,
+    ) -> CleanMessage | None:
+        """Applies the field rules to `event`, which is the parsed `payload`. Returns None if that
+        fails or may take long."""
         message_id = message.id
         headers = message.headers if self.keeps_headers else _NO_HEADERS
         if (rules := self._sender.field_rules) is None:
             return CleanMessage(message, Hidden(payload, key, message_id, headers), message_id)
         if not rules.is_short(payload, headers):
             return None
-        assert self._hasher is not None
-        parts = rules.apply_to(self._hasher, event, key, message_id, headers)
+        assert hasher is not None
+        parts = rules.apply_to(hasher, event, key, message_id, headers)
         return None if parts is None else CleanMessage(message, parts, message_id)
-
-    def _compiled(self, plan: PlanSteps, name: str) -> PlanEvaluator | None:
-        step = plan.by_name.get(name) or plan.by_name.get(shown_name(name), plan.unplanned)
-        evaluator = self._shared.runner.compiled(step)
-        return evaluator if isinstance(evaluator, PlanEvaluator) else None
 
     async def clean(self, run: Run, message: Message) -> CleanMessage | Outcome | None:
         """Returns what is sent instead of a message, or why nothing is; None if it stays as it is.
@@ -183,10 +216,19 @@ class Cleaner:
         assert isinstance(result, Checked)
         if not result.violations:
             return None
-        name, checked = concealed(name, result, self._sender.field_rules)
-        self._shared.note_violations(run, message, name, checked)
+        checked = self._report(run, message, name, result)
         action = _STOPPING.get(checked.action)
         return None if action is None else Outcome(action, reason=checked.reason)
+
+    def _report(self, run: Run, message: Message, name: str, checked: Checked) -> Checked:
+        """Reports violations without what the field rules hide, and returns them in that form."""
+        name, checked = concealed(name, checked, self._sender.field_rules)
+        self._shared.note_violations(run, message, name, checked)
+        return checked
+
+
+def _step_for(plan: PlanSteps, name: str) -> Step:
+    return plan.by_name.get(name) or plan.by_name.get(shown_name(name), plan.unplanned)
 
 
 def _name_in(event: dict[str, Any]) -> str:

@@ -159,7 +159,8 @@ class HttpDelivery:
             if not sender.has_mapping:
                 mapping = None
 
-        # The run's raw key never passes field rules here: with them, every message is cleaned.
+        # With None, the headers get the run's original key. That cannot reveal a hidden user id,
+        # because `cleaned` is always set where there are field rules.
         key = None if cleaned is None else cleaned.key
         if self._run_headers is None or key != self._cleaned_key:
             self._run_headers, self._cleaned_key = run_headers(self._run, key), key

@@ -75,7 +75,7 @@ class TenantMapping:
     def clean_early(self, run: Run) -> None:
         """Cleans the first messages of a run if they are usual, and keeps them for `event`."""
         if self._cleaner is not None:
-            self._cleaner.usual(run, 0)
+            self._cleaner.prepare(run, 0)
 
     def ready_at_once(self, run: Run, position: int) -> Message | None:
         """Returns a message if `cleaned` is now what is sent for it; otherwise it needs `event`."""

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from spillway.client.admin.convert import endpoint_from_pb
 from spillway.client.endpoints import Batch, Endpoint, HttpMapping
-from spillway.contract.field_rules import FieldRules, Hasher, tenant_secret
+from spillway.contract.field_rules import FieldRules, tenant_secret
 from spillway.contract.http.accounts import chooses_host
 from spillway.contract.http.authentication import logins_of, steering_of
 from spillway.contract.http.customers import added_login
@@ -135,8 +135,6 @@ class TenantSender:
         "_authenticator",
         "_customer_login",
         "_fresh_until",
-        "_hasher",
-        "_hasher_tenant",
         "_lacks_value",
         "_login_server",
         "_sender",
@@ -207,8 +205,6 @@ class TenantSender:
                 FieldRules(dropped, hashed),
                 hide_step(dropped, hashed),
             )
-        self._hasher: Hasher | None = None
-        self._hasher_tenant = ""
         self.cleans = bool(plan_digest or dropped or hashed)
 
         mapping = stored.target.mapping
@@ -246,7 +242,6 @@ class TenantSender:
                     target = replace(target, request_signer=authenticator.signer)
                 self._sender = self.group.senders.of(target)
                 self.target, self._authenticator, self._login_server = target, authenticator, server
-                self._hasher = None
             self._fresh_until = shared.clocks.monotonic() + seconds
         return self._sender
 
@@ -256,13 +251,6 @@ class TenantSender:
         if not (key := self.target.http.hash_key):
             raise ValueError("http.hash_key is missing; apply the field rules again")
         return tenant_secret(key, tenant)
-
-    def hasher(self, tenant: str) -> Hasher:
-        """Returns what hashes with `hash_secret`. Raises ValueError."""
-        self.prepare()
-        if self._hasher is None or tenant != self._hasher_tenant:
-            self._hasher, self._hasher_tenant = Hasher(self.hash_secret(tenant)), tenant
-        return self._hasher
 
     def batch(self) -> Batch | None:
         """Returns the settings for its batches, with the wrapper in clear. Loads `values` if the

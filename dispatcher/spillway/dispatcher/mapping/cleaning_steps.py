@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from spillway.contract.field_rules import UNREADABLE, FieldRules
 from spillway.contract.plans.checker import Checker
-from spillway.contract.plans.plan import Rule
+from spillway.contract.plans.plan import DEAD_LETTER, HOLD, Rule
 from spillway.dispatcher.mapping.parts import CHECK, HIDE, Evaluated, Failed, Step, Variables
 
 # Within these, the worst event takes about 25 ms. The runner then sends its tenant to the workers.
@@ -37,11 +37,17 @@ class PlanEvaluator:
     """Is the Evaluator of a `check_step`."""
 
     def __init__(self, step: Step) -> None:
+        rule = rule_of(step)
+        self.stops_events = not {HOLD, DEAD_LETTER}.isdisjoint(
+            (rule.on_violation, rule.on_unplanned)
+        )
+        """Whether its rule holds violating events or makes dead letters of them."""
+
         self._checker: Checker | None = None
         self.size = 0  # see `Cost.size`
         self._always_short_bytes = -1
         try:
-            self._checker = Checker(rule_of(step))
+            self._checker = Checker(rule)
             self.size = self._checker.cost.size
             self._always_short_bytes = self._checker.bytes_within(SHORT_STEPS, SHORT_BYTES)
         except ValueError:

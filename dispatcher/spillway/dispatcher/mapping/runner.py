@@ -37,7 +37,7 @@ METERED_EVALUATIONS: Final = 100
 # How far unmetered evaluations may overrun before any is metered, in multiples of OWN_SECONDS.
 # Their time includes that for which the kernel ran other processes, often a few milliseconds.
 TOLERATED_OVERRUN: Final = 30
-OVERRUN_SUBJECTS_MAX: Final = 4096
+OVERRUN_TENANTS_MAX: Final = 4096
 
 
 class Runner:
@@ -52,48 +52,49 @@ class Runner:
         self._compiling = TokenBucket(LOOP_PART, COMPILING_SECONDS, self._now())
         # On the budget, since it was last full -> what it must have left for them.
         self._drawing: dict[Subject, float] = {}
-        # How many evaluations it takes to make up for the slow ones of a tenant.
-        self._overruns: BoundedMap[Subject, int] = BoundedMap(OVERRUN_SUBJECTS_MAX)
+        # How many evaluations make up for the slow ones of a tenant, over all its destinations.
+        self._overruns: BoundedMap[str, int] = BoundedMap(OVERRUN_TENANTS_MAX)
 
     def compiled(self, step: Step) -> Evaluator | None:
         """Returns a step if `evaluate` has compiled it."""
         return self._mappers.get(step)
 
-    def allows_unmetered(self, subject: Subject) -> bool:
+    def allows_unmetered(self, tenant: str) -> bool:
         """Returns whether the caller may do short evaluations itself, because reading the CPU time
         would add a fifth to them. If not, it must use `evaluate` for the next one."""
-        if self._overrun_of(subject) > TOLERATED_OVERRUN:
-            self._overruns[subject] -= 1
+        if self._overrun_of(tenant) > TOLERATED_OVERRUN:
+            self._overruns[tenant] -= 1
             return False
         return True
 
-    def note_unmetered(self, subject: Subject, evaluations: int, seconds: float) -> None:
+    def note_unmetered(self, tenant: str, evaluations: int, seconds: float) -> None:
         """Counts the time that evaluations took beyond their own. Quick ones make up for it."""
-        before = self._overrun_of(subject)
+        before = self._overrun_of(tenant)
         overrun = before + int(seconds / OWN_SECONDS) - evaluations
         if overrun > 0:
-            self._overruns[subject] = min(overrun, TOLERATED_OVERRUN + METERED_EVALUATIONS)
+            self._overruns[tenant] = min(overrun, TOLERATED_OVERRUN + METERED_EVALUATIONS)
         elif before:
-            del self._overruns[subject]
+            del self._overruns[tenant]
 
-    def _overrun_of(self, subject: Subject) -> int:
-        return self._overruns.get(subject, 0) if self._overruns else 0
+    def _overrun_of(self, tenant: str) -> int:
+        return self._overruns.get(tenant, 0) if self._overruns else 0
 
     async def evaluate(
         self, subject: Subject, step: Step, content: bytes, variables: Variables
     ) -> Evaluated:
         """Returns what `Evaluator.evaluate` does, or why that was stopped or not begun. Raises only
         for cancellation."""
-        result = self._on_loop(subject, step, content, variables)
+        result = self.on_loop(subject, step, content, variables)
         return (
             await self.workers.evaluate(subject, step, content, variables)
             if result is None
             else result
         )
 
-    def _on_loop(
+    def on_loop(
         self, subject: Subject, step: Step, content: bytes, variables: Variables
     ) -> Evaluated | None:
+        """Evaluates at once. Returns None if the evaluation needs a worker, and so `evaluate`."""
         if self._drawing:
             left = self._budget.level(self._now())
             if left >= BUDGET_SECONDS:

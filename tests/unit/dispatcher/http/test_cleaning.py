@@ -7,7 +7,10 @@ import pytest
 from spillway.client import Batch, HttpMapping, TrackingPlan, Unavailable
 from spillway.contract.field_rules import hashed, tenant_secret
 from spillway.contract.trial import TEST_HEADER, TEST_KEY_PREFIX
+from spillway.dispatcher.engine.attempts import AttemptLog
+from spillway.dispatcher.engine.courier import Courier
 from spillway.dispatcher.http.cleaning import AHEAD_MESSAGES_MAX
+from spillway.dispatcher.http.delivery import HttpChannel
 from spillway.dispatcher.http.plans import Plans
 from spillway.dispatcher.mapping.runner import (
     METERED_EVALUATIONS,
@@ -18,7 +21,9 @@ from spillway.dispatcher.mapping.runner import (
 from spillway.dispatcher.mapping.workers import STALLED
 from spillway.dispatcher.ports import Clocks
 
+from tests.unit.dispatcher.broker_model import FakeBroker
 from tests.unit.dispatcher.http import test_mapped
+from tests.unit.dispatcher.sending import local
 
 api = test_mapped.api
 SCHEMA = {"properties": {"properties": {"properties": {"total": {"type": "number"}}}}}
@@ -87,9 +92,9 @@ async def test_a_mapping_sees_neither_omitted_nor_hidden_fields(api, form, size)
 @pytest.mark.parametrize(("turns", "metered"), [(4.5, 0), (7.5, 3), (9999, METERED_EVALUATIONS)])
 def test_slow_checks_make_the_next_ones_of_their_tenant_metered(turns, metered):
     runner = Runner(Clocks())
-    runner.note_unmetered(("d", "slow"), 4, (TOLERATED_OVERRUN + turns) * OWN_SECONDS)
-    assert runner.allows_unmetered(("d", "quiet"))
-    allowed = [runner.allows_unmetered(("d", "slow")) for _ in range(metered + 1)]
+    runner.note_unmetered("slow", 4, (TOLERATED_OVERRUN + turns) * OWN_SECONDS)
+    assert runner.allows_unmetered("quiet")
+    allowed = [runner.allows_unmetered("slow") for _ in range(metered + 1)]
     assert allowed == [False] * metered + [True]
 
 
@@ -98,10 +103,10 @@ def test_overruns_add_up_unless_quick_checks_of_their_tenant_make_up_for_them(
     quick_tenant, allowed
 ):
     runner = Runner(Clocks())
-    runner.note_unmetered(("d", "slow"), 1, TOLERATED_OVERRUN * OWN_SECONDS)
-    runner.note_unmetered(("d", quick_tenant), TOLERATED_OVERRUN, 0.0)
-    runner.note_unmetered(("d", "slow"), 1, TOLERATED_OVERRUN * OWN_SECONDS)
-    assert runner.allows_unmetered(("d", "slow")) == allowed
+    runner.note_unmetered("slow", 1, TOLERATED_OVERRUN * OWN_SECONDS)
+    runner.note_unmetered(quick_tenant, TOLERATED_OVERRUN, 0.0)
+    runner.note_unmetered("slow", 1, TOLERATED_OVERRUN * OWN_SECONDS)
+    assert runner.allows_unmetered("slow") == allowed
 
 
 @pytest.mark.parametrize(
@@ -182,11 +187,12 @@ async def test_a_test_event_passes_any_plan(api):
     assert received(api) == [paid(TEST_KEY_PREFIX)]
 
 
-async def test_a_violation_names_no_key_inside_a_hidden_field(api):
-    own = with_plan(api, "hold", {"properties": {"mails": {"additionalProperties": False}}})
+@pytest.mark.parametrize(("action", "count"), [("hold", 1), ("report", 2)])
+async def test_a_violation_names_no_key_inside_a_hidden_field(api, action, count):
+    own = with_plan(api, action, {"properties": {"mails": {"additionalProperties": False}}})
     event = paid(1) | {"mails": {"ada@example.com": 1}}
-    settlements = await api.deliver([event], own=own, drop_fields=("mails",), hash_key="key")
-    assert await reported(api) == [("Paid", "mails", "unplanned_field", "hold", 1)]
+    settlements = await api.deliver([event] * 2, own=own, drop_fields=("mails",), hash_key="key")
+    assert await reported(api) == [("Paid", "mails", "unplanned_field", action, count)]
     assert "ada" not in str(settlements)
 
 
@@ -218,3 +224,46 @@ async def test_the_empty_plan_counts_calls_that_segment_does_not_accept(api, for
     await api.deliver(events, own={"plan_digest": "first", "plan_tenant": "acme"}, **form)
     assert received(api) == events
     assert await reported(api) == [("Paid", "userId", "required", "report", 1)]
+
+
+@both_forms
+@pytest.mark.parametrize("rules", [{}, {"drop_fields": ("mail",), "hash_key": "key"}])
+@pytest.mark.parametrize("action", ["report", "omit"])
+async def test_the_first_and_later_violating_events_are_treated_alike(api, form, rules, action):
+    """The first one has the schema compiled, which lets the others take a shorter path."""
+    event = paid("one", unplanned=2) | {"mail": "ada@example.com"}
+    await api.deliver([event] * 3, own=with_plan(api, action), **rules, **form)
+
+    expected = paid("one") if action == "omit" else paid("one", unplanned=2)
+    assert received(api) == [expected if rules else expected | {"mail": event["mail"]}] * 3
+    assert ("Paid", "properties.total", "type", action, 3) in await reported(api)
+
+
+async def test_a_violation_is_not_counted_before_its_event_has_its_turn(api):
+    own = with_plan(api, "report")
+    await api.deliver([paid(1)], own=own)
+    api.says(500, "")
+    await api.deliver([paid("one"), paid("two")], own=own)
+    assert await reported(api) == [("Paid", "properties.total", "type", "report", 1)]
+
+
+async def test_a_test_event_is_neither_counted_nor_shortened(api):
+    events = [paid("one", unplanned=2)] * 2
+    own = with_plan(api, "omit")
+    await api.deliver(events, own=own, headers={TEST_HEADER: "true"}, prefix=TEST_KEY_PREFIX)
+    assert (received(api), await reported(api)) == (events, [])
+
+
+async def test_tenants_that_share_a_key_have_hashes_of_their_own(api):
+    broker, tenants = FakeBroker(), ("acme", "globex")
+    for tenant in tenants:
+        broker.put("d", b'{"userId": "ada"}', tenant=tenant)
+    target = local(api.url, hash_fields=("userId",), hash_key="key")
+    channel = HttpChannel(target, api.shared)
+    courier = Courier(channel, api.shared.clocks, AttemptLog(broker))
+    for queue in list(broker.queues.values()):
+        await courier.deliver(broker._lease(queue, 1, 300.0))
+    channel.close()
+
+    hashes = [hashed(tenant_secret("key", tenant), "ada") for tenant in tenants]
+    assert [event["userId"] for event in received(api)] == hashes
