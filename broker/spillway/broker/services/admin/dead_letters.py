@@ -209,6 +209,7 @@ class DeadLetterHandlers:
             _rate(request),
             over_http,
         )
+
         counted = 0
         for leader in local.whole():
             async for page in self._matching_pages(leader, request):
@@ -217,11 +218,13 @@ class DeadLetterHandlers:
                     continue
                 async for redriven in redrive.add(leader, page):
                     yield pb.RedriveDeadLettersResponse(redriven=redriven)
+
         # `add` sets aside the dead letters of leased queues, and skips tenants without room.
         # `finish` puts the former back and raises for the latter. Without it, both would stay dead
         # letters after a reported success.
         async for redriven in redrive.finish():
             yield pb.RedriveDeadLettersResponse(redriven=redriven)
+
         # After a real run `counted` is 0. `_redrive_shares` ignores it, and uses the responses
         # before.
         yield pb.RedriveDeadLettersResponse(redriven=counted, done=True)

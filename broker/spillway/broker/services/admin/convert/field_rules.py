@@ -88,14 +88,16 @@ def has_only_stored_rules(old: Endpoint, new: Endpoint) -> bool:
 
 
 def lost_rules(field: str, old: HttpTarget, new: HttpTarget | None, traits: int) -> list[str]:
-    """Returns warnings about what a destination no longer hides. `new` is None without HTTP.
+    """Returns warnings about the fields that a destination no longer hides after a change. `new`
+    is None if the change removes its `http` settings.
 
-    A destination is always replaced as a whole, so a list that is left out cannot be told from one
-    that is removed on purpose.
+    These are not errors. A destination is always replaced as a whole, so a list that an old client
+    leaves out looks like one that is removed on purpose.
     """
+    remedy = f"restore {field}" if new is None else "set them with a client of 0.7.0 or newer"
     found = [
         f"{field}.{name}: this change removes the rules, so queued and later events can reveal "
-        "those fields; if that is not intended, set them with a client of 0.7.0 or newer"
+        f"those fields; if that is not intended, {remedy}"
         for name in RULE_LISTS
         if getattr(old, name) and (new is None or not getattr(new, name))
     ]
