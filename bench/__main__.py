@@ -146,6 +146,7 @@ def _parser() -> argparse.ArgumentParser:
         metavar="NAMES",
         help=f"the systems for the workload peers; default: {','.join(PEERS)}",
     )
+
     parser.add_argument(
         "--out",
         type=Path,
@@ -165,6 +166,7 @@ def _parser() -> argparse.ArgumentParser:
         help="what to measure; * stands for any text. "
         + ". ".join(f"{name}: {', '.join(WORKLOADS[name].rows)}" for name in _WITH_ROWS),
     )
+
     turns = parser.add_argument_group(
         f"options of {', '.join(_IN_TURNS)}; the first two also of latency"
     )
@@ -188,6 +190,7 @@ def _parser() -> argparse.ArgumentParser:
             "(default: a release)"
         ),
     )
+
     job = parser.add_argument_group("options of the plain job in release")
     job.add_argument(
         "--tenants", type=int, metavar="N", help=f"its tenants; default: {Shape().tenants}"

@@ -51,6 +51,9 @@ TROUBLES: Rows = {
     "plan-mapped": lambda scene: mapping.LargestPlan(
         scene, *plan_cases.dearest(on_loop=False), body=WHOLE
     ),
+    "plan-on-loop-mapped": lambda scene: mapping.Planned(
+        scene, *plan_cases.dearest(on_loop=True), body=WHOLE
+    ),
     "plan-valid": lambda scene: mapping.Planned(scene, plan_cases.USUAL, order()),
     "plan-none": lambda scene: mapping.Mapped(scene, [order()], "", quiet=""),
     "mapping-dearest": mapping.dearest_events,

@@ -102,7 +102,7 @@ class _Side:
         self._children.start(self._dispatcher)
 
     def wait_for(self, events: int) -> None:
-        """Waits until so many events have arrived."""
+        """Waits until the receiver has counted at least `events` since it started."""
         poll(lambda: self._delivered() >= events, dispatch.SECONDS_MAX, "events", self._children)
 
     def begin_counting(self) -> None:
