@@ -104,7 +104,7 @@ async def store_events(counters: Counters, addresses: list[str], backlog: list[A
             else (b'{"details":%b,"text":"' % mark).ljust(PAYLOAD_BYTES - 2, b"x") + b'"}'
         )
         if size.violating:
-            payload = payload.replace(b'"EUR"', b'"GBP"')
+            payload = plan_cases.violating(payload)
         return Record(destination, payload, tenant, key)
 
     size = Backlog(*backlog)

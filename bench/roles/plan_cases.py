@@ -32,6 +32,11 @@ USUAL = _plan(
 )
 
 
+def violating(order: bytes) -> bytes:
+    """Returns an order with a currency that USUAL does not allow."""
+    return order.replace(b'"EUR"', b'"GBP"')
+
+
 def dearest(on_loop: bool) -> tuple[str, bytes]:
     """Returns a plan and an event for which nearly every step is an error, the slowest kind. The
     schema has the largest size that is accepted, or else the event just needs no worker."""

@@ -145,14 +145,14 @@ def _run(wanted: Sides, directory: Path) -> dict[str, Any]:
         }
 
         os.sched_setaffinity(0, cores[-1:])
-        libraries = _deliver_together(list(sides.values()))
+        libraries = _deliver_together(list(sides.values()), wanted["plain"][0].violating)
         costs = {f"{name}_us": side.us_per_event() for name, side in sides.items()}
         for side in sides.values():
             side.finish()
     return costs | {"libraries_us": libraries}
 
 
-def _deliver_together(sides: list[_Side]) -> float:
+def _deliver_together(sides: list[_Side], violating: bool) -> float:
     """Runs the dispatchers until the first is nearly done. Returns `libraries_us` for that time."""
     for side in sides:
         side.start()
@@ -162,22 +162,25 @@ def _deliver_together(sides: list[_Side]) -> float:
         side.begin_counting()
 
     deadline = time.monotonic() + dispatch.SECONDS_MAX
-    libraries = [libraries_us()]
+    libraries = [libraries_us(violating)]
     while not any(side.is_nearly_done() for side in sides) and time.monotonic() < deadline:
         time.sleep(LOOK_SECONDS)
-        libraries.append(libraries_us())
+        libraries.append(libraries_us(violating))
     return round(fmean(libraries), 1)
 
 
-def libraries_us() -> float:
-    """Returns the raw limit: what it takes to parse, validate and write the event, and to hash one
-    field, in a loop that does nothing else."""
+def libraries_us(violating: bool) -> float:
+    """Returns the raw limit: what it takes to parse, validate and write the event, to list its
+    errors and to hash one field, in a loop that does nothing else."""
     rule = parse_plan(plan_cases.USUAL.encode()).rule_for(plan_cases.NAME)
-    validator, payload = Checker(rule).compile(), order()
+    validator = Checker(rule).compile()
+    payload = plan_cases.violating(order()) if violating else order()
+
     began = time.thread_time()
     for _ in range(LIBRARY_CALLS):
         event = msgspec.json.decode(payload)
-        validator.is_valid(event)
+        if not validator.is_valid(event):
+            list(validator.iter_errors(event))
         event["userId"] = hashed(b"secret", event["userId"])
         msgspec.json.encode(event)
     return round((time.thread_time() - began) / LIBRARY_CALLS * 1e6, 1)
