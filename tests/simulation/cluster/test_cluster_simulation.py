@@ -110,7 +110,14 @@ def test_test_events_are_stored_once_whatever_fails() -> None:
     assert world.run()["test events"]
 
 
-@pytest.mark.parametrize(("number", "applications"), [(4, False), (5, False), (9, True)])
+@pytest.mark.parametrize(
+    ("number", "applications"),
+    [
+        (4, False),
+        pytest.param(5, False, marks=pytest.mark.slow),
+        pytest.param(9, True, marks=pytest.mark.slow),
+    ],
+)
 def test_a_seed_is_a_run(number: int, applications: bool) -> None:
     """A seed gives exactly the same trace in every process, even if sets are ordered differently
     there, and whatever seeds ran before. So a failure can be replayed. Compiled modules give the

@@ -159,6 +159,7 @@ async def test_keys_that_have_failed_before_are_not_blamed_for_their_neighbour(m
 
 
 @pytest.mark.parametrize("status", [400, 403])
+@pytest.mark.slow
 async def test_one_culprit_costs_little_more_than_a_request_for_each_halving(monkeypatch, status):
     requests = []
     for culprit in range(5, 990, 71):

@@ -427,7 +427,12 @@ def test_no_event_changes_the_host_leaves_the_path_or_splits_a_header(text):
             "more than 1,024 KiB",
         ),
         ({"body": "{1: 2}"}, "{}", "JSON cannot represent"),
-        ({"body": "event.map(x, x)"}, json.dumps([0] * 10_001), "more than 10,000 iterations"),
+        pytest.param(
+            {"body": "event.map(x, x)"},
+            json.dumps([0] * 10_001),
+            "more than 10,000 iterations",
+            marks=pytest.mark.slow,
+        ),
         ({"body": "event"}, "[" * 5000 + "]" * 5000, "nested too deeply"),
         ({"body": "json.decode(event)"}, '"{"', "json.decode got something other than JSON"),
         ({"body": "1 +"}, "{}", "mapping.body is not valid"),
