@@ -20,7 +20,7 @@ class CleanMessage:
         self.headers: Mapping[str, str] = parts.headers
         self.payload = parts.payload
         self.key = parts.key
-        # Both are set if it has violations that must be reported when its turn comes.
+        # These keep the violations of a message that was cleaned in advance, to be reported later.
         self.event_name = ""
         self.checked: Checked | None = None
 

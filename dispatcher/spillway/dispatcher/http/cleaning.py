@@ -66,8 +66,8 @@ class Cleaner:
         return cleaned
 
     def prepare(self, run: Run, position: int) -> CleanMessage | None:
-        """Does the work of `usual`, but reports nothing. The message may never get its turn here,
-        and would then be counted again by another dispatcher."""
+        """Does the work of `usual`, but reports no violations. The lease may end before the message
+        is sent, and the next dispatcher would then count them again."""
         if run is not self._ahead_run or not 0 <= position - self._ahead_from < len(self._ahead):
             self._ahead = self._clean_ahead(run, position)
             self._ahead_run, self._ahead_from = run, position
@@ -119,12 +119,13 @@ class Cleaner:
             return None
         if evaluator.accepts(event, payload):
             return self._hide(message, event, payload, key, hasher)
+        # Only `clean` can hold or reject an event, or exempt a test event from the plan.
         if evaluator.stops_events or key.startswith(TEST_KEY_PREFIX):
             return None
 
         # Listing violations can take far longer than validating, so the runner meters it.
         step = _step_for(plan, name)
-        checked = self._shared.runner.on_loop(self._subject, step, payload, _NO_VARIABLES)
+        checked = self._shared.runner.evaluate_on_loop(self._subject, step, payload, _NO_VARIABLES)
         if not isinstance(checked, Checked) or checked.action in _STOPPING:
             return None
         if checked.payload is not None:

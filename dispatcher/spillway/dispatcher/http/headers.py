@@ -61,19 +61,21 @@ _check_json: Final = msgspec.json.Decoder(msgspec.Raw).decode
 _PRINTABLE = "!\"#$&'()*+,-./:;<=>?@[\\]^_`{|}~"
 
 
-def run_headers(run: Run, key: str | None = None) -> dict[str, str]:
-    """Returns the headers that all requests of a run share. `key` replaces the run's own.
+def run_headers(run: Run, cleaned_key: str | None = None) -> dict[str, str]:
+    """Returns the headers that all requests of a run share. If `cleaned_key` is given, it is
+    sent instead of the run's ordering key, which may be a user id that field rules hide.
 
     Names (`Spillway-Message-Id`, `-Destination`, `-Tenant`, `-Key`) are percent-encoded as UTF-8
     where they are not printable ASCII, and so are spaces and percent signs. So percent-decoding
     always gives the name back.
     """
+    ordering_key = run.key if cleaned_key is None else cleaned_key
     headers = {
         "Spillway-Shard": str(run.shard),
         "Spillway-Fencing-Token": str(run.fencing_token),
         "Spillway-Destination": encode(run.destination),
         "Spillway-Tenant": encode(run.tenant),
-        "Spillway-Key": encode(run.key if key is None else key),
+        "Spillway-Key": encode(ordering_key),
     }
     if run.lane != "live":
         headers["Spillway-Lane"] = run.lane

@@ -52,7 +52,7 @@ class Runner:
         self._compiling = TokenBucket(LOOP_PART, COMPILING_SECONDS, self._now())
         # On the budget, since it was last full -> what it must have left for them.
         self._drawing: dict[Subject, float] = {}
-        # How many evaluations make up for the slow ones of a tenant, over all its destinations.
+        # Each tenant's excess time over all its destinations, in multiples of OWN_SECONDS.
         self._overruns: BoundedMap[str, int] = BoundedMap(OVERRUN_TENANTS_MAX)
 
     def compiled(self, step: Step) -> Evaluator | None:
@@ -84,17 +84,17 @@ class Runner:
     ) -> Evaluated:
         """Returns what `Evaluator.evaluate` does, or why that was stopped or not begun. Raises only
         for cancellation."""
-        result = self.on_loop(subject, step, content, variables)
+        result = self.evaluate_on_loop(subject, step, content, variables)
         return (
             await self.workers.evaluate(subject, step, content, variables)
             if result is None
             else result
         )
 
-    def on_loop(
+    def evaluate_on_loop(
         self, subject: Subject, step: Step, content: bytes, variables: Variables
     ) -> Evaluated | None:
-        """Evaluates at once. Returns None if the evaluation needs a worker, and so `evaluate`."""
+        """Evaluates without waiting. Returns None if a worker is needed; then call `evaluate`."""
         if self._drawing:
             left = self._budget.level(self._now())
             if left >= BUDGET_SECONDS:

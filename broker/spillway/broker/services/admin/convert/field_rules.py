@@ -94,7 +94,10 @@ def lost_rules(field: str, old: HttpTarget, new: HttpTarget | None, traits: int)
     These are not errors. A destination is always replaced as a whole, so a list that an old client
     leaves out looks like one that is removed on purpose.
     """
-    remedy = f"restore {field}" if new is None else "set them with a client of 0.7.0 or newer"
+    if new is None:
+        remedy = f"restore the settings under {field}"
+    else:
+        remedy = "set the rules again, using version 0.7.0 or newer of the Spillway client"
     found = [
         f"{field}.{name}: this change removes the rules, so queued and later events can reveal "
         f"those fields; if that is not intended, {remedy}"
