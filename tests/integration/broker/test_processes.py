@@ -26,13 +26,16 @@ from tests.waiting import until
 
 
 async def well(client: Client, *nodes: str) -> None:
+    found = None
+
     async def so() -> bool:
+        nonlocal found
         found = await client.cluster.status()
         return settled(found, *nodes) and all(
             process.reachable for node in found.nodes for process in node.processes
         )
 
-    await until(so, "all processes are well")
+    await until(so, lambda: f"all processes are well; the last status was {found}")
 
 
 async def test_a_directory_opens_with_any_number_of_processes(cluster) -> None:
