@@ -12,6 +12,7 @@ import itertools
 import random
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from statistics import median
 from typing import NamedTuple
 from unittest.mock import patch
@@ -35,6 +36,9 @@ CUTS = "cut", "one-way cut"
 HARMLESS = "all disks slow", "hard work", "long absence"
 # As between nodes that pulse so rarely that their connection stays open.
 UNNOTICED_CUT = "unnoticed cut"
+# A process loses a connection, complains of that, and stalls before it can connect again. This is
+# harmless, too.
+STALLED_RECONNECT = "stalled reconnect"
 REQUEST_SECONDS, TIMEOUT_SECONDS = 0.7, 3.0  # between two requests, and for each
 # Time limits: to hand over after each kind of fault, and for all else.
 SLOW_SECONDS, CUT_SECONDS, SETTLE_SECONDS = 30.0, 12.0, 60.0
@@ -61,6 +65,8 @@ class Plot(NamedTuple):
         """Draws the plot of a seed."""
         rnd = random.Random(f"gray {seed}")
         fault, nodes = rnd.choice((*SLOW, *CUTS) * 2 + HARMLESS), rnd.choice((3, 3, 5))
+        if fault in HARMLESS and random.Random(f"stall {seed}").random() < 1 / 4:
+            fault = STALLED_RECONNECT
         return cls(
             fault,
             nodes,
@@ -183,14 +189,13 @@ class GrayWorld(World):
         self._expect(SETTLE_SECONDS, self._balanced, "the leaders are not balanced")
         before = median(self._time_requests())
         victim, other = self._choose()
-        self._sick = (
-            [] if plot.fault in HARMLESS else [victim] if plot.fault in SLOW else [victim, other]
-        )
+        harmless = plot.fault in (*HARMLESS, STALLED_RECONNECT)
+        self._sick = [] if harmless else [victim] if plot.fault in SLOW else [victim, other]
         self.counts[f"fault: gray, {plot.fault}"] += 1
         self.trace("fault", victim, f"{plot} {other}")
         self._strike(victim, other)
 
-        if plot.fault in HARMLESS:
+        if harmless:
             self._watch(HARMLESS_SECONDS)
         else:
             self._expect(
@@ -254,6 +259,8 @@ class GrayWorld(World):
             self._pause(self.rnd.choice((0.15, 0.3, 0.45)))
         elif fault == "long absence":
             self._stop(victim)
+        elif fault == STALLED_RECONNECT:
+            self._stall_reconnect(family[-1], other)
         else:
             for one, far in itertools.product(family, self.nodes[other].family):
                 self._cut(one.name, far.name)
@@ -267,6 +274,13 @@ class GrayWorld(World):
             self.loop.pause(one.process, seconds)
         if self._pausing:
             self.later(seconds * 4 / 3, lambda: self._pause(seconds))
+
+    def _stall_reconnect(self, one: SimNode, other: str) -> None:
+        running, stalled = self.rnd.uniform(1.0, 1.8), self.rnd.uniform(2.0, 4.0)
+        self.later(running, partial(self.loop.pause, one.process, stalled))
+        for far in self.nodes[other].family:
+            self.network.block(one.name, far.name)
+            self.later(running + stalled + 0.3, partial(self.network.unblock, one.name, far.name))
 
     def _cut(self, a: str, b: str) -> None:
         """Drops packets silently. Raft's connection then times out, and no handshake succeeds.

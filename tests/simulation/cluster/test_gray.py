@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from spillway.broker.core.sickness import symptoms
 
-from tests.simulation.cluster.gray import UNNOTICED_CUT, GrayWorld, Plot
+from tests.simulation.cluster.gray import STALLED_RECONNECT, UNNOTICED_CUT, GrayWorld, Plot
 from tests.simulation.cluster.violation import Violation
 
 
@@ -30,6 +30,11 @@ def test_a_node_that_works_hard_is_spared(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr(symptoms, "_works_hard", lambda peer, others: False)
     with pytest.raises(Violation, match="may be demoted"):
         GrayWorld(1, Plot("hard work")).run()
+
+
+@pytest.mark.parametrize("seed", [1, 3])
+def test_a_process_that_stalls_before_it_reconnects_gets_nobody_demoted(seed):
+    assert not GrayWorld(seed, Plot(STALLED_RECONNECT, processes=2)).run()["demotions"]
 
 
 def test_latency_that_does_not_recover_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -177,7 +177,7 @@ class PeerComplaint(_message.Message):
     cause: _builtins.int
     """The cause, numbered as in a stored demotion. A complaint with an unknown one is ignored."""
     seconds: _builtins.float
-    """How long the slow operation takes there."""
+    """How long the slow operation takes there, or how long the observer has tried to reach the peer."""
     usual_seconds: _builtins.float
     """How long it takes in other processes."""
     def __init__(

@@ -31,7 +31,7 @@ SATURATED = {
     "sync_seconds": 0.1,
     "round_trip_seconds": 0.3,
 }
-SLOW, GONE = Symptom(DemotionCause.DISK, 0.1, 0.001), Symptom(DemotionCause.UNREACHABLE)
+SLOW, GONE = Symptom(DemotionCause.DISK, 0.1, 0.001), Symptom(DemotionCause.UNREACHABLE, 3.0)
 
 
 @pytest.mark.parametrize(
@@ -142,6 +142,10 @@ def test_who_is_demoted(nodes, pairs, symptom, demoted):
 
 def test_a_short_cut_demotes_nobody():
     assert not Court(3).hear(3, "n2>n3 n3>n2", GONE)
+
+
+def test_the_last_complaints_of_stalled_processes_demote_nobody():
+    assert not Court(3).hear(5, "n2>n3 n3>n2", GONE._replace(seconds=0.5))
 
 
 def test_a_node_that_is_down_does_not_count_for_the_majority():

@@ -67,7 +67,8 @@ class Vitals(NamedTuple):
 
 
 class Symptom(NamedTuple):
-    """Says what is slow, how long it takes, and how long it takes elsewhere."""
+    """Says what is slow, how long it takes, and how long it takes elsewhere. For an unreachable
+    peer, `seconds` says how long the observer has tried to reach it."""
 
     cause: DemotionCause
     seconds: float = 0.0

@@ -22,6 +22,9 @@ from spillway.primitives.backoff import exponential
 # Two nodes must complain about each other for this long. They need less to connect again after a
 # short break.
 MUTUAL_SECONDS = 3.0
+# Each of the two must also say that it has tried to reach the other for this long. The complaint of
+# a process that stalls stays in force for some seconds, in which that process tries nothing.
+TRIED_SECONDS = 2.0
 # A node may lead again after this long without complaints. Each relapse multiplies the time, so
 # that a node which is slow only as a leader does not keep coming back.
 WELL_SECONDS, WELL_SECONDS_MAX, RELAPSE_FACTOR = 60.0, 4 * 3600.0, 4.0
@@ -164,12 +167,19 @@ class Judge:
             ):
                 yield peer, complaint.symptom.cause, _described(complaint.symptom)
 
+        premature = {
+            frozenset((complaint.observer, complaint.peer))
+            for complaint in complaints
+            if complaint.symptom.cause is DemotionCause.UNREACHABLE
+            and complaint.symptom.seconds < TRIED_SECONDS
+        }
         # The node that is in the most bad pairs goes first, as demoting it resolves all of them.
         mutual = [
             complaint
             for complaint in complaints
             if now - self._mutual_since.get((complaint.observer, complaint.peer), now)
             >= MUTUAL_SECONDS
+            and frozenset((complaint.observer, complaint.peer)) not in premature
         ]
         pairs = Counter(node_of(complaint.peer) for complaint in mutual)
         for complaint in sorted(

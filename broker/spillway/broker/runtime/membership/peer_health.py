@@ -45,6 +45,8 @@ REPORT_SECONDS = 2.5
 STALLED_SECONDS, SILENT_SECONDS = 1.0, 2.0
 # A new partner has this long for its first connection, which may wait for DNS or for its start.
 MEETING_SECONDS = 30.0
+# Even an idle process checks its peers every second. After a longer gap, it has stood still.
+STANDSTILL_SECONDS = 1.5
 # The causes that a peer may complain of. Any other is ignored.
 _SYMPTOMS = frozenset(DemotionCause) - {DemotionCause.NONE, DemotionCause.OPERATOR}
 
@@ -84,6 +86,9 @@ class PeerWatch:
         self._missing: dict[str, float] = {}
         # For each partner with stalled requests, since when a pulse of it is expected.
         self._stalled: dict[str, float] = {}
+        # For each unreachable partner, since when this process has tried to reach it.
+        self._trying_since: dict[str, float] = {}
+        self._checked_at = 0.0
         # The complaints of other processes by sender, with the time of their arrival.
         self._reports: dict[str, tuple[float, list[Complaint]]] = {}
         # (observer, peer) of the complaints that were last passed on.
@@ -156,11 +161,7 @@ class PeerWatch:
                 for name, symptom in symptoms.items()
                 if node_of(name) not in distant or symptom.cause is DemotionCause.NETWORK
             }
-        symptoms.update(
-            dict.fromkeys(
-                self._find_missing(now) + self._find_silent(now), Symptom(DemotionCause.UNREACHABLE)
-            )
-        )
+        symptoms.update(self._find_unreachable(now))
         # `demotions` judges by these. In any process but the first, `siblings` reads them here to
         # pass them on.
         self.own = [
@@ -187,6 +188,21 @@ class PeerWatch:
             process_id(node_id, number)
             for number in members.process.partners(members.counts.get(node_id, 1))
         ]
+
+    def _find_unreachable(self, now: float) -> dict[str, Symptom]:
+        """Returns a symptom for each partner that cannot be reached."""
+        # A process that stood still could not connect, which says nothing about the network.
+        if now - self._checked_at > STANDSTILL_SECONDS:
+            self._trying_since.clear()
+        self._checked_at = now
+        self._trying_since = {
+            name: self._trying_since.get(name, now)
+            for name in self._find_missing(now) + self._find_silent(now)
+        }
+        return {
+            name: Symptom(DemotionCause.UNREACHABLE, now - since)
+            for name, since in self._trying_since.items()
+        }
 
     def _find_missing(self, now: float) -> list[str]:
         """Returns the partners without a connection."""
