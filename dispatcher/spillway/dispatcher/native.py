@@ -11,12 +11,12 @@ from spillway.system.native import Library
 _PACKAGES = {
     "client": "held_leases leases",
     "client.consumer": "consumer gathering on_demand settlements",
-    "contract": "exact_json field_rules field_search",
-    "contract.plans": "checker segment",
+    "contract": "exact_json field_paths field_rules field_search",
+    "contract.plans": "checker segment tally",
     "contract.mapping": "expression json_values reads",
     "dispatcher.engine": (
         "attempts batch batch_courier blame courier culprits destinations flow joining line pace "
-        "slots"
+        "slots violations"
     ),
     "dispatcher.http": (
         "batch_request clean_message cleaning delivery headers mapped plans recent sender "

@@ -14,6 +14,7 @@ from typing import Any, Final
 from urllib.parse import unquote, unquote_plus
 
 from spillway.contract import exact_json
+from spillway.contract.event_names import NAME_FIELDS
 from spillway.contract.field_paths import covers, parse_path
 from spillway.contract.field_search import FieldSearch
 from spillway.contract.hidden_message import Hidden
@@ -89,6 +90,8 @@ class FieldRules:
         named = zip([*drop_fields, *hash_fields], dropped + to_hash, strict=True)
         self._outermost_first = sorted(named, key=lambda rule: len(rule[1]))
         self._hides_user = any(path in _IDENTITIES for path in dropped + to_hash)
+        self.hides_name = any(self.hides(field) for field in NAME_FIELDS)
+        """Whether a field that may hold the event's name is hidden."""
 
     def is_short(self, payload: bytes, headers: Mapping[str, str]) -> bool:
         """Returns whether `apply` is certain to take only milliseconds. Each value may be visited

@@ -32,7 +32,11 @@ def accepted(**fields):
 
 def check(event, **fields):
     payload = event if isinstance(event, bytes) else json.dumps(event).encode()
-    return Checker(accepted(**fields).rule_for(name_of(payload))).check(payload)
+    checker = Checker(accepted(**fields).rule_for(name_of(payload)))
+    checked = checker.check(payload)
+    if isinstance(event, dict):
+        assert checker.check_parsed(exact_json.decode(payload), payload) == checked
+    return checked
 
 
 def paid(**properties):
@@ -83,6 +87,33 @@ def test_the_quick_check_agrees_with_the_full_one_on_odd_numbers(payload):
     checker = Checker(accepted(events={"Paid": {"required": ["type"]}}).rule_for("Paid"))
     is_valid = not checker.check(payload).violations
     assert checker.accepts(exact_json.decode(payload), payload) is is_valid
+
+
+@pytest.mark.parametrize("action", ["report", "omit"])
+def test_a_parsed_event_has_the_same_violations_however_its_numbers_are_written(action):
+    schemas = [
+        *({"type": name} for name in ("number", "integer", "string", "null")),
+        {"maximum": 1},
+        {"multipleOf": 0.5},
+        {"enum": [1.1, [1.1, 1.1], {"b": 10}]},
+        {"const": 1.1},
+        {"uniqueItems": True},
+        {"contains": {"minimum": 2}},
+        {"required": ["c"]},
+        {"properties": {"c": True}, "additionalProperties": False},
+        {"anyOf": [{"type": "string"}, {"minimum": 5}]},
+        {"if": {"type": "number"}, "then": False},
+    ]
+    numbers = (b"1.1", b"1.10", b"1e1", b"1e999", b"0.00")
+    values = [form % n for form in (b"%b", b"[1.1, %b]", b'{"b": %b}') for n in numbers]
+    calls = (b'{"a": %b}', b'{"type": "identify", "userId": 1.10, "a": %b}')
+    for schema in (*schemas, *({"not": one} for one in schemas)):
+        plan = accepted(events={"Paid": {"properties": {"a": schema}}}, on_violation=action)
+        checker = Checker(plan.rule_for("Paid"))
+        for call, value in product(calls, values):
+            payload = call % value
+            checked = checker.check_parsed(exact_json.decode(payload), payload)
+            assert checked == checker.check(payload), (schema, payload)
 
 
 @pytest.mark.parametrize("is_used", [True, False])

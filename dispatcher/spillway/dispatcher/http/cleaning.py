@@ -125,7 +125,9 @@ class Cleaner:
 
         # Listing violations can take far longer than validating, so the runner meters it.
         step = _step_for(plan, name)
-        checked = self._shared.runner.evaluate_on_loop(self._subject, step, payload, _NO_VARIABLES)
+        checked = self._shared.runner.evaluate_on_loop(
+            self._subject, step, payload, {"event": event}
+        )
         if not isinstance(checked, Checked) or checked.action in _STOPPING:
             return None
         if checked.payload is not None:

@@ -18,7 +18,8 @@ SHORT_SCHEMA_SIZE: Final = 3000
 
 
 def check_step(rule: Rule) -> Step:
-    """Returns the step that checks events against a rule."""
+    """Returns the step that checks events against a rule. On the event loop, its variable
+    `event` may hold the parsed payload."""
     return Step(CHECK, tuple(zip(Rule._fields, rule, strict=True)))
 
 
@@ -72,6 +73,8 @@ class PlanEvaluator:
         """See Evaluator. Only a node of a later version accepts a schema that fails here."""
         if self._checker is not None:
             try:
+                if (event := variables.get("event")) is not None:
+                    return self._checker.check_parsed(event, content)
                 return self._checker.check(content)
             except ValueError:
                 self._checker = None

@@ -17,7 +17,6 @@ from typing import Any, Final
 
 import msgspec
 from spillway.contract import exact_json
-from spillway.contract.event_names import NAME_FIELDS
 from spillway.contract.field_paths import path_text
 from spillway.contract.field_rules import FieldRules
 from spillway.contract.plans.plan import ACTIONS, ALLOW, DEAD_LETTER, OMIT, Plan, Rule
@@ -73,13 +72,14 @@ def concealed(name: str, checked: Checked, rules: FieldRules | None) -> tuple[st
     """Returns an event's name and its result without anything that a destination's rules hide."""
     if rules is None:
         return name, checked
+    if rules.hides_name:
+        name = ""
+    if not any(rules.hides(field) for field, _ in checked.violations):
+        return name, checked
     violations = {
         Violation(rules.hides(field) or field, rule): None for field, rule in checked.violations
     }
-    is_name_hidden = any(rules.hides(field) for field in NAME_FIELDS)
-    return "" if is_name_hidden else name, Checked(
-        list(violations), checked.action, checked.payload
-    )
+    return name, Checked(list(violations), checked.action, checked.payload)
 
 
 class Checker:
@@ -136,7 +136,24 @@ class Checker:
         errors = self._errors(event, payload) if rule.schema else []
         if errors is None:
             return unchecked(rule, TOO_EXPENSIVE)
-        faults = faults_of(event) if type(event) is dict else []
+        return self._result(errors, faults_of(event) if type(event) is dict else [], payload)
+
+    def check_parsed(self, event: dict[str, Any], payload: bytes) -> Checked:
+        """Returns what `check` does. It is quicker for an event that `accepts` has refused, because
+        it usually lists the errors without parsing and validating the payload again."""
+        # A number that was kept as text can look like a fault, or make the validator raise.
+        if not self._rule.schema or faults_of(event):
+            return self.check(payload)
+        try:
+            errors = self._listed_errors(event, payload)
+        except ValueError:
+            errors = None
+        return self.check(payload) if errors is None else self._result(errors, [], payload)
+
+    def _result(
+        self, errors: list[tuple[Location, str]], faults: list[tuple[str, str]], payload: bytes
+    ) -> Checked:
+        rule = self._rule
         if not errors and not faults and rule.on_unplanned == ALLOW:
             return VALID
 
@@ -202,13 +219,14 @@ class Checker:
         if not self.is_within(payload, VALIDATING_STEPS_MAX):
             return None
         try:
-            if validator.is_valid(event):
-                return []
-            if not self.is_within(payload, LISTING_STEPS_MAX):
-                return None
-            return [one for error in validator.iter_errors(event) for one in _located(error)]
+            return [] if validator.is_valid(event) else self._listed_errors(event, payload)
         except ValueError:  # the event is nested too deeply for the validator
             return None
+
+    def _listed_errors(self, event: Any, payload: bytes) -> list[tuple[Location, str]] | None:
+        if not self.is_within(payload, LISTING_STEPS_MAX):
+            return None
+        return [one for error in self.compile().iter_errors(event) for one in _located(error)]
 
 
 def check_schemas(plan: Plan) -> Iterator[None]:
@@ -251,9 +269,10 @@ def _stricter(action: str, on_unplanned: str) -> str:
 
 def _located(error: Any) -> list[tuple[Location, str]]:
     kind, location = error.kind, error.instance_path
-    if kind.name in ("additionalProperties", "unevaluatedProperties"):
+    keyword: str = kind.name
+    if keyword in ("additionalProperties", "unevaluatedProperties"):
         return [([*location, key], UNPLANNED_FIELD) for key in kind.unexpected]
-    if kind.name in ("anyOf", "oneOf"):
+    if keyword in ("anyOf", "oneOf"):
         # If only one choice has the value's type, its errors say more.
         fitting = [
             errors
@@ -262,12 +281,12 @@ def _located(error: Any) -> list[tuple[Location, str]]:
         ]
         if len(fitting) == 1:
             return [found for one in fitting[0] for found in _located(one)]
-    if kind.name == "required":
-        return [([*location, kind.property], kind.name)]
-    if kind.name == "falseSchema":
+    if keyword == "required":
+        return [([*location, kind.property], keyword)]
+    if keyword == "falseSchema":
         is_field = bool(location) and isinstance(location[-1], str)
         return [(location, UNPLANNED_FIELD if is_field else "not")]
-    return [(location, kind.name)]
+    return [(location, keyword)]
 
 
 def _field_at(location: Location) -> str:
