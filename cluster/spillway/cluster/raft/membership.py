@@ -15,7 +15,9 @@ of it:
   a group without being a voter of it.
 - **Told after the commit.** A node hears of its own removal or demotion only once that is
   committed. With the entry in its log it could not campaign, and would vote only for those who have
-  the entry, too. The configuration before may still need its vote.
+  the entry, too. The configuration before may still need its vote. A new learner also hears nothing
+  until its addition is committed. It could otherwise get all that is committed, find itself
+  missing from that configuration, and conclude that it was removed.
 - **Anybody may get a vote.** Every replica votes for a candidate that is up to date, whether the
   two are members or not: a new voter may be needed before it knows that it is one. The candidate
   counts votes of the voters in its own log.
@@ -120,13 +122,12 @@ class Membership:
     @property
     def receivers(self) -> list[str]:
         """Nodes that a leader sends entries although their answers do not count. A node whose
-        demotion is not committed is left out."""
+        addition or demotion is not committed is left out."""
         before = self._journal.configuration_before if self._pending else None
-        demoted = before.voters if before is not None else ()
         learners = [
             member
             for member in self.configuration.learners
-            if member != self._node_id and member not in demoted
+            if member != self._node_id and (before is None or member in before.learners)
         ]
         return learners if self._farewell is None else [*learners, self._farewell.node_id]
 

@@ -16,6 +16,7 @@ from spillway.cluster.raft.configuration import (
     decode_configuration,
 )
 from spillway.cluster.raft.membership import CAUGHT_UP_ENTRIES, FAREWELL_SECONDS
+from spillway.cluster.raft.progress import Limits
 from spillway.cluster.raft.seam import LEADER
 
 from tests.unit.cluster.raft.bench import FAR, Bench
@@ -301,6 +302,28 @@ def test_a_replica_on_its_way_to_its_return_stays() -> None:
             ended |= bench["C"].group.membership.removed
         bench.move("C", "A")
     assert not ended and _now(bench, "C") == Configuration(("A", "B"), ("C",))
+
+
+def test_a_new_learner_does_not_take_the_log_before_its_addition_for_a_removal():
+    """While its addition is not committed, a snapshot or a part of the log can give it all that is
+    committed, with a last configuration that lacks it."""
+    bench = _bench(names="ABCDE")
+    _change(bench, ADD, "E")
+    leader, learner = bench["A"].group, bench["D"].group
+    leader.limits = Limits(append=1)  # one entry in each message
+    bench.drive()
+    leader.propose_change(Change(ADD, "D"))
+    bench["A"].sync()
+
+    for talking in ("A", "ABC"):  # first without a majority
+        for _ in range(6):
+            bench.settle(*talking, rounds=1)
+            while bench.move("A", "D", 1):
+                bench["D"].sync()
+                learner.tick()
+                assert not learner.membership.removed
+            bench.move("D", "A")
+    assert _now(bench, "D") == Configuration(("A", "B", "C"), ("D", "E"))
 
 
 def test_a_change_that_is_cut_off_is_undone() -> None:
