@@ -46,11 +46,11 @@ async def whole_stats(client, destination):
     return await until(whole)
 
 
-def has_due_leaders(found: ClusterStatus) -> bool:
+def has_expected_leaders(found: ClusterStatus) -> bool:
     """Returns whether each shard is led by its preferred node, or by another of its nodes if that
-    one is demoted. An overloaded machine can really make one node slow, and a demotion lasts longer
-    than a test waits. The simulation checks who may be demoted."""
-    demoted = {node.id for node in found.nodes if node.demoted}
+    one is demoted for a stalling event loop. An overloaded machine really causes such stalls, and a
+    demotion lasts longer than a test waits. A demotion for any other reason is not excused."""
+    demoted = {node.id for node in found.nodes if "event loop stalls" in node.demoted}
     return all(
         group.leader in (group.wanted[1:] if group.wanted[0] in demoted else group.wanted[:1])
         for group in found.groups
@@ -65,7 +65,7 @@ def settled(found: ClusterStatus, *node_ids: str) -> bool:
         {n.id for n in found.nodes} == set(node_ids)
         and all(n.reachable for n in found.nodes)
         and not found.moving
-        and has_due_leaders(found)
+        and has_expected_leaders(found)
         and all({r.node for r in g.replicas} == {*g.voters, *g.learners} for g in found.groups)
     )
 

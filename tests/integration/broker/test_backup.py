@@ -29,7 +29,7 @@ from spillway.client import (
 
 from tests.golden import golden
 from tests.integration.cluster_process import ClusterProcesses, NodeProcess
-from tests.integration.traffic import has_due_leaders
+from tests.integration.traffic import has_expected_leaders
 from tests.waiting import until
 
 Make = Callable[..., ClusterProcesses]
@@ -61,7 +61,7 @@ def settled(found: ClusterStatus, *node_ids: str) -> bool:
         {n.id for n in found.nodes} == set(node_ids)
         and all(n.reachable for n in found.nodes)
         and not found.moving
-        and has_due_leaders(found)
+        and has_expected_leaders(found)
         and all(len(g.voters) == min(3, len(node_ids)) for g in found.groups if g.group)
     )
 
