@@ -73,7 +73,9 @@ class PlanEvaluator:
         """See Evaluator. Only a node of a later version accepts a schema that fails here."""
         if self._checker is not None:
             try:
-                if (event := variables.get("event")) is not None:
+                event = variables.get("event")
+                # `check_parsed` may list the errors twice, which must still fit the limit.
+                if event is not None and self._checker.is_within(content, SHORT_STEPS // 2):
                     return self._checker.check_parsed(event, content)
                 return self._checker.check(content)
             except ValueError:

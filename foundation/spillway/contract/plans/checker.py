@@ -74,10 +74,11 @@ def concealed(name: str, checked: Checked, rules: FieldRules | None) -> tuple[st
         return name, checked
     if rules.hides_name:
         name = ""
-    if not any(rules.hides(field) for field, _ in checked.violations):
+    hiding_paths = {field: rules.hides(field) for field, _ in checked.violations}
+    if not any(hiding_paths.values()):
         return name, checked
     violations = {
-        Violation(rules.hides(field) or field, rule): None for field, rule in checked.violations
+        Violation(hiding_paths[field] or field, rule): None for field, rule in checked.violations
     }
     return name, Checked(list(violations), checked.action, checked.payload)
 
@@ -141,7 +142,8 @@ class Checker:
     def check_parsed(self, event: dict[str, Any], payload: bytes) -> Checked:
         """Returns what `check` does. It is quicker for an event that `accepts` has refused, because
         it usually lists the errors without parsing and validating the payload again."""
-        # A number that was kept as text can look like a fault, or make the validator raise.
+        # `exact_json` keeps a number such as 9.90 as text. That can look like a wrong type to
+        # `faults_of`, or make the validator raise. `check` then starts over with plain numbers.
         if not self._rule.schema or faults_of(event):
             return self.check(payload)
         try:
