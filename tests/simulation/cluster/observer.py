@@ -56,6 +56,7 @@ class Observer:
         self.bodies: dict[int, tuple[bytes, bytes]] = {}
         # (producer, number) -> how often it was stored.
         self.stored: Counter[tuple[str, int]] = Counter()
+        self.redriven: set[int] = set()  # sequences that have come back from the dead letters
         self.filtered: set[int] = set()  # sequences that their tenant's filter removed
         # Sequence -> how it left: acked, skipped, dead, discarded, purged.
         self.gone: dict[int, str] = {}
@@ -317,6 +318,7 @@ class Observer:
             if done:
                 sequence = sequence_of(key)
                 self.gone.pop(sequence, None)
+                self.redriven.add(sequence)
                 back.setdefault(dead[key][0], []).append(sequence)
         for name, sequences in back.items():
             self.history.append(Back(name, tuple(sequences)))

@@ -91,6 +91,8 @@ class Searcher(Operator):
 
         if found is not None:
             world.counts["messages found by id"] += 1
+            if sequence in observer.redriven:
+                found.message.headers.pop("spillway-redriven", None)
             if (found.destination, found.tenant, found.key) != names or (
                 found.HasField("message") and found.message != Message.FromString(body)
             ):
