@@ -24,7 +24,7 @@ from tests.integration.http_receiver import Receiver
 from tests.upgrade.conftest import PARAMETERS
 from tests.upgrade.processes import exchange, tools
 from tests.upgrade.release import ROOT, Release
-from tests.waiting import until
+from tests.waiting import SECONDS_MAX, until
 
 SOURCE = "events"
 DISPATCHED = ("old-1", "old-2", "new-1", "new-2")  # by the dispatcher of that version
@@ -32,10 +32,10 @@ CONSUMED = "consumed"
 TARGETS = (*DISPATCHED, CONSUMED)
 BATCH = 20
 USERS = 16  # fewer than a batch has events, so order counts within a request, too
-# Of the slowest target: enough that copies are under way whenever a node ends, and a bound on slow
-# machines.
-AHEAD = 3 * BATCH
-EVENTS = 2 * AHEAD  # of each tenant must arrive in each state of the cluster
+# Senders are this many batches ahead of the slowest target. That keeps copies under way whenever a
+# node ends, and bounds the backlog on slow machines.
+BATCHES_AHEAD = 3
+EVENTS = 2 * BATCHES_AHEAD * BATCH  # of each tenant must arrive in each state of the cluster
 
 Send = Callable[[str, list[dict[str, Any]]], Awaitable[None]]
 
@@ -45,6 +45,7 @@ class Job:
 
     def __init__(self) -> None:
         self.sending = True
+        self.batch = BATCH
         self.sent: dict[str, int] = {}
         # By target and tenant.
         self._got: defaultdict[tuple[str, str], list[Delivery]] = defaultdict(list)
@@ -54,13 +55,13 @@ class Job:
         """Sends a tenant's events as fast as they arrive."""
         self.sent[tenant] = 0
         while self.sending:
-            if (first := self.sent[tenant]) < self._arrived(tenant) + AHEAD:
-                self.sent[tenant] += BATCH
+            if (first := self.sent[tenant]) < self._arrived(tenant) + BATCHES_AHEAD * self.batch:
+                self.sent[tenant] += self.batch
                 await send(
                     tenant,
                     [
                         {"type": "track", "userId": str(n % USERS), "messageId": str(n)}
-                        for n in range(first, first + BATCH)
+                        for n in range(first, first + self.batch)
                     ],
                 )
             await asyncio.sleep(0.05)
@@ -196,10 +197,12 @@ async def test_deliveries_go_on_through_an_upgrade(previous: Release, tmp_path: 
             return (await client.cluster.status()).feature_level == LEVEL_MAX
 
         async def colocated() -> bool:
-            return all(
-                one.source == SOURCE and not one.tenants_left
-                for one in await client.admin.colocate_route(SOURCE)
-            )
+            places = await client.admin.colocate_route(SOURCE, timeout=SECONDS_MAX)
+            done = all(one.source == SOURCE and not one.tenants_left for one in places)
+            # A tenant moves only if its queues drain within a second. A slow machine manages that
+            # only with a smaller backlog.
+            job.batch = BATCH if done else max(1, job.batch // 2)
+            return done
 
         async def empty() -> bool:
             return not any(
