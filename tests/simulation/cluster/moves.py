@@ -50,6 +50,8 @@ class Mover(Operator):
 
     def follow(self, observer: Observer, out: Outcome) -> None:
         """Checks what a committed entry has done."""
+        if self.world.options.moves:
+            self._check_copies_go_on()
         if held := len(
             {message.sequence for _, message in out.stored}
             - {message.sequence for _, message in out.entered}
@@ -78,6 +80,16 @@ class Mover(Operator):
                     f"{self._tokens[lease.queue]}",
                 )
             self._tokens[lease.queue] = lease.token
+
+    def _check_copies_go_on(self) -> None:
+        """A move waits for the copies from outboxes, so they must never wait for the move."""
+        for node in self.world.nodes.values():
+            for leader in node.node.shards.led() if node.started else ():
+                for line in leader.inbox._stopped.values():
+                    if any(batch.copies is not None for batch in line.batches):
+                        raise Violation(
+                            "progress", f"copies for shard {leader.number} wait for a move"
+                        )
 
     def check_final(self, replica: Replica) -> None:
         """Checks that a replica without messages keeps no shared body."""

@@ -9,7 +9,8 @@ the meta group.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+import itertools
+from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import dataclass, field
 
 from spillway.broker.config import NodeConfig
@@ -56,6 +57,10 @@ class Context:
     """Runs scans of the store in short steps, so that they do not delay messages."""
     instruments: Instruments = field(default_factory=Instruments)
     idle_timer: IdleTimer = field(default_factory=IdleTimer)
+    stream_numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
+    """Numbers the streams of records, from clients and peers alike. A shard's inbox has one line
+    for each number. Streams that shared one would wait behind each other's floods, and a move
+    would wait for copies that are queued behind records which wait for that move."""
     age_search: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Lets one search for an oldest message run at a time, as thousands may be due and would
     otherwise crowd out all other scans."""

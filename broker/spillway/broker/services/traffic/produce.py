@@ -116,6 +116,7 @@ class Intake:
         self._disk = disk
         self._load = load
         self.admission = context.admission
+        self.stream_numbers = context.stream_numbers
         self._settings = settings
         self._loop = asyncio.get_running_loop()
 

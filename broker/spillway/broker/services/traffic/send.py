@@ -8,7 +8,6 @@ use it.
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -34,9 +33,6 @@ from spillway.v1.simple_service_pb2 import Receipt, SendRequest, SendResponse
 # Each refused record makes the later ones of its shard need another attempt. This bounds that work
 # for a call with many bad records.
 ATTEMPTS_MAX = 8
-# Shards serve streams in rotation, and each attempt counts as a stream. These numbers lie above
-# those of real Produce streams.
-FIRST_STREAM = 1 << 48
 _NOT_STORED = SendResponse(receipts=[Receipt()]).SerializeToString()
 
 
@@ -129,7 +125,8 @@ class Sender:
         self.bill = intake.bill
         self._shard_count = shard_count
         self._idle: list[_Producer] = []
-        self._streams = itertools.count(FIRST_STREAM)
+        # Shards serve streams in rotation, and each attempt counts as a stream.
+        self._streams = intake.stream_numbers
         # The encoded receipt of each shard, without the sequence in its last eight bytes. Appending
         # that is cheaper than building a protobuf for each record.
         self._receipt_prefixes = [

@@ -12,7 +12,6 @@ that one client's slow shard does not delay the others.
 from __future__ import annotations
 
 import asyncio
-import itertools
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable
 from functools import partial
@@ -116,7 +115,6 @@ class QueueService:
         self._audit = audit
         self.peer = intake.peer
         self._loop = asyncio.get_running_loop()
-        self._streams = itertools.count(1)
 
     def handler(self) -> grpc.GenericRpcHandler:
         """Returns the service for `server.add_generic_rpc_handlers`. Requests and responses are
@@ -158,9 +156,7 @@ class QueueService:
     ) -> None:
         """Serves a Produce stream. `parcels` says that it is one of ForwardService."""
         await self._count_stream(context)
-        # A shard's inbox has one line for each number, and serves them in rotation. Streams with
-        # the same number would wait behind each other's floods.
-        stream = next(self._streams)
+        stream = next(self._context.stream_numbers)
         config = self._context.config
         permissions = restricted(PRODUCE)
         origins = None if self.peer else Origins(current(), config.shards)

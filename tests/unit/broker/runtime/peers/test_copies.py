@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 from spillway.broker.core.entry import Option
@@ -10,12 +11,12 @@ from spillway.broker.errors import RequestError
 from spillway.broker.runtime.base.calls import Call, RecordBatch
 from spillway.broker.runtime.peers.copies import REQUEST_BYTES, CopyRequest
 from spillway.broker.services.traffic.streams import _produce_response
-from spillway.broker.serving import intake_of
+from spillway.broker.serving import intake_of, queue_service
 from spillway.cluster.errors import WireInvalid
 from spillway.contract.hashing import BULK, shard_of
 from spillway.peer.v1.queue_view_pb2 import Copies
 from spillway.v1.message_pb2 import ERROR_CODE_OUT_OF_SEQUENCE, Message
-from spillway.v1.queue_service_pb2 import ProduceResponse
+from spillway.v1.queue_service_pb2 import ProduceRequest, ProduceResponse
 
 from tests.unit.broker.node_world import World
 
@@ -138,3 +139,34 @@ async def test_what_no_copier_sends_is_refused(world, wrong):
         intake.ingest(1, Copies(**good | wrong).SerializeToString())
     assert world.node.load.ingress_bytes == 0
     assert not intake.ingest(1, Copies(**good).SerializeToString()).errors
+
+
+async def test_copies_do_not_wait_behind_a_clients_records_that_wait_for_a_move(leader, time):
+    """The move waits for the copies, so it could never end. Both streams are their service's
+    first."""
+    time.world = leader
+    await time.finish(leader.node.meta.move(leader.node.context.colocation.revision, [b"d"]))
+    destination, tenant, key = QUEUE[1].decode().split("\0")
+    records = ProduceRequest(records=[{"destination": destination, "tenant": tenant, "key": key}])
+    copies = CopyRequest(None)
+    copies.add(1, piece("\0022", 0, QUEUE[1]))
+
+    async def produce(request, peer):
+        async def requests():
+            yield request
+
+        responses = asyncio.Queue()
+        await queue_service(leader.node, peer).produce(
+            requests(), SimpleNamespace(write=responses.put)
+        )
+        return ProduceResponse.FromString(responses.get_nowait())
+
+    of_client = asyncio.create_task(produce(records.SerializeToString(), peer=False))
+    of_peer = asyncio.create_task(produce(copies.encode(), peer=True))
+    await time.run(1)
+    assert of_peer.done() and not of_peer.result().errors
+    assert not of_client.done()
+
+    await time.finish(leader.node.meta.move(leader.node.context.colocation.revision, []))
+    assert not (await time.finish(of_client)).errors
+    assert leader.totals("d").messages == 2
