@@ -115,10 +115,10 @@ async def ask_leaders(
     return parts, missing
 
 
-async def insist(attempt: Callable[[], Awaitable[Part]]) -> Part:
-    """Calls `attempt`, and for a time calls it again while it fails because leaders change. Raises
-    its last error, at once if that is not UNAVAILABLE."""
-    deadline = asyncio.get_running_loop().time() + RETRY_SECONDS_MAX
+async def insist(attempt: Callable[[], Awaitable[Part]], seconds: float | None = None) -> Part:
+    """Calls `attempt`, and calls it again while it fails because leaders change, for `seconds` or
+    RETRY_SECONDS_MAX. Raises its last error, at once if that is not UNAVAILABLE."""
+    deadline = asyncio.get_running_loop().time() + (seconds or RETRY_SECONDS_MAX)
     while True:
         try:
             return await attempt()

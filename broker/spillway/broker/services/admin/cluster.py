@@ -8,7 +8,8 @@ node takes them, and forwards changes to the meta group's leader.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 from typing import Any, TypeVar
 
 from spillway.broker.core import directory as d
@@ -21,6 +22,7 @@ from spillway.broker.runtime.membership.demotions import Demotions
 from spillway.broker.runtime.membership.feature_levels import Levels
 from spillway.broker.runtime.membership.joining import JoinCoordinator
 from spillway.broker.runtime.membership.placement import Placement
+from spillway.broker.runtime.peers.all_leaders import insist
 from spillway.broker.runtime.peers.leaders import Leaders
 from spillway.broker.runtime.peers.links import Links
 from spillway.broker.runtime.peers.members import Members
@@ -36,6 +38,9 @@ from spillway.v1 import cluster_service_pb2_grpc
 
 # Changes within this time go out together, so that many elections cause few responses.
 WATCH_PERIOD_SECONDS = 0.05
+# A change of a node is repeated for this long. An attempt without a quorum takes longer, so its
+# error reaches the client without a second wait.
+HANDOVER_SECONDS = 4.0
 Response = TypeVar(
     "Response",
     pb.DrainNodeResponse,
@@ -243,12 +248,8 @@ class ClusterService(cluster_service_pb2_grpc.ClusterServiceServicer):
         # This checks the feature level, not the members. Its error names the nodes that must be
         # upgraded first.
         self._levels.require_members()
-        if await self._meta_leader.forward(request, type(response), service="cluster") is None:
-            await self._joining.leave(request.node_id, leaving)
-            # The forwarding node then waits until it has the change, or its next status could show
-            # the old state.
-            self._meta_leader.report_applied(context)
-        return response
+        change = partial(self._joining.leave, request.node_id, leaving)
+        return await self._change_node(request, response, context, change)
 
     async def DemoteNode(
         self, request: pb.DemoteNodeRequest, context: Any
@@ -267,11 +268,26 @@ class ClusterService(cluster_service_pb2_grpc.ClusterServiceServicer):
     ) -> Response:
         check_name("node_id", request.node_id)
         self._levels.require(features.DEMOTIONS, "nodes can be demoted")
-        if await self._meta_leader.forward(request, type(response), service="cluster") is None:
-            await self._demotions.order(request.node_id, demoted)
-            # The forwarding node then waits until it has the change, or its next status could show
-            # the old state.
-            self._meta_leader.report_applied(context)
+        change = partial(self._demotions.order, request.node_id, demoted)
+        return await self._change_node(request, response, context, change)
+
+    async def _change_node(
+        self, request: Any, response: Response, context: Any, change: Callable[[], Awaitable[None]]
+    ) -> Response:
+        """Calls `change` if this process leads the meta group, and otherwise forwards the request.
+
+        Changing a node can move that leadership, just as the operator makes the next call. These
+        changes are idempotent, so the node that the client has called repeats them.
+        """
+
+        async def attempt() -> None:
+            if await self._meta_leader.forward(request, type(response), service="cluster") is None:
+                await change()
+                # The forwarding node then waits until it has the change, or its next status could
+                # show the old state.
+                self._meta_leader.report_applied(context)
+
+        await (attempt() if self._meta_leader.peer else insist(attempt, HANDOVER_SECONDS))
         return response
 
     async def Backup(
