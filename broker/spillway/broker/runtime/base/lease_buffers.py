@@ -11,14 +11,14 @@ so that no more leases go to a stream that the consumer has abandoned.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Protocol
 
 from spillway.broker.core.message import Message
 from spillway.broker.core.queue import Queue
 from spillway.broker.core.scheduler import Consumer
 from spillway.contract.limits import FRAME_BYTES_SOFT_MAX
-from spillway.v1.queue_service_pb2 import LeasedRun
+from spillway.v1.queue_service_pb2 import LeasedRun, Subscribe
 
 # Between a session and the number of its stream; no session has control characters.
 _STREAM_SEPARATOR = "\n"
@@ -79,6 +79,7 @@ class LeaseBuffer:
         "consumer",
         "endpoints",
         "on_close",
+        "report",
         "taker",
     )
 
@@ -91,6 +92,8 @@ class LeaseBuffer:
         # and returns whether the client's credit still covers them.
         self.admit: Callable[[int, int], bool] | None = None
         self.taker: Taker | None = None
+        # The request with which the stream began, if `LeaseStreams.lost` may rely on it.
+        self.report: Subscribe | None = None
         # The pieces and the size of the frame that is being filled. `_frames` has the finished
         # ones.
         self._parts: list[bytes] = []
@@ -182,6 +185,26 @@ class LeaseStreams:
             del streams[stream]
             if not streams:
                 del self._sinks[session]
+
+    def lost(self, shard: int, leases: Mapping[int, Queue]) -> list[int]:
+        """Returns the tokens of a shard's leases that never reached their consumer, according to
+        the requests with which the open streams began."""
+        tokens_by_consumer: dict[str, list[int]] = {}
+        for token, queue in leases.items():
+            tokens_by_consumer.setdefault(queue.consumer, []).append(token)
+
+        lost: list[int] = []
+        for consumer, tokens in tokens_by_consumer.items():
+            session, _, stream = consumer.partition(_STREAM_SEPARATOR)
+            sinks = self._sinks.get(session, {}).values()
+            reports = [sink.report for sink in sinks if sink.report is not None]
+            if not reports:
+                continue
+            latest = max(reports, key=lambda report: report.stream)
+            if is_over(int(stream or 0), latest.stream, set(latest.streams_open)):
+                held = {lease.fencing_token for lease in latest.held if lease.shard == shard}
+                lost += [token for token in tokens if token not in held]
+        return lost
 
     def call_if_absent(self, session: str, seconds: float, act: Callable[[str], None]) -> None:
         """Calls `act` with a session if it has no open stream after some time. Replaces the timer

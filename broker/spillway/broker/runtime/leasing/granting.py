@@ -346,7 +346,8 @@ class Granter:
         shard.grants.add(pick, messages, deadline)
 
     def _schedule_inherited(self) -> None:
-        """Hands the scheduler the next queues of shards that this process has begun to lead."""
+        """Hands the scheduler the next queues of shards that this process has begun to lead. After
+        a shard's last queue, releases its leases that are known to be lost."""
         unscheduled = self._unscheduled
         work_left = INHERITED_PER_TURN
         now = self._context.now_ms()
@@ -369,6 +370,10 @@ class Granter:
                     break
             else:
                 unscheduled.pop(0)
+                # Consumers may hear of a new leader before it can serve. `release_lost` has then
+                # passed over this shard, and they do not report again.
+                for token in self.lease_streams.lost(shard.number, shard.state.leases):
+                    self._shards.release(shard.number, token)
 
         if unscheduled:
             self._context.wake(unscheduled[0])

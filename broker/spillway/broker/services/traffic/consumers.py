@@ -151,6 +151,10 @@ class ConsumerRegistry:
 
         if subscribe.session:
             self._resume_session(subscribe, buffer)
+            # A number from a node's clock, as a peer may send, can be higher than that of a later
+            # stream. The leases of that stream would then be taken for lost.
+            if numbered and not self._peer and not subscribe.reopened:
+                buffer.report = subscribe
             if (
                 subscribe.on_demand
                 and subscribe.relay_to

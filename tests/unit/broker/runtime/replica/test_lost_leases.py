@@ -312,3 +312,31 @@ async def test_what_is_given_back_fits_requests_and_is_nobodys_mistake(world: Wo
     )
     await turns(world)
     assert meters.stale == 0
+
+
+@pytest.mark.parametrize("fate", ["lost", "held", "on its way", "unnumbered"])
+async def test_a_new_leader_gives_back_what_was_reported_lost_before_it_led(
+    world: World, fate: str
+) -> None:
+    """Followers name a new leader before it can serve, so the consumer's report may come first.
+    Streams that nodes number by their clocks have no certain order, so such a report counts only
+    at once."""
+    first = Stream(world, stream=1)
+    run = await leased(world, first, b"a", "1")
+    await first.close()
+    world.node.shards[run.shard].ended()
+    held = HeldLease(shard=run.shard, fencing_token=run.fencing_token)
+    second = Stream(
+        world,
+        messages=0,
+        stream=0 if fate == "unnumbered" else 2,
+        held=[held] if fate == "held" else [],
+        streams_open=[1] if fate == "on its way" else [],
+    )
+    await turns(world)
+    assert live(world, run)
+
+    world.host.lead(run.shard)
+    await turns(world)
+    assert live(world, run) == (fate != "lost")
+    await second.close()
