@@ -11,14 +11,14 @@ so that no more leases go to a stream that the consumer has abandoned.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Protocol
 
 from spillway.broker.core.message import Message
 from spillway.broker.core.queue import Queue
 from spillway.broker.core.scheduler import Consumer
 from spillway.contract.limits import FRAME_BYTES_SOFT_MAX
-from spillway.v1.queue_service_pb2 import LeasedRun, Subscribe
+from spillway.v1.queue_service_pb2 import HeldLease, LeasedRun, Subscribe
 
 # Between a session and the number of its stream; no session has control characters.
 _STREAM_SEPARATOR = "\n"
@@ -33,16 +33,6 @@ def session_of(session: str, stream: int) -> str:
     return f"{session}{_STREAM_SEPARATOR}{stream}"
 
 
-def stream_of(consumer: str, session: str) -> int | None:
-    """Returns the number of the stream over which a session's lease was granted, 0 if that was not
-    noted. Returns None for a lease of another session. `consumer` is the name that the lease has
-    from `session_of`."""
-    found, separator, stream = consumer.partition(_STREAM_SEPARATOR)
-    if found != session:
-        return None
-    return int(stream) if separator else 0
-
-
 def is_over(number: int, stream: int, open_: set[int]) -> bool:
     """Returns whether a consumer takes nothing more from its stream `number`, as it has begun a
     later `stream` and keeps only `open_`.
@@ -50,6 +40,28 @@ def is_over(number: int, stream: int, open_: set[int]) -> bool:
     That stream is then closed, and its leases are released unless the consumer knows of them.
     """
     return number < stream and number not in open_
+
+
+class SessionReport:
+    """Holds what a consumer has said about its session when it began a stream."""
+
+    def __init__(
+        self, session: str, stream: int, open_streams: Iterable[int], held: Iterable[HeldLease]
+    ) -> None:
+        self._session = session
+        self._stream = stream
+        self._open_streams = set(open_streams)
+        self._held = {(lease.shard, lease.fencing_token) for lease in held}
+
+    def has_lost(self, shard: int, token: int, consumer: str) -> bool:
+        """Returns whether a lease was granted over a stream of this session that is over, and has
+        not reached the consumer. `consumer` is the name that the lease has from `session_of`."""
+        if not consumer.startswith(self._session) or (shard, token) in self._held:
+            return False
+        session, _, stream = consumer.partition(_STREAM_SEPARATOR)
+        # A lease whose stream was not noted counts as one of the earliest stream.
+        number = int(stream or 0)
+        return session == self._session and is_over(number, self._stream, self._open_streams)
 
 
 class Taker(Protocol):
@@ -189,22 +201,24 @@ class LeaseStreams:
     def lost(self, shard: int, leases: Mapping[int, Queue]) -> list[int]:
         """Returns the tokens of a shard's leases that never reached their consumer, according to
         the requests with which the open streams began."""
-        tokens_by_consumer: dict[str, list[int]] = {}
-        for token, queue in leases.items():
-            tokens_by_consumer.setdefault(queue.consumer, []).append(token)
-
+        reports: dict[str, SessionReport | None] = {}
         lost: list[int] = []
-        for consumer, tokens in tokens_by_consumer.items():
-            session, _, stream = consumer.partition(_STREAM_SEPARATOR)
-            sinks = self._sinks.get(session, {}).values()
-            reports = [sink.report for sink in sinks if sink.report is not None]
-            if not reports:
-                continue
-            latest = max(reports, key=lambda report: report.stream)
-            if is_over(int(stream or 0), latest.stream, set(latest.streams_open)):
-                held = {lease.fencing_token for lease in latest.held if lease.shard == shard}
-                lost += [token for token in tokens if token not in held]
+        for token, queue in leases.items():
+            session = queue.consumer.partition(_STREAM_SEPARATOR)[0]
+            if session not in reports:
+                reports[session] = self._latest_report(session)
+            report = reports[session]
+            if report is not None and report.has_lost(shard, token, queue.consumer):
+                lost.append(token)
         return lost
+
+    def _latest_report(self, session: str) -> SessionReport | None:
+        sinks = self._sinks.get(session, {}).values()
+        requests = [sink.report for sink in sinks if sink.report is not None]
+        if not requests:
+            return None
+        latest = max(requests, key=lambda request: request.stream)
+        return SessionReport(session, latest.stream, latest.streams_open, latest.held)
 
     def call_if_absent(self, session: str, seconds: float, act: Callable[[str], None]) -> None:
         """Calls `act` with a session if it has no open stream after some time. Replaces the timer

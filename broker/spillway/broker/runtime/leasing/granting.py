@@ -21,7 +21,7 @@ from spillway.broker.core.scheduler import Pick, Scheduler
 from spillway.broker.core.scheduler.demands import LEASE_BYTES
 from spillway.broker.runtime.base.calls import Expansions
 from spillway.broker.runtime.base.context import Context
-from spillway.broker.runtime.base.lease_buffers import LeaseStreams, is_over, stream_of
+from spillway.broker.runtime.base.lease_buffers import LeaseStreams, SessionReport
 from spillway.broker.runtime.base.rounds import Rounds
 from spillway.broker.runtime.base.timers import Timers
 from spillway.broker.runtime.leasing.bundling import Bundler, due_ms
@@ -421,24 +421,12 @@ class Granter:
 
     # Consumers that are gone
 
-    def release_lost(
-        self, session: str, stream: int, open_streams: set[int], known_leases: set[tuple[int, int]]
-    ) -> None:
+    def release_lost(self, report: SessionReport) -> None:
         """Releases the leases that were lost when a consumer's stream broke, so that they need not
-        expire.
-
-        The consumer has reconnected with the stream numbered `stream`, and lists its `known_leases`
-        by shard and fencing token. Any other lease of its session is lost if it was granted over an
-        earlier stream that is no longer open.
-        """
+        expire."""
         for shard in self._shards.led():
             for token, queue in shard.state.leases.items():
-                if (
-                    queue.consumer.startswith(session)
-                    and (shard.number, token) not in known_leases
-                    and (granted_over := stream_of(queue.consumer, session)) is not None
-                    and is_over(granted_over, stream, open_streams)
-                ):
+                if report.has_lost(shard.number, token, queue.consumer):
                     shard.release_lease(token)
                     self._context.wake(shard.number)
 
@@ -448,4 +436,4 @@ class Granter:
         `services.traffic.consumers` has it called when a consumer has stayed away for its
         `release_after_ms`.
         """
-        self.release_lost(session, NO_STREAM, set(), set())
+        self.release_lost(SessionReport(session, NO_STREAM, [], []))

@@ -27,7 +27,7 @@ from spillway.broker.core.scheduler.flows import ConsumerGroup
 from spillway.broker.core.tenant_settings import LOGINS
 from spillway.broker.errors import RequestError
 from spillway.broker.runtime.base.context import Context
-from spillway.broker.runtime.base.lease_buffers import LeaseBuffer, Taker, session_of
+from spillway.broker.runtime.base.lease_buffers import LeaseBuffer, SessionReport, Taker, session_of
 from spillway.broker.runtime.base.warehouses import warehouse_of
 from spillway.broker.runtime.leasing.demand_stream import DemandStream
 from spillway.broker.runtime.leasing.granting import Granter
@@ -249,8 +249,9 @@ class ConsumerRegistry:
         # `subscribe.held` lists the leases that the consumer has. When a proxy reopens a stream,
         # that list is outdated, and leases that are in use would be released.
         if not subscribe.reopened:
-            received = {(lease.shard, lease.fencing_token) for lease in subscribe.held}
-            self._granter.release_lost(subscribe.session, subscribe.stream, open_streams, received)
+            self._granter.release_lost(
+                SessionReport(subscribe.session, subscribe.stream, open_streams, subscribe.held)
+            )
 
     async def _relay(self, subscribe: Subscribe) -> None:
         """Resumes a session at a process that the consumer cannot reach, to release what was lost
