@@ -74,12 +74,15 @@ def measure(plan: Plan) -> dict[str, Any]:
 
 def _added(side: str, runs: list[dict[str, Any]]) -> dict[str, Any]:
     each = [round(run[f"{side}_us"] - run["plain_us"], 1) for run in runs]
+    ratios = [added / run["libraries_us"] for added, run in zip(each, runs, strict=True)]
     return {
         "side": side,
         "added_us": median(each),
         "lowest": min(each),
         "highest": max(each),
         "libraries_us": median(run["libraries_us"] for run in runs),
+        # Unlike the times, this ratio hardly depends on the host's speed.
+        "times_libraries": round(median(ratios), 2),
         "met": median(each) <= BAR_US,
     }
 
@@ -149,11 +152,15 @@ def _run(wanted: Sides, directory: Path) -> dict[str, Any]:
         costs = {f"{name}_us": side.us_per_event() for name, side in sides.items()}
         for side in sides.values():
             side.finish()
-    return costs | {"libraries_us": libraries}
+    return costs | {
+        "libraries_us": round(fmean(libraries), 1),
+        "libraries_lowest": min(libraries),
+        "libraries_highest": max(libraries),
+    }
 
 
-def _deliver_together(sides: list[_Side], violating: bool) -> float:
-    """Runs the dispatchers until the first is nearly done. Returns `libraries_us` for that time."""
+def _deliver_together(sides: list[_Side], violating: bool) -> list[float]:
+    """Runs the dispatchers until the first is nearly done. Returns samples of `libraries_us`."""
     for side in sides:
         side.start()
     for side in sides:
@@ -166,7 +173,7 @@ def _deliver_together(sides: list[_Side], violating: bool) -> float:
     while not any(side.is_nearly_done() for side in sides) and time.monotonic() < deadline:
         time.sleep(LOOK_SECONDS)
         libraries.append(libraries_us(violating))
-    return round(fmean(libraries), 1)
+    return libraries
 
 
 def libraries_us(violating: bool) -> float:
