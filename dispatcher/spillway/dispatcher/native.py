@@ -16,13 +16,13 @@ _PACKAGES = {
     "contract.mapping": "expression json_values reads",
     "dispatcher.engine": (
         "attempts batch batch_courier blame courier culprits destinations flow joining line pace "
-        "slots violations"
+        "preparation slots violations"
     ),
     "dispatcher.http": (
         "batch_request clean_message cleaning delivery headers mapped plans recent sender "
         "statuses tenant_senders tenant_target"
     ),
-    "dispatcher.mapping": "body_memory cleaning_steps mapper mappers runner writing",
+    "dispatcher.mapping": "body_memory cleaning_steps mapper mappers runner stopwatch writing",
     "dispatcher.http1": "connection pool response timeouts",
     "primitives": "fair_share",
 }

@@ -7,7 +7,6 @@ backslash takes the special meaning from the next character. Paths are stored in
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
 from typing import Final
 
 PATHS_MAX: Final = 100  # in one list
@@ -17,6 +16,8 @@ Path = tuple[str | None, ...]  # None stands for any key
 
 _SPECIAL: Final = re.compile(r"[\\.*\[\],]")
 _KEY: Final = re.compile(r"\*|(?:[^\\.*\[\],]|\\.)+")
+_ESCAPE: Final = re.compile(r"\\(.)")
+_WRITTEN_KEY: Final = re.compile(r"\.((?:[^\\.]|\\.)*)")  # an event's key may be empty
 _PATH: Final = re.compile(rf"(?:{_KEY.pattern})(?:\.(?:{_KEY.pattern}))*")
 
 
@@ -29,7 +30,11 @@ def parse_path(text: str) -> Path:
             f"{text!r} is not a path; write keys with dots between them, as in traits.email or "
             "properties.products.sku, and put a backslash before . * [ ] , in a key"
         )
-    return tuple(None if key == "*" else re.sub(r"\\(.)", r"\1", key) for key in _KEY.findall(text))
+    return tuple(None if key == "*" else _unescaped(key) for key in _KEY.findall(text))
+
+
+def _unescaped(key: str) -> str:
+    return "".join(_ESCAPE.split(key))
 
 
 def split_paths(text: str) -> tuple[str, ...]:
@@ -44,24 +49,40 @@ def stands_for_items(key: str | None) -> bool:
     return key is None or key.isdecimal()
 
 
-def path_text(keys: Iterable[str]) -> str:
+def path_text(keys: list[str]) -> str:
     """Returns the path of the field that these keys lead to."""
-    return ".".join([_SPECIAL.sub(_escaped, key) for key in keys])
+    return ".".join([key if key.isidentifier() else _SPECIAL.sub(_escaped, key) for key in keys])
 
 
 def _escaped(special: re.Match[str]) -> str:
     return "\\" + special[0]
 
 
-def covers(path: Path, field: str) -> bool:
-    """Returns whether a path may name a field that `path_text` has written, or one above it."""
-    keys = _KEY.findall(field)
-    reached = {0}  # how many keys the path may have passed
-    for wanted in path:
-        text = None if wanted is None else path_text([wanted])
-        passed = {at + 1 for at in reached if at < len(keys) and text in (None, keys[at])}
-        # A star may also stand for the items of an array, which `field` does not show.
-        reached = passed | (reached - {0}) if stands_for_items(wanted) else passed
-        if not reached:
-            return False
-    return True
+class FieldMatcher:
+    """Compares paths with a field that `path_text` has written, in one step for each of their keys.
+
+    Sets of positions in the field are bit masks, where bit 0 stands for its first key.
+    """
+
+    def __init__(self, field: str) -> None:
+        if "\\" in field:
+            keys = [_unescaped(key) for key in _WRITTEN_KEY.findall("." + field)]
+        else:
+            keys = field.split(".") if field else []
+        self._all_positions = (1 << len(keys)) - 1
+        self._positions: dict[str, int] = {}
+        for position, key in enumerate(keys):
+            self._positions[key] = self._positions.get(key, 0) | 1 << position
+
+    def is_covered_by(self, path: Path) -> bool:
+        """Returns whether a path may name the field, or one above it."""
+        reached = 1  # the positions at which the path's next key may stand
+        for key in path:
+            fitting = self._all_positions if key is None else self._positions.get(key, 0)
+            passed = (reached & fitting) << 1
+            # After the first key, a star may also stand for the items of an array, which the field
+            # does not show.
+            reached = passed | reached if reached > 1 and stands_for_items(key) else passed
+            if not reached:
+                return False
+        return True

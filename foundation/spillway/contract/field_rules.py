@@ -15,7 +15,7 @@ from urllib.parse import unquote, unquote_plus
 
 from spillway.contract import exact_json
 from spillway.contract.event_names import NAME_FIELDS
-from spillway.contract.field_paths import covers, parse_path
+from spillway.contract.field_paths import FieldMatcher, parse_path
 from spillway.contract.field_search import FieldSearch
 from spillway.contract.hidden_message import Hidden
 
@@ -89,6 +89,9 @@ class FieldRules:
         self._dropped, self._hashed = FieldSearch(dropped), FieldSearch(to_hash)
         named = zip([*drop_fields, *hash_fields], dropped + to_hash, strict=True)
         self._outermost_first = sorted(named, key=lambda rule: len(rule[1]))
+        self.path_keys = sum([len(path) for path in dropped + to_hash])
+        """The number of keys in all paths, which bounds the work of `hides`."""
+
         self._hides_user = any(path in _IDENTITIES for path in dropped + to_hash)
         self.hides_name = any(self.hides(field) for field in NAME_FIELDS)
         """Whether a field that may hold the event's name is hidden."""
@@ -154,9 +157,9 @@ class FieldRules:
     def hides(self, field: str) -> str:
         """Returns the path of the outermost rule that covers a field, or "". The field's own path
         may have keys that are hidden data, too."""
+        matcher = FieldMatcher(field)
         for text, path in self._outermost_first:
-            # The first test is quick, and rules out nearly all paths.
-            if (path[0] is None or path[0] in field or "\\" in field) and covers(path, field):
+            if matcher.is_covered_by(path):
                 return text
         return ""
 

@@ -7,6 +7,8 @@ import random
 import pytest
 from spillway.contract.field_paths import parse_path, path_text
 from spillway.contract.field_rules import FieldRules, tenant_secret
+from spillway.contract.plans.checker import concealed
+from spillway.contract.plans.results import Checked, Violation
 
 SECRET = tenant_secret("key", "acme")
 
@@ -109,3 +111,19 @@ def test_an_unreadable_payload_gives_nothing(payload):
 def test_other_notations_are_refused(text):
     with pytest.raises(ValueError, match="path"):
         parse_path(text)
+
+
+@pytest.mark.parametrize("key", ["", "a", "a.b", "*", "\\", "7"])
+def test_a_star_covers_the_violations_below_any_key(key):
+    rules = FieldRules(["*.mails"], [])
+    assert rules.hides(path_text([key, "mails", "ada"])) == "*.mails"
+    assert not rules.hides(path_text([key, "names", "ada"]))
+
+
+@pytest.mark.parametrize(("depth", "named"), [(5, 20), (50, 2), (120, 0)])
+def test_very_long_rules_are_compared_with_fewer_violations(depth, named):
+    rules = FieldRules([f"{'*.' * (depth - 1)}k{number}" for number in range(200)], [])
+    violations = [Violation(f"field{number}", "type") for number in range(20)]
+    _, checked = concealed("Paid", Checked(violations, "hold"), rules)
+    unnamed = [Violation("", "type")] if named < 20 else []
+    assert checked == Checked(violations[:named] + unnamed, "hold")

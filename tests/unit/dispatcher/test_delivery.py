@@ -24,7 +24,7 @@ from spillway.dispatcher.dispatcher import Dispatcher, Outside
 from spillway.dispatcher.engine.counts import Counts
 from spillway.dispatcher.engine.courier import SLICE_SECONDS, Gate
 from spillway.dispatcher.engine.fallback_consumers import matcher
-from spillway.dispatcher.engine.flow import EARLY_SECONDS_MAX
+from spillway.dispatcher.engine.preparation import FIRST_TURN_SECONDS
 from spillway.dispatcher.http.delivery import HttpDelivery
 from spillway.dispatcher.http.network import open_network
 from spillway.dispatcher.http1.dial import AddressForbidden
@@ -1053,7 +1053,7 @@ async def test_many_dead_destinations_cost_the_living_nothing(receiver: Receiver
         await broker.until(lambda: not any(broker.left(one.destination) for one in broker.known))
 
 
-@pytest.mark.parametrize(("seconds_each", "early"), [(0.0, 5), (0.6 * EARLY_SECONDS_MAX, 2)])
+@pytest.mark.parametrize(("seconds_each", "early"), [(0.0, 5), (0.6 * FIRST_TURN_SECONDS, 2)])
 async def test_leases_are_cleaned_early_only_for_a_limited_time(
     receiver, monkeypatch, seconds_each, early
 ):

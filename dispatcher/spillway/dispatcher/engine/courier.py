@@ -203,7 +203,7 @@ class Courier:
     # One run
 
     def prepare_early(self, run: Run) -> EarlyDelivery | None:
-        """Begins to prepare a run that has just come, and returns what to pass to `deliver`.
+        """Begins to prepare a run that has not started, and returns what to pass to `deliver`.
 
         Many runs come at once. Preparing them in a row takes far less time than doing so between
         requests, each of which pushes that code out of the CPU's caches.

@@ -12,6 +12,7 @@ from spillway.dispatcher.engine.courier import Courier
 from spillway.dispatcher.engine.destinations import ActiveDestination, Destinations
 from spillway.dispatcher.engine.line import Lease
 from spillway.dispatcher.engine.pace import STEP_SECONDS, Pace
+from spillway.dispatcher.engine.preparation import Preparation
 from spillway.dispatcher.engine.slots import Slots
 from spillway.dispatcher.engine.turns import Turns
 from spillway.dispatcher.ports import (
@@ -39,8 +40,6 @@ PAYLOAD_BYTES_MAX: Final = 128 << 20
 # does not limit its destination for ever.
 LEASE_BYTES_FADE: Final = 0.95
 LINE_SECONDS = 0.05  # how often leases that wait are checked
-# For preparing the leases that came in one turn. The rest are prepared when they get a slot.
-EARLY_SECONDS_MAX = 0.02
 
 
 class Flow:
@@ -78,7 +77,9 @@ class Flow:
         self._stepping = False  # a timer will call for a plan
 
         self._payload_bytes = 0  # of the runs, and of the leases that wait
-        self._unprepared: list[tuple[Courier, Lease]] = []  # that have come in this turn
+        self._preparation = Preparation(
+            self._monotonic, lambda callback: self._running_loop().call_soon(callback)
+        )
         # Those with leases that wait, or did; while there are any, a timer is set.
         self._with_line: dict[ActiveDestination, None] = {}
         self.destinations = Destinations(broker, transport, clocks, self._changed, tracing)
@@ -172,9 +173,7 @@ class Flow:
             lease.size, max(1, int(destination.lease_bytes * LEASE_BYTES_FADE))
         )
         if destination.batching is None and courier.has_mapped:
-            if not self._unprepared:
-                self._running_loop().call_soon(self._prepare_early)
-            self._unprepared.append((courier, lease))
+            self._preparation.add(lease, courier)
 
         task = None
         if node:
@@ -189,15 +188,6 @@ class Flow:
             task = self._start(destination, courier, lease)
         self._limit(destination)
         return task
-
-    def _prepare_early(self) -> None:
-        """Runs after a whole frame of leases has come, and before the first of their tasks."""
-        unprepared, self._unprepared = self._unprepared, []
-        deadline = self._monotonic() + EARLY_SECONDS_MAX
-        for courier, lease in unprepared:
-            lease.early = courier.prepare_early(lease.runs[0])
-            if self._monotonic() > deadline:
-                return
 
     def _running_loop(self) -> asyncio.AbstractEventLoop:
         if self._loop is None:
@@ -245,6 +235,7 @@ class Flow:
     ) -> None:
         runs, action = lease.runs, Action.RELEASE
         run = runs[0]
+        self._preparation.discard(lease)
         try:
             if not destination.may_send(lease.revision):  # it has changed since the lease came
                 for unsent in runs:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from itertools import islice
 from typing import NamedTuple
 
@@ -36,18 +36,18 @@ class Violations:
         # A tenant's unconfirmed reports come before its new counts. No list is empty.
         self._waiting: dict[Subject, list[_Waiting]] = {}
         self._kinds = 0
-        self._counted: BoundedMap[tuple[str, str, int, int], None] = BoundedMap(REMEMBERED_MAX)
+        self._counted: BoundedMap[Hashable, None] = BoundedMap(REMEMBERED_MAX)
 
     def note(self, run: Run, message: Message, event: str, checked: Checked) -> None:
         """Counts the violations of a message, unless this dispatcher has lately done so."""
-        identity = run.destination, run.tenant, run.shard, message.sequence
-        is_repeat = identity in self._counted
-        self._counted.put(identity, None)
-        if is_repeat:
+        destination, tenant = run.destination, run.tenant
+        identity: Hashable = destination, tenant, run.shard, message.sequence
+        if identity in self._counted:
+            self._counted.move_to_end(identity)
             return
+        self._counted[identity] = None
 
-        subject = run.destination, run.tenant
-        parts = self._waiting.setdefault(subject, [])
+        parts = self._waiting.setdefault((destination, tenant), [])
         if not parts or parts[-1].report_id:
             parts.append(_Waiting(Tally(), self.now()))
         waiting = parts[-1]
@@ -66,7 +66,7 @@ class Violations:
             return 0
         age_seconds = self.now() - waiting.since
         if age_seconds > AGE_SECONDS_MAX:
-            return waiting.tally.counts.total()
+            return waiting.tally.total()
         waiting.tally.write_to(report, age_seconds)
         report.violations_id = waiting.report_id
         return 0
@@ -86,9 +86,7 @@ class Violations:
 
     def total(self) -> int:
         """Returns how many violations are not reported yet."""
-        return sum(
-            waiting.tally.counts.total() for parts in self._waiting.values() for waiting in parts
-        )
+        return sum(waiting.tally.total() for parts in self._waiting.values() for waiting in parts)
 
     def _remove(self, subject: Subject) -> _Waiting | None:
         if subject not in self._waiting:

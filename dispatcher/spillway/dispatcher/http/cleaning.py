@@ -20,6 +20,7 @@ from spillway.dispatcher.http.plans import PlanSteps
 from spillway.dispatcher.http.tenant_senders import TenantSender
 from spillway.dispatcher.mapping.cleaning_steps import PlanEvaluator, rule_of
 from spillway.dispatcher.mapping.parts import Evaluated, Failed, Step, Variables
+from spillway.dispatcher.mapping.runner import OWN_SECONDS
 from spillway.dispatcher.mapping.workers import BUSY, BUSY_SECONDS, STALLED, Subject
 from spillway.dispatcher.ports import RELEASED, Action, Message, Outcome, Run
 
@@ -85,19 +86,20 @@ class Cleaner:
             except ValueError:
                 return [None]
 
-        clock = self._shared.clocks.monotonic
-        began, seconds = clock(), 0.0
-        key = run.key
+        runner, clock = self._shared.runner, self._shared.clocks.monotonic
+        key, last = run.key, min(run.count, first + AHEAD_MESSAGES_MAX) - 1
         results: list[CleanMessage | None] = []
-        for position in range(first, min(run.count, first + AHEAD_MESSAGES_MAX)):
+        deadline = runner.unmetered_stopwatch.start() + AHEAD_SECONDS
+        for position in range(first, last + 1):
             cleaned = self._if_usual(run.message_at(position), key, hasher)
             results.append(cleaned)
-            seconds = clock() - began
-            if cleaned is None or seconds > AHEAD_SECONDS:
+            if cleaned is None or (position < last and clock() > deadline):
                 break
+
         # A message that is not usual gets its own time in `clean`.
         usual = len(results) - (results[-1] is None)
-        self._shared.runner.note_unmetered(self._tenant, usual, seconds)
+        seconds = runner.unmetered_stopwatch.seconds(usual * OWN_SECONDS)
+        runner.note_unmetered(self._tenant, usual, seconds)
         self._last_evaluator = None  # a waiting lease must not keep an evicted schema in memory
         return results
 
@@ -124,9 +126,8 @@ class Cleaner:
             return None
 
         # Listing violations can take far longer than validating, so the runner meters it.
-        step = _step_for(plan, name)
-        checked = self._shared.runner.evaluate_on_loop(
-            self._subject, step, payload, {"event": event}
+        checked = self._shared.runner.evaluate_short(
+            self._subject, evaluator, payload, {"event": event}
         )
         if not isinstance(checked, Checked) or checked.action in _STOPPING:
             return None
@@ -134,7 +135,8 @@ class Cleaner:
             payload, event = checked.payload, exact_json.decode(checked.payload)
         cleaned = self._hide(message, event, payload, key, hasher)
         if cleaned is not None and checked.violations:
-            cleaned.event_name, cleaned.checked = shown_name(name), checked
+            cleaned.event_name = name if name in plan.by_name else shown_name(name)
+            cleaned.checked = checked
         return cleaned
 
     def _evaluator_for(self, plan: PlanSteps, name: str) -> PlanEvaluator | None:

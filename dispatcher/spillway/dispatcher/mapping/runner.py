@@ -13,6 +13,7 @@ from typing import Final
 
 from spillway.dispatcher.mapping.mappers import Mappers
 from spillway.dispatcher.mapping.parts import CHECK, HIDE, Evaluated, Evaluator, Step, Variables
+from spillway.dispatcher.mapping.stopwatch import Stopwatch
 from spillway.dispatcher.mapping.workers import Subject, Workers
 from spillway.dispatcher.ports import Clocks
 from spillway.primitives.bounded_map import BoundedMap
@@ -35,7 +36,7 @@ COMPILED_CHARACTERS_MAX: Final = 2 << 20
 # worst one adds less than OWN_SECONDS to each of them.
 METERED_EVALUATIONS: Final = 100
 # How far unmetered evaluations may overrun before any is metered, in multiples of OWN_SECONDS.
-# Their time includes that for which the kernel ran other processes, often a few milliseconds.
+# Their time includes garbage collections and page faults, which can take milliseconds.
 TOLERATED_OVERRUN: Final = 30
 OVERRUN_TENANTS_MAX: Final = 4096
 
@@ -46,7 +47,11 @@ class Runner:
     def __init__(self, clocks: Clocks, memory_bytes: int | None = None) -> None:
         """`memory_bytes` is the limit of the dispatcher's container."""
         self.workers = Workers(memory_bytes)
+        self.unmetered_stopwatch = Stopwatch(clocks)
+        """Measures a series of evaluations for `note_unmetered`."""
+
         self._cpu, self._now = clocks.cpu, clocks.monotonic
+        self._stopwatch = Stopwatch(clocks)
         self._mappers = Mappers(COMPILED_CHARACTERS_MAX)
         self._budget = TokenBucket(LOOP_PART, BUDGET_SECONDS, self._now())  # in seconds of CPU time
         self._compiling = TokenBucket(LOOP_PART, COMPILING_SECONDS, self._now())
@@ -60,8 +65,8 @@ class Runner:
         return self._mappers.get(step)
 
     def allows_unmetered(self, tenant: str) -> bool:
-        """Returns whether the caller may do short evaluations itself, because reading the CPU time
-        would add a fifth to them. If not, it must use `evaluate` for the next one."""
+        """Returns whether the caller may do short evaluations itself, which saves the cost of
+        metering each. If not, it must use `evaluate` for the next one."""
         if self._overrun_of(tenant) > TOLERATED_OVERRUN:
             self._overruns[tenant] -= 1
             return False
@@ -84,36 +89,52 @@ class Runner:
     ) -> Evaluated:
         """Returns what `Evaluator.evaluate` does, or why that was stopped or not begun. Raises only
         for cancellation."""
-        result = self.evaluate_on_loop(subject, step, content, variables)
+        result = self._evaluate_on_loop(subject, step, content, variables)
         return (
             await self.workers.evaluate(subject, step, content, variables)
             if result is None
             else result
         )
 
-    def evaluate_on_loop(
+    def _evaluate_on_loop(
         self, subject: Subject, step: Step, content: bytes, variables: Variables
     ) -> Evaluated | None:
-        """Evaluates without waiting. Returns None if a worker is needed; then call `evaluate`."""
-        if self._drawing:
-            left = self._budget.level(self._now())
-            if left >= BUDGET_SECONDS:
-                self._drawing.clear()
-            elif left < 0 and left < self._drawing.get(subject, left):
-                return None
-        mapper = self._mappers.get(step) or self._compiled(step)
-        if mapper is None or not mapper.is_short(content, variables):
+        if self._must_use_worker(subject):
             return None
+        evaluator = self._mappers.get(step) or self._compiled(step)
+        if evaluator is None or not evaluator.is_short(content, variables):
+            return None
+        return self._metered(subject, evaluator, content, variables)
 
+    def evaluate_short(
+        self, subject: Subject, evaluator: Evaluator, content: bytes, variables: Variables
+    ) -> Evaluated | None:
+        """Evaluates a `compiled` step for a content that `is_short`, without waiting. Returns None
+        if it cannot; then call `evaluate`."""
+        if self._must_use_worker(subject):
+            return None
+        return self._metered(subject, evaluator, content, variables)
+
+    def _must_use_worker(self, subject: Subject) -> bool:
+        if not self._drawing:
+            return False
+        left = self._budget.level(self._now())
+        if left >= BUDGET_SECONDS:
+            self._drawing.clear()
+        return left < 0 and left < self._drawing.get(subject, left)
+
+    def _metered(
+        self, subject: Subject, evaluator: Evaluator, content: bytes, variables: Variables
+    ) -> Evaluated | None:
         count: int = variables.get("count", 1)
         own = OWN_SECONDS + BYTE_SECONDS * min(len(content), OWN_BYTES * count)
         collects = gc.isenabled()
         gc.disable()  # a collection takes long, and is not this tenant's doing
-        began = self._cpu()
+        self._stopwatch.start()
         try:
-            return mapper.evaluate_quickly(content, variables)
+            return evaluator.evaluate_quickly(content, variables)
         finally:
-            beyond = self._cpu() - began - own
+            beyond = self._stopwatch.seconds(own) - own
             if collects:
                 gc.enable()
             if beyond > 0:

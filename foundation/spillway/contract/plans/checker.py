@@ -9,7 +9,7 @@ import re
 import sys
 from bisect import bisect
 from codecs import BOM_UTF8
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import reduce
 from operator import getitem
@@ -38,6 +38,8 @@ FIELD_BYTES_MAX: Final = 200
 # Each of these keeps an event within seconds: one for validating it, one for listing its errors.
 VALIDATING_STEPS_MAX: Final = 5_000_000
 LISTING_STEPS_MAX: Final = 300_000
+# A dispatcher conceals violations on its event loop. This is enough for 200 rules of five keys.
+_CONCEALING_STEPS_MAX: Final = 20_000
 _PATTERN_CACHE_BYTES: Final = 64 << 10
 # With one of these, `properties` may not list all fields that a schema allows.
 _OPENING: Final = frozenset(
@@ -47,7 +49,7 @@ _OPENING: Final = frozenset(
 _LONG_INTEGER: Final = re.compile(rb"[:,\[]\s*-?\d{19}")
 _COMPARISON_STEPS: Final = 8
 
-Location = Sequence[str | int]
+Location = list[str | int]
 
 
 VALID: Final = Checked()
@@ -74,13 +76,17 @@ def concealed(name: str, checked: Checked, rules: FieldRules | None) -> tuple[st
         return name, checked
     if rules.hides_name:
         name = ""
-    hiding_paths = {field: rules.hides(field) for field, _ in checked.violations}
-    if not any(hiding_paths.values()):
-        return name, checked
-    violations = {
-        Violation(hiding_paths[field] or field, rule): None for field, rule in checked.violations
-    }
-    return name, Checked(list(violations), checked.action, checked.payload)
+    shown: list[Violation] = []
+    steps = 0
+    for violation in checked.violations:
+        steps += rules.path_keys
+        if steps > _CONCEALING_STEPS_MAX:  # its field may be hidden, so it must not be named
+            violation = Violation("", violation.rule)
+        elif hiding_path := rules.hides(violation.field):
+            violation = Violation(hiding_path, violation.rule)
+        if violation not in shown:
+            shown.append(violation)
+    return name, Checked(shown, checked.action, checked.payload)
 
 
 class Checker:
@@ -139,18 +145,19 @@ class Checker:
             return unchecked(rule, TOO_EXPENSIVE)
         return self._result(errors, faults_of(event) if type(event) is dict else [], payload)
 
-    def check_parsed(self, event: dict[str, Any], payload: bytes) -> Checked:
-        """Returns what `check` does. It is quicker for an event that `accepts` has refused, because
-        it usually lists the errors without parsing and validating the payload again."""
+    def check_parsed(self, event: dict[str, Any], payload: bytes) -> Checked | None:
+        """Returns what `check` does, or None if the payload must be parsed again.
+        The caller must know that the payload `is_within` LISTING_STEPS_MAX."""
         # `exact_json` keeps a number such as 9.90 as text. That can look like a wrong type to
-        # `faults_of`, or make the validator raise. `check` then starts over with plain numbers.
-        if not self._rule.schema or faults_of(event):
-            return self.check(payload)
+        # `faults_of`, or make the validator raise.
+        faults = faults_of(event)
+        if faults and any(isinstance(event.get(field), msgspec.Raw) for field in CALL_FIELDS):
+            return None
         try:
-            errors = self._listed_errors(event, payload)
+            errors = self._listed_errors(event) if self._rule.schema else []
         except ValueError:
-            errors = None
-        return self.check(payload) if errors is None else self._result(errors, [], payload)
+            return None
+        return self._result(errors, faults, payload)
 
     def _result(
         self, errors: list[tuple[Location, str]], faults: list[tuple[str, str]], payload: bytes
@@ -159,19 +166,21 @@ class Checker:
         if not errors and not faults and rule.on_unplanned == ALLOW:
             return VALID
 
-        found = dict.fromkeys([Violation(*fault) for fault in faults])
-        action = rule.on_violation if errors or faults else rule.on_unplanned
+        found = [Violation(field, broken) for field, broken in faults]
         if rule.on_unplanned != ALLOW:
-            found[Violation("", UNPLANNED_EVENT)] = None
+            found.append(Violation("", UNPLANNED_EVENT))
         for location, broken in errors:
-            if len(found) < VIOLATIONS_MAX:
-                found[Violation(_field_at(location), broken)] = None
-        unplanned = [location for location, broken in errors if broken == UNPLANNED_FIELD]
-        return Checked(
-            list(found),
-            _stricter(action, rule.on_unplanned),
-            _without(unplanned, payload) if unplanned and action == OMIT else None,
-        )
+            if len(found) >= VIOLATIONS_MAX:
+                break
+            if (violation := Violation(_field_at(location), broken)) not in found:
+                found.append(violation)
+
+        action = rule.on_violation if errors or faults else rule.on_unplanned
+        shortened = None
+        if action == OMIT:
+            unplanned = [location for location, broken in errors if broken == UNPLANNED_FIELD]
+            shortened = _without(unplanned, payload) if unplanned else None
+        return Checked(found, _stricter(action, rule.on_unplanned), shortened)
 
     def compile(self) -> Any:
         """Returns the validator. Raises ValueError."""
@@ -221,13 +230,14 @@ class Checker:
         if not self.is_within(payload, VALIDATING_STEPS_MAX):
             return None
         try:
-            return [] if validator.is_valid(event) else self._listed_errors(event, payload)
+            if validator.is_valid(event):
+                return []
+            can_list = self.is_within(payload, LISTING_STEPS_MAX)
+            return self._listed_errors(event) if can_list else None
         except ValueError:  # the event is nested too deeply for the validator
             return None
 
-    def _listed_errors(self, event: Any, payload: bytes) -> list[tuple[Location, str]] | None:
-        if not self.is_within(payload, LISTING_STEPS_MAX):
-            return None
+    def _listed_errors(self, event: Any) -> list[tuple[Location, str]]:
         return [one for error in self.compile().iter_errors(event) for one in _located(error)]
 
 
@@ -293,7 +303,10 @@ def _located(error: Any) -> list[tuple[Location, str]]:
 
 def _field_at(location: Location) -> str:
     keys = [key[:FIELD_BYTES_MAX] for key in location if isinstance(key, str)]
-    return cut(printable(path_text(keys)), FIELD_BYTES_MAX)
+    path = path_text(keys)
+    if len(path) <= FIELD_BYTES_MAX and path.isascii() and path.isprintable():
+        return path
+    return cut(printable(path), FIELD_BYTES_MAX)
 
 
 def _without(locations: list[Location], payload: bytes) -> bytes:

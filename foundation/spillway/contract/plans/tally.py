@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from typing import Final
 
 from spillway.contract.plans.results import Checked
 from spillway.v1.history_pb2 import TenantAttempts
 
-KINDS_MAX = 99  # a report has room for one more, which stands for all others
+KINDS_MAX: Final = 99  # a report has room for one more, which stands for all others
 
 Kind = tuple[str, str, str, str]  # event, field, rule and action
 OTHERS: Kind = ("", "", "", "")
@@ -17,7 +17,7 @@ class Tally:
     """Counts a bounded number of kinds."""
 
     def __init__(self) -> None:
-        self.counts = Counter[Kind]()
+        self.counts: dict[Kind, int] = {}
 
     def add(self, event: str, checked: Checked, kinds_max: int = KINDS_MAX) -> None:
         """Counts the violations of one event."""
@@ -26,8 +26,13 @@ class Tally:
 
     def count(self, kind: Kind, count: int, kinds_max: int = KINDS_MAX) -> None:
         """Counts violations of one kind."""
-        has_room = kind in self.counts or len(self.counts) < kinds_max
-        self.counts[kind if has_room else OTHERS] += count
+        if len(self.counts) >= kinds_max and kind not in self.counts:
+            kind = OTHERS
+        self.counts[kind] = self.counts.get(kind, 0) + count
+
+    def total(self) -> int:
+        """Returns the number of violations of all kinds."""
+        return sum(self.counts.values())
 
     def write_to(self, report: TenantAttempts, age_seconds: float) -> None:
         """Adds the counts to a part of a RecordAttempts call, with the age of the first."""

@@ -1,8 +1,9 @@
 """Tests deliveries with a tracking plan and field rules against a real server."""
 
 import json
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
+import jsonschema_rs
 import pytest
 from spillway.client import Batch, HttpMapping, TrackingPlan, Unavailable
 from spillway.contract.field_rules import hashed, tenant_secret
@@ -13,6 +14,7 @@ from spillway.dispatcher.http.cleaning import AHEAD_MESSAGES_MAX
 from spillway.dispatcher.http.delivery import HttpChannel
 from spillway.dispatcher.http.plans import Plans
 from spillway.dispatcher.mapping.runner import (
+    BUDGET_SECONDS,
     METERED_EVALUATIONS,
     OWN_SECONDS,
     TOLERATED_OVERRUN,
@@ -23,6 +25,7 @@ from spillway.dispatcher.ports import Clocks
 
 from tests.unit.dispatcher.broker_model import FakeBroker
 from tests.unit.dispatcher.http import test_mapped
+from tests.unit.dispatcher.mapping.thread import Thread
 from tests.unit.dispatcher.sending import local
 
 api = test_mapped.api
@@ -107,6 +110,31 @@ def test_overruns_add_up_unless_quick_checks_of_their_tenant_make_up_for_them(
     runner.note_unmetered(quick_tenant, TOLERATED_OVERRUN, 0.0)
     runner.note_unmetered("slow", 1, TOLERATED_OVERRUN * OWN_SECONDS)
     assert runner.allows_unmetered("slow") == allowed
+
+
+@both_forms
+@pytest.mark.parametrize(
+    ("slow_part", "total", "on_loop"), [("is_valid", 1, 3), ("iter_errors", "one", 2)]
+)
+@pytest.mark.parametrize("is_paused", [False, True])
+async def test_checks_leave_the_event_loop_for_their_cpu_time_but_not_for_pauses(
+    api, monkeypatch, form, slow_part, total, on_loop, is_paused
+):
+    thread, real = Thread(), jsonschema_rs.validator_for(SCHEMA)
+    validator = Mock(wraps=real)
+    monkeypatch.setattr(jsonschema_rs, "validator_for", lambda *_, **__: validator)
+    api.shared.clocks, api.shared.runner = thread.clocks, Runner(thread.clocks)
+    monkeypatch.setattr(api.shared.runner.workers, "evaluate", AsyncMock(return_value=STALLED))
+    own = with_plan(api, "report")
+    await api.deliver([paid(1)], own=own)  # compiles the schema
+    api.bodies.clear()
+
+    seconds = (0, 0.6 * BUDGET_SECONDS) if is_paused else (0.6 * BUDGET_SECONDS, 0)
+    setattr(validator, slow_part, thread.slowed(getattr(real, slow_part), *seconds))
+    await api.deliver([paid(total)] * 4, own=own, **form)
+    # Two use up the budget. Validating is only metered after it has overrun once.
+    assert len(received(api)) == (4 if is_paused else on_loop)
+    assert api.shared.runner.allows_unmetered("t") == is_paused
 
 
 @pytest.mark.parametrize(

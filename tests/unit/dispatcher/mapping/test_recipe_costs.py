@@ -1,19 +1,19 @@
 """Tests that no recipe needs a worker for an ordinary event or response."""
 
-import itertools
 import json
 from datetime import UTC, datetime
-from functools import partial
 
 import pytest
 from spillway.client.files.policy_file import load_destinations
 from spillway.client.files.recipes import read_filled, recipe
+from spillway.dispatcher.mapping.mapper import Mapper
 from spillway.dispatcher.mapping.parts import REQUEST, RESPONSE, Step
 from spillway.dispatcher.mapping.runner import Runner
 from spillway.dispatcher.mapping.steps import steps_of
 from spillway.dispatcher.ports import Clocks
 
 from tests.http_recipes import http_recipes
+from tests.unit.dispatcher.mapping.thread import Thread
 
 NAMES = [one.name for one in http_recipes()]
 URL = (
@@ -181,9 +181,11 @@ async def test_amplitude_gets_the_session_if_it_is_a_whole_number(runner, integr
     assert json.loads(mapped.body).get("session_id") == session
 
 
-async def test_a_stream_of_ordinary_events_does_not_use_up_the_loops_budget(runner):
+async def test_a_stream_of_ordinary_events_does_not_use_up_the_loops_budget(runner, monkeypatch):
     """Reshaping all of such an event takes about half a millisecond. Here it takes one."""
-    busy = Runner(Clocks(lambda: 0.0, cpu=partial(next, itertools.count(step=0.001))))
+    thread = Thread()
+    monkeypatch.setattr(Mapper, "evaluate_quickly", thread.slowed(Mapper.evaluate_quickly, 0.001))
+    busy = Runner(thread.clocks)
     busy.workers = runner.workers
     for _ in range(100):
         await busy.evaluate(("d", "t"), Step(REQUEST, (("body", "event.type"),)), EVENTS[0], {})

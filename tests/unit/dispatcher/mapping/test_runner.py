@@ -7,12 +7,14 @@ from pathlib import Path
 
 import pytest
 from spillway.dispatcher.mapping import workers
+from spillway.dispatcher.mapping.mapper import Mapper
 from spillway.dispatcher.mapping.parts import REQUEST, RESPONSE, Failed, Mapped, Step
 from spillway.dispatcher.mapping.runner import BUDGET_SECONDS, LOOP_PART, OWN_SECONDS, Runner
 from spillway.dispatcher.ports import Clocks
 from spillway.system.child import MEMORY_BYTES_MAX
 
 from tests.golden import golden
+from tests.unit.dispatcher.mapping.thread import Thread
 
 A, B = ("d", "a"), ("d", "b")
 LARGE = json.dumps({"a": 1, "text": "x" * 1_000_000}).encode()
@@ -169,27 +171,23 @@ async def test_a_cancelled_evaluation_ends_its_worker(runner, started):
 async def test_a_tenant_that_has_used_up_the_loops_budget_goes_to_workers_and_its_neighbour_does_not(  # noqa: E501
     monkeypatch,
 ):
-    now, cpu, each, moved = 0.0, 0.0, 0.0, []
-
-    def cpu_time():
-        nonlocal cpu
-        cpu += each
-        return cpu
+    thread, moved, evaluate = Thread(), [], Mapper.evaluate_quickly
 
     async def in_worker(subject, *_):
         moved.append(subject)
 
-    runner = Runner(Clocks(lambda: now, cpu=cpu_time))
+    runner = Runner(thread.clocks)
     monkeypatch.setattr(runner.workers, "evaluate", in_worker)
-    each = BUDGET_SECONDS * 0.6
+    monkeypatch.setattr(Mapper, "evaluate_quickly", thread.slowed(evaluate, BUDGET_SECONDS * 0.6))
     for _ in range(3):
         await runner.evaluate(A, step("1"), b"", {})
-    each = 2 * OWN_SECONDS  # as a usual mapping may take with cold caches
+    # A usual mapping may take this long with cold caches.
+    monkeypatch.setattr(Mapper, "evaluate_quickly", thread.slowed(evaluate, 2 * OWN_SECONDS))
     for _ in range(10):
         await runner.evaluate(B, step("1"), b"", {})
     assert moved == [A]
     for _ in range(round(BUDGET_SECONDS / OWN_SECONDS)):  # that is bounded, too
         await runner.evaluate(B, step("1"), b"", {})
     assert set(moved) == {A, B}
-    now += 2 * BUDGET_SECONDS / LOOP_PART
+    thread.paused += 2 * BUDGET_SECONDS / LOOP_PART
     assert await runner.evaluate(A, step("1"), b"", {}) == Mapped(b"1")

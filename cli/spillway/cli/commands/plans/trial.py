@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 from spillway.contract.plans.checker import Checker
 from spillway.contract.plans.plan import Plan
 from spillway.contract.plans.tally import OTHERS, Tally
@@ -33,5 +35,5 @@ class Trial:
         """Returns the event, field, rule, action and count of each kind, the most common first."""
         return [
             (*(OTHERS_SHOWN if kind == OTHERS else kind), count)
-            for kind, count in self._tally.counts.most_common()
+            for kind, count in Counter(self._tally.counts).most_common()
         ]
