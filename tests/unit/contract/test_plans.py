@@ -9,12 +9,7 @@ import pytest
 from spillway.contract import exact_json
 from spillway.contract.event_names import name_of
 from spillway.contract.plans import schema_cost
-from spillway.contract.plans.checker import (
-    LISTING_STEPS_MAX,
-    VIOLATIONS_MAX,
-    Checker,
-    check_schemas,
-)
+from spillway.contract.plans.checker import VIOLATIONS_MAX, Checker, check_schemas
 from spillway.contract.plans.plan import parse_plan
 
 ORDER = {
@@ -39,7 +34,7 @@ def check(event, **fields):
     payload = event if isinstance(event, bytes) else json.dumps(event).encode()
     checker = Checker(accepted(**fields).rule_for(name_of(payload)))
     checked = checker.check(payload)
-    if isinstance(event, dict) and checker.is_within(payload, LISTING_STEPS_MAX):
+    if isinstance(event, dict):
         assert checker.check_parsed(exact_json.decode(payload), payload) == checked
     return checked
 
@@ -118,10 +113,7 @@ def test_a_parsed_event_has_the_same_violations_however_its_numbers_are_written(
         for call, value in product(calls, values):
             payload = call % value
             checked = checker.check_parsed(exact_json.decode(payload), payload)
-            if checked is None:  # which only a number that was kept as text may cause
-                assert any(number in payload for number in numbers[1:]), (schema, payload)
-            else:
-                assert checked == checker.check(payload), (schema, payload)
+            assert checked == checker.check(payload), (schema, payload)
 
 
 @pytest.mark.parametrize("is_used", [True, False])

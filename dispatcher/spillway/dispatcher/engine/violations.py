@@ -41,6 +41,7 @@ class Violations:
     def note(self, run: Run, message: Message, event: str, checked: Checked) -> None:
         """Counts the violations of a message, unless this dispatcher has lately done so."""
         destination, tenant = run.destination, run.tenant
+        # With a tuple type, compiled code would build the tuple again for each use.
         identity: Hashable = destination, tenant, run.shard, message.sequence
         if identity in self._counted:
             self._counted.move_to_end(identity)

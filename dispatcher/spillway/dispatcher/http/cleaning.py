@@ -135,6 +135,7 @@ class Cleaner:
             payload, event = checked.payload, exact_json.decode(checked.payload)
         cleaned = self._hide(message, event, payload, key, hasher)
         if cleaned is not None and checked.violations:
+            # `parse_plan` has made sure that the names in a plan are fit to be shown.
             cleaned.event_name = name if name in plan.by_name else shown_name(name)
             cleaned.checked = checked
         return cleaned

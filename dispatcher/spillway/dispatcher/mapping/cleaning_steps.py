@@ -73,6 +73,10 @@ class PlanEvaluator:
         """See Evaluator. Only a node of a later version accepts a schema that fails here."""
         if self._checker is not None:
             try:
+                event = variables.get("event")
+                # `check_parsed` may list the errors twice, which must still fit the limit.
+                if event is not None and self._checker.is_within(content, SHORT_STEPS // 2):
+                    return self._checker.check_parsed(event, content)
                 return self._checker.check(content)
             except ValueError:
                 self._checker = None
@@ -80,12 +84,6 @@ class PlanEvaluator:
 
     def evaluate_quickly(self, content: bytes, variables: Variables) -> Evaluated | None:
         """See Evaluator."""
-        if self._checker is not None and (event := variables.get("event")) is not None:
-            if (checked := self._checker.check_parsed(event, content)) is not None:
-                return checked
-            # The errors may have been listed in vain. Doing it twice must still fit the limit.
-            if not self._checker.is_within(content, SHORT_STEPS // 2):
-                return None
         return self.evaluate(content, variables)
 
 

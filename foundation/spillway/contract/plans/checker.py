@@ -145,19 +145,18 @@ class Checker:
             return unchecked(rule, TOO_EXPENSIVE)
         return self._result(errors, faults_of(event) if type(event) is dict else [], payload)
 
-    def check_parsed(self, event: dict[str, Any], payload: bytes) -> Checked | None:
-        """Returns what `check` does, or None if the payload must be parsed again.
-        The caller must know that the payload `is_within` LISTING_STEPS_MAX."""
+    def check_parsed(self, event: dict[str, Any], payload: bytes) -> Checked:
+        """Returns what `check` does. It is quicker for an event that `accepts` has refused, because
+        it usually lists the errors without parsing and validating the payload again."""
         # `exact_json` keeps a number such as 9.90 as text. That can look like a wrong type to
-        # `faults_of`, or make the validator raise.
-        faults = faults_of(event)
-        if faults and any(isinstance(event.get(field), msgspec.Raw) for field in CALL_FIELDS):
-            return None
+        # `faults_of`, or make the validator raise. `check` then starts over with plain numbers.
+        if not self._rule.schema or faults_of(event):
+            return self.check(payload)
         try:
-            errors = self._listed_errors(event) if self._rule.schema else []
+            errors = self._listed_errors(event, payload)
         except ValueError:
-            return None
-        return self._result(errors, faults, payload)
+            errors = None
+        return self.check(payload) if errors is None else self._result(errors, [], payload)
 
     def _result(
         self, errors: list[tuple[Location, str]], faults: list[tuple[str, str]], payload: bytes
@@ -230,14 +229,13 @@ class Checker:
         if not self.is_within(payload, VALIDATING_STEPS_MAX):
             return None
         try:
-            if validator.is_valid(event):
-                return []
-            can_list = self.is_within(payload, LISTING_STEPS_MAX)
-            return self._listed_errors(event) if can_list else None
+            return [] if validator.is_valid(event) else self._listed_errors(event, payload)
         except ValueError:  # the event is nested too deeply for the validator
             return None
 
-    def _listed_errors(self, event: Any) -> list[tuple[Location, str]]:
+    def _listed_errors(self, event: Any, payload: bytes) -> list[tuple[Location, str]] | None:
+        if not self.is_within(payload, LISTING_STEPS_MAX):
+            return None
         return [one for error in self.compile().iter_errors(event) for one in _located(error)]
 
 

@@ -19,9 +19,5 @@ def test_the_errors_of_the_most_expensive_short_event_are_listed_only_once(monke
     payloads = [b'{"a": [%b0], "z": 9.90}' % (b"0," * count) for count in range(100)]
     payload = [one for one in payloads if evaluator.is_short(one, {})][-1]
 
-    assert evaluator.evaluate_quickly(payload, {"event": exact_json.decode(payload)}) is None
+    assert evaluator.evaluate(payload, {"event": exact_json.decode(payload)}).violations
     assert validator.iter_errors.call_count == 1
-    assert evaluator.evaluate(payload, {}).violations
-
-    cheap = payloads[0]
-    assert evaluator.evaluate_quickly(cheap, {"event": exact_json.decode(cheap)}).violations

@@ -54,12 +54,13 @@ class SessionReport:
         self._held = {(lease.shard, lease.fencing_token) for lease in held}
 
     def has_lost(self, shard: int, token: int, consumer: str) -> bool:
-        """Returns whether a lease was granted over a stream of this session that is over, and has
-        not reached the consumer. `consumer` is the name that the lease has from `session_of`."""
+        """Returns whether this session has lost a lease: the stream that carried the lease has
+        ended, and the report does not list the lease as held. `consumer` is the name that
+        `session_of` made for the lease."""
         if not consumer.startswith(self._session) or (shard, token) in self._held:
             return False
         session, _, stream = consumer.partition(_STREAM_SEPARATOR)
-        # A lease whose stream was not noted counts as one of the earliest stream.
+        # A lease without a stream number counts as older than every numbered stream.
         number = int(stream or 0)
         return session == self._session and is_over(number, self._stream, self._open_streams)
 
