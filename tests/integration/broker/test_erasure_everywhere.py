@@ -123,6 +123,8 @@ NAMELESS = {
 ELSEWHERE = {
     "PENDING": "lasts only as long as the erasure",
     "KEPT_ORDER": "is written below feature level 5, and has no key",
+    "LOG_BLOCKS": "is not written yet",
+    "LOG_BLOCK_IDS": "is not written yet",
     "SKIPS": "test_accounts.py erases it",
     "HEALTH": "test_tenant_watch.py erases it",
     "SYNCS": "test_warehouse_tables.py erases it",

@@ -43,7 +43,11 @@ VERSION_OF_ACCOUNTS = 5
 # erased records carry more detail. The delivery log, counts and dead letters get the entry's own
 # time, even if the shard's clock is ahead of it; see `Effects.wall_ms`.
 VERSION_OF_DROPS = 6
-VERSIONS_READ = (1, 2, 3, 4, 5, 6)  # version 1 had no trims, purges, redrives, options and copies
+# From `features.BLOCKS` on: the delivery log and retained messages are stored in blocks, which are
+# rows with many records each.
+VERSION_OF_BLOCKS = 7
+# Version 1 had no trims, purges, redrives, options and copies.
+VERSIONS_READ = (1, 2, 3, 4, 5, 6, 7)
 _Version = Annotated[int, msgspec.Meta(ge=VERSIONS_READ[0], le=VERSIONS_READ[-1])]
 
 # Outcomes of settlements, with the numbers of the public protocol; `outcomes` says what each means.

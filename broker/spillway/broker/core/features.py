@@ -64,7 +64,8 @@ LEVELS = {
     8: Level(
         "0.8.0",
         "the routes and the operator's filter of a warehouse; the drops that loaders report; usage "
-        "without the syncs of warehouses; tracking plans with common schemas and versions",
+        "without the syncs of warehouses; tracking plans with common schemas and versions; the "
+        "delivery log and retained messages in blocks",
     ),
 }
 LEVEL_MIN, LEVEL_MAX = 1, 8  # the levels at which this version can work
@@ -144,6 +145,7 @@ SEARCH_BY_OWNER = 7
 # The notes about warehouses in entries, and the rows of `shard.syncs` and `shard.warehouse_tables`.
 SYNCS = 8
 ROUTE_FIELDS = 8  # older replicas would count the field `route` of a message as usage
+BLOCKS = 8  # entries of shards of version 7, and the rows that have many records each
 SEARCHES = 5  # older leaders do not know SearchMessages
 
 

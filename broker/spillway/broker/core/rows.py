@@ -41,6 +41,7 @@ prefix of its own for each shard.
     w <dest> NUL <time> <tenant>      those tenants, by their oldest message
     r <dest>                the totals of those tenants together
     D, I                    the delivery log; see `shard.deliveries.records`
+    E, F                    from feature level 8 on, its successes; see `shard.deliveries.blocks`
     b <subject> NUL <day>   a tenant's hourly counts
     b NUL <part> <turn>     counts of many tenants that are not in those rows yet
     b \\1 <subject> NUL      what is known of a tenant that fails
@@ -150,6 +151,8 @@ TABLES: Final = b"Ht"
 TABLES_TASK: Final = b"Hw"
 LOG: Final[bytes] = b"D"
 LOG_IDS: Final[bytes] = b"I"
+LOG_BLOCKS: Final[bytes] = b"E"
+LOG_BLOCK_IDS: Final[bytes] = b"F"
 COUNTS: Final = b"b"
 HEALTH: Final = b"b\1"  # no name begins with this byte, so these keys differ from those of COUNTS
 DROP_COUNTS: Final = b"R"

@@ -134,7 +134,7 @@ def test_a_damaged_entry_is_read_or_refused(entry: Entry, where: int, byte: int,
         pass
 
 
-@pytest.mark.parametrize("version", [0, 7, -1, 255])
+@pytest.mark.parametrize("version", [0, 8, -1, 255])
 def test_entries_of_other_versions_are_refused(version: int) -> None:
     """An entry of an unknown version is refused."""
     with pytest.raises(CorruptEntry, match=f"version {version}"):
@@ -276,8 +276,8 @@ def test_garbage_is_no_id(garbage: bytes) -> None:
 def test_what_a_newer_version_wrote_says_what_to_run() -> None:
     """The error about an unknown version says to run a newer one. Otherwise people would take it
     for damage, and replace the node."""
-    with pytest.raises(CorruptEntry, match="log entry has version 7", check=golden):
-        decode_entry(msgspec.msgpack.encode([7, 5, "more"]))
+    with pytest.raises(CorruptEntry, match="log entry has version 8", check=golden):
+        decode_entry(msgspec.msgpack.encode([8, 5, "more"]))
     with pytest.raises(CorruptEntry, match="GateRow has version 2", check=golden):
         rows.decode_row(rows.GateRow, msgspec.msgpack.encode([2, 5, 6, 7]))
     with pytest.raises(CorruptEntry, match="does not decode"):

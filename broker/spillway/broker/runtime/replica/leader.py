@@ -459,6 +459,8 @@ class Leader:
         The version must not go back then, so the shard's own state is asked, too.
         `core.entry` says what each version adds. A `HeadsEntry` has the fields of all of them.
         """
+        if self.state.version >= e.VERSION_OF_BLOCKS or self._context.feature(features.BLOCKS):
+            return e.VERSION_OF_BLOCKS
         if self.state.version >= e.VERSION_OF_DROPS or self._context.feature(features.DROPS):
             return e.VERSION_OF_DROPS
         if self.state.accounts.since or self._context.feature(features.ACCOUNTS):
