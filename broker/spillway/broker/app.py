@@ -13,6 +13,8 @@ import itertools
 import logging
 import secrets
 import time
+from collections.abc import Callable
+from typing import Any
 
 import grpc
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
@@ -265,6 +267,7 @@ class App:
                 node.members,
                 node.links,
             )
+            self.telemetry.collector.rows_written = lambda: self.store.rows_written
 
         # Through these two, `Members` passes changes of the nodes and of their numbers of processes
         # to Raft's transport. Otherwise that would never dial a node that joins or moves.
@@ -306,6 +309,7 @@ class App:
         self._authenticate = AuthenticationGuard(authenticator, self._sessions, quotas, audit)
         checks = Wrappers(
             [
+                *self._counting("client"),
                 self._authenticate.guarded,
                 with_parse_errors,
                 AuthorizationGuard(quotas, audit).guarded,
@@ -320,12 +324,17 @@ class App:
         name_checks = [PeerNames(node.members)] if self.peer_tls else []
         self.peer_server = accepting.server(
             options=[*PEER_OPTIONS, at_most(peer_connections_max())],
-            interceptors=[Wrappers([with_parse_errors]), *name_checks],
+            interceptors=[Wrappers([*self._counting("peer"), with_parse_errors]), *name_checks],
         )
         self.health = health.aio.HealthServicer()
         self._running: asyncio.Task[None] | None = None
         self._joining = False
         self._serves = False
+
+    def _counting(self, port: str) -> list[Callable[[Any, str], Any]]:
+        """Returns the wrapper that counts a port's gRPC messages, or none if metrics are off."""
+        meters = self.node.context.instruments.meters
+        return [] if meters is None else [meters.grpc_messages[port].counted]
 
     def _removed(self) -> None:
         """Stops the process. Because of `removed`, `lifecycle` then returns EXIT_REMOVED, and a

@@ -118,6 +118,7 @@ class StateStore:
         self._write_buffer_bytes = write_buffer_bytes
         self._write_lock = threading.Lock()  # `rest` may run in another thread than the loop
         self._compacting = asyncio.Lock()  # `_before_switch` can follow one compaction at a time
+        self.rows_written = 0  # including deletions
         self._writes = 0
         self._writes_synced = 0
         self._deletions = 0  # in the write buffer, at the last sync
@@ -394,6 +395,7 @@ class StateStore:
                 # Not read afterwards: RocksDB may switch at any moment.
                 self._before_switch += len(batch)
             self._writes += 1
+            self.rows_written += len(batch)
             try:
                 self.db.write(batch)
             except Exception as error:

@@ -228,6 +228,10 @@ async def test_rules_and_dashboards_find_what_they_name(
             assert node['spillway_end_to_end_seconds_count{destination="web"}'] == 20
             assert node['spillway_end_to_end_seconds_bucket{destination="web",le="+Inf"}'] == 20
             assert node["spillway_fsync_seconds_count"] > 0 < node["spillway_commit_seconds_count"]
+            for direction in ("received", "sent"):
+                series = f'spillway_grpc_messages_total{{port="client",direction="{direction}"}}'
+                assert node[series] > 0
+            assert "spillway_state_rows_written_total" in node
             assert (
                 told['spillway_dispatcher_outcomes_total{destination="web",outcome="retried"}'] == 1
             )
@@ -302,6 +306,7 @@ async def test_totals_of_a_cluster_are_those_of_its_nodes(cluster: Cluster) -> N
     found = await scraped(listen[1])
     assert found["spillway_raft_peers_connected"] == 1 and found["spillway_cluster_members"] == 3
     assert found["spillway_raft_leaderless_groups"] == 0
+    assert found['spillway_grpc_messages_total{port="peer",direction="received"}'] > 0
 
 
 async def test_shards_whose_leaders_died_are_counted(cluster: Cluster) -> None:

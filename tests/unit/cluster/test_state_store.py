@@ -43,6 +43,17 @@ class FailingDatabase:
         raise Exception(self._text)
 
 
+def test_written_and_deleted_rows_are_counted(tmp_path: Path) -> None:
+    """Each commit also writes the row with the group's applied index."""
+    store = StateStore(tmp_path)
+    rows = store.group(1)
+    before = store.rows_written
+    rows.stage([(b"a", b"1")], [])
+    rows.commit(1, 1, [(b"b", b"2")], [b"c"], [(b"d", b"e")])
+    assert store.rows_written - before == 5
+    store.close()
+
+
 def test_commits_are_there_after_a_restart(tmp_path: Path) -> None:
     """Rows, applied index and term of every group survive. Groups do not see each other's rows."""
     store = StateStore(tmp_path)

@@ -131,6 +131,8 @@ class Collector:
         self.fairness = Fairness(scheduler, context.now_ms)
         self.certificate_ends: Callable[[], dict[str, float]] = dict
         """Returns, by port, the Unix time at which its certificate expires. `App` sets it."""
+        self.rows_written: Callable[[], int] = int
+        """Returns how many rows the state store has written or deleted. `App` sets it."""
         self.spans: Callable[[], tuple[int, int, int]] = lambda: (0, 0, 0)
         """Returns how many tracing spans were made, dropped by the rate limit, and lost in the
         export. `Telemetry` sets it."""
@@ -418,6 +420,7 @@ class Collector:
         report(registry.DEMOTED, int(self._context.config.node_id in self._meta.directory.demoted))
         report(registry.COMMIT, meters.commits)
         report(registry.FSYNC, host.store.syncs)
+        report(registry.ROWS_WRITTEN, self.rows_written())
         report(registry.SNAPSHOT_SENT, host.snapshot_bytes_sent)
         report(registry.SNAPSHOT_RECEIVED, host.snapshot_bytes_received)
         for kind, sent in (
@@ -427,6 +430,9 @@ class Collector:
         ):
             report(registry.PEER_MESSAGES, sent.messages, kind)
             report(registry.PEER_BYTES, sent.bytes, kind)
+        for port, counts in meters.grpc_messages.items():
+            report(registry.GRPC_MESSAGES, counts.received, port, "received")
+            report(registry.GRPC_MESSAGES, counts.sent, port, "sent")
         report(registry.FEATURE_LEVEL, self._meta.directory.level)
 
     def _admission(self, report: Callable[..., None]) -> None:

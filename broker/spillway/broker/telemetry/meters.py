@@ -25,6 +25,7 @@ from spillway.broker.core.queue_names import (
     is_internal,
 )
 from spillway.broker.core.shard import Shard
+from spillway.broker.telemetry.message_counts import MessageCounts
 from spillway.broker.telemetry.registry import DESTINATIONS_MAX, OTHER
 from spillway.cluster.raft.outgoing import Sent
 from spillway.system.telemetry.metrics import Histogram
@@ -63,6 +64,7 @@ class Meters:
         self.loop_lag = Histogram()  # microseconds
         # The reports about limits and circuit breakers that this process has sent to others.
         self.reports = Sent()
+        self.grpc_messages = {port: MessageCounts() for port in ("client", "peer")}
         self.leader_changes = 0
         # Shard -> destination -> counters as added up so far.
         self._led: dict[int, dict[DestinationName, tuple[int, ...]]] = {}

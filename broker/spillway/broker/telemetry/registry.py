@@ -264,6 +264,11 @@ DEMOTED = _gauge(
 )
 COMMIT = _microseconds("spillway_commit_seconds", "Latency from proposing an entry to applying it.")
 FSYNC = _microseconds("spillway_fsync_seconds", "Latency of the log's fsync.")
+ROWS_WRITTEN = _counter(
+    "spillway_state_rows_written_total",
+    "{row}",
+    "Rows written to or deleted from the state store. A deleted range counts as one.",
+)
 SNAPSHOT_SENT = _counter("spillway_snapshot_sent_bytes_total", "By", "Snapshot bytes sent.")
 SNAPSHOT_RECEIVED = _counter(
     "spillway_snapshot_received_bytes_total", "By", "Snapshot bytes received."
@@ -275,6 +280,14 @@ PEER_MESSAGES = _counter(
     "kind",
 )
 PEER_BYTES = _counter("spillway_peer_sent_bytes_total", "By", "Bytes sent to peers.", "kind")
+GRPC_MESSAGES = _counter(
+    "spillway_grpc_messages_total",
+    "{message}",
+    "gRPC messages received and sent on the client port and the peer port, including those of "
+    "streams.",
+    "port",
+    "direction",
+)
 FEATURE_LEVEL = _gauge("spillway_feature_level", "1", "The cluster's feature level.")
 
 # Admission. Work is estimated CPU time.
