@@ -195,9 +195,9 @@ endif
 
 # The pages also show a missed bar, so they are written before it fails the command.
 FIGURES := real-job latency compiling neighbours delivery-log mapping archive memory failover changes peers --rows search
-plots: venv  ## measure for about an hour, and write the figures and the plot of docs/reference/performance.md (ARGS="--dir DIR" for the nodes' data)
+plots: venv  ## measure for about an hour, and write the figures and the plot of docs/reference/performance.md (FIGURES=real-job for one workload, ARGS="--dir DIR" for the nodes' data)
 	@rm -f build/plots/results.json; $(MAKE) --no-print-directory bench ARGS="$(FIGURES) --out build/plots/results.json $(ARGS)"; status=$$?; \
-	  $(PY) -m bench.page build/plots/results.json && $(PY) -m bench.plots build/plots/results.json docs/plots && exit $$status
+	  $(PY) -m bench.page --update build/plots/results.json && exit $$status
 
 clean:  ## remove the environment and caches, but no data of nodes
 	rm -rf .venv build dist */spillway/*/_native .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -21,15 +21,18 @@ from bench.peers.comparison import PEERS
 from bench.plan import QUICK_SECONDS, SECONDS, Plan, say
 from bench.report import render
 from bench.roles.plain_job import SENDERS, Shape
+from bench.workloads.real_job import FULL
 from bench.workloads.throughput import PAYLOAD_BYTES
 
 DISK_TYPES_REFUSED = ("tmpfs", "ramfs")
-_IN_TURNS = ("neighbours", "release", "floors", "path")
+_IN_TURNS = ("neighbours", "release", "floors", "path", "headline")
+_REAL_JOBS = ("real-job", "headline", "cost")
 _WITH_ROWS = [name for name, one in WORKLOADS.items() if one.rows]
 _OPTIONS_OF = {
-    **dict.fromkeys(("nodes", "seconds"), (*_IN_TURNS, "latency")),
+    "nodes": (*_IN_TURNS, "latency"),
+    "seconds": (*_IN_TURNS, "latency", "real-job", "cost"),
     "checkout": (*_IN_TURNS, "cost", "cleaning"),
-    **dict.fromkeys(Shape._fields, ("release",)),
+    **dict.fromkeys(("tenants", "batch"), ("release", *_REAL_JOBS)),
     "peers": ("peers",),
     "batched_deliveries": ("release", "backlog"),
 }
@@ -130,8 +133,8 @@ def _parser() -> argparse.ArgumentParser:
         help=(
             "report medians of N rounds of "
             f"{', '.join(name for name, one in WORKLOADS.items() if one.repeated)} (default: 1), "
-            "of neighbours, latency, compiling, floors, path, go (3), of release, delivery-log, "
-            "cleaning (5) and of tracing (16)"
+            "of neighbours, latency, compiling, floors, path, go (3), of release, headline, "
+            "cost, delivery-log, cleaning (5) and of tracing (16)"
         ),
     )
     parser.add_argument(
@@ -180,7 +183,11 @@ def _parser() -> argparse.ArgumentParser:
         "--seconds",
         type=float,
         metavar="N",
-        help=f"counted time of each run, except in release; default: {SECONDS:g}",
+        help=(
+            f"counted time of each run, except in release; default: {SECONDS:g}. In "
+            f"{', '.join(_REAL_JOBS)}, it is also the real job's lead-in and retention; default: "
+            f"{FULL['seconds']:g}"
+        ),
     )
     turns.add_argument(
         "--checkout",
@@ -191,9 +198,14 @@ def _parser() -> argparse.ArgumentParser:
         ),
     )
 
-    job = parser.add_argument_group("options of the plain job in release")
+    job = parser.add_argument_group(
+        f"options of the plain job in release; the first two also of {', '.join(_REAL_JOBS)}"
+    )
     job.add_argument(
-        "--tenants", type=int, metavar="N", help=f"its tenants; default: {Shape().tenants}"
+        "--tenants",
+        type=int,
+        metavar="N",
+        help=f"its tenants; default: {Shape().tenants}, or {FULL['customers']} in the real job",
     )
     job.add_argument(
         "--batch", type=int, metavar="N", help=f"events in a request; default: {Shape().batch}"
@@ -236,6 +248,7 @@ def _plan(arguments: argparse.Namespace, chosen: list[str]) -> Plan:
         shape=Shape(**{name: given[name] for name in Shape._fields if name in given}),
         peers=peers,
         minutes=arguments.minutes,
+        given=frozenset(given),
     )
 
 

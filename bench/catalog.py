@@ -48,7 +48,7 @@ class Workload(NamedTuple):
 
 
 WORKLOADS = {
-    "real-job": Workload(real_job.measure),
+    "real-job": Workload(real_job.measure, repeated=True, rows=real_job.LOADS),
     "neighbours": Workload(neighbours.measure, limits=False, rows=ROWS),
     **{
         name: Workload(partial(release.measure, one), limits=False, rows=one.rows)

@@ -1,5 +1,6 @@
 """Writes the figures of performance.md, sizing.md and the README from the results of one run:
-`python -m bench.page RESULTS.json`.
+`python -m bench.page RESULTS.json`. With `--update`, the run may have only some workloads. They
+replace those in docs/plots/results.json, and the others keep their figures.
 
 A page has `<!-- begin NAME -->` and `<!-- end NAME -->` where the part of that name goes. The text
 around them is written by hand.
@@ -10,6 +11,8 @@ from __future__ import annotations
 import json
 import re
 import sys
+import textwrap
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
@@ -18,13 +21,15 @@ from bench.harness.checkout import ROOT
 from bench.harness.pairs import faults
 from bench.neighbours.loads import SHARES, SINGLES
 from bench.neighbours.rule import KEPT_MIN
-from bench.plots import machine
+from bench.plots import machine, write
+from bench.sizing import LOAD, PROGRAMS, TERABYTE_COPIES_PER_SECOND, ZONES, Cost, cost_of
 
 PAGES = (
     ROOT / "docs/reference/performance.md",
     ROOT / "docs/operate/sizing.md",
     ROOT / "README.md",
 )
+PLOTS = ROOT / "docs/plots"
 WORKLOADS = (
     "real-job",
     "latency",
@@ -38,9 +43,19 @@ WORKLOADS = (
     "changes",
     "peers",
 )
-PROGRAMS = ("nodes", "dispatcher", "web")
-LOAD, ZONES = 0.7, 1.5  # a core is planned to be this busy; two of three zones carry the peak
-TERABYTE_COPIES_PER_SECOND = 1e12 / 1024 / 86_400 * 5  # events of 1 KiB, for five destinations
+COUNTS = {
+    "entries": "log entries",
+    "raft_frames": "Raft frames",
+    "syncs": "disk syncs",
+    "client_grpc_messages": "gRPC messages with dispatchers and web servers",
+    "peer_grpc_messages": "gRPC messages between nodes",
+    "rows": "rows written or deleted",
+    "nodes_system_calls": "system calls of the nodes",
+    "dispatcher_system_calls": "system calls of the dispatcher",
+    "web_system_calls": "system calls of the web server",
+    "full_handshakes": "full TLS handshakes",
+    "resumed_handshakes": "resumed TLS handshakes",
+}
 TROUBLES = {
     "flood": "one tenant floods",
     "floods": "twenty tenants flood",
@@ -82,12 +97,53 @@ def _load(results: Results, load: str, nodes: int) -> Results:
     return _row(results["latency"]["loads"], load=load, nodes=nodes)
 
 
+def _prose(text: str) -> str:
+    return textwrap.fill(text, 100, break_on_hyphens=False)
+
+
 def _machine(results: Results) -> str:
     limits = results["limits"]
-    return (
-        f"{machine(results)}.\nA bare gRPC round trip takes "
-        f"{limits['grpc']['round_trip']['p50_ms']:.2f} ms there, and a synced write "
-        f"{limits['rocksdb']['single_sync']['p50_ms']:.2f} ms."
+    earlier = defaultdict(list)
+    for name, its in results.get("earlier", {}).items():
+        earlier[f"at commit {its['commit'][:8]} with Python {its['python']}"].append(f"`{name}`")
+    return "\n".join(
+        [
+            f"{machine(results)}.\nA bare gRPC round trip takes "
+            f"{limits['grpc']['round_trip']['p50_ms']:.2f} ms there, and a synced write "
+            f"{limits['rocksdb']['single_sync']['p50_ms']:.2f} ms.",
+            *(
+                _prose(f"These workloads were measured earlier, {when}: {', '.join(names)}.")
+                for when, names in earlier.items()
+            ),
+        ]
+    )
+
+
+def _real_job(results: Results) -> str:
+    """Has a column for each load. A figure that one of them lacks is left out."""
+    runs = [*results["real-job"].get("rates", ()), results["real-job"]]
+    rows = {
+        "copies delivered a second": [number(one["copies_per_second"]) for one in runs],
+        **{
+            f"CPU µs per copy: {name}": [number(one[f"{program}_us"]) for one in runs]
+            for program, name in PROGRAMS.items()
+        },
+        **{
+            f"ms until {step}: p50 (p99)": [
+                f"{number(one[step]['p50_ms'])} ({number(one[step]['p99_ms'])})" for one in runs
+            ]
+            for step in ("confirmed", "arrival")
+            if all(step in one for one in runs)
+        },
+        **{
+            f"{name} per copy": [f"{one['per_copy'][count]:.3g}" for one in runs]
+            for count, name in COUNTS.items()
+            if all(count in one.get("per_copy", ()) for one in runs)
+        },
+    }
+    offered = [f"{number(one['offered_per_second'])} copies/s" for one in runs[:-1]]
+    return _table(
+        ("offered load", *offered, "full speed"), [[name, *cells] for name, cells in rows.items()]
     )
 
 
@@ -116,15 +172,58 @@ def _terabyte_cores(results: Results, programs: Sequence[str]) -> tuple[str, str
 
 
 def _terabyte(results: Results) -> str:
-    rows = {
-        "nodes": ["nodes"],
-        "dispatchers": ["dispatcher"],
-        "web servers": ["web"],
-        "**total**": PROGRAMS,
-    }
-    return _table(
-        ("program", "busy cores", "cores with headroom"),
-        [[name, *_terabyte_cores(results, programs)] for name, programs in rows.items()],
+    """States the measured load, and multiplies it. If a fixed rate was measured, too, it also
+    splits the cost."""
+    job = results["real-job"]
+    groups = TERABYTE_COPIES_PER_SECOND / job["copies_per_second"]
+    rows = {**{name: [program] for program, name in PROGRAMS.items()}, "**total**": [*PROGRAMS]}
+    parts = [
+        _prose(
+            "At full speed, three node processes, one dispatcher and one web server delivered "
+            f"**{number(job['copies_per_second'])} copies a second** for {job['customers']:,} "
+            f"tenants, measured over {job['seconds']:.0f} s. The table assumes {number(groups)} "
+            "such groups of processes, each with that load."
+        ),
+        _table(
+            ("program", "busy cores", "cores with headroom"),
+            [[name, *_terabyte_cores(results, programs)] for name, programs in rows.items()],
+        ),
+    ]
+    if not job.get("rates"):
+        return "\n\n".join(parts)
+
+    costs = {program: cost_of(job, program) for program in PROGRAMS}
+
+    def row(name: str, own: Sequence[Cost]) -> list[str]:
+        return [
+            name,
+            f"{sum(one.fixed_cores for one in own):.2f}",
+            number(sum(one.us_per_copy for one in own)),
+            number(sum(one.fixed_cores for one in own) * groups),
+            number(sum(one.us_per_copy for one in own) * TERABYTE_COPIES_PER_SECOND / 1e6),
+        ]
+
+    return "\n\n".join(
+        [
+            *parts,
+            _prose(
+                "Some of that cost is paid by the second, however few copies a process handles, "
+                "and the rest is paid for each copy. The next table separates them by a straight "
+                f"line through the measurements at {number(job['rates'][0]['copies_per_second'])} "
+                "copies a second and at full speed. Fewer and busier processes lower only the part "
+                "that is paid by the second."
+            ),
+            _table(
+                (
+                    "program",
+                    "by the second: cores of one group",
+                    "for each copy: µs",
+                    "a terabyte a day: cores paid by the second",
+                    "a terabyte a day: cores paid for copies",
+                ),
+                [row(name, [costs[one] for one in programs]) for name, programs in rows.items()],
+            ),
+        ]
     )
 
 
@@ -297,7 +396,7 @@ def _headlines(results: Results) -> str:
         ("scenario", "result"),
         [
             [
-                "5,000 tenants, with slow and failing HTTPS receivers",
+                f"{job['customers']:,} tenants, with slow and failing HTTPS receivers",
                 f"{number(job['copies_per_second'])} deliveries/s, at {number(job['nodes_us'])} "
                 "µs of node CPU time per delivery",
             ],
@@ -342,6 +441,7 @@ def _headlines(results: Results) -> str:
 PARTS: dict[str, Callable[[Results], str]] = {
     "machine": _machine,
     "costs": _costs,
+    "real-job": _real_job,
     "terabyte": _terabyte,
     "features": _features,
     "latency": _latency,
@@ -380,6 +480,28 @@ def objections(results: Results) -> list[str]:
     ]
 
 
+def updated(published: Results, run: Results) -> Results:
+    """Returns the published results with the workloads of a later run in place of theirs. Under
+    "earlier", it notes the machine and commit of each workload that was not measured again."""
+    again = {*run, *run["failed"]}  # a workload that has crashed must not keep its old figures
+
+    def others(part: Results) -> Results:
+        return {name: value for name, value in part.items() if name not in again}
+
+    earlier = dict.fromkeys(WORKLOADS, published["machine"]) | published.get("earlier", {})
+    return {
+        **others(published),
+        **run,
+        **{part: others(published[part]) | run[part] for part in ("failed", "rounds")},
+        "earlier": {
+            name: its
+            for name, its in others(earlier).items()
+            if (its["commit"], its["python"])
+            != (run["machine"]["commit"], run["machine"]["python"])
+        },
+    }
+
+
 def page(text: str, results: Results) -> str:
     """Returns a page with the figures of the results. Raises KeyError if they lack one."""
     return re.sub(
@@ -392,13 +514,17 @@ def page(text: str, results: Results) -> str:
 
 def main(argv: list[str]) -> int:
     """Writes the pages, or none of them, and returns the exit code."""
-    if len(argv) != 1:
+    updates = argv[:1] == ["--update"]
+    if len(argv) != 1 + updates:
         print(
-            "usage: python -m bench.page RESULTS.json   (`make plots` measures, and runs this)",
+            "usage: python -m bench.page [--update] RESULTS.json   (`make plots` measures, and "
+            "runs this)",
             file=sys.stderr,
         )
         return 2
-    results = json.loads(Path(argv[0]).read_text())
+    results = json.loads(Path(argv[-1]).read_text())
+    if updates:
+        results = updated(json.loads((PLOTS / "results.json").read_text()), results)
     try:
         texts = (
             {}
@@ -407,10 +533,14 @@ def main(argv: list[str]) -> int:
         )
     except KeyError as error:
         texts, why = {}, [f"it lacks {error}"]
+    except ValueError as error:
+        texts, why = {}, [str(error)]
     for reason in why:
-        print(f"bench.page: {argv[0]} is not for the pages: {reason}", file=sys.stderr)
+        print(f"bench.page: {argv[-1]} is not for the pages: {reason}", file=sys.stderr)
     for path, text in texts.items():
         path.write_text(text)
+    if updates and not why:
+        write(results, PLOTS)
     return 2 if why else 0
 
 

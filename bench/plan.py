@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
@@ -26,6 +26,7 @@ class Plan(NamedTuple):
     shape: Shape = Shape()
     peers: Sequence[str] = ()
     minutes: float = 60.0
+    given: Collection[str] = ()  # the names of the options that the command line has set
     limits: Any = None  # the machine's raw limits, if the workload needs them
 
     def size(self, full: T, quick: T) -> T:

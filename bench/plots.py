@@ -138,9 +138,9 @@ def _steps(low: float, high: float, count: int) -> list[float]:
     return [round(low + i * step, 9) for i in range(int((high - low) / step + 1e-9) + 1)]
 
 
-def machine(results: dict[str, Any]) -> str:
-    """Returns one line about the machine that the run was made on."""
-    m = results["machine"]
+def machine(results: dict[str, Any], workload: str = "") -> str:
+    """Returns one line about the machine on which a workload was measured, or the latest run."""
+    m = results.get("earlier", {}).get(workload, results["machine"])
     cpu = m["cpu"].replace("(R)", "").replace(" Processor", "")
     return (
         f"{m['cores_usable']} cores ({cpu}), Linux {m['kernel'].partition('-')[0]}, "
@@ -154,7 +154,7 @@ def outage(results: dict[str, Any]) -> str:
     line = e["timeline"]
     return chart(
         "A node of three is killed at 2,000 messages a second, and comes back",
-        machine(results),
+        machine(results, "failover"),
         [
             Panel(
                 "messages a second, each tenth of a second",
@@ -189,7 +189,7 @@ def outage(results: dict[str, Any]) -> str:
 
 
 def main(argv: list[str]) -> int:
-    """Writes the plot, and the results without their single runs, and returns the exit code."""
+    """Writes the files of a run, and returns the exit code."""
     if len(argv) != 2:
         print(
             "usage: python -m bench.plots RESULTS.json FOLDER   (of a run of `make bench "
@@ -201,6 +201,12 @@ def main(argv: list[str]) -> int:
     if "failover" not in results:
         print(f"bench.plots: {argv[0]} lacks the workload failover", file=sys.stderr)
         return 2
+    write(results, folder)
+    return 0
+
+
+def write(results: dict[str, Any], folder: Path) -> None:
+    """Writes the plot, and the results without their single runs."""
     kept = json.loads(
         json.dumps(results),
         object_hook=lambda part: {name: value for name, value in part.items() if name != "runs"},
@@ -208,7 +214,6 @@ def main(argv: list[str]) -> int:
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "results.json").write_text(json.dumps(kept, indent=1) + "\n")
     (folder / "outage.svg").write_text(outage(kept))
-    return 0
 
 
 if __name__ == "__main__":

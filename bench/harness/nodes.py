@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-import urllib.request
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -18,6 +17,7 @@ from spillway.v1.cluster_service_pb2_grpc import ClusterServiceStub
 from bench.harness.checkout import TODAY, Checkout
 from bench.harness.children import Child, Children, Worker, poll
 from bench.harness.counters import Counters
+from bench.harness.counts import scrape
 from bench.harness.tls import TlsFiles
 from testkit.ports import free_ports
 
@@ -146,11 +146,7 @@ class Nodes:
 
     def metrics(self) -> str:
         """Returns the metrics of all nodes, one after the other."""
-        direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        return "".join(
-            direct.open(f"http://{address}/metrics", timeout=30).read().decode()
-            for address in self._metrics.values()
-        )
+        return "".join(map(scrape, self.metrics_addresses))
 
     def drain(self, node: str) -> None:
         """Starts to move a node's replicas to other nodes. Does not wait for that."""
@@ -163,6 +159,11 @@ class Nodes:
     def addresses(self) -> list[str]:
         """Returns the nodes' addresses for clients."""
         return list(self.listen.values())
+
+    @property
+    def metrics_addresses(self) -> list[str]:
+        """Returns the addresses at which the nodes serve metrics, if they do."""
+        return list(self._metrics.values())
 
     @property
     def pids(self) -> dict[str, int]:

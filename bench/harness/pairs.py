@@ -27,6 +27,7 @@ class Figure(NamedTuple):
     at_most: float | None = None
     at_least: float | None = None
     base: str = ""  # compares it with this path in the same result instead
+    optional: bool = False  # whether a side may lack it
 
 
 def in_turns(
@@ -67,6 +68,7 @@ def in_turns(
             for row in rows
             if runs[row]
             for figure in rows[row]
+            if not _lacks(figure, [second for _, second in runs[row]])
         ],
     }
 
@@ -93,15 +95,17 @@ def compare(figure: Figure, pairs: Sequence[Sequence[Result]]) -> Result:
     """Returns the medians of a figure in both sides' results of the rounds, their ratio, and the
     extreme ratios of one round.
 
-    `met` is None if the figure has no bar."""
-
-    def of(result: Any, path: str) -> float:
-        for key in path.split("."):
-            result = result[key]
-        return float(result)
+    `met` is None if the figure has no bar. If the first side lacks an optional figure, there is
+    only the second one's median."""
+    if _lacks(figure, [first for first, _ in pairs]):
+        alone = round(median(_value(second, figure.path) for _, second in pairs), 3)
+        return {"what": figure.what, "first": None, "second": alone, "met": None}
 
     values = [
-        (of(two, figure.base) if figure.base else of(one, figure.path), of(two, figure.path))
+        (
+            _value(two, figure.base) if figure.base else _value(one, figure.path),
+            _value(two, figure.path),
+        )
         for one, two in pairs
     ]
     first, second = map(median, zip(*values, strict=True))
@@ -124,6 +128,21 @@ def compare(figure: Figure, pairs: Sequence[Sequence[Result]]) -> Result:
         "bar": bar,
         "met": met,
     }
+
+
+def _value(result: Any, path: str) -> float:
+    for key in path.split("."):
+        result = result[key]
+    return float(result)
+
+
+def _lacks(figure: Figure, results: Sequence[Result]) -> bool:
+    try:
+        for result in results if figure.optional else ():
+            _value(result, figure.path)
+    except KeyError:
+        return True
+    return False
 
 
 def faults(result: Result) -> list[str]:

@@ -25,7 +25,8 @@ class Running:
     """Runs nodes, `spillway web`, a dispatcher, and roles that play customers and tools. With
     `tokens`, the nodes require them.
 
-    With `sealed`, they seal secrets. With `tls`, all connections between the programs use TLS."""
+    With `sealed`, they seal secrets. With `tls`, all connections between the programs use TLS. With
+    `metrics`, the nodes serve theirs."""
 
     def __init__(
         self,
@@ -36,6 +37,7 @@ class Running:
         tokens: bool = False,
         sealed: bool = False,
         tls: bool = False,
+        metrics: bool = False,
     ) -> None:
         self._directory, self._children = directory, children
         self.counters = Counters()
@@ -48,7 +50,14 @@ class Running:
         )
         flags += ["--seal-public-key", public.text] if sealed else []
         self.nodes = nodes = Nodes(
-            directory, node_count, children, flags, checkout=checkout, token=admin, tls=tls
+            directory,
+            node_count,
+            children,
+            flags,
+            metrics=metrics,
+            checkout=checkout,
+            token=admin,
+            tls=tls,
         )
         web_port, port = free_ports(2)
         self._told: dict[str, Any] = {"web_port": web_port, "port": port}
@@ -85,6 +94,14 @@ class Running:
         load = self.start(role, **options)
         self.wait(lambda: not load.running)
         return load.result(1)
+
+    def interpreted(self) -> list[str]:
+        """Returns the programs that have logged that they run interpreted."""
+        return [
+            name
+            for name, child in self.programs.items()
+            if "runs interpreted" in child.log.read_text(errors="replace")
+        ]
 
     def wait(self, condition: Callable[[], bool], step: float = 0.2) -> None:
         """Waits until the condition holds. Raises RuntimeError if a program ends meanwhile."""

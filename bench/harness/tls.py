@@ -31,8 +31,12 @@ class TlsFiles:
         self._peer_ca = self._write("peer-ca.pem", peers.certificate)
         self._server = self._issue(public, "server")
         self._nodes = {node: self._issue(peers, node) for node in nodes}
+        # The programs trust no public authority and use no proxy, so even a wrong URL could not
+        # bring an event to a real vendor.
         self.environment = [
             f"SSL_CERT_FILE={self.ca}",
+            f"SSL_CERT_DIR={directory}",
+            "SPILLWAY_EGRESS_PROXY=",
             f"OPENSSL_CONF={self._write('openssl.cnf', _OPENSSL_CONF)}",
         ]
 

@@ -98,7 +98,7 @@ class Scene:
 
     async def open(self) -> None:
         """Sets up the tools and the route, and waits until events arrive."""
-        await self.company.set_up(RECEIVER_TIMEOUT_SECONDS, None, concurrency=CONCURRENCY)
+        await self.company.set_up(RECEIVER_TIMEOUT_SECONDS, CONCURRENCY)
         await asyncio.gather(*(self.company.send(one, range(4)) for one in self._quiet[:8]))
         while self.ledger.outstanding:
             await asyncio.sleep(0.02)

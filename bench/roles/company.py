@@ -4,22 +4,19 @@
 from __future__ import annotations
 
 import asyncio
-import base64
 import itertools
 import os
 import ssl
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from contextlib import asynccontextmanager
-from typing import Any, Literal
+from typing import Any
 from weakref import WeakValueDictionary
 
 from spillway.client import (
     Batch,
     Client,
-    DeliveryPolicy,
     Destination,
-    Endpoint,
     HttpTarget,
     ResourceExhausted,
     Route,
@@ -29,11 +26,12 @@ from spillway.client import (
 
 from bench.harness.ledger import Customer
 from bench.harness.usage import exact_cpu_seconds
-from bench.roles.receivers import Tool, Tools, event
+from bench.roles.receivers import Tool, Tools
 
 SOURCE = "events"
 ANALYTICS = Tool("analytics", 0.02, 0.06)  # the one that keeps what it has delivered, for replays
 HOOKS = Tool("hooks", 0.02, 2.0, own_urls=True)
+# For simulations, which model no mappings. These take as long as the real job's `real_tools`.
 TOOLS = (
     ANALYTICS,
     Tool("crm", 0.1, 0.3),
@@ -87,47 +85,22 @@ class Company:
         self._numbers = {tool.name: number for number, tool in enumerate(tools.all)}
         self._users = itertools.count(_OTHER_USERS)
 
-    async def set_up(
-        self,
-        timeout: float | None,
-        keep_seconds: float | None,
-        dedup_seconds: float | None = None,
-        concurrency: int | Literal["auto"] = "auto",
-        **fields: Any,
-    ) -> None:
-        """Creates the tools' destinations and the route. `fields` are further ones of their
-        policy."""
+    async def set_up(self, timeout: float | None, concurrency: int) -> None:
+        """Creates the route, and a destination with a shared URL for each tool."""
         await self.client.wait_ready(30)
         for tool in self.tools.all:
-            batch = Batch() if tool.batches else None
-            http = (
-                HttpTarget(url_per_tenant=True, timeout=timeout, allow_private_addresses=True)
-                if tool.own_urls
-                else HttpTarget(
-                    self.tools.url(tool),
-                    timeout,
-                    concurrency,
-                    allow_private_addresses=True,
-                    batch=batch,
-                    headers={"Authorization": f"Bearer {os.urandom(16).hex()}"}
-                    if self._tls
-                    else {},
-                )
+            http = HttpTarget(
+                self.tools.url(tool),
+                timeout,
+                concurrency,
+                allow_private_addresses=True,
+                batch=Batch() if tool.batches else None,
+                headers={"Authorization": f"Bearer {os.urandom(16).hex()}"} if self._tls else {},
             )
-            policy = DeliveryPolicy(
-                keep_delivered=keep_seconds if tool is ANALYTICS else None,
-                dedup_window=dedup_seconds,
-                **fields,
-            )
-            await self.client.admin.create_destination(Destination(tool.name, policy, http))
+            await self.client.admin.create_destination(Destination(tool.name, http=http))
         await self.client.admin.create_route(
             Route(SOURCE, tuple(RouteTarget(tool.name) for tool in self.tools.all))
         )
-
-    def endpoint(self, customer: Customer) -> Endpoint:
-        """Returns a customer's own URL, with a signing secret."""
-        secret = "whsec_" + base64.b64encode(os.urandom(24)).decode()
-        return Endpoint(self.tools.url(HOOKS, customer), signing_secrets=(secret,))
 
     async def issue_write_keys(self, customers: Iterable[Customer]) -> None:
         """Gives each customer a token of its own, with which it then sends."""
@@ -156,7 +129,9 @@ class Company:
         `tools` names those that must get each event, if not all."""
         copies, chosen = len(tools or self.tools.all), [self._numbers[name] for name in tools]
         events = [
-            event(customer, user, customer.send(user, copies, chosen), due, users.index(user) < i)
+            self.tools.event(
+                customer, user, customer.send(user, copies, chosen), due, users.index(user) < i
+            )
             for i, user in enumerate(users)
         ]
         await self._post(
@@ -182,15 +157,15 @@ class Company:
                         position,
                         user,
                         position,
-                        event(customer, user, position),
+                        self.tools.event(customer, user, position),
                     )
                 )
         await self._post(customer, "/v1/send", b'{"records":[%b]}' % b",".join(records))
 
-    async def replay(self, customer: Customer) -> None:
+    async def replay(self, tool: Tool, customer: Customer) -> None:
         """Replays all that is kept of a customer."""
         try:
-            await self.client.admin.replay(ANALYTICS.name, customer.name)
+            await self.client.admin.replay(tool.name, customer.name)
         except ResourceExhausted:
             customer.tally.refusals += 1
 

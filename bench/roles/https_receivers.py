@@ -32,6 +32,7 @@ class HttpsTools(Tools):
         super().__init__(tools, port, hosts)
         self._context = server_context(tls)
         self._ports: list[int] = []
+        self.resumed = 0  # connections whose handshake resumed a session
 
     async def open(self) -> None:
         """See Tools."""
@@ -59,12 +60,14 @@ class HttpsTools(Tools):
 class _ExpiringConnection(ReceiverConnection):
     """Stands between the tools and its transport, to know when it has become idle."""
 
-    def __init__(self, tools: Tools, idle_seconds: float) -> None:
+    def __init__(self, tools: HttpsTools, idle_seconds: float) -> None:
         super().__init__(tools)
+        self._https_tools = tools
         self._idle_seconds = idle_seconds
         self._timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._https_tools.resumed += transport.get_extra_info("ssl_object").session_reused
         self._socket = transport
         self.is_closing = transport.is_closing
         super().connection_made(self)

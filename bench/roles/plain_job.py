@@ -85,7 +85,7 @@ async def _job(shape: Shape, port: int, **told: Any) -> AsyncIterator[Job]:
         port,
     )
     async with open_company(tools, **told) as company:
-        await company.set_up(None, None, concurrency=CONCURRENCY)
+        await company.set_up(None, CONCURRENCY)
         yield Job(shape, company)
 
 
@@ -149,13 +149,13 @@ class Job:
         running = [self._tasks.create_task(load) for load in loads]
         if not await self._until(lambda: self._ledger.arrived > arrived):
             raise RuntimeError("no copies arrived")
-        await asyncio.sleep(lead_in)
+        await self._lead_in(lead_in)
         first = self._read()
         await self._count_for(seconds)
         used = self._read()
         self._counted = (first["seconds"], used["seconds"])
         used.subtract(first)
-        await asyncio.sleep(after)
+        await self._go_on(after)
         self._going = False
         await asyncio.gather(*running)
         await self._until(lambda: not self._outstanding())
@@ -210,7 +210,13 @@ class Job:
             for name in ("sent", "doubled", "reordered", "refusals")
         }
 
+    async def _lead_in(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
     async def _count_for(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async def _go_on(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
     async def _drain(self) -> None:

@@ -22,6 +22,7 @@ from bench.roles.losses import Copy
 from testkit.http_server import BACKLOG, response
 
 _MARK = re.compile(rb'"mark":"(\d+) (\d+) (\d+) ([\d.]+) (\d)"')
+_TOOL = re.compile(rb"POST /(\d+)")
 _LENGTH = re.compile(rb"\ncontent-length: *(\d+)", re.IGNORECASE)
 _SHARD = re.compile(rb"\nspillway-shard: *(\d+)", re.IGNORECASE)
 _TAKEN = response(204)
@@ -80,6 +81,8 @@ class Tools:
     """Receives for all tools, and enters what they take in its ledger. Each customer's own URL has
     an address of its own on loopback."""
 
+    event = staticmethod(event)  # makes the events that these tools understand
+
     def __init__(self, tools: Sequence[Tool], port: int, hosts: int = 0) -> None:
         self.all = tools
         self.connections = 0  # accepted so far
@@ -121,27 +124,38 @@ class Tools:
 
     def take(self, head: bytes, body: bytes, transport: asyncio.Transport) -> None:
         """Handles a request. A copy counts as arrived now, if its response will be a success."""
-        index = int(head[len(b"POST /") : head.index(b" HTTP/")])
+        index = int(_TOOL.findall(head)[0])
         marks = _MARK.findall(body)
         customer = self.ledger.customers.get(int(marks[0][0]))
         answer: bytes | None = _TAKEN
         if customer is not None and customer.failing:
             answer = _REFUSALS.get(customer.trouble)
-        elif customer is not None and marks[0][2] != b"0" and b"\nSpillway-Replay:" not in head:
-            now = time.monotonic()
-            for _, user, position, due, follows in marks:
-                if (
-                    customer.arrive(index, int(user), int(position))
-                    and not customer.trouble
-                    and (since := float(due))
-                ):
-                    self.waits.append((since, now - since, follows == b"1"))
-            if customer.trouble == HOT and (shard := _SHARD.search(head)):
-                self.hot_shards[int(shard[1])] += 1
+        elif customer is not None:
+            if marks[0][2] != b"0" and b"\nSpillway-Replay:" not in head:
+                self._arrive(index, customer, marks, head)
+            answer = self.accept(self.all[index], customer, head, body, len(marks))
         if answer is not None:
             self.respond(
                 random.uniform(self.all[index].fastest, self.all[index].slowest), transport, answer
             )
+
+    def accept(self, tool: Tool, customer: Customer, head: bytes, body: bytes, count: int) -> bytes:
+        """Returns the response to a successful request with `count` events."""
+        return _TAKEN
+
+    def _arrive(
+        self, index: int, customer: Customer, marks: list[tuple[bytes, ...]], head: bytes
+    ) -> None:
+        now = time.monotonic()
+        for _, user, position, due, follows in marks:
+            if (
+                customer.arrive(index, int(user), int(position))
+                and not customer.trouble
+                and (since := float(due))
+            ):
+                self.waits.append((since, now - since, follows == b"1"))
+        if customer.trouble == HOT and (shard := _SHARD.search(head)):
+            self.hot_shards[int(shard[1])] += 1
 
     def respond(self, seconds: float, transport: asyncio.Transport, answer: bytes) -> None:
         """Sends a response after some time."""

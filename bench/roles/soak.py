@@ -8,18 +8,27 @@ import random
 import time
 from collections import Counter
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import Any
 
-from spillway.client import Client, Limit, Retention, Tenant, TenantPolicy
+from spillway.client import Client, Limit, Retention, TenantPolicy
 
 from bench.harness.counters import COUNTING, DELIVERED, PRODUCED, STOP, Counters
 from bench.harness.ledger import FAILING, IMPORTING, REPLAYING, Customer, trouble_of
 from bench.harness.stats import quarters, summary
-from bench.roles.company import ANALYTICS, HOOKS, TOOLS, Company, open_company
-from bench.roles.https_receivers import HttpsTools
+from bench.roles.company import Company, open_company
 from bench.roles.losses import account_for, first_lost
 from bench.roles.real_job import USERS as BATCH_USERS
-from bench.roles.real_job import enrol
+from bench.roles.real_tools import (
+    CALL_SECONDS,
+    HOOKS,
+    TOOLS,
+    WEBHOOK,
+    RealTools,
+    enrol,
+    set_up,
+    tenant,
+)
 
 CUSTOMERS_PER_SECOND = 0.5
 BATCHES = 2  # that a customer sends before it leaves
@@ -27,10 +36,8 @@ USERS = 6  # in a batch: new ones, of which two have two events, and two users o
 IMPORT_EVENTS = 100
 # For delivered messages and dedup ids, so that both reach their steady size early.
 KEEP_SECONDS = 300.0
-LOG_SECONDS = 3600.0  # the shortest retention that the delivery log allows
 BATCHES_PER_SECOND = 2.5  # of the customers that stay
 DRAIN_SECONDS_MAX = 300.0
-CALL_SECONDS = 120.0  # on a busy machine, administrative calls wait for spare CPU time
 _POLICY = TenantPolicy(2.0, Limit(50, leases_max=8), Retention(10 << 20))
 
 
@@ -39,7 +46,7 @@ async def come_and_go(
 ) -> dict[str, Any]:
     """Lets customers come until STOP, and waits until all have left. Counts them as PRODUCED, and
     copies as DELIVERED."""
-    tools = HttpsTools(TOOLS, port, customers, told["tls"])
+    tools = RealTools(port, customers, told["tls"])
     ledger, ends = tools.ledger, Counter(late=0, lost=0, purged=0, dead_letters=0)
     named: dict[str, str] = {}
 
@@ -47,17 +54,11 @@ async def come_and_go(
         customer = ledger.add(number, trouble_of(number))
         customer.failing = customer.trouble in FAILING
         passes_all = f'key != "hidden-{number}"'
-        own = company.endpoint(customer)
-        await company.client.admin.update_tenants(
-            HOOKS.name,
-            [Tenant(customer.name, own, _POLICY, filter=passes_all)],
-            timeout=CALL_SECONDS,
-        )
-        await company.client.admin.update_tenants(
-            ANALYTICS.name,
-            [Tenant(customer.name, policy=_POLICY, filter=passes_all)],
-            timeout=CALL_SECONDS,
-        )
+        for tool in TOOLS:
+            own = tenant(company, tool, customer)
+            if tool in (HOOKS, WEBHOOK):
+                own = replace(own, policy=_POLICY, filter=passes_all)
+            await company.client.admin.update_tenants(tool.name, [own], timeout=CALL_SECONDS)
         await _work(company, customer, stay_seconds)
         ends.update(await _leave(company, customer, named))
         del ledger.customers[number]
@@ -71,13 +72,7 @@ async def come_and_go(
         return itertools.takewhile(lambda _: not counters[STOP], items)
 
     async with open_company(tools, **told) as company:
-        await company.set_up(
-            None,
-            KEEP_SECONDS,
-            KEEP_SECONDS,
-            delivery_log="on" if logged else "off",
-            delivery_log_age=LOG_SECONDS,
-        )
+        await set_up(company, None, KEEP_SECONDS, "on" if logged else "off")
         staying = await enrol(company, range(customers))
         counters[COUNTING] = 1
         numbers = until_stopped(itertools.count(customers))
@@ -102,6 +97,7 @@ async def come_and_go(
             for part in quarters([wait for _, wait, _ in sorted(tools.waits)])
         ],
         **named,
+        "wrong": tools.wrong,
         "doubled": sum(one.doubled for one in tallies),
         "reordered": sum(one.reordered for one in tallies),
     }
@@ -115,7 +111,7 @@ async def _work(company: Company, customer: Customer, seconds: float) -> None:
             await company.send_import(customer, IMPORT_EVENTS)
         await asyncio.sleep(seconds / BATCHES)
         if customer.trouble == REPLAYING:
-            await company.replay(customer)
+            await company.replay(WEBHOOK, customer)
 
 
 async def _leave(company: Company, customer: Customer, named: dict[str, str]) -> dict[str, int]:
@@ -151,7 +147,7 @@ async def _leave(company: Company, customer: Customer, named: dict[str, str]) ->
         dead += await client.admin.purge_dead_letters(
             tool.name, customer.name, timeout=CALL_SECONDS
         )
-    for tool in (HOOKS, ANALYTICS):
+    for tool in TOOLS:
         await client.admin.delete_tenants(tool.name, [customer.name], timeout=CALL_SECONDS)
 
     dead *= bool(customer.trouble)  # a healthy customer's dead letter counts as lost

@@ -43,12 +43,7 @@ def full_speed(
     with Children() as children:
         running = Running(directory, children, node_count, checkout)
         found = running.run("full_speed", shape=shape, lead_in=lead_in, seconds=seconds)
-    interpreted = [
-        name
-        for name, child in running.programs.items()
-        if "runs interpreted" in child.log.read_text(errors="replace")
-    ]
-    return found | {"interpreted": interpreted}
+    return found | {"interpreted": running.interpreted()}
 
 
 def at_loads(

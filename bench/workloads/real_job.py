@@ -23,22 +23,10 @@ from bench.plan import Plan, say
 from bench.workloads.dispatch import deliver
 from testkit.ports import free_ports
 
-FULL = {
-    "customers": 5_000,
-    "outstanding_max": 10_000,
-    "lead_in": 15.0,
-    "seconds": 30.0,
-    "drain_max": 240.0,
-    "timeout": None,
-}
-QUICK = {
-    "customers": 300,
-    "outstanding_max": 2_000,
-    "lead_in": 3.0,
-    "seconds": 4.0,
-    "drain_max": 5.0,
-    "timeout": 3.0,
-}
+FULL = {"customers": 5_000, "outstanding_max": 10_000, "seconds": 60.0, "timeout": None}
+QUICK = {"customers": 300, "outstanding_max": 2_000, "seconds": 4.0, "timeout": 3.0}
+# The copies a second that are sent, including those of failing customers. 0 means full speed.
+LOADS = {"light": 200, "steady": 600, "full": 0}
 EVENTS_PER_SECOND_MIN = 2_000  # for slow URLs, unless the dispatcher uses a full core
 CHECKPOINTS_MIN = 2
 POLL_SECONDS = 3.0  # polls cost the nodes CPU time
@@ -51,27 +39,47 @@ LOGGED_SECONDS_MIN = 4 * 3600
 
 
 def measure(plan: Plan) -> dict[str, Any]:
-    """Runs the real job at full speed on three nodes."""
-    with Children() as children:
-        found = run(in_production(plan.directory, children), plan)
-    return found | {"errors": faults(found)}
+    """Runs the real job at each load, on three new nodes. Returns the figures of full speed, and
+    those of the fixed rates under "rates"."""
+    found: dict[str, Any] = {"rates": []}
+    errors = []
+    for name in [name for name in LOADS if name in (plan.rows or LOADS)]:
+        say(f"the real job, load {name}")
+        with Children() as children:
+            running = in_production(plan.directory / name, children)
+            one = run(running, plan, copies_per_second=LOADS[name])
+        errors += [f"{name}: {fault}" for fault in faults(one)]
+        if LOADS[name]:
+            found["rates"].append(one)
+        else:
+            found = one | found
+    return found | {"errors": errors}
 
 
-def in_production(directory: Path, children: Children, checkout: Checkout = TODAY) -> Running:
-    """Starts three nodes and the other programs, with TLS, tokens and sealed secrets."""
-    return Running(directory, children, 3, checkout, tokens=True, sealed=True, tls=True)
+def in_production(
+    directory: Path, children: Children, checkout: Checkout = TODAY, nodes: int = 3
+) -> Running:
+    """Starts nodes and the other programs, with TLS, tokens, sealed secrets and metrics."""
+    return Running(
+        directory, children, nodes, checkout, tokens=True, sealed=True, tls=True, metrics=True
+    )
 
 
 def run(running: Running, plan: Plan, **options: Any) -> dict[str, Any]:
-    """Runs the job. Unless the plan is quick, it counts until every shard has been saved twice, as
-    a shorter run would leave out what it costs to write rows."""
-    load = running.start("real_job", **plan.size(FULL, QUICK) | options)
+    """Runs the job. At full speed it counts until every shard has been saved twice, as a shorter
+    run would leave out what it costs to write rows. A quick plan or --seconds cuts that short."""
+    size: dict[str, Any] = plan.size(FULL, QUICK) | {"batch": plan.shape.batch}
+    size |= {"customers": plan.shape.tenants} if "tenants" in plan.given else {}
+    size |= {"seconds": plan.seconds} if "seconds" in plan.given else {}
+    options = size | {"drain_max": size["seconds"] / 2} | options
+    load = running.start("real_job", metrics=running.nodes.metrics_addresses, **options)
     running.wait(lambda: bool(running.counters[COUNTING]))
-    checkpoints = Checkpoints(running.nodes)
-    running.wait(lambda: plan.quick or checkpoints.poll() >= CHECKPOINTS_MIN, step=POLL_SECONDS)
+    if not (plan.quick or "seconds" in plan.given or options.get("copies_per_second")):
+        checkpoints = Checkpoints(running.nodes)
+        running.wait(lambda: checkpoints.poll() >= CHECKPOINTS_MIN, step=POLL_SECONDS)
     running.counters[COUNTED] = 1
     running.wait(lambda: not load.running)
-    return load.result(1)
+    return load.result(1) | {"interpreted": running.interpreted()}
 
 
 def slow_urls(plan: Plan) -> dict[str, Any]:

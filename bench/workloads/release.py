@@ -1,5 +1,5 @@
-"""Workloads release, floors, path and cost: measure this checkout beside an earlier one. They
-differ only in their tables of rows and bars."""
+"""Workloads release, floors, path, cost and headline: measure this checkout beside an earlier one.
+They differ only in their tables of rows and bars."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from bench.harness.checkout import TODAY, Checkout, interpreted, named
 from bench.harness.children import Children
+from bench.harness.counts import SERIES
 from bench.harness.medians import medians
 from bench.harness.pairs import Figure, in_turns
 from bench.plan import Plan, say
@@ -58,7 +59,7 @@ def _job(run: Run) -> dict[str, Any]:
 
 def _production(copies_per_second: float, run: Run) -> dict[str, Any]:
     with Children() as children:
-        running = real_job.in_production(run.directory, children, run.checkout)
+        running = real_job.in_production(run.directory, children, run.checkout, run.nodes)
         # What still waits for the receivers that have failed is counted in the nodes.
         return real_job.run(running, run.plan, copies_per_second=copies_per_second, drain_max=0)
 
@@ -260,7 +261,47 @@ COST = Comparison(
         ),
     },
 )
-COMPARISONS = {"release": RELEASE, "floors": FLOORS, "path": PATH, "cost": COST}
+_HEADLINE = (
+    Figure("nodes' us/copy", "nodes_us"),
+    Figure("web's us/copy", "web_us"),
+    Figure("all programs' us/copy", "programs_us"),
+    Figure("copies/s", "copies_per_second"),
+    *(
+        Figure(f"{percentile} ms until {step}", f"{step}.{percentile}_ms")
+        for step in ("confirmed", "arrival")
+        for percentile in ("p50", "p99")
+    ),
+    *(
+        Figure(f"{count.replace('_', ' ')}/copy", f"per_copy.{count}", optional=True)
+        for count in (
+            *SERIES,
+            *(f"{program}_system_calls" for program in _PROGRAMS),
+            "full_handshakes",
+            "resumed_handshakes",
+        )
+    ),
+)
+HEADLINE = Comparison(
+    "4182c7c1",  # 0.7.0
+    5,
+    True,
+    {
+        f"{load}{nodes}": Row(
+            nodes,
+            partial(_production, rate),
+            (Figure("dispatcher's us/copy", "dispatcher_us", None if rate else 0.7), *_HEADLINE),
+        )
+        for load, rate in real_job.LOADS.items()
+        for nodes in (3, 1)
+    },
+)
+COMPARISONS = {
+    "release": RELEASE,
+    "floors": FLOORS,
+    "path": PATH,
+    "cost": COST,
+    "headline": HEADLINE,
+}
 
 
 def measure(comparison: Comparison, plan: Plan) -> dict[str, Any]:

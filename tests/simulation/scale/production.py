@@ -1,5 +1,5 @@
-"""Models the benchmarks' real job: slow HTTPS receivers, tenants' own URLs, batches and
-retention."""
+"""Models the benchmarks' real job, but without its mappings and expiry: slow HTTPS receivers,
+tenants' own URLs, batches and retention."""
 
 from __future__ import annotations
 

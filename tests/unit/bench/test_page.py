@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 
 import pytest
@@ -33,6 +34,50 @@ def test_make_plots_runs_what_the_pages_need():
 )
 def test_figures_are_rounded(value, text):
     assert page.number(value) == text
+
+
+def test_a_later_run_replaces_only_its_own_workloads(results, tmp_path, monkeypatch):
+    (tmp_path / "results.json").write_text(json.dumps(results))
+    run = {
+        "machine": results["machine"] | {"commit": "0123456789", "python": "3.99.0"},
+        "quick": False,
+        "failed": {},
+        "rounds": {},
+        "real-job": results["real-job"] | {"customers": 77},
+    }
+    (tmp_path / "run.json").write_text(json.dumps(run))
+    (own := tmp_path / "page.md").write_text(
+        "".join(f"<!-- begin {name} -->\n<!-- end {name} -->\n" for name in page.PARTS)
+    )
+    monkeypatch.setattr(page, "PAGES", [own])
+    monkeypatch.setattr(page, "PLOTS", tmp_path)
+
+    assert page.main(["--update", str(tmp_path / "run.json")]) == 0
+    kept, text = json.loads((tmp_path / "results.json").read_text()), own.read_text()
+    assert kept["real-job"]["customers"] == 77 and "77 tenants" in text
+    assert kept["neighbours"] == results["neighbours"] and page.PARTS["peers"](results) in text
+    assert kept["earlier"].keys() == set(page.WORKLOADS) - {"real-job"}
+    assert "Python 3.99.0" in text and "measured earlier" in text
+    assert "3.99.0" not in (tmp_path / "outage.svg").read_text()
+
+
+def test_a_workload_that_crashes_does_not_keep_its_old_figures(results):
+    run = {"machine": results["machine"], "failed": {"memory": "n1 ended"}, "rounds": {}}
+    assert "it lacks the workload memory" in page.objections(page.updated(results, run))
+
+
+def test_the_cost_of_a_terabyte_is_split(results):
+    """Each program uses 0.1 cores, and 200 µs more for each copy."""
+
+    def at(rate):
+        costs = {f"{program}_us": 1e5 / rate + 200 for program in page.PROGRAMS}
+        return copy.deepcopy(results["real-job"]) | costs | {"copies_per_second": rate}
+
+    results["real-job"] = at(1_000) | {"rates": [at(200) | {"offered_per_second": 200}]}
+    text = page.PARTS["terabyte"](results)
+    assert "**1,000 copies a second**" in " ".join(text.split())
+    assert "| **total** | 51 | 109 |" in text and "| **total** | 0.30 | 600 | 17 | 34 |" in text
+    assert "| CPU µs per copy: nodes | 700 | 300 |" in page.PARTS["real-job"](results)
 
 
 def test_a_miss_of_the_rule_is_shown(results):

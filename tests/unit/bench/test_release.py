@@ -124,6 +124,14 @@ def test_a_figure_may_have_its_base_in_the_same_run() -> None:
     )
 
 
+def test_a_count_that_the_earlier_version_lacks_is_shown_for_this_one_alone() -> None:
+    pairs = [({"per_copy": {}}, {"per_copy": {"rows": rows}}) for rows in (3, 4, 9)]
+    found = compare(Figure("rows", "per_copy.rows", optional=True), pairs)
+    assert (found["first"], found["second"], found["met"]) == (None, 4, None)
+    with pytest.raises(KeyError):
+        compare(Figure("rows", "per_copy.rows"), pairs)
+
+
 def test_the_measured_loop_is_the_documented_one() -> None:
     """If the examples ask for something else, the benchmark has to follow."""
     example = (ROOT / "examples/typescript/main.ts").read_text()
