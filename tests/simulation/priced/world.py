@@ -15,6 +15,7 @@ from spillway.archive import archiver
 from spillway.broker.core.features import LEVEL_MAX
 from spillway.client import Client, DeliveryPolicy, Destination, HttpTarget, Route, RouteTarget
 from spillway.dispatcher.engine import turns
+from spillway.system.telemetry import busy as busy_time
 from spillway.v1.simple_service_pb2 import SendRequest
 
 from tests.simulation.cluster import applications
@@ -123,7 +124,8 @@ class PricedWorld(World):
             system(self),
             applications.underneath(self),
             charging(loop),
-            patch.multiple(turns, time=time, BusyTime=lambda: busy),
+            patch.object(turns, "time", time),
+            patch.multiple(busy_time, time=time, BusyTime=lambda: busy),
             patch.object(archiver, "time", time),
         ):
             try:

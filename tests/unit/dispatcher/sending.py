@@ -81,11 +81,14 @@ def local(url: str, **more: object) -> ResolvedTarget:
 
 @contextmanager
 def connecting(
-    names: LookUp = look_up, limit: int = 100, clock: Callable[[], float] = time.monotonic
+    names: LookUp = look_up,
+    limit: int = 100,
+    clock: Callable[[], float] = time.monotonic,
+    load: float = 1.0,
 ) -> Iterator[Connections]:
-    """Makes connections for any number of senders."""
+    """Makes connections for any number of senders, in a process that has this load."""
     with ThreadPoolExecutor(4) as threads:
-        yield Connections(limit, Resolver(threads, names, clock), clock)
+        yield Connections(limit, Resolver(threads, names, clock), clock, load=lambda: load)
 
 
 @contextmanager

@@ -5,10 +5,9 @@ from __future__ import annotations
 
 import time
 
-from spillway.system.telemetry.busy import BusyTime
+from spillway.system.telemetry.busy import RecentLoad
 
 LONG_SECONDS = 0.003  # of a turn, by the clock
-BUSY_SECONDS = 0.1  # over which `Turns.busy` is measured
 
 
 class Turns:
@@ -23,18 +22,12 @@ class Turns:
         self._began = 0.0
         self._worked: float | None = None  # CPU time when the turn began; None if it was not read
         self._exactly = False
-        self._busy = 0.0
-        self._busy_seconds = BusyTime().seconds
-        self._busy_since = (time.perf_counter(), self._busy_seconds())
+        self._load = RecentLoad()
 
     def busy(self) -> float:
         """Returns the part of the time in which the event loop has lately run, or waited for a
         core."""
-        since, worked = self._busy_since
-        if (now := time.perf_counter()) - since >= BUSY_SECONDS:
-            self._busy_since = now, self._busy_seconds()
-            self._busy = (self._busy_since[1] - worked) / (now - since)
-        return self._busy
+        return self._load.part()
 
     def begin(self) -> None:
         """Begins a turn."""

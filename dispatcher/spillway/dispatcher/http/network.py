@@ -21,6 +21,7 @@ from spillway.dispatcher.http1.proxy import Proxy
 from spillway.dispatcher.http1.resolver import THREADS, Resolver
 from spillway.dispatcher.http1.threads import DaemonThreads
 from spillway.dispatcher.mapping.request_line import RequestLine
+from spillway.system.telemetry.busy import RecentLoad
 
 # How much of a container's memory limit one connection needs, with TLS and its part of payloads and
 # responses.
@@ -140,4 +141,5 @@ def open_network(address_check: AddressCheck | None, proxy: Proxy | None) -> Htt
     """Returns a network with as many connections as this process may have."""
     threads = DaemonThreads(THREADS, "resolve")
     limit = min(raise_file_limit(), connections_in_memory())
-    return HttpNetwork(Connections(limit, Resolver(threads), proxy=proxy), address_check, threads)
+    connections = Connections(limit, Resolver(threads), proxy=proxy, load=RecentLoad().part)
+    return HttpNetwork(connections, address_check, threads)

@@ -50,6 +50,11 @@ class Handshakes:
         # A heap of steps for each destination. The destination that is served next comes first.
         self._waiting: dict[str, list[tuple[_Rank, Step, asyncio.Future[float]]]] = {}
 
+    @property
+    def are_waiting(self) -> bool:
+        """Whether any step waits for a thread."""
+        return bool(self._waiting)
+
     def begin(self, share: Share, limit: Limit) -> RunStep:
         """Returns what runs the steps of a new handshake. The time limit is suspended while a step
         waits or runs, since a busy dispatcher is not the receiver's fault."""

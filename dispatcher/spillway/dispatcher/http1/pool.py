@@ -57,6 +57,8 @@ LONG_AGE_SECONDS: Final = 600.0
 # For all but an origin's most recent connection, so that a burst does not hold memory for minutes.
 SPARE_IDLE_SECONDS = 30.0
 SWEEP_SECONDS = 1.0
+# Below this load of the event loop, there is time for handshakes, and no burst starts slowly.
+SPARE_PART: Final = 0.6
 GROWTH_SECONDS = 0.4  # during a slow start, the window may grow this often
 # A burst gets a connection for this many of its requests, and a few more. It gets them early, as a
 # connection that is opened near its end costs as much and helps less.
@@ -83,6 +85,7 @@ class Connections:
         resolver: Resolver,
         clock: Callable[[], float] = time.monotonic,
         proxy: Proxy | None = None,
+        load: Callable[[], float] = lambda: 1.0,
     ) -> None:
         """
         Args:
@@ -90,6 +93,7 @@ class Connections:
             resolver: looks up names.
             clock: returns seconds that only grow.
             proxy: all connections go through it.
+            load: returns the part of the time in which the event loop has lately been busy.
         """
         self.proxy = proxy
         self.resolver = resolver
@@ -99,6 +103,7 @@ class Connections:
         self._outbox = Outbox()
         self.limit = limit
         self._clock = clock
+        self._load = load
         self._busy = 0
         self._idle: OrderedDict[Connection, Pool] = OrderedDict()  # the one unused longest first
         # Pools that wait for others to leave, by their requests under way; the one that is next
@@ -118,9 +123,13 @@ class Connections:
     def start_slowly(self, pool: Pool, idle_connections: int) -> None:
         """Limits a burst after a pause to the connections that are open, or to one. Call it before
         each request enters. The limit grows while requests wait, so a quick receiver gets a short
-        burst over a few connections, instead of one for each request."""
+        burst over a few connections, instead of one for each request.
+
+        That only saves CPU time, so a process with time to spare makes no request wait for it."""
         now = self._clock()
-        if not pool.busy and not pool.waiting and now - pool.used_at > IDLE_SECONDS:
+        if not pool.waiting and self._load() < SPARE_PART and not self.handshakes.are_waiting:
+            pool.window = pool.busy_max
+        elif not pool.busy and not pool.waiting and now - pool.used_at > IDLE_SECONDS:
             pool.window = min(max(1, idle_connections), pool.busy_max)
             pool.growth_steps = 0
         pool.used_at = now

@@ -7,6 +7,7 @@ import time
 from pathlib import Path
 
 _SCHEDULER_TIMES = Path("/proc/thread-self/schedstat")
+LOAD_SECONDS = 0.1  # over which `RecentLoad` is measured
 
 
 class BusyTime:
@@ -22,3 +23,20 @@ class BusyTime:
         except OSError:  # also if no file descriptor is free
             pass
         return time.thread_time() + self._waited_ns / 1e9
+
+
+class RecentLoad:
+    """Measures the part of the time in which one thread has lately been busy."""
+
+    def __init__(self) -> None:
+        self._part = 0.0
+        self._busy_seconds = BusyTime().seconds
+        self._since = (time.perf_counter(), self._busy_seconds())
+
+    def part(self) -> float:
+        """Returns the load, from 0 to 1. It is measured anew at most once in LOAD_SECONDS."""
+        since, worked = self._since
+        if (now := time.perf_counter()) - since >= LOAD_SECONDS:
+            self._since = now, self._busy_seconds()
+            self._part = (self._since[1] - worked) / (now - since)
+        return self._part

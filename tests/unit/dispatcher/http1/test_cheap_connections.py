@@ -40,7 +40,7 @@ class Scene:
 
 
 @asynccontextmanager
-async def https(answer=None, own_url=True, tls=TRUST, timeout=60):
+async def https(answer=None, own_url=True, tls=TRUST, timeout=60, load=1.0):
     scene = Scene()
     scene.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     CERTIFICATE.configure_cert(scene.context)
@@ -49,7 +49,7 @@ async def https(answer=None, own_url=True, tls=TRUST, timeout=60):
         url = f"https://hooks.test:{scene.receiver.port}/"
         target = replace(local(url, tls=tls, timeout=timeout, concurrency_max=16), own_url=own_url)
         with (
-            connecting(scene.names, clock=lambda: scene.now) as scene.connections,
+            connecting(scene.names, clock=lambda: scene.now, load=load) as scene.connections,
             closing(Sender(target, scene.connections, "test")) as scene.sender,
         ):
             yield scene
@@ -62,7 +62,10 @@ async def test_a_burst_to_a_tenants_own_url_shares_a_connection(monkeypatch):
         assert scene.receiver.connections == 1
 
 
-async def test_no_request_to_a_shared_url_waits_for_the_response_to_another(monkeypatch):
+@pytest.mark.parametrize(("own_url", "load"), [(False, 1.0), (True, 0.3)])
+async def test_no_request_waits_for_another_at_a_shared_url_or_with_time_to_spare(
+    monkeypatch, own_url, load
+):
     monkeypatch.setattr(pool, "GROWTH_SECONDS", 3600)
     everyone = asyncio.Barrier(16)
 
@@ -70,7 +73,7 @@ async def test_no_request_to_a_shared_url_waits_for_the_response_to_another(monk
         await everyone.wait()
         writer.write(ANSWER)
 
-    async with https(answer, own_url=False) as scene:
+    async with https(answer, own_url, load=load) as scene:
         await scene.post(16)
         assert scene.receiver.connections == 16
 

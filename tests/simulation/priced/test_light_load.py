@@ -1,0 +1,23 @@
+"""With time to spare, nothing that a sender or a receiver waits for is delayed."""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+import pytest
+from spillway.dispatcher.http1 import pool
+
+from tests.simulation.priced.light_load import measure
+
+pytestmark = pytest.mark.slow
+
+
+def test_slow_and_failing_receivers_delay_no_event():
+    waits = measure(nodes=3)
+    assert waits.confirmed_p50 < 6 and waits.arrived_p50 < 7 and waits.arrived_p99 < 25, waits
+
+
+def test_a_slow_start_beside_spare_time_would_be_noticed():
+    """A tenant's second event would wait for the connection that its first one is using."""
+    with patch.object(pool, "SPARE_PART", 0.0):
+        assert measure(nodes=1).arrived_p99 > 1000 * pool.GROWTH_SECONDS
