@@ -493,7 +493,10 @@ type LeaseRequest struct {
 	//	*LeaseRequest_Subscribe
 	//	*LeaseRequest_Credit
 	//	*LeaseRequest_Demand
-	Request       isLeaseRequest_Request `protobuf_oneof:"request"`
+	Request isLeaseRequest_Request `protobuf_oneof:"request"`
+	// Settles leases as the Ack stream does, alone or together with `demand`. The result comes in
+	// `LeaseResponse.acked`. Only after the node has set `takes_acks`. Since 0.8.0.
+	Ack           *AckRequest `protobuf:"bytes,4,opt,name=ack,proto3" json:"ack,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -558,6 +561,13 @@ func (x *LeaseRequest) GetDemand() *Demand {
 		if x, ok := x.Request.(*LeaseRequest_Demand); ok {
 			return x.Demand
 		}
+	}
+	return nil
+}
+
+func (x *LeaseRequest) GetAck() *AckRequest {
+	if x != nil {
+		return x.Ack
 	}
 	return nil
 }
@@ -1191,7 +1201,15 @@ type LeaseResponse struct {
 	Dry *bool `protobuf:"varint,7,opt,name=dry,proto3,oneof" json:"dry,omitempty"`
 	// On demand, set in the first response and when it changes: from now on, responses come at least
 	// this often. Nodes before 0.7.0 never set it.
-	HeartbeatMs   uint32 `protobuf:"varint,8,opt,name=heartbeat_ms,json=heartbeatMs,proto3" json:"heartbeat_ms,omitempty"`
+	HeartbeatMs uint32 `protobuf:"varint,8,opt,name=heartbeat_ms,json=heartbeatMs,proto3" json:"heartbeat_ms,omitempty"`
+	// Set together with `on_demand` if requests of this stream may have an `ack`. Since 0.8.0.
+	TakesAcks bool `protobuf:"varint,9,opt,name=takes_acks,json=takesAcks,proto3" json:"takes_acks,omitempty"`
+	// The results of this stream's `ack` requests, one for each, in request order. If the stream ends
+	// before a result has come, repeat those settlements. Since 0.8.0.
+	Acked []*AckResponse `protobuf:"bytes,10,rep,name=acked,proto3" json:"acked,omitempty"`
+	// On demand: the node is busy, and grants no lease until its next round, which begins in this many
+	// milliseconds. Demands and settlements lose no time if they arrive just before that. Since 0.8.0.
+	RestMs        uint32 `protobuf:"varint,11,opt,name=rest_ms,json=restMs,proto3" json:"rest_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1278,6 +1296,27 @@ func (x *LeaseResponse) GetDry() bool {
 func (x *LeaseResponse) GetHeartbeatMs() uint32 {
 	if x != nil {
 		return x.HeartbeatMs
+	}
+	return 0
+}
+
+func (x *LeaseResponse) GetTakesAcks() bool {
+	if x != nil {
+		return x.TakesAcks
+	}
+	return false
+}
+
+func (x *LeaseResponse) GetAcked() []*AckResponse {
+	if x != nil {
+		return x.Acked
+	}
+	return nil
+}
+
+func (x *LeaseResponse) GetRestMs() uint32 {
+	if x != nil {
+		return x.RestMs
 	}
 	return 0
 }
@@ -1382,8 +1421,11 @@ type LeasedRun struct {
 	// A later version has a higher number. Do not send the messages with the settings of an earlier
 	// version. 0 if the node runs a version before 0.7.0.
 	DestinationRevision uint64 `protobuf:"fixed64,13,opt,name=destination_revision,json=destinationRevision,proto3" json:"destination_revision,omitempty"`
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// On demand: other messages are known to wait for the end of this lease, so its settlement should
+	// not be held back. Since 0.8.0.
+	Awaited       bool `protobuf:"varint,14,opt,name=awaited,proto3" json:"awaited,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *LeasedRun) Reset() {
@@ -1505,6 +1547,13 @@ func (x *LeasedRun) GetDestinationRevision() uint64 {
 		return x.DestinationRevision
 	}
 	return 0
+}
+
+func (x *LeasedRun) GetAwaited() bool {
+	if x != nil {
+		return x.Awaited
+	}
+	return false
 }
 
 // One message under a lease.
@@ -1898,11 +1947,12 @@ const file_spillway_v1_queue_service_proto_rawDesc = "" +
 	"\x06errors\x18\x02 \x03(\v2\x16.spillway.v1.ItemErrorR\x06errors\x12\x1e\n" +
 	"\n" +
 	"duplicates\x18\x03 \x03(\rR\n" +
-	"duplicates\"\xaf\x01\n" +
+	"duplicates\"\xda\x01\n" +
 	"\fLeaseRequest\x126\n" +
 	"\tsubscribe\x18\x01 \x01(\v2\x16.spillway.v1.SubscribeH\x00R\tsubscribe\x12-\n" +
 	"\x06credit\x18\x02 \x01(\v2\x13.spillway.v1.CreditH\x00R\x06credit\x12-\n" +
-	"\x06demand\x18\x03 \x01(\v2\x13.spillway.v1.DemandH\x00R\x06demandB\t\n" +
+	"\x06demand\x18\x03 \x01(\v2\x13.spillway.v1.DemandH\x00R\x06demand\x12)\n" +
+	"\x03ack\x18\x04 \x01(\v2\x17.spillway.v1.AckRequestR\x03ackB\t\n" +
 	"\arequest\"o\n" +
 	"\x06Demand\x12B\n" +
 	"\fdestinations\x18\x01 \x03(\v2\x1e.spillway.v1.DestinationDemandR\fdestinations\x12!\n" +
@@ -1947,7 +1997,7 @@ const file_spillway_v1_queue_service_proto_rawDesc = "" +
 	"\rfencing_token\x18\x02 \x01(\x06R\ffencingToken\":\n" +
 	"\x06Credit\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\x03R\bmessages\x12\x14\n" +
-	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\"\xbb\x02\n" +
+	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\"\xa3\x03\n" +
 	"\rLeaseResponse\x12*\n" +
 	"\x04runs\x18\x01 \x03(\v2\x16.spillway.v1.LeasedRunR\x04runs\x12\x1a\n" +
 	"\bdraining\x18\x02 \x01(\bR\bdraining\x123\n" +
@@ -1956,12 +2006,17 @@ const file_spillway_v1_queue_service_proto_rawDesc = "" +
 	"\ton_demand\x18\x05 \x01(\bR\bonDemand\x12\x16\n" +
 	"\x06wanted\x18\x06 \x01(\rR\x06wanted\x12\x15\n" +
 	"\x03dry\x18\a \x01(\bH\x00R\x03dry\x88\x01\x01\x12!\n" +
-	"\fheartbeat_ms\x18\b \x01(\rR\vheartbeatMsB\x06\n" +
+	"\fheartbeat_ms\x18\b \x01(\rR\vheartbeatMs\x12\x1d\n" +
+	"\n" +
+	"takes_acks\x18\t \x01(\bR\ttakesAcks\x12.\n" +
+	"\x05acked\x18\n" +
+	" \x03(\v2\x18.spillway.v1.AckResponseR\x05acked\x12\x17\n" +
+	"\arest_ms\x18\v \x01(\rR\x06restMsB\x06\n" +
 	"\x04_dry\"`\n" +
 	"\x10ReadyDestination\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x16\n" +
 	"\x06leases\x18\x02 \x01(\rR\x06leases\x12\x12\n" +
-	"\x04etag\x18\x03 \x01(\tR\x04etag\"\xc3\x03\n" +
+	"\x04etag\x18\x03 \x01(\tR\x04etag\"\xdd\x03\n" +
 	"\tLeasedRun\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\aR\x05shard\x12#\n" +
 	"\rfencing_token\x18\x02 \x01(\x06R\ffencingToken\x12$\n" +
@@ -1976,7 +2031,8 @@ const file_spillway_v1_queue_service_proto_rawDesc = "" +
 	" \x01(\x0e2\x11.spillway.v1.LaneR\x04lane\x12\x1a\n" +
 	"\bendpoint\x18\v \x01(\fR\bendpoint\x12\x1c\n" +
 	"\tfollowers\x18\f \x01(\rR\tfollowers\x121\n" +
-	"\x14destination_revision\x18\r \x01(\x06R\x13destinationRevision\"\xde\x01\n" +
+	"\x14destination_revision\x18\r \x01(\x06R\x13destinationRevision\x12\x18\n" +
+	"\aawaited\x18\x0e \x01(\bR\aawaited\"\xde\x01\n" +
 	"\rLeasedMessage\x12\x1a\n" +
 	"\bsequence\x18\x01 \x01(\x06R\bsequence\x12\x18\n" +
 	"\aattempt\x18\x02 \x01(\aR\aattempt\x12&\n" +
@@ -2080,35 +2136,37 @@ var file_spillway_v1_queue_service_proto_depIdxs = []int32{
 	10, // 7: spillway.v1.LeaseRequest.subscribe:type_name -> spillway.v1.Subscribe
 	12, // 8: spillway.v1.LeaseRequest.credit:type_name -> spillway.v1.Credit
 	7,  // 9: spillway.v1.LeaseRequest.demand:type_name -> spillway.v1.Demand
-	8,  // 10: spillway.v1.Demand.destinations:type_name -> spillway.v1.DestinationDemand
-	9,  // 11: spillway.v1.DestinationDemand.bundle:type_name -> spillway.v1.BundleDemand
-	12, // 12: spillway.v1.Subscribe.credit:type_name -> spillway.v1.Credit
-	21, // 13: spillway.v1.Subscribe.lease_duration:type_name -> google.protobuf.Duration
-	11, // 14: spillway.v1.Subscribe.held:type_name -> spillway.v1.HeldLease
-	21, // 15: spillway.v1.Subscribe.release_after:type_name -> google.protobuf.Duration
-	15, // 16: spillway.v1.LeaseResponse.runs:type_name -> spillway.v1.LeasedRun
-	14, // 17: spillway.v1.LeaseResponse.ready:type_name -> spillway.v1.ReadyDestination
-	8,  // 18: spillway.v1.LeaseResponse.unused:type_name -> spillway.v1.DestinationDemand
-	16, // 19: spillway.v1.LeasedRun.messages:type_name -> spillway.v1.LeasedMessage
-	17, // 20: spillway.v1.LeasedRun.gap:type_name -> spillway.v1.Gap
-	0,  // 21: spillway.v1.LeasedRun.lane:type_name -> spillway.v1.Lane
-	22, // 22: spillway.v1.LeasedMessage.message:type_name -> spillway.v1.Message
-	19, // 23: spillway.v1.AckRequest.settlements:type_name -> spillway.v1.Settlement
-	1,  // 24: spillway.v1.Settlement.outcome:type_name -> spillway.v1.Outcome
-	21, // 25: spillway.v1.Settlement.delay:type_name -> google.protobuf.Duration
-	2,  // 26: spillway.v1.AckResponse.results:type_name -> spillway.v1.SettlementResult
-	24, // 27: spillway.v1.AckResponse.errors:type_name -> spillway.v1.ItemError
-	3,  // 28: spillway.v1.QueueService.Produce:input_type -> spillway.v1.ProduceRequest
-	6,  // 29: spillway.v1.QueueService.Lease:input_type -> spillway.v1.LeaseRequest
-	18, // 30: spillway.v1.QueueService.Ack:input_type -> spillway.v1.AckRequest
-	5,  // 31: spillway.v1.QueueService.Produce:output_type -> spillway.v1.ProduceResponse
-	13, // 32: spillway.v1.QueueService.Lease:output_type -> spillway.v1.LeaseResponse
-	20, // 33: spillway.v1.QueueService.Ack:output_type -> spillway.v1.AckResponse
-	31, // [31:34] is the sub-list for method output_type
-	28, // [28:31] is the sub-list for method input_type
-	28, // [28:28] is the sub-list for extension type_name
-	28, // [28:28] is the sub-list for extension extendee
-	0,  // [0:28] is the sub-list for field type_name
+	18, // 10: spillway.v1.LeaseRequest.ack:type_name -> spillway.v1.AckRequest
+	8,  // 11: spillway.v1.Demand.destinations:type_name -> spillway.v1.DestinationDemand
+	9,  // 12: spillway.v1.DestinationDemand.bundle:type_name -> spillway.v1.BundleDemand
+	12, // 13: spillway.v1.Subscribe.credit:type_name -> spillway.v1.Credit
+	21, // 14: spillway.v1.Subscribe.lease_duration:type_name -> google.protobuf.Duration
+	11, // 15: spillway.v1.Subscribe.held:type_name -> spillway.v1.HeldLease
+	21, // 16: spillway.v1.Subscribe.release_after:type_name -> google.protobuf.Duration
+	15, // 17: spillway.v1.LeaseResponse.runs:type_name -> spillway.v1.LeasedRun
+	14, // 18: spillway.v1.LeaseResponse.ready:type_name -> spillway.v1.ReadyDestination
+	8,  // 19: spillway.v1.LeaseResponse.unused:type_name -> spillway.v1.DestinationDemand
+	20, // 20: spillway.v1.LeaseResponse.acked:type_name -> spillway.v1.AckResponse
+	16, // 21: spillway.v1.LeasedRun.messages:type_name -> spillway.v1.LeasedMessage
+	17, // 22: spillway.v1.LeasedRun.gap:type_name -> spillway.v1.Gap
+	0,  // 23: spillway.v1.LeasedRun.lane:type_name -> spillway.v1.Lane
+	22, // 24: spillway.v1.LeasedMessage.message:type_name -> spillway.v1.Message
+	19, // 25: spillway.v1.AckRequest.settlements:type_name -> spillway.v1.Settlement
+	1,  // 26: spillway.v1.Settlement.outcome:type_name -> spillway.v1.Outcome
+	21, // 27: spillway.v1.Settlement.delay:type_name -> google.protobuf.Duration
+	2,  // 28: spillway.v1.AckResponse.results:type_name -> spillway.v1.SettlementResult
+	24, // 29: spillway.v1.AckResponse.errors:type_name -> spillway.v1.ItemError
+	3,  // 30: spillway.v1.QueueService.Produce:input_type -> spillway.v1.ProduceRequest
+	6,  // 31: spillway.v1.QueueService.Lease:input_type -> spillway.v1.LeaseRequest
+	18, // 32: spillway.v1.QueueService.Ack:input_type -> spillway.v1.AckRequest
+	5,  // 33: spillway.v1.QueueService.Produce:output_type -> spillway.v1.ProduceResponse
+	13, // 34: spillway.v1.QueueService.Lease:output_type -> spillway.v1.LeaseResponse
+	20, // 35: spillway.v1.QueueService.Ack:output_type -> spillway.v1.AckResponse
+	33, // [33:36] is the sub-list for method output_type
+	30, // [30:33] is the sub-list for method input_type
+	30, // [30:30] is the sub-list for extension type_name
+	30, // [30:30] is the sub-list for extension extendee
+	0,  // [0:30] is the sub-list for field type_name
 }
 
 func init() { file_spillway_v1_queue_service_proto_init() }

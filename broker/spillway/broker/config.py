@@ -118,8 +118,7 @@ class NodeConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     commit_interval_ms: Annotated[
         int,
         "minimum time between commits of routed events and HTTP deliveries, up to 120. A higher "
-        "value saves CPU time and adds latency. 0 adapts it to the load and to the receivers' "
-        "speed",
+        "value saves CPU time and adds latency. With 0, only a busy process waits between commits",
     ] = 0
     ingress_bytes_max: Annotated[
         int,

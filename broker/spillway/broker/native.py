@@ -6,7 +6,7 @@ from spillway.system.native import Library
 
 _PACKAGES = {
     "broker.core": "gates outbox producers queue rows queue_names uid_tags urgency",
-    "broker.core.admission": "lease_funds slow_receivers",
+    "broker.core.admission": "lease_funds",
     "broker.core.diagnosis": "history last_deliveries sent_names",
     "broker.core.directory": "colocation",
     "broker.core.scheduler": "demands flows index limits names scheduler",

@@ -262,8 +262,9 @@ class Client:
 
         `listener` is told which destinations have messages, and the program gets only the leases
         that it requests. `http_only` skips destinations without an HTTP target. While many leases
-        are held, acknowledgements and lease requests are batched for up to `gather_seconds`. Nodes
-        prefer consumers in their own `zone`. The other options are the same as for `consumer`.
+        are held, acknowledgements and lease requests are batched for up to `gather_seconds`, or
+        until the next round of a busy node. Nodes prefer consumers in their own `zone`. The other
+        options are the same as for `consumer`.
         """
         from spillway.client.consumer.on_demand import OnDemandConsumer
 

@@ -60,6 +60,7 @@ class Lease:
         "lease_seconds",
         "settled",
         "shard",
+        "unfinished",
         "unsure",
     )
 
@@ -83,6 +84,7 @@ class Lease:
         self.settled = 0  # how many messages have a settlement, sent or not
         self.credited = 0  # how many messages gave their credit back
         self.ended = False  # nothing more can be settled
+        self.unfinished = 0  # settlements that were submitted, and have no outcome yet
         self.unsure = 0  # settlements that were sent and whose outcome is not certain yet
         self.lease_seconds = 0.0  # length of an extension
         self.expire_at = 0.0  # by this process's clock, as all that follow

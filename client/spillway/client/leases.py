@@ -236,6 +236,12 @@ class LeasedRun(Lease):
 
     # Settling
 
+    @property
+    def awaited(self) -> bool:
+        """Whether other messages were waiting for the end of this lease when it was granted. Nodes
+        say so only on demand."""
+        return self._pb.awaited
+
     def ack(self, upto: int | LeasedMessage | None = None, *, status: int = 0) -> Settlement:
         """Marks messages as done: all, or those up to and including `upto` (a message, or its
         sequence)."""

@@ -27,7 +27,7 @@ from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__
 from spillway.v1 import message_pb2 as spillway_dot_v1_dot_message__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fspillway/v1/queue_service.proto\x12\x0bspillway.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19spillway/v1/message.proto\"R\n\x0eProduceRequest\x12\x13\n\x0bproducer_id\x18\x01 \x01(\t\x12+\n\x07records\x18\x02 \x03(\x0b\x32\x1a.spillway.v1.ProduceRecord\"\xb8\x02\n\rProduceRecord\x12\x13\n\x0b\x64\x65stination\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x19\n\x11producer_sequence\x18\x04 \x01(\x06\x12(\n\x05\x64\x65lay\x18\x05 \x01(\x0b\x32\x19.google.protobuf.Duration\x12%\n\x07message\x18\x06 \x01(\x0b\x32\x14.spillway.v1.Message\x12&\n\x03ttl\x18\x07 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x10\n\x08\x64\x65\x64up_id\x18\x08 \x01(\t\x12.\n\ndeliver_at\x18\t \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x1f\n\x04lane\x18\n \x01(\x0e\x32\x11.spillway.v1.Lane\"`\n\x0fProduceResponse\x12\x11\n\tsequences\x18\x01 \x03(\x06\x12&\n\x06\x65rrors\x18\x02 \x03(\x0b\x32\x16.spillway.v1.ItemError\x12\x12\n\nduplicates\x18\x03 \x03(\r\"\x94\x01\n\x0cLeaseRequest\x12+\n\tsubscribe\x18\x01 \x01(\x0b\x32\x16.spillway.v1.SubscribeH\x00\x12%\n\x06\x63redit\x18\x02 \x01(\x0b\x32\x13.spillway.v1.CreditH\x00\x12%\n\x06\x64\x65mand\x18\x03 \x01(\x0b\x32\x13.spillway.v1.DemandH\x00\x42\t\n\x07request\"T\n\x06\x44\x65mand\x12\x34\n\x0c\x64\x65stinations\x18\x01 \x03(\x0b\x32\x1e.spillway.v1.DestinationDemand\x12\x14\n\x0cload_percent\x18\x02 \x01(\r\"\x8c\x01\n\x11\x44\x65stinationDemand\x12\x13\n\x0b\x64\x65stination\x18\x01 \x01(\t\x12\x0e\n\x06leases\x18\x02 \x01(\x05\x12\x18\n\x10run_messages_max\x18\x03 \x01(\r\x12)\n\x06\x62undle\x18\x04 \x01(\x0b\x32\x19.spillway.v1.BundleDemand\x12\r\n\x05spare\x18\x05 \x01(\r\"y\n\x0c\x42undleDemand\x12\x10\n\x08messages\x18\x01 \x01(\r\x12\r\n\x05\x62ytes\x18\x02 \x01(\r\x12\x0f\n\x07wait_ms\x18\x03 \x01(\r\x12\x15\n\rone_per_queue\x18\x04 \x01(\x08\x12\x0f\n\x07\x62\x61tches\x18\x05 \x01(\r\x12\x0f\n\x07\x61ligned\x18\x06 \x01(\x08\"\xd4\x03\n\tSubscribe\x12\x14\n\x0c\x64\x65stinations\x18\x01 \x03(\t\x12\x10\n\x08\x63onsumer\x18\x02 \x01(\t\x12#\n\x06\x63redit\x18\x03 \x01(\x0b\x32\x13.spillway.v1.Credit\x12\x18\n\x10run_messages_max\x18\x04 \x01(\r\x12\x31\n\x0elease_duration\x18\x05 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x12\n\nlocal_only\x18\x06 \x01(\x08\x12\x0f\n\x07session\x18\x07 \x01(\t\x12$\n\x04held\x18\x08 \x03(\x0b\x32\x16.spillway.v1.HeldLease\x12\x0e\n\x06stream\x18\t \x01(\x06\x12\x14\n\x0cstreams_open\x18\n \x03(\x06\x12\x11\n\ton_demand\x18\x0b \x01(\x08\x12\x11\n\thttp_only\x18\x0c \x01(\x08\x12\x30\n\rrelease_after\x18\r \x01(\x0b\x32\x19.google.protobuf.Duration\x12\r\n\x05hints\x18\x0e \x01(\x08\x12\x11\n\tendpoints\x18\x0f \x01(\x08\x12\x10\n\x08reopened\x18\x10 \x01(\x08\x12\x10\n\x08uid_tags\x18\x11 \x01(\x08\x12\x0c\n\x04zone\x18\x12 \x01(\t\x12\x10\n\x08relay_to\x18\x13 \x01(\t\"1\n\tHeldLease\x12\r\n\x05shard\x18\x01 \x01(\x07\x12\x15\n\rfencing_token\x18\x02 \x01(\x06\")\n\x06\x43redit\x12\x10\n\x08messages\x18\x01 \x01(\x03\x12\r\n\x05\x62ytes\x18\x02 \x01(\x03\"\xf8\x01\n\rLeaseResponse\x12$\n\x04runs\x18\x01 \x03(\x0b\x32\x16.spillway.v1.LeasedRun\x12\x10\n\x08\x64raining\x18\x02 \x01(\x08\x12,\n\x05ready\x18\x03 \x03(\x0b\x32\x1d.spillway.v1.ReadyDestination\x12.\n\x06unused\x18\x04 \x03(\x0b\x32\x1e.spillway.v1.DestinationDemand\x12\x11\n\ton_demand\x18\x05 \x01(\x08\x12\x0e\n\x06wanted\x18\x06 \x01(\r\x12\x10\n\x03\x64ry\x18\x07 \x01(\x08H\x00\x88\x01\x01\x12\x14\n\x0cheartbeat_ms\x18\x08 \x01(\rB\x06\n\x04_dry\"E\n\x10ReadyDestination\x12\x13\n\x0b\x64\x65stination\x18\x01 \x01(\t\x12\x0e\n\x06leases\x18\x02 \x01(\r\x12\x0c\n\x04\x65tag\x18\x03 \x01(\t\"\xbe\x02\n\tLeasedRun\x12\r\n\x05shard\x18\x01 \x01(\x07\x12\x15\n\rfencing_token\x18\x02 \x01(\x06\x12\x16\n\x0e\x65xpire_unix_ms\x18\x03 \x01(\x06\x12\x13\n\x0b\x64\x65stination\x18\x04 \x01(\t\x12\x0e\n\x06tenant\x18\x05 \x01(\t\x12\x0b\n\x03key\x18\x06 \x01(\t\x12,\n\x08messages\x18\x07 \x03(\x0b\x32\x1a.spillway.v1.LeasedMessage\x12\x1d\n\x03gap\x18\x08 \x01(\x0b\x32\x10.spillway.v1.Gap\x12\x10\n\x08lease_ms\x18\t \x01(\x07\x12\x1f\n\x04lane\x18\n \x01(\x0e\x32\x11.spillway.v1.Lane\x12\x10\n\x08\x65ndpoint\x18\x0b \x01(\x0c\x12\x11\n\tfollowers\x18\x0c \x01(\r\x12\x1c\n\x14\x64\x65stination_revision\x18\r \x01(\x06\"\x9c\x01\n\rLeasedMessage\x12\x10\n\x08sequence\x18\x01 \x01(\x06\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\x07\x12\x17\n\x0f\x65nqueue_unix_ms\x18\x03 \x01(\x06\x12%\n\x07message\x18\x04 \x01(\x0b\x32\x14.spillway.v1.Message\x12\x0f\n\x07uid_tag\x18\x05 \x01(\t\x12\x17\n\x0f\x64\x65liver_unix_ms\x18\x06 \x01(\x04\"C\n\x03Gap\x12\r\n\x05\x63ount\x18\x01 \x01(\x04\x12\x16\n\x0e\x66irst_sequence\x18\x02 \x01(\x06\x12\x15\n\rlast_sequence\x18\x03 \x01(\x06\":\n\nAckRequest\x12,\n\x0bsettlements\x18\x01 \x03(\x0b\x32\x17.spillway.v1.Settlement\"\xb5\x01\n\nSettlement\x12\r\n\x05shard\x18\x01 \x01(\x07\x12\x15\n\rfencing_token\x18\x02 \x01(\x06\x12\x10\n\x08sequence\x18\x03 \x01(\x06\x12%\n\x07outcome\x18\x04 \x01(\x0e\x32\x14.spillway.v1.Outcome\x12(\n\x05\x64\x65lay\x18\x05 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x0e\n\x06reason\x18\x06 \x01(\t\x12\x0e\n\x06status\x18\x07 \x01(\x07\"e\n\x0b\x41\x63kResponse\x12.\n\x07results\x18\x01 \x03(\x0e\x32\x1d.spillway.v1.SettlementResult\x12&\n\x06\x65rrors\x18\x02 \x03(\x0b\x32\x16.spillway.v1.ItemError*:\n\x04Lane\x12\x14\n\x10LANE_UNSPECIFIED\x10\x00\x12\r\n\tLANE_LIVE\x10\x01\x12\r\n\tLANE_BULK\x10\x02*\xd0\x01\n\x07Outcome\x12\x17\n\x13OUTCOME_UNSPECIFIED\x10\x00\x12\x0f\n\x0bOUTCOME_ACK\x10\x01\x12\x11\n\rOUTCOME_RETRY\x10\x02\x12\x15\n\x11OUTCOME_THROTTLED\x10\x03\x12\x10\n\x0cOUTCOME_DOWN\x10\x04\x12\x12\n\x0eOUTCOME_REJECT\x10\x05\x12\x13\n\x0fOUTCOME_RELEASE\x10\x06\x12\x12\n\x0eOUTCOME_EXTEND\x10\x07\x12\x10\n\x0cOUTCOME_SKIP\x10\x08\x12\x10\n\x0cOUTCOME_HOLD\x10\t*\x95\x01\n\x10SettlementResult\x12!\n\x1dSETTLEMENT_RESULT_UNSPECIFIED\x10\x00\x12\x18\n\x14SETTLEMENT_RESULT_OK\x10\x01\x12%\n!SETTLEMENT_RESULT_ALREADY_SETTLED\x10\x02\x12\x1d\n\x19SETTLEMENT_RESULT_REFUSED\x10\x03\x32\xda\x01\n\x0cQueueService\x12H\n\x07Produce\x12\x1b.spillway.v1.ProduceRequest\x1a\x1c.spillway.v1.ProduceResponse(\x01\x30\x01\x12\x42\n\x05Lease\x12\x19.spillway.v1.LeaseRequest\x1a\x1a.spillway.v1.LeaseResponse(\x01\x30\x01\x12<\n\x03\x41\x63k\x12\x17.spillway.v1.AckRequest\x1a\x18.spillway.v1.AckResponse(\x01\x30\x01\x42\x18Z\x16spillway/v1;spillwayv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fspillway/v1/queue_service.proto\x12\x0bspillway.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19spillway/v1/message.proto\"R\n\x0eProduceRequest\x12\x13\n\x0bproducer_id\x18\x01 \x01(\t\x12+\n\x07records\x18\x02 \x03(\x0b\x32\x1a.spillway.v1.ProduceRecord\"\xb8\x02\n\rProduceRecord\x12\x13\n\x0b\x64\x65stination\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x19\n\x11producer_sequence\x18\x04 \x01(\x06\x12(\n\x05\x64\x65lay\x18\x05 \x01(\x0b\x32\x19.google.protobuf.Duration\x12%\n\x07message\x18\x06 \x01(\x0b\x32\x14.spillway.v1.Message\x12&\n\x03ttl\x18\x07 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x10\n\x08\x64\x65\x64up_id\x18\x08 \x01(\t\x12.\n\ndeliver_at\x18\t \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x1f\n\x04lane\x18\n \x01(\x0e\x32\x11.spillway.v1.Lane\"`\n\x0fProduceResponse\x12\x11\n\tsequences\x18\x01 \x03(\x06\x12&\n\x06\x65rrors\x18\x02 \x03(\x0b\x32\x16.spillway.v1.ItemError\x12\x12\n\nduplicates\x18\x03 \x03(\r\"\xba\x01\n\x0cLeaseRequest\x12+\n\tsubscribe\x18\x01 \x01(\x0b\x32\x16.spillway.v1.SubscribeH\x00\x12%\n\x06\x63redit\x18\x02 \x01(\x0b\x32\x13.spillway.v1.CreditH\x00\x12%\n\x06\x64\x65mand\x18\x03 \x01(\x0b\x32\x13.spillway.v1.DemandH\x00\x12$\n\x03\x61\x63k\x18\x04 \x01(\x0b\x32\x17.spillway.v1.AckRequestB\t\n\x07request\"T\n\x06\x44\x65mand\x12\x34\n\x0c\x64\x65stinations\x18\x01 \x03(\x0b\x32\x1e.spillway.v1.DestinationDemand\x12\x14\n\x0cload_percent\x18\x02 \x01(\r\"\x8c\x01\n\x11\x44\x65stinationDemand\x12\x13\n\x0b\x64\x65stination\x18\x01 \x01(\t\x12\x0e\n\x06leases\x18\x02 \x01(\x05\x12\x18\n\x10run_messages_max\x18\x03 \x01(\r\x12)\n\x06\x62undle\x18\x04 \x01(\x0b\x32\x19.spillway.v1.BundleDemand\x12\r\n\x05spare\x18\x05 \x01(\r\"y\n\x0c\x42undleDemand\x12\x10\n\x08messages\x18\x01 \x01(\r\x12\r\n\x05\x62ytes\x18\x02 \x01(\r\x12\x0f\n\x07wait_ms\x18\x03 \x01(\r\x12\x15\n\rone_per_queue\x18\x04 \x01(\x08\x12\x0f\n\x07\x62\x61tches\x18\x05 \x01(\r\x12\x0f\n\x07\x61ligned\x18\x06 \x01(\x08\"\xd4\x03\n\tSubscribe\x12\x14\n\x0c\x64\x65stinations\x18\x01 \x03(\t\x12\x10\n\x08\x63onsumer\x18\x02 \x01(\t\x12#\n\x06\x63redit\x18\x03 \x01(\x0b\x32\x13.spillway.v1.Credit\x12\x18\n\x10run_messages_max\x18\x04 \x01(\r\x12\x31\n\x0elease_duration\x18\x05 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x12\n\nlocal_only\x18\x06 \x01(\x08\x12\x0f\n\x07session\x18\x07 \x01(\t\x12$\n\x04held\x18\x08 \x03(\x0b\x32\x16.spillway.v1.HeldLease\x12\x0e\n\x06stream\x18\t \x01(\x06\x12\x14\n\x0cstreams_open\x18\n \x03(\x06\x12\x11\n\ton_demand\x18\x0b \x01(\x08\x12\x11\n\thttp_only\x18\x0c \x01(\x08\x12\x30\n\rrelease_after\x18\r \x01(\x0b\x32\x19.google.protobuf.Duration\x12\r\n\x05hints\x18\x0e \x01(\x08\x12\x11\n\tendpoints\x18\x0f \x01(\x08\x12\x10\n\x08reopened\x18\x10 \x01(\x08\x12\x10\n\x08uid_tags\x18\x11 \x01(\x08\x12\x0c\n\x04zone\x18\x12 \x01(\t\x12\x10\n\x08relay_to\x18\x13 \x01(\t\"1\n\tHeldLease\x12\r\n\x05shard\x18\x01 \x01(\x07\x12\x15\n\rfencing_token\x18\x02 \x01(\x06\")\n\x06\x43redit\x12\x10\n\x08messages\x18\x01 \x01(\x03\x12\r\n\x05\x62ytes\x18\x02 \x01(\x03\"\xc6\x02\n\rLeaseResponse\x12$\n\x04runs\x18\x01 \x03(\x0b\x32\x16.spillway.v1.LeasedRun\x12\x10\n\x08\x64raining\x18\x02 \x01(\x08\x12,\n\x05ready\x18\x03 \x03(\x0b\x32\x1d.spillway.v1.ReadyDestination\x12.\n\x06unused\x18\x04 \x03(\x0b\x32\x1e.spillway.v1.DestinationDemand\x12\x11\n\ton_demand\x18\x05 \x01(\x08\x12\x0e\n\x06wanted\x18\x06 \x01(\r\x12\x10\n\x03\x64ry\x18\x07 \x01(\x08H\x00\x88\x01\x01\x12\x14\n\x0cheartbeat_ms\x18\x08 \x01(\r\x12\x12\n\ntakes_acks\x18\t \x01(\x08\x12\'\n\x05\x61\x63ked\x18\n \x03(\x0b\x32\x18.spillway.v1.AckResponse\x12\x0f\n\x07rest_ms\x18\x0b \x01(\rB\x06\n\x04_dry\"E\n\x10ReadyDestination\x12\x13\n\x0b\x64\x65stination\x18\x01 \x01(\t\x12\x0e\n\x06leases\x18\x02 \x01(\r\x12\x0c\n\x04\x65tag\x18\x03 \x01(\t\"\xcf\x02\n\tLeasedRun\x12\r\n\x05shard\x18\x01 \x01(\x07\x12\x15\n\rfencing_token\x18\x02 \x01(\x06\x12\x16\n\x0e\x65xpire_unix_ms\x18\x03 \x01(\x06\x12\x13\n\x0b\x64\x65stination\x18\x04 \x01(\t\x12\x0e\n\x06tenant\x18\x05 \x01(\t\x12\x0b\n\x03key\x18\x06 \x01(\t\x12,\n\x08messages\x18\x07 \x03(\x0b\x32\x1a.spillway.v1.LeasedMessage\x12\x1d\n\x03gap\x18\x08 \x01(\x0b\x32\x10.spillway.v1.Gap\x12\x10\n\x08lease_ms\x18\t \x01(\x07\x12\x1f\n\x04lane\x18\n \x01(\x0e\x32\x11.spillway.v1.Lane\x12\x10\n\x08\x65ndpoint\x18\x0b \x01(\x0c\x12\x11\n\tfollowers\x18\x0c \x01(\r\x12\x1c\n\x14\x64\x65stination_revision\x18\r \x01(\x06\x12\x0f\n\x07\x61waited\x18\x0e \x01(\x08\"\x9c\x01\n\rLeasedMessage\x12\x10\n\x08sequence\x18\x01 \x01(\x06\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\x07\x12\x17\n\x0f\x65nqueue_unix_ms\x18\x03 \x01(\x06\x12%\n\x07message\x18\x04 \x01(\x0b\x32\x14.spillway.v1.Message\x12\x0f\n\x07uid_tag\x18\x05 \x01(\t\x12\x17\n\x0f\x64\x65liver_unix_ms\x18\x06 \x01(\x04\"C\n\x03Gap\x12\r\n\x05\x63ount\x18\x01 \x01(\x04\x12\x16\n\x0e\x66irst_sequence\x18\x02 \x01(\x06\x12\x15\n\rlast_sequence\x18\x03 \x01(\x06\":\n\nAckRequest\x12,\n\x0bsettlements\x18\x01 \x03(\x0b\x32\x17.spillway.v1.Settlement\"\xb5\x01\n\nSettlement\x12\r\n\x05shard\x18\x01 \x01(\x07\x12\x15\n\rfencing_token\x18\x02 \x01(\x06\x12\x10\n\x08sequence\x18\x03 \x01(\x06\x12%\n\x07outcome\x18\x04 \x01(\x0e\x32\x14.spillway.v1.Outcome\x12(\n\x05\x64\x65lay\x18\x05 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x0e\n\x06reason\x18\x06 \x01(\t\x12\x0e\n\x06status\x18\x07 \x01(\x07\"e\n\x0b\x41\x63kResponse\x12.\n\x07results\x18\x01 \x03(\x0e\x32\x1d.spillway.v1.SettlementResult\x12&\n\x06\x65rrors\x18\x02 \x03(\x0b\x32\x16.spillway.v1.ItemError*:\n\x04Lane\x12\x14\n\x10LANE_UNSPECIFIED\x10\x00\x12\r\n\tLANE_LIVE\x10\x01\x12\r\n\tLANE_BULK\x10\x02*\xd0\x01\n\x07Outcome\x12\x17\n\x13OUTCOME_UNSPECIFIED\x10\x00\x12\x0f\n\x0bOUTCOME_ACK\x10\x01\x12\x11\n\rOUTCOME_RETRY\x10\x02\x12\x15\n\x11OUTCOME_THROTTLED\x10\x03\x12\x10\n\x0cOUTCOME_DOWN\x10\x04\x12\x12\n\x0eOUTCOME_REJECT\x10\x05\x12\x13\n\x0fOUTCOME_RELEASE\x10\x06\x12\x12\n\x0eOUTCOME_EXTEND\x10\x07\x12\x10\n\x0cOUTCOME_SKIP\x10\x08\x12\x10\n\x0cOUTCOME_HOLD\x10\t*\x95\x01\n\x10SettlementResult\x12!\n\x1dSETTLEMENT_RESULT_UNSPECIFIED\x10\x00\x12\x18\n\x14SETTLEMENT_RESULT_OK\x10\x01\x12%\n!SETTLEMENT_RESULT_ALREADY_SETTLED\x10\x02\x12\x1d\n\x19SETTLEMENT_RESULT_REFUSED\x10\x03\x32\xda\x01\n\x0cQueueService\x12H\n\x07Produce\x12\x1b.spillway.v1.ProduceRequest\x1a\x1c.spillway.v1.ProduceResponse(\x01\x30\x01\x12\x42\n\x05Lease\x12\x19.spillway.v1.LeaseRequest\x1a\x1a.spillway.v1.LeaseResponse(\x01\x30\x01\x12<\n\x03\x41\x63k\x12\x17.spillway.v1.AckRequest\x1a\x18.spillway.v1.AckResponse(\x01\x30\x01\x42\x18Z\x16spillway/v1;spillwayv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,12 +35,12 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'spillway.v1.queue_service_p
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'Z\026spillway/v1;spillwayv1'
-  _globals['_LANE']._serialized_start=2923
-  _globals['_LANE']._serialized_end=2981
-  _globals['_OUTCOME']._serialized_start=2984
-  _globals['_OUTCOME']._serialized_end=3192
-  _globals['_SETTLEMENTRESULT']._serialized_start=3195
-  _globals['_SETTLEMENTRESULT']._serialized_end=3344
+  _globals['_LANE']._serialized_start=3056
+  _globals['_LANE']._serialized_end=3114
+  _globals['_OUTCOME']._serialized_start=3117
+  _globals['_OUTCOME']._serialized_end=3325
+  _globals['_SETTLEMENTRESULT']._serialized_start=3328
+  _globals['_SETTLEMENTRESULT']._serialized_end=3477
   _globals['_PRODUCEREQUEST']._serialized_start=140
   _globals['_PRODUCEREQUEST']._serialized_end=222
   _globals['_PRODUCERECORD']._serialized_start=225
@@ -48,35 +48,35 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_PRODUCERESPONSE']._serialized_start=539
   _globals['_PRODUCERESPONSE']._serialized_end=635
   _globals['_LEASEREQUEST']._serialized_start=638
-  _globals['_LEASEREQUEST']._serialized_end=786
-  _globals['_DEMAND']._serialized_start=788
-  _globals['_DEMAND']._serialized_end=872
-  _globals['_DESTINATIONDEMAND']._serialized_start=875
-  _globals['_DESTINATIONDEMAND']._serialized_end=1015
-  _globals['_BUNDLEDEMAND']._serialized_start=1017
-  _globals['_BUNDLEDEMAND']._serialized_end=1138
-  _globals['_SUBSCRIBE']._serialized_start=1141
-  _globals['_SUBSCRIBE']._serialized_end=1609
-  _globals['_HELDLEASE']._serialized_start=1611
-  _globals['_HELDLEASE']._serialized_end=1660
-  _globals['_CREDIT']._serialized_start=1662
-  _globals['_CREDIT']._serialized_end=1703
-  _globals['_LEASERESPONSE']._serialized_start=1706
-  _globals['_LEASERESPONSE']._serialized_end=1954
-  _globals['_READYDESTINATION']._serialized_start=1956
-  _globals['_READYDESTINATION']._serialized_end=2025
-  _globals['_LEASEDRUN']._serialized_start=2028
-  _globals['_LEASEDRUN']._serialized_end=2346
-  _globals['_LEASEDMESSAGE']._serialized_start=2349
-  _globals['_LEASEDMESSAGE']._serialized_end=2505
-  _globals['_GAP']._serialized_start=2507
-  _globals['_GAP']._serialized_end=2574
-  _globals['_ACKREQUEST']._serialized_start=2576
-  _globals['_ACKREQUEST']._serialized_end=2634
-  _globals['_SETTLEMENT']._serialized_start=2637
-  _globals['_SETTLEMENT']._serialized_end=2818
-  _globals['_ACKRESPONSE']._serialized_start=2820
-  _globals['_ACKRESPONSE']._serialized_end=2921
-  _globals['_QUEUESERVICE']._serialized_start=3347
-  _globals['_QUEUESERVICE']._serialized_end=3565
+  _globals['_LEASEREQUEST']._serialized_end=824
+  _globals['_DEMAND']._serialized_start=826
+  _globals['_DEMAND']._serialized_end=910
+  _globals['_DESTINATIONDEMAND']._serialized_start=913
+  _globals['_DESTINATIONDEMAND']._serialized_end=1053
+  _globals['_BUNDLEDEMAND']._serialized_start=1055
+  _globals['_BUNDLEDEMAND']._serialized_end=1176
+  _globals['_SUBSCRIBE']._serialized_start=1179
+  _globals['_SUBSCRIBE']._serialized_end=1647
+  _globals['_HELDLEASE']._serialized_start=1649
+  _globals['_HELDLEASE']._serialized_end=1698
+  _globals['_CREDIT']._serialized_start=1700
+  _globals['_CREDIT']._serialized_end=1741
+  _globals['_LEASERESPONSE']._serialized_start=1744
+  _globals['_LEASERESPONSE']._serialized_end=2070
+  _globals['_READYDESTINATION']._serialized_start=2072
+  _globals['_READYDESTINATION']._serialized_end=2141
+  _globals['_LEASEDRUN']._serialized_start=2144
+  _globals['_LEASEDRUN']._serialized_end=2479
+  _globals['_LEASEDMESSAGE']._serialized_start=2482
+  _globals['_LEASEDMESSAGE']._serialized_end=2638
+  _globals['_GAP']._serialized_start=2640
+  _globals['_GAP']._serialized_end=2707
+  _globals['_ACKREQUEST']._serialized_start=2709
+  _globals['_ACKREQUEST']._serialized_end=2767
+  _globals['_SETTLEMENT']._serialized_start=2770
+  _globals['_SETTLEMENT']._serialized_end=2951
+  _globals['_ACKRESPONSE']._serialized_start=2953
+  _globals['_ACKRESPONSE']._serialized_end=3054
+  _globals['_QUEUESERVICE']._serialized_start=3480
+  _globals['_QUEUESERVICE']._serialized_end=3698
 # @@protoc_insertion_point(module_scope)

@@ -313,6 +313,7 @@ class LeaseRequest(_message.Message):
     SUBSCRIBE_FIELD_NUMBER: _builtins.int
     CREDIT_FIELD_NUMBER: _builtins.int
     DEMAND_FIELD_NUMBER: _builtins.int
+    ACK_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def subscribe(self) -> Global___Subscribe:
         """Opens the subscription. Must come first, and only once."""
@@ -327,16 +328,23 @@ class LeaseRequest(_message.Message):
     def demand(self) -> Global___Demand:
         """Asks for leases of single destinations. Only with `subscribe.on_demand`."""
 
+    @_builtins.property
+    def ack(self) -> Global___AckRequest:
+        """Settles leases as the Ack stream does, alone or together with `demand`. The result comes in
+        `LeaseResponse.acked`. Only after the node has set `takes_acks`. Since 0.8.0.
+        """
+
     def __init__(
         self,
         *,
         subscribe: Global___Subscribe | None = ...,
         credit: Global___Credit | None = ...,
         demand: Global___Demand | None = ...,
+        ack: Global___AckRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["credit", b"credit", "demand", b"demand", "request", b"request", "subscribe", b"subscribe"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "credit", b"credit", "demand", b"demand", "request", b"request", "subscribe", b"subscribe"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["credit", b"credit", "demand", b"demand", "request", b"request", "subscribe", b"subscribe"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "credit", b"credit", "demand", b"demand", "request", b"request", "subscribe", b"subscribe"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["subscribe", "credit", "demand"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
@@ -681,6 +689,9 @@ class LeaseResponse(_message.Message):
     WANTED_FIELD_NUMBER: _builtins.int
     DRY_FIELD_NUMBER: _builtins.int
     HEARTBEAT_MS_FIELD_NUMBER: _builtins.int
+    TAKES_ACKS_FIELD_NUMBER: _builtins.int
+    ACKED_FIELD_NUMBER: _builtins.int
+    REST_MS_FIELD_NUMBER: _builtins.int
     draining: _builtins.bool
     """The node is stopping and gives no more leases over this stream. Settle what you hold, and
     subscribe at another node.
@@ -699,6 +710,12 @@ class LeaseResponse(_message.Message):
     """On demand, set in the first response and when it changes: from now on, responses come at least
     this often. Nodes before 0.7.0 never set it.
     """
+    takes_acks: _builtins.bool
+    """Set together with `on_demand` if requests of this stream may have an `ack`. Since 0.8.0."""
+    rest_ms: _builtins.int
+    """On demand: the node is busy, and grants no lease until its next round, which begins in this many
+    milliseconds. Demands and settlements lose no time if they arrive just before that. Since 0.8.0.
+    """
     @_builtins.property
     def runs(self) -> _containers.RepeatedCompositeFieldContainer[Global___LeasedRun]:
         """New leases, each with its messages."""
@@ -715,6 +732,12 @@ class LeaseResponse(_message.Message):
         ready.
         """
 
+    @_builtins.property
+    def acked(self) -> _containers.RepeatedCompositeFieldContainer[Global___AckResponse]:
+        """The results of this stream's `ack` requests, one for each, in request order. If the stream ends
+        before a result has come, repeat those settlements. Since 0.8.0.
+        """
+
     def __init__(
         self,
         *,
@@ -726,10 +749,13 @@ class LeaseResponse(_message.Message):
         wanted: _builtins.int = ...,
         dry: _builtins.bool | None = ...,
         heartbeat_ms: _builtins.int = ...,
+        takes_acks: _builtins.bool = ...,
+        acked: _abc.Iterable[Global___AckResponse] | None = ...,
+        rest_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_dry", b"_dry", "dry", b"dry"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_dry", b"_dry", "draining", b"draining", "dry", b"dry", "heartbeat_ms", b"heartbeat_ms", "on_demand", b"on_demand", "ready", b"ready", "runs", b"runs", "unused", b"unused", "wanted", b"wanted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_dry", b"_dry", "acked", b"acked", "draining", b"draining", "dry", b"dry", "heartbeat_ms", b"heartbeat_ms", "on_demand", b"on_demand", "ready", b"ready", "rest_ms", b"rest_ms", "runs", b"runs", "takes_acks", b"takes_acks", "unused", b"unused", "wanted", b"wanted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__dry: _TypeAlias = _typing.Literal["dry"]  # noqa: Y015
     _WhichOneofArgType__dry: _TypeAlias = _typing.Literal["_dry", b"_dry"]  # noqa: Y015
@@ -786,6 +812,7 @@ class LeasedRun(_message.Message):
     ENDPOINT_FIELD_NUMBER: _builtins.int
     FOLLOWERS_FIELD_NUMBER: _builtins.int
     DESTINATION_REVISION_FIELD_NUMBER: _builtins.int
+    AWAITED_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
     """The queue's shard; send it back with each settlement."""
     fencing_token: _builtins.int
@@ -819,6 +846,10 @@ class LeasedRun(_message.Message):
     A later version has a higher number. Do not send the messages with the settings of an earlier
     version. 0 if the node runs a version before 0.7.0.
     """
+    awaited: _builtins.bool
+    """On demand: other messages are known to wait for the end of this lease, so its settlement should
+    not be held back. Since 0.8.0.
+    """
     @_builtins.property
     def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___LeasedMessage]:
         """The messages, oldest first. In an ordered queue, no other message of the queue is leased
@@ -845,10 +876,11 @@ class LeasedRun(_message.Message):
         endpoint: _builtins.bytes = ...,
         followers: _builtins.int = ...,
         destination_revision: _builtins.int = ...,
+        awaited: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["gap", b"gap"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "destination_revision", b"destination_revision", "endpoint", b"endpoint", "expire_unix_ms", b"expire_unix_ms", "fencing_token", b"fencing_token", "followers", b"followers", "gap", b"gap", "key", b"key", "lane", b"lane", "lease_ms", b"lease_ms", "messages", b"messages", "shard", b"shard", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaited", b"awaited", "destination", b"destination", "destination_revision", b"destination_revision", "endpoint", b"endpoint", "expire_unix_ms", b"expire_unix_ms", "fencing_token", b"fencing_token", "followers", b"followers", "gap", b"gap", "key", b"key", "lane", b"lane", "lease_ms", b"lease_ms", "messages", b"messages", "shard", b"shard", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
 from spillway.client import Client, Destination, LeasedRun
+from spillway.client.consumer.demand_requests import DemandRequests
 from spillway.client.consumer.gathering import LEASES_MIN, Gathering
 
 
@@ -82,29 +84,67 @@ async def test_a_demand_is_answered_if_its_lease_arrives_after_it_has_ended(
             assert await program.told.get() == ("unused", 1)
 
 
-async def test_acknowledgements_wait_for_each_other_and_none_is_lost_at_the_end(
-    cluster: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A failure does not wait, because it may close a gate. Neither does the last part of a run,
-    which could overtake the others."""
-    monkeypatch.setattr(Gathering, "due", lambda self, came_at, now: now + 3600)
-    async with Client(cluster(1).addresses) as client, asyncio.timeout(60):
+@asynccontextmanager
+async def holding_many(address: Any, run_messages_max: int = 0) -> AsyncIterator[Any]:
+    """Yields a consumer that has enough leases to gather their settlements, and those leases by
+    their keys. The queue "0" has two messages."""
+    keys = [str(key) for key in range(LEASES_MIN + 4)]
+    async with Client(address) as client, asyncio.timeout(60):
         await client.admin.create_destination(Destination("d"))
         async with client.producer() as producer:
-            await asyncio.gather(
-                *(producer.send("d", b"x", key=str(i)) for i in (0, *range(LEASES_MIN + 3)))
-            )
+            await asyncio.gather(*(producer.send("d", b"x", key=key) for key in ("0", *keys)))
         program, runs = Program(), asyncio.Queue()
         program.came = lambda node, run: runs.put_nowait(run)
         async with client.on_demand(["*"], program, gather_seconds=0.02) as leases:
             node, _ = await program.told.get()
-            leases.ask(node, "d", LEASES_MIN + 3)
-            failed, *others, longer = sorted(
-                [await runs.get() for _ in range(LEASES_MIN + 3)], key=len
-            )
-            acks = [run.ack() for run in others]
-            longer.skip(longer.messages[0])
-            await longer.ack()
-            await failed.reject("bad")
-            assert leases.lead_seconds > 0 and not any(ack.done for ack in acks)
-        await asyncio.gather(*acks)
+            leases.ask(node, "d", len(keys), run_messages_max)
+            yield leases, {run.key: run for run in [await runs.get() for _ in keys]}
+
+
+@pytest.fixture
+def waits_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Gathering, "wait_seconds", lambda self, came_at, now: 3600)
+
+
+@pytest.mark.usefixtures("waits_for_ever")
+async def test_acknowledgements_wait_for_each_other_and_none_is_lost_at_the_end(
+    cluster: Callable[..., Any],
+) -> None:
+    """The last part of a run does not wait, because it could overtake the others."""
+    async with holding_many(cluster(1).addresses) as (leases, runs):
+        longer = runs.pop("0")
+        acks = [run.ack() for run in runs.values()]
+        longer.skip(longer.messages[0])
+        await longer.ack()
+        assert leases.lead_seconds > 0 and not any(ack.done for ack in acks)
+    await asyncio.gather(*acks)
+
+
+@pytest.mark.usefixtures("waits_for_ever")
+async def test_only_a_busy_program_holds_back_a_failure_or_what_another_message_waits_for(
+    cluster: Callable[..., Any],
+) -> None:
+    async with holding_many(cluster(1).addresses, run_messages_max=1) as (leases, runs):
+        assert [key for key, run in runs.items() if run.awaited] == ["0"]
+        await runs["0"].ack()
+        await runs["1"].reject("bad")
+
+        leases.load = 1.0
+        failure = runs["2"].reject("bad")
+        await runs["3"].extend()
+        assert not failure.done
+        await runs["3"].down()
+        await failure
+
+
+async def test_settlements_share_the_lease_stream_and_outlive_it(
+    cluster: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with holding_many(cluster(1).addresses) as (leases, runs):
+        await asyncio.gather(runs["1"].ack(), runs["2"].retry())
+        assert not leases._settler._streams, "no Ack stream was needed"
+
+        # The node commits the next settlement, but the stream ends before the result arrives.
+        monkeypatch.setattr(DemandRequests, "answered", lambda self, _: self._stream.resubscribe())
+        await runs["3"].ack()
+        assert leases._settler._streams

@@ -397,8 +397,8 @@ async def test_what_a_token_does_not_allow_is_refused_by_name(started: Any) -> N
 async def foreign_settlement(
     cluster: SecureCluster, token: str, shard: int, fencing_token: int, sequence: int
 ) -> None:
-    """Tries to settle a lease of somebody else, with its fencing token, at every node. Each must
-    refuse it."""
+    """Tries to settle a lease of somebody else, with its fencing token, at every node and on both
+    streams that take settlements. Each must refuse it."""
     request = AckRequest(
         settlements=[
             Settlement(
@@ -414,6 +414,15 @@ async def foreign_settlement(
             response = await call.read()
             assert [e.code for e in response.errors] == [ERROR_CODE_PERMISSION_DENIED], response
             call.cancel()
+
+            leases = QueueServiceStub(channel).Lease(metadata=bearer(token))  # type: ignore[call-overload]
+            subscribe = Subscribe(destinations=["none"], on_demand=True, local_only=True)
+            await leases.write(LeaseRequest(subscribe=subscribe))
+            await leases.write(LeaseRequest(ack=request))
+            while not (frame := await leases.read()).acked:
+                pass
+            assert [e.code for e in frame.acked[0].errors] == [ERROR_CODE_PERMISSION_DENIED], frame
+            leases.cancel()
 
 
 async def test_a_revoked_token_ends_what_it_had_opened_everywhere(started: Any) -> None:

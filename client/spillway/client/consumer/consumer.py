@@ -514,6 +514,7 @@ class Consumer:
     def submit(self, settlement: Settlement) -> None:
         """Sends a settlement. For runs."""
         settlement.at = self._loop.time()
+        settlement.run.unfinished += 1
         if self.tracing is not None:
             settlement.span = self.tracing.settling(settlement)
         self._send(settlement)
@@ -526,6 +527,7 @@ class Consumer:
             self.tracing.ended(settlement.span, error)
 
         held, run = self._held, settlement.run
+        run.unfinished -= 1
         if error is None:
             if settlement.outcome == EXTEND:
                 assert settlement.delay is not None

@@ -1,10 +1,13 @@
 """Decides how long acknowledgements wait for each other, and knows how long nodes take. Pure; time
 comes in as an argument.
 
-A gRPC message costs both sides more than a delivery, so with many leases, acknowledgements leave
-together. But a queue's next message, or the next lease under a limit, waits for the
-acknowledgement. So one waits at most for a fifth of the time that its lease takes anyway, counted
-from when the last ones left. After a pause, it leaves at once.
+A gRPC message costs both sides more than a delivery, so with many leases, settlements leave
+together. One that other messages are known to wait for is held back only by a busy program. A
+message may also come to wait for any other. So a settlement waits at most for a fifth of the time
+that its lease takes anyway, counted from when the last ones left. After a pause, it leaves at once.
+
+A busy node acts only in rounds, and says when the next begins. Everything then leaves just before
+that, which delays nothing.
 """
 
 from __future__ import annotations
@@ -25,6 +28,12 @@ GAIN_UP: Final = 0.25
 LONG_GAIN_UP: Final = 0.5
 LONG_GAIN_DOWN: Final = 1 / 128
 TRIP_TIMES: Final = 1.5  # by which a node's rest may grow from one trip to the next
+# A program that uses more than this part of a core has no time to spare.
+BUSY_PART: Final = 0.65
+# A request leaves this long before a node's round, and this part of the rest earlier still: both
+# programs are busy, and a request that comes late loses a whole round.
+MARGIN_SECONDS: Final = 0.004
+MARGIN_PART: Final = 0.2
 
 
 class Gathering:
@@ -33,7 +42,6 @@ class Gathering:
     def __init__(self, seconds_max: float) -> None:
         """`seconds_max` is the longest wait; with 0, nothing waits."""
         self.seconds_max = seconds_max
-        self._left_at = -inf
         self._trip = 0.0  # seconds from sending a settlement until it is certain
         self._long_trip = 0.0
         self._wait = 0.0  # seconds that the first of some acknowledgements waited
@@ -48,16 +56,14 @@ class Gathering:
         """Returns whether acknowledgements wait while a consumer holds this many leases."""
         return leases >= LEASES_MIN and self.seconds_max > 0
 
-    def due(self, came_at: float, now: float) -> float:
-        """Returns when the acknowledgement of a lease has to leave: `now`, or later."""
+    def wait_seconds(self, came_at: float, now: float) -> float:
+        """Returns how long after the last request the settlement of a lease has to leave."""
         wait = (now - came_at + self._trip) * WAIT_PART
-        due = self._left_at + (wait if wait < self.seconds_max else self.seconds_max)
-        return due if due >= now + WAIT_SECONDS_MIN else now
+        return wait if wait < self.seconds_max else self.seconds_max
 
-    def left(self, waited: float, now: float) -> None:
-        """Notes that acknowledgements have left, and how long the first of them waited."""
-        self._left_at = now
-        self._wait += GAIN * (min(waited, self.seconds_max) - self._wait)
+    def left(self, waited: float) -> None:
+        """Notes that settlements have left, and how long the first of them waited."""
+        self._wait += GAIN * (min(waited, TRIP_SECONDS_MAX) - self._wait)
 
     def answered(self, seconds: float) -> None:
         """Notes how long a settlement took from when it left."""
@@ -67,3 +73,31 @@ class Gathering:
         self._long_trip += change * (
             1.0 if not self._long_trip else LONG_GAIN_UP if change > 0 else LONG_GAIN_DOWN
         )
+
+
+class Departures:
+    """Knows when the requests to one node have left, and when that node has use for the next."""
+
+    def __init__(self) -> None:
+        self._left_at = -inf
+        self._rest = 0.0
+        self._before_round = -inf
+
+    def rests(self, seconds: float, now: float) -> None:
+        """Notes how long it is until the node's next round; 0 if it does not rest."""
+        self._rest = min(seconds, TRIP_SECONDS_MAX)
+        self._before_round = now + (1 - MARGIN_PART) * self._rest - MARGIN_SECONDS
+
+    def left(self, now: float) -> None:
+        """Notes that a request has left."""
+        self._left_at = now
+        if now + WAIT_SECONDS_MIN >= self._before_round:
+            # Until the node says otherwise, one more rest like the last is expected.
+            self._before_round = now + self._rest
+            self._rest = 0.0
+
+    def due(self, wait: float, now: float) -> float:
+        """Returns when something has to leave that may wait for so long after the last request:
+        `now`, or later."""
+        due = max(self._left_at + wait, self._before_round)
+        return due if due >= now + WAIT_SECONDS_MIN else now

@@ -12,21 +12,22 @@ let go before that; `Listener.lost` tells it to.
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import time
-from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, ClassVar, Protocol
 
 from spillway.client.consumer.consumer import Consumer
-from spillway.client.consumer.gathering import Gathering
+from spillway.client.consumer.demand_requests import DemandRequests
+from spillway.client.consumer.gathering import BUSY_PART, Gathering
 from spillway.client.consumer.lease_streams import LeaseStream
-from spillway.client.errors import InvalidArgument, SpillwayError, check_seconds
+from spillway.client.errors import InternalError, InvalidArgument, SpillwayError, check_seconds
 from spillway.client.held_leases import Credits
 from spillway.client.leases import LeasedRun, Settlement
 from spillway.client.net.connection import Channels
 from spillway.client.net.topology import Router
-from spillway.client.outcomes import ACK, SKIP
+from spillway.client.outcomes import ACK, DOWN, SKIP, THROTTLED
 from spillway.contract.credits import Change
 from spillway.contract.limits import DEMAND_DESTINATIONS_MAX
 from spillway.contract.processes import node_of
@@ -34,6 +35,8 @@ from spillway.v1 import queue_service_pb2 as pb
 
 if TYPE_CHECKING:
     from spillway.client.spans import Tracing
+
+log = logging.getLogger("spillway.client")
 
 RELEASE_SECONDS = 3.0
 # The rest of RELEASE_SECONDS allows for clocks that differ, and for requests on their way.
@@ -99,16 +102,6 @@ class _NoCredits(Credits[LeaseStream]):
         return None
 
 
-class _Asked:
-    """Counts what was asked for of one destination since the last request."""
-
-    __slots__ = ("bundle", "leases", "run_messages_max", "spare", "taken_back")
-
-    def __init__(self) -> None:
-        self.leases = self.taken_back = self.run_messages_max = self.spare = 0
-        self.bundle: pb.BundleDemand | None = None
-
-
 class OnDemandConsumer(Consumer):
     """Leases only what it is asked for. Get one from `Client.on_demand` and use it as `async
     with`."""
@@ -141,9 +134,7 @@ class OnDemandConsumer(Consumer):
         self._listener = listener
         self._http_only = http_only
         self._zone = zone
-        # By destination; not sent yet.
-        self._asked: defaultdict[LeaseStream, dict[str, _Asked]] = defaultdict(dict)
-        self._able: set[LeaseStream] = set()  # streams whose nodes can lease on demand
+        self._requests: dict[LeaseStream, DemandRequests] = {}  # for the present calls
         # Stream whose node has not said whether it can -> when it opened.
         self._since: dict[LeaseStream, float] = {}
         # The bundle of each run that has yet to pass `_hand_out`. A bundle is empty once it has
@@ -151,11 +142,6 @@ class OnDemandConsumer(Consumer):
         self._bundles: dict[LeasedRun, list[LeasedRun]] = {}
 
         self._gathering = Gathering(gather_seconds)
-        self._gathered: list[Settlement] = []  # acknowledgements that wait; demands wait with them
-        self._gathered_until = math.inf
-        self._gather_timer: asyncio.Handle | None = None
-        # Streams whose nodes have told of leases since the last demand, which does not wait.
-        self._announced: set[LeaseStream] = set()
         self._timed: Settlement | None = None  # whose trip is being measured
         self._timed_at = -math.inf
         super().__init__(
@@ -184,17 +170,33 @@ class OnDemandConsumer(Consumer):
         stream = self._streams.get(node)
         if stream is None:
             return  # the program was told that the node's stream has ended
-        of_stream = self._asked[stream]
-        asked = of_stream.get(destination)
-        if asked is None:
-            asked = of_stream[destination] = _Asked()
+        requests = self._requests_of(stream)
+        asked = requests.asked(destination)
         if leases > 0:
             asked.leases += leases
             asked.run_messages_max, asked.bundle, asked.spare = run_messages_max, bundle, spare
         else:
             asked.taken_back -= leases
-        if not self._gathered or leases < 0 or stream in self._announced:
+        if leases < 0:
             stream.wake()
+        elif requests.announced or not requests.gathered:  # otherwise it leaves with those
+            if self._gathers():
+                requests.send_within(0.0, self._loop.time())
+            else:
+                stream.wake()
+
+    def _requests_of(self, stream: LeaseStream) -> DemandRequests:
+        requests = self._requests.get(stream)
+        if requests is None:
+            requests = self._requests[stream] = DemandRequests(stream, self._settler)
+        return requests
+
+    def _is_able(self, stream: LeaseStream) -> bool:
+        """Returns whether a stream's node has said that it leases on demand."""
+        return stream in self._requests and self._requests[stream].able
+
+    def _gathers(self) -> bool:
+        return self._gathering.gathers(len(self._held.live))
 
     @property
     def lead_seconds(self) -> float:
@@ -229,48 +231,39 @@ class OnDemandConsumer(Consumer):
         return request
 
     def next_request(self, stream: LeaseStream) -> pb.LeaseRequest | None:
-        asked = self._asked[stream]
-        if stream not in self._able or not asked:
-            return None
-        self._announced.discard(stream)
-        request = pb.LeaseRequest()
-        for destination, demand in list(asked.items())[: DEMAND_DESTINATIONS_MAX // 2]:
-            del asked[destination]
-            # Not their sum: the node announces more only when it has been asked for all that it
-            # announced.
-            for leases in filter(None, (demand.leases, -demand.taken_back)):
-                request.demand.destinations.add(
-                    destination=destination,
-                    leases=leases,
-                    run_messages_max=demand.run_messages_max,
-                    bundle=demand.bundle,
-                    spare=demand.spare,
-                )
-                request.demand.load_percent = int(100 * self.load)
-        if asked:
-            stream.wake()
-        return request if request.HasField("demand") else None
+        requests, now = self._requests_of(stream), self._loop.time()
+        if requests.gathered:
+            self._gathering.left(now - requests.gathered[0].at)
+            self._time(requests.gathered[0], now)
+        return requests.take(self.load, now)
 
     def told(self, stream: LeaseStream, response: pb.LeaseResponse) -> None:
+        requests = self._requests_of(stream)
         if response.on_demand:
-            self._able.add(stream)
+            requests.able, requests.takes_acks = True, response.takes_acks
             self._since.pop(stream, None)
+        requests.rests(response.rest_ms / 1000, stream.heard_at)
         listener, node = self._listener, stream.node
         for unused in response.unused:
             listener.unused(node, unused.destination, unused.leases)
         for ready in response.ready:
-            self._announced.add(stream)
+            requests.announced = True
             listener.ready(node, ready.destination, ready.leases, ready.etag)
+        try:
+            for acked in response.acked:
+                requests.answered(acked)
+        except InternalError as error:
+            log.error("%s; subscribing again", error)
+            stream.resubscribe()
 
     def stream_opened(self, stream: LeaseStream) -> None:
-        if stream not in self._able:
+        if not self._is_able(stream):
             self._since[stream] = self._loop.time()
         super().stream_opened(stream)
 
     def stream_ended(self, stream: LeaseStream) -> None:
-        self._asked.pop(stream, None)
-        self._able.discard(stream)
-        self._announced.discard(stream)
+        if (requests := self._requests.pop(stream, None)) is not None:
+            requests.end()
         self._since.pop(stream, None)
         if self._streams.get(stream.node, stream) is stream:  # no other stream has replaced it
             self._listener.ended(stream.node)
@@ -287,7 +280,7 @@ class OnDemandConsumer(Consumer):
         others = [
             stream
             for stream in self._streams.values()
-            if stream in self._able and stream.address != address
+            if self._is_able(stream) and stream.address != address
         ]
         if process is not None and others and not self._closed:
             best = max(
@@ -309,50 +302,32 @@ class OnDemandConsumer(Consumer):
     # Settlements
 
     def _send(self, settlement: Settlement) -> None:
-        """Holds back an acknowledgement that ends its lease. Nothing of that lease follows, so no
-        order changes.
+        """Lets a settlement that ends its lease share a request with others, and with demands.
 
-        The parts of a run leave together. If an earlier one had to be sent again, the last would
-        overtake it, and skipped messages would count as delivered."""
-        now, run, outcome = settlement.at, settlement.run, settlement.outcome
-        whole = outcome in (ACK, SKIP) and run.ended and not run.in_parts
-        if not whole or self._closed or not self._gathering.gathers(len(self._held.live)):
-            if not self._gathered and self._timed is None:
-                self._gathering.left(0.0, now)
+        That needs all earlier ones of the lease to be certain. Otherwise it might overtake them,
+        and skipped messages would count as delivered."""
+        now, run = settlement.at, settlement.run
+        stream = self._held.live.get(run)
+        requests = None if stream is None else self._requests.get(stream)
+        if (
+            requests is None
+            or not requests.able
+            or not run.ended
+            or run.unfinished > 1
+            or self._closed
+        ):
             self._time(settlement, now)
             self._settler.submit(settlement)
             return
-
-        self._gathered.append(settlement)
-        due = self._gathering.due(run.came_at, now)
-        if now < self._gathered_until and due < self._gathered_until:
-            if self._gather_timer is not None:
-                self._gather_timer.cancel()
-            self._gathered_until = due
-            self._gather_timer = (
-                self._loop.call_at(due, self._send_gathered)
-                if due > now
-                else self._loop.call_soon(self._send_gathered)
-            )
-
-    def _send_gathered(self) -> None:
-        if self._gather_timer is not None:
-            self._gather_timer.cancel()
-        gathered, self._gathered, self._gather_timer, self._gathered_until = (
-            self._gathered,
-            [],
-            None,
-            math.inf,
-        )
-        if gathered:
-            now = self._loop.time()
-            self._gathering.left(now - gathered[0].at, now)
-            self._time(gathered[0], now)
-            for settlement in gathered:
-                self._settler.submit(settlement)
-            for stream, asked in self._asked.items():
-                if asked:
-                    stream.wake()
+        requests.gathered.append(settlement)
+        outcome, busy = settlement.outcome, self.load > BUSY_PART
+        # Until these two have tripped a circuit breaker, the failing receiver gets more leases.
+        if not self._gathers() or outcome == DOWN or (outcome == THROTTLED and not busy):
+            requests.send_now()
+        elif busy or (outcome in (ACK, SKIP) and not run.awaited):
+            requests.send_within(self._gathering.wait_seconds(run.came_at, now), now)
+        else:
+            requests.send_within(0.0, now)
 
     def _time(self, settlement: Settlement, now: float) -> None:
         if self._timed is None or now - self._timed_at > TIMED_SECONDS_MAX:
@@ -366,7 +341,8 @@ class OnDemandConsumer(Consumer):
 
     async def close(self) -> None:
         """See Consumer."""
-        self._send_gathered()
+        for requests in self._requests.values():
+            requests.hand_to_settler()
         await super().close()
 
     # Leases

@@ -39,8 +39,8 @@ _RETRIED = frozenset(
 )
 
 
-class _Request(Request):
-    """An encoded request of an Ack stream, with the settlements that await its response."""
+class SettlementRequest(Request):
+    """An encoded AckRequest, with the settlements that await its response."""
 
     __slots__ = ("settlements",)
 
@@ -49,7 +49,7 @@ class _Request(Request):
         self.settlements = settlements
 
 
-class _Stream(RequestStream[_Request]):
+class _Stream(RequestStream[SettlementRequest]):
     """Sends settlements to one node over an Ack stream."""
 
     def __init__(self, address: str, settler: Settler) -> None:
@@ -66,36 +66,13 @@ class _Stream(RequestStream[_Request]):
             pb.AckResponse.FromString,
         )
 
-    def fill(self) -> _Request | None:
+    def fill(self) -> SettlementRequest | None:
         pending = self.pending
         if not pending or not self._may_send():
             return None
 
         self._sent_at = self._loop.time()
-        settlements: list[Settlement] = []
-        pieces: list[bytes] = []
-        room = FRAME_BYTES_SOFT_MAX
-        encode = frames.settlement
-        while pending and len(settlements) < SETTLEMENTS_PER_REQUEST_MAX and room > 0:
-            settlement = pending.popleft()
-            run = settlement.run
-            outcome = settlement.outcome
-            if not run.send(outcome):
-                self.settler.hold(settlement)
-                continue
-            piece = encode(
-                run.shard,
-                run.fencing_token,
-                settlement.sequence,
-                outcome,
-                settlement.delay,
-                settlement.reason,
-                settlement.status,
-            )
-            settlements.append(settlement)
-            pieces.append(piece)
-            room -= len(piece)
-        return _Request(b"".join(pieces), settlements) if settlements else None
+        return self.settler.encode(pending)
 
     def _may_send(self) -> bool:
         in_flight = len(self.in_flight)
@@ -115,19 +92,19 @@ class _Stream(RequestStream[_Request]):
         if self.pending:
             self.wake()
 
-    def check(self, batch: _Request, response: pb.AckResponse) -> None:
+    def check(self, batch: SettlementRequest, response: pb.AckResponse) -> None:
         check_answer(len(batch.settlements), len(response.results), response.errors)
 
-    def answered(self, batch: _Request, response: pb.AckResponse) -> None:
-        self.settler._answered(self, batch.settlements, response)
+    def answered(self, batch: SettlementRequest, response: pb.AckResponse) -> None:
+        self.settler.answered(self.address, batch, response)
 
-    def broken(self, batches: list[_Request], error: SpillwayError, final: bool) -> None:
+    def broken(self, batches: list[SettlementRequest], error: SpillwayError, final: bool) -> None:
         unanswered = [settlement for batch in batches for settlement in batch.settlements]
         waiting = list(self.pending)
         self.pending.clear()
         self.settler._broken(self, unanswered, waiting, error, final)
 
-    def moved(self, batch: _Request) -> str:
+    def moved(self, batch: SettlementRequest) -> str:
         return self.settler._router.moved(
             {settlement.run.shard for settlement in batch.settlements}, self.address
         )
@@ -175,9 +152,51 @@ class Settler:
         stream.pending.append(settlement)
         stream.wake()
 
-    def hold(self, settlement: Settlement) -> None:
-        """Holds a settlement back until those of its lease that are in flight are certain."""
-        self._held.setdefault(settlement.run, []).append(settlement)
+    def encode(self, pending: deque[Settlement]) -> SettlementRequest | None:
+        """Removes as many settlements as fit into one request, and returns that."""
+        settlements: list[Settlement] = []
+        pieces: list[bytes] = []
+        room = FRAME_BYTES_SOFT_MAX
+        encode = frames.settlement
+        while pending and len(settlements) < SETTLEMENTS_PER_REQUEST_MAX and room > 0:
+            settlement = pending.popleft()
+            run = settlement.run
+            outcome = settlement.outcome
+            if not run.send(outcome):
+                # It waits until those of its lease that are in flight are certain.
+                self._held.setdefault(run, []).append(settlement)
+                continue
+            piece = encode(
+                run.shard,
+                run.fencing_token,
+                settlement.sequence,
+                outcome,
+                settlement.delay,
+                settlement.reason,
+                settlement.status,
+            )
+            settlements.append(settlement)
+            pieces.append(piece)
+            room -= len(piece)
+        return SettlementRequest(b"".join(pieces), settlements) if settlements else None
+
+    def begin_elsewhere(self, settlements: list[Settlement]) -> SettlementRequest | None:
+        """Submits settlements, and returns a request that the caller sends on a Lease stream. Pass
+        it to `answered` or `send_again` afterwards. What does not fit is sent as usual."""
+        self.unfinished += len(settlements)
+        pending = deque(settlements)
+        request = self.encode(pending)
+        for settlement in pending:
+            self._send(settlement)
+        return request
+
+    def send_again(self, request: SettlementRequest) -> None:
+        """Repeats a request from `begin_elsewhere` whose stream has ended without a response."""
+        self._retry += request.settlements
+        if self._closed:
+            self._fail_rest([])
+        else:
+            self._retry_later()
 
     def _unhold(self, run: LeasedRun) -> None:
         for settlement in self._held.pop(run, ()):
@@ -195,10 +214,9 @@ class Settler:
             self._timer.cancel()
             self._resend()
 
-    def _answered(
-        self, stream: _Stream, settlements: list[Settlement], response: pb.AckResponse
-    ) -> None:
-        finished = self._finished
+    def answered(self, address: str, request: SettlementRequest, response: pb.AckResponse) -> None:
+        """Finishes or repeats the settlements of a request, as the node at `address` has said."""
+        settlements, finished = request.settlements, self._finished
         if not response.errors:
             for settlement in settlements:
                 settlement.run.answered(settlement.outcome)
@@ -221,7 +239,7 @@ class Settler:
 
             if self._retry:
                 # Another node may know a new leader.
-                self._router.watch.suspect(stream.address, alive=True)
+                self._router.watch.suspect(address, alive=True)
                 self._retry_later()
 
         if not self.unfinished and self._drained:
@@ -293,11 +311,12 @@ class Settler:
             self._fail_rest(streams)
 
     def _fail_rest(self, streams: list[_Stream]) -> None:
-        left = list(self._retry)
+        left, self._retry = self._retry, []
         for stream in streams:
             left += [settlement for batch in stream.in_flight for settlement in batch.settlements]
             left += stream.pending
         left += [settlement for held in self._held.values() for settlement in held]
+        self._held.clear()
         for settlement in left:
             settlement.finish(Closed("the consumer was closed before the settlement was confirmed"))
         self.unfinished = 0

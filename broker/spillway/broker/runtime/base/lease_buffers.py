@@ -135,6 +135,10 @@ class LeaseBuffer:
         self._frames.append(frame)
         self._event.set()
 
+    def wake(self) -> None:
+        """Makes `frames` return, because the stream has something else to send."""
+        self._event.set()
+
     def close(self) -> None:
         """Says that nothing more will come, and wakes the writer."""
         if not self.closed:

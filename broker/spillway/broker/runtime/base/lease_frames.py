@@ -40,6 +40,8 @@ _pack_message: Final = _MESSAGE.pack
 _MESSAGE_SIZE: Final = _MESSAGE.size
 # LeasedRun: lane = 10, with the value for the bulk lane
 _BULK_LANE_FIELD: Final = b"\x50\x02"
+# LeasedRun: awaited = 14, with the value true
+_AWAITED_FIELD: Final = b"\x70\x01"
 
 
 LENGTHS: Final = [varint(i) for i in range(0x4000)]  # all varints of one or two bytes
@@ -79,6 +81,7 @@ def run_parts(
     now_ms: int,
     tags: UidTags | None = None,
     revision: int = 0,
+    awaited: bool = False,
 ) -> tuple[list[bytes], int]:
     """Returns a LeasedRun, granted now, as `runs = 1` of a LeaseResponse: (pieces to join, their
     total size). `revision` is that of the destination; 0 leaves it out."""
@@ -88,6 +91,8 @@ def run_parts(
     # By this, a dispatcher notices that its settings of the destination are old.
     if revision:
         fixed += _pack_revision(0x69, revision)
+    if awaited:
+        fixed += _AWAITED_FIELD
     # The first piece is filled in last, because it has the length of the whole run.
     parts = [b""]
     size = 0

@@ -6,9 +6,8 @@ busy process proposes it only in rounds, with a rest between them. The rest grow
 is busy, and shrinks while it has time to spare. So light load never waits, and callers that wait
 for each response are not delayed while the process has nothing to do.
 
-By that rule alone, any load beyond the lightest would use half of a core. So while most tenants
-have slow receivers, which hide the wait, the rest begins at a much lower load. An operator can set
-a minimum rest instead, with `commit_interval_ms`.
+By that rule, any load beyond the lightest uses half of a core. An operator who would rather save
+CPU time than latency can set a minimum rest, with `commit_interval_ms`.
 
 A process of a large cluster keeps more time spare. Its shards have their replicas and their senders
 in many different processes, so small rounds share no frames, and a longer rest saves more.
@@ -30,7 +29,6 @@ from collections.abc import Callable
 from typing import Final
 
 from spillway.broker.core.admission.controller import REST_LONG, STEP_SECONDS
-from spillway.broker.core.admission.slow_receivers import SlowReceivers
 from spillway.broker.runtime.base.admission import Admission
 from spillway.broker.runtime.base.piggyback_timer import PiggybackTimer
 from spillway.cluster.clock import Clock
@@ -57,11 +55,6 @@ SHRINKING: Final = 0.8
 # The load counts this many times if best-effort work is alone, as no quiet tenant waits for a
 # round.
 ELASTIC_TIMES: Final = 2.5
-# With slow receivers, the load counts this many times, and the rest may be this long even with few
-# operations. An event waits for up to three rounds, which stays within the 250 ms that a neighbour
-# may add.
-SLOW_RECEIVERS_TIMES: Final = 3.0
-SLOW_RECEIVERS_REST: Final = 0.08
 # In a cluster with more processes, the load counts for more in proportion, up to
 # LARGE_CLUSTER_TIMES. A higher factor would save further CPU time, and add latency.
 SMALL_CLUSTER_PROCESSES: Final = 16
@@ -80,12 +73,13 @@ class Rounds:
         cluster_processes: Callable[[], int],
         rest_min: float = 0.0,
     ) -> None:
-        self.slow_receivers = SlowReceivers()
         self._rest_min = rest_min
         self.rest = 0.0
         """Seconds between rounds."""
         self.resting = False
         """Whether a rest is under way. The code that sets this must schedule the next round."""
+        self.rest_ends_at = 0.0
+        """When the latest rest ends, by the monotonic clock."""
         self.others = 0
         """Messages and leases of this step that never wait."""
         self.operations = 0
@@ -118,16 +112,6 @@ class Rounds:
         self.operations = self.others = 0
 
         rest_max = min(self._admission.rest_max, REST_LONG * min(1.0, self._rate / FULL_RATE))
-        self.slow_receivers.advance(seconds)
-        # While a flood waits for admission, quiet tenants have enough delay without a longer rest.
-        if (
-            self.slow_receivers.common
-            and not self._admission.entering_accounts
-            and not self._rest_min
-        ):
-            load *= SLOW_RECEIVERS_TIMES
-            rest_max = max(rest_max, SLOW_RECEIVERS_REST)
-
         rest = self.rest
         if load > BUSY_PART:
             rest = max(REST_SECONDS_MIN, rest * GROWTH)

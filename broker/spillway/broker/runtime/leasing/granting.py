@@ -191,12 +191,19 @@ class Granter:
         # Leaders now keep back the work that may wait, and `Node` drops requests for a turn. Both
         # rely on the turn that `_end_rest` asks for.
         self._rounds.resting = True
+        self._rounds.rest_ends_at = self._context.clock.monotonic() + self._rounds.rest
         asyncio.get_running_loop().call_later(self._rounds.rest, self._end_rest)
 
     def _end_rest(self) -> None:
         self._rounds.resting = False
         self._rested = True
         self._shards.take_turn()
+
+    def rest_left_ms(self) -> int:
+        """Returns how long it is until the next round; 0 unless a rest is under way."""
+        if not self._rounds.resting:
+            return 0
+        return max(0, int(1000 * (self._rounds.rest_ends_at - self._context.clock.monotonic())))
 
     def _somebody_waits(self) -> bool:
         """Returns whether any consumer has credit left, or may ask for leases."""

@@ -22,7 +22,7 @@ from spillway.broker.runtime.replica.bundle import Bundle
 from spillway.broker.runtime.replica.entry_source import EntrySource, Proposal
 from spillway.broker.runtime.replica.leases import LeaseTracker
 from spillway.broker.runtime.replica.process_parts import ProcessParts
-from spillway.broker.runtime.replica.settlements import PendingSettlements
+from spillway.broker.runtime.replica.settlements import PendingSettlements, is_awaited
 
 # The share of grants in one entry. The shares of all sources add up to Raft's limit for an entry.
 GRANTS_BYTES_MAX: Final = 224 << 10
@@ -203,8 +203,9 @@ class PendingGrants(EntrySource):
             # The revision lets a dispatcher notice that its settings of the destination are old.
             # `sink.endpoints` says that the consumer gets each run with its tenant's endpoint.
             revision = self._context.revision_of(queue.counters.name) if sink.endpoints else 0
+            awaited = pick.group.on_demand and is_awaited(pick, queue)
             parts, size = run_parts(
-                self._number, queue, messages, state.now_ms, state.uid_tags, revision
+                self._number, queue, messages, state.now_ms, state.uid_tags, revision, awaited
             )
             if isinstance(pick.bundle, Bundle):
                 pick.bundle.add(self._number, queue.token, parts, size)

@@ -28,6 +28,7 @@ from spillway.broker.core.queue_names import (
     destination_of,
 )
 from spillway.broker.core.scheduler import Pick
+from spillway.broker.core.scheduler.flows import Destination, Tenant
 from spillway.broker.core.shard import Effects, SettleStatus, Shard
 from spillway.broker.core.tenant_settings import URLS
 from spillway.broker.core.urgency import NEXT_ROUND, NONE, NOW, PIGGYBACK, Urgency
@@ -99,7 +100,6 @@ class PendingSettlements(EntrySource):
         self._gates = process.gates
         self._reroute = process.reroute
         self._piggyback_timer = process.rounds.piggyback_timer
-        self._slow_receivers = process.rounds.slow_receivers
         self._traced = traced
         self._led_since_ms = led_since_ms
         self._wake = wake
@@ -274,8 +274,6 @@ class PendingSettlements(EntrySource):
             # If the lease's last message is never sent, `SchedulerFeed` still reports a success to
             # the scheduler because of this one.
             pick.failed = False
-            if pick.group.on_demand:
-                self._slow_receivers.delivered(pick.tenant.name, self._state.now_ms - pick.since_ms)
             if not pick.tenant.settings.has_url:
                 # This shows that the destination's own URL works. `jobs.tenant_watch` needs that to
                 # distinguish one failing tenant from an outage, and disables no tenant of this URL
@@ -459,7 +457,7 @@ def _urgency_of(outcome: int, pick: Pick | None, queue: Queue) -> Urgency:
     if pick is None or not pick.group.on_demand:
         return NOW
     if outcome == e.ACK:
-        return NEXT_ROUND if _is_awaited(pick, queue) else PIGGYBACK
+        return NEXT_ROUND if is_awaited(pick, queue) or pick.tenant.destination.ready else PIGGYBACK
 
     # Until a failure has closed its gate, further queues would be leased to the failing receiver.
     tenant = pick.tenant
@@ -468,17 +466,22 @@ def _urgency_of(outcome: int, pick: Pick | None, queue: Queue) -> Urgency:
     return NOW if closes_gate and stops_others else NEXT_ROUND
 
 
-def _is_awaited(pick: Pick, queue: Queue) -> bool:
+def is_awaited(pick: Pick, queue: Queue) -> bool:
     """Returns whether another lease may depend on the end of this one."""
     tenant = pick.tenant
     return (
         queue.count > queue.lease_size - queue.lease_acked
         or pick.probe
         or pick.failing
-        or tenant.limited
-        or tenant.destination.limited
-        or tenant.destination.ready > 0
+        or _may_lack_slots(tenant)
+        or _may_lack_slots(tenant.destination)
     )
+
+
+def _may_lack_slots(flow: Destination | Tenant) -> bool:
+    """Returns whether a flow is so near its limit on leases that a message may soon wait for it.
+    Other processes may be waiting for a permit at any time."""
+    return flow.limited and (flow.permits is not None or 0 < flow.slots <= 2 * flow.leased)
 
 
 def _forward(

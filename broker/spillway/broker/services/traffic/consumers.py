@@ -72,7 +72,7 @@ SCATTERED_PROCESSES = 12
 SMALL_FRAME_BYTES = 16 << 10
 FRAME_PAUSE_SECONDS = 0.01
 _DRAINING = LeaseResponse(draining=True).SerializeToString()
-_ON_DEMAND = LeaseResponse(on_demand=True).SerializeToString()
+_ON_DEMAND = LeaseResponse(on_demand=True, takes_acks=True).SerializeToString()
 
 
 class Subscriber:
@@ -193,6 +193,12 @@ class ConsumerRegistry:
         # account.
         if self._on_demand.depends_on(subscriber.buffer):
             self._context.admission.note_dispatcher_load(min(100, demand.load_percent) / 100)
+
+    def rest_field(self, subscriber: Subscriber) -> bytes:
+        """Returns what tells a stream on demand when the next round begins, to end a frame with.
+        It is empty unless the process rests."""
+        rest_ms = self._granter.rest_left_ms() if subscriber.subscribe.on_demand else 0
+        return LeaseResponse(rest_ms=rest_ms).SerializeToString() if rest_ms else b""
 
     def pause_after(self, subscriber: Subscriber, frames: list[bytes]) -> float:
         """Returns for how many seconds a stream collects further leases after it has sent some

@@ -34,6 +34,7 @@ from spillway.broker.services.rpc.status import abort
 from spillway.broker.services.traffic.acks import Acks
 from spillway.broker.services.traffic.consumers import ConsumerRegistry, Subscriber
 from spillway.broker.services.traffic.heartbeats import Heartbeats
+from spillway.broker.services.traffic.lease_acks import LeaseAcks
 from spillway.broker.services.traffic.produce import Intake, in_doubt_if_repeated
 from spillway.contract.limits import (
     FRAME_BYTES_SOFT_MAX,
@@ -181,20 +182,20 @@ class QueueService:
         """Serves an Ack stream. It is read even when the process is full of records, as settlements
         free room."""
         await self._count_stream(context)
+        settle, respond = self._settling(context, "Ack")
+        await self._pump(requests, context, settle, respond, lambda: False, parcels)
+
+    def _settling(
+        self, context: Any, method: str
+    ) -> tuple[Callable[[bytes], Call], Callable[[Call], bytes]]:
+        """Returns what takes in the caller's AckRequests, and what encodes their responses."""
         permissions = restricted(LEASE)
         respond = (
             _ack_response
             if permissions is None
-            else partial(self._audited, _ack_response, context, "Ack")
+            else partial(self._audited, _ack_response, context, method)
         )
-        await self._pump(
-            requests,
-            context,
-            lambda data: self._settle(data, permissions),
-            respond,
-            lambda: False,
-            parcels,
-        )
+        return partial(self._settle, permissions=permissions), respond
 
     def _audited(
         self, respond: Callable[[Call], bytes], context: Any, method: str, call: Call
@@ -355,12 +356,16 @@ class QueueService:
         # If the stream breaks, the leases of the frames left here are released, and need not
         # expire.
         unsent: deque[bytes] = deque()
-        reader = self._loop.create_task(self._read_credit(subscriber, requests))
+        acks = LeaseAcks(*self._settling(context, "Lease"), buffer.wake)
+        reader = self._loop.create_task(self._read_credit(subscriber, requests, acks))
         try:
             while True:
                 frames = await buffer.frames(heartbeats.seconds)
                 if not frames and buffer.closed:
                     break
+                # Protobuf parses concatenated messages as one.
+                if fields := acks.take_results() + self.subscriptions.rest_field(subscriber):
+                    frames.append(frames.pop() + fields if frames else fields)
                 unsent.extend(heartbeats.complete(frames, self.subscriptions.demand_streams))
                 while unsent:
                     await context.write(unsent.popleft())
@@ -376,11 +381,17 @@ class QueueService:
             # Leases that were sent stay valid, unless the consumer has asked for `release_after`.
             self.subscriptions.close(subscriber, unsent)
 
-    async def _read_credit(self, subscriber: Subscriber, requests: AsyncIterator[bytes]) -> None:
+    async def _read_credit(
+        self, subscriber: Subscriber, requests: AsyncIterator[bytes], acks: LeaseAcks
+    ) -> None:
         try:
             async for data in requests:
                 if subscriber.subscribe.on_demand:
-                    self.subscriptions.ask(subscriber, _parse_lease(data, "demand").demand)
+                    request = _parse_lease(data, "demand")
+                    if request.HasField("ack"):
+                        await acks.add(request.ack.SerializeToString())
+                    if request.HasField("demand"):
+                        self.subscriptions.ask(subscriber, request.demand)
                 else:
                     credit = _parse_lease(data, "credit").credit
                     self.subscriptions.credit(subscriber, credit.messages, credit.bytes)
@@ -453,6 +464,13 @@ def _parse_lease(data: bytes, kind: str) -> LeaseRequest:
         raise RequestError(
             "request", f"does not parse as {LeaseRequest.DESCRIPTOR.full_name}"
         ) from None
+    if request.HasField("ack"):
+        if kind != "demand":
+            raise RequestError(
+                "ack", "is only for the later requests of a stream on demand; use the Ack stream"
+            )
+        if request.WhichOneof("request") is None:
+            return request
     if request.WhichOneof("request") != kind:
         raise RequestError(
             kind,

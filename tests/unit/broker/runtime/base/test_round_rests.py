@@ -8,7 +8,7 @@ import pytest
 from spillway.broker.core.admission.accounts import QUIET_SECONDS
 from spillway.broker.core.admission.controller import REST_ALONE, REST_SHORT
 from spillway.broker.runtime.base.admission import Admission
-from spillway.broker.runtime.base.rounds import ROUND_OPERATIONS, SLOW_RECEIVERS_REST, Rounds
+from spillway.broker.runtime.base.rounds import ROUND_OPERATIONS, Rounds
 
 MANY = 2000  # operations a second
 
@@ -96,31 +96,7 @@ def test_the_rest_is_short_beside_a_quiet_tenant():
 
 
 @pytest.mark.parametrize(
-    ("slow", "quick", "busy", "rest_min", "rest"),
-    [
-        (20, 10, 0.3, 0, SLOW_RECEIVERS_REST),
-        (20, 10, 0.15, 0, 0),  # light load
-        (20, 30, 0.3, 0, 0),
-        (1, 0, 0.3, 0, 0),
-        (20, 10, 0.3, 0.001, 0),  # the operator wants the lowest latency
-        (0, 10, 0.1, 0.1, 0.1),
-    ],
+    ("busy", "rest_min", "rest"), [(0.6, 0, 0), (0.3, 0.001, 0), (0.1, 0.1, 0.1)]
 )
-def test_spare_time_is_saved_if_most_receivers_are_slow_or_the_operator_says_so(
-    slow, quick, busy, rest_min, rest
-):
-    process = Process(rest_min=rest_min)
-    for _ in range(40):
-        for tenant in range(slow + quick):
-            process.rounds.slow_receivers.delivered(b"%d" % tenant, 900 if tenant < slow else 50)
-        process.run(0.25, busy, 300)
-    assert process.rounds.rest == rest
-
-
-def test_the_slow_endpoints_of_one_tenant_make_nobody_wait():
-    process = Process()
-    for _ in range(40):
-        for endpoint in range(2, 20):
-            process.rounds.slow_receivers.delivered(b"acme#%d" % endpoint, 900)
-        process.run(0.25, 0.3, 300)
-    assert process.rounds.rest == 0
+def test_a_process_with_time_to_spare_rests_only_if_the_operator_says_so(busy, rest_min, rest):
+    assert Process(rest_min=rest_min).run(10, busy, 300) == rest

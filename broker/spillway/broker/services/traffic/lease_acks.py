@@ -1,0 +1,68 @@
+"""Takes the settlements that come with the demands of a Lease stream, and returns their results.
+
+A gRPC message costs more than a delivery. So a dispatcher settles in the message that asks for its
+next leases, and gets the results in the frame that brings those.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+
+from spillway.broker.runtime.base.calls import Call
+from spillway.contract.limits import FRAME_BYTES_SOFT_MAX
+from spillway.primitives.varint import varint
+
+# The stream is not read while the results of this many requests are missing or not sent.
+REQUESTS_MAX = 64
+_ACKED_TAG = b"\x52"  # of `acked = 10` in a LeaseResponse
+
+
+class LeaseAcks:
+    """The settlements of one Lease stream whose results are not sent yet."""
+
+    def __init__(
+        self,
+        settle: Callable[[bytes], Call],
+        respond: Callable[[Call], bytes],
+        wake: Callable[[], None],
+    ) -> None:
+        """
+        Args:
+            settle: takes in an encoded AckRequest.
+            respond: returns the encoded AckResponse of a finished call.
+            wake: makes the stream's writer call `take_results`.
+        """
+        self._settle = settle
+        self._respond = respond
+        self._wake = wake
+        self._calls: deque[Call] = deque()
+        self._has_room = asyncio.Event()
+
+    async def add(self, request: bytes) -> None:
+        """Takes in an encoded AckRequest. Raises RequestError."""
+        while len(self._calls) >= REQUESTS_MAX:
+            self._has_room.clear()
+            await self._has_room.wait()
+        call = self._settle(request)
+        self._calls.append(call)
+        call.done.add_done_callback(self._wake_if_results_wait)
+
+    def _wake_if_results_wait(self, _: object) -> None:
+        if self._calls and self._calls[0].done.done():
+            self._wake()
+
+    def take_results(self) -> bytes:
+        """Returns the results that are next in order, as fields of a LeaseResponse."""
+        fields = []
+        size = 0
+        while self._calls and self._calls[0].done.done():
+            if size >= FRAME_BYTES_SOFT_MAX:
+                self._wake()
+                break
+            response = self._respond(self._calls.popleft())
+            fields.append(_ACKED_TAG + varint(len(response)) + response)
+            size += len(response)
+            self._has_room.set()
+        return b"".join(fields)

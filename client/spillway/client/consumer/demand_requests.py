@@ -1,0 +1,147 @@
+"""Collects the demands and settlements for one node, and makes requests of a Lease stream of them.
+
+Both share one gRPC message, and the results come with the next leases. Only the first try of a
+settlement goes this way. `Settler` repeats it over an Ack stream, and also takes those for a node
+that is too old for this.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from math import inf
+from typing import Final
+
+from spillway.client.consumer.gathering import Departures
+from spillway.client.consumer.lease_streams import LeaseStream
+from spillway.client.consumer.settlements import SettlementRequest, Settler
+from spillway.client.errors import InternalError
+from spillway.client.leases import Settlement
+from spillway.client.net.streams import check_answer
+from spillway.contract.limits import DEMAND_DESTINATIONS_MAX
+from spillway.v1 import queue_service_pb2 as pb
+
+# With more unanswered settlement requests, a node would soon stop reading the stream's demands.
+UNANSWERED_MAX: Final = 48
+
+
+class Asked:
+    """Counts what was asked for of one destination since the last request."""
+
+    __slots__ = ("bundle", "leases", "run_messages_max", "spare", "taken_back")
+
+    def __init__(self) -> None:
+        self.leases = self.taken_back = self.run_messages_max = self.spare = 0
+        self.bundle: pb.BundleDemand | None = None
+
+
+class DemandRequests:
+    """Holds what waits for the next request of one call, and the settlements in flight on it."""
+
+    def __init__(self, stream: LeaseStream, settler: Settler) -> None:
+        self.able = False  # whether the node has said that it leases on demand
+        self.takes_acks = False
+        self.announced = False  # whether the node has told of leases since the last demand
+        self.gathered: list[Settlement] = []
+        self._departures = Departures()
+        self._stream = stream
+        self._settler = settler
+        self._loop = asyncio.get_running_loop()
+        self._asked: dict[str, Asked] = {}
+        self._unanswered: deque[SettlementRequest] = deque()
+        self._wait = inf  # the shortest that was asked for since the last request
+        self._due = inf
+        self._timer: asyncio.Handle | None = None
+
+    def asked(self, destination: str) -> Asked:
+        """Returns the demand for a destination in the next request, for the caller to add to."""
+        asked = self._asked.get(destination)
+        if asked is None:
+            asked = self._asked[destination] = Asked()
+        return asked
+
+    def send_now(self) -> None:
+        """Makes the next request leave with what the present turn of the event loop adds."""
+        if self._due > -inf:
+            self._set_timer(-inf, self._loop.call_soon(self._stream.wake))
+
+    def send_within(self, wait: float, now: float) -> None:
+        """Makes the next request leave at most so long after the last one, or else just before the
+        round of a node that rests."""
+        if wait < self._wait:
+            self._wait = wait
+            self._plan(now)
+
+    def rests(self, seconds: float, now: float) -> None:
+        """Notes how long it is until the node's next round; 0 if it does not rest."""
+        self._departures.rests(seconds, now)
+        if self._wait < inf:
+            self._plan(now)
+
+    def _plan(self, now: float) -> None:
+        due = self._departures.due(self._wait, now)
+        if due <= now:
+            self.send_now()
+        elif now < self._due and due != self._due:
+            self._set_timer(due, self._loop.call_at(due, self._stream.wake))
+
+    def _set_timer(self, due: float, timer: asyncio.Handle | None) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._due, self._timer = due, timer
+
+    def take(self, load: float, now: float) -> pb.LeaseRequest | None:
+        """Returns a request with all that waits, or None if there is nothing to write."""
+        self._set_timer(inf, None)
+        self._wait = inf
+        self._departures.left(now)
+        request = pb.LeaseRequest()
+        if self.gathered and self.takes_acks and len(self._unanswered) < UNANSWERED_MAX:
+            gathered, self.gathered = self.gathered, []
+            if (acks := self._settler.begin_elsewhere(gathered)) is not None:
+                self._unanswered.append(acks)
+                request.ack.MergeFromString(acks.frame)
+        self.hand_to_settler()
+        if self.able and self._asked:
+            self._add_demands(request.demand, load)
+        return request if request.HasField("demand") or request.HasField("ack") else None
+
+    def _add_demands(self, demand: pb.Demand, load: float) -> None:
+        self.announced = False
+        for destination in list(self._asked)[: DEMAND_DESTINATIONS_MAX // 2]:
+            asked = self._asked.pop(destination)
+            # Not their sum: the node announces more only when it has been asked for all that it
+            # announced.
+            for leases in (asked.leases, -asked.taken_back):
+                if leases:
+                    demand.destinations.add(
+                        destination=destination,
+                        leases=leases,
+                        run_messages_max=asked.run_messages_max,
+                        bundle=asked.bundle,
+                        spare=asked.spare,
+                    )
+                    demand.load_percent = int(100 * load)
+        if self._asked:
+            self._stream.wake()
+
+    def answered(self, response: pb.AckResponse) -> None:
+        """Handles the result of the oldest settlement request. Raises InternalError if it does not
+        fit that."""
+        if not self._unanswered:
+            raise InternalError(f"{self._stream.address} sent a result without a request")
+        check_answer(len(self._unanswered[0].settlements), len(response.results), response.errors)
+        self._settler.answered(self._stream.address, self._unanswered.popleft(), response)
+
+    def hand_to_settler(self) -> None:
+        """Sends the settlements that wait over an Ack stream."""
+        gathered, self.gathered = self.gathered, []
+        for settlement in gathered:
+            self._settler.submit(settlement)
+
+    def end(self) -> None:
+        """Lets all settlements go on without this call, which has ended."""
+        self._set_timer(inf, None)
+        while self._unanswered:
+            self._settler.send_again(self._unanswered.popleft())
+        self.hand_to_settler()
