@@ -11,8 +11,8 @@ _PACKAGES = {
     "broker.core.directory": "colocation",
     "broker.core.scheduler": "demands flows index limits names scheduler",
     "broker.core.shard": (
-        "bodies maintenance dedup effects intake kept kept_shares leases overlay queues shard "
-        "tally usage"
+        "bodies maintenance dedup effects intake kept kept_journal kept_shares kept_sizes leases "
+        "overlay queues shard tally usage"
     ),
     "broker.core.shard.deliveries": "index log records",
     "broker.core.shard.routed": "copiers copy_writer",

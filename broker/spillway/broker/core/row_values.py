@@ -336,6 +336,32 @@ class KeptTenantRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True)
     dropped_ms: Time
 
 
+class KeptJournalRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """Sums up a destination's journal of retained messages; see `shard.kept_journal`."""
+
+    version: _Version
+    first: Number  # number of its first item
+    end: Number  # the number after that of its last one
+    size: Number
+    oldest_ms: Time  # when the first one was delivered
+    tail: bytes  # the items of the unfinished block
+
+
+class KeptSize(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):
+    """What a tenant has in a journal of retained messages; see `shard.kept_sizes`."""
+
+    subject: Subject
+    number: Number  # stands for the tenant in the journal
+    size: Number
+
+
+class KeptPageRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """The sizes of some resident tenants, or of one tenant that is not resident."""
+
+    version: _Version
+    tenants: list[KeptSize]
+
+
 class KeptSharesRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     """Sums up the KeptTenantRows of a destination."""
 

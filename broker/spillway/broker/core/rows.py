@@ -40,6 +40,12 @@ prefix of its own for each shard.
     f <dest> NUL <class> <tenant>     the tenants with retained messages, the largest first
     w <dest> NUL <time> <tenant>      those tenants, by their oldest message
     r <dest>                the totals of those tenants together
+    Kb <dest> NUL <number>  from feature level 8 on, before i: a block of the journal, which lists
+                            a destination's newest retained messages; see `shard.kept_journal`
+    Kj <dest>               the totals of that journal, and its unfinished block
+    Kp <page>               the sizes of many tenants in the journals; see `shard.kept_sizes`
+    Ks <subject>            the size of a tenant for which those pages had no room
+    Kn <dest> NUL <number>  the subject of such a tenant
     D, I                    the delivery log; see `shard.deliveries.records`
     E, F                    from feature level 8 on, its successes; see `shard.deliveries.blocks`
     b <subject> NUL <day>   a tenant's hourly counts
@@ -98,9 +104,12 @@ from spillway.broker.core.row_values import CountsJournalRow as CountsJournalRow
 from spillway.broker.core.row_values import DeadRow as DeadRow
 from spillway.broker.core.row_values import GateRow as GateRow
 from spillway.broker.core.row_values import HealthRow as HealthRow
+from spillway.broker.core.row_values import KeptJournalRow as KeptJournalRow
 from spillway.broker.core.row_values import KeptOrderRow as KeptOrderRow
+from spillway.broker.core.row_values import KeptPageRow as KeptPageRow
 from spillway.broker.core.row_values import KeptRow as KeptRow
 from spillway.broker.core.row_values import KeptSharesRow as KeptSharesRow
+from spillway.broker.core.row_values import KeptSize as KeptSize
 from spillway.broker.core.row_values import KeptSpanRow as KeptSpanRow
 from spillway.broker.core.row_values import KeptTenantRow as KeptTenantRow
 from spillway.broker.core.row_values import MeteringRow as MeteringRow
@@ -167,6 +176,11 @@ KEPT_TENANT: Final = b"e"
 KEPT_BY_SIZE: Final = b"f"
 KEPT_BY_AGE: Final = b"w"
 KEPT_SHARES: Final = b"r"
+KEPT_BLOCK: Final = b"Kb"
+KEPT_JOURNAL: Final = b"Kj"
+KEPT_PAGE: Final = b"Kp"
+KEPT_SIZE: Final = b"Ks"
+KEPT_NAME: Final = b"Kn"
 ERASURE_KINDS: Final = (b"y", b"z")
 PENDING: Final = b"yp"
 FINISHED: Final = b"yr"
@@ -229,6 +243,8 @@ _decoders: dict[type, Callable[[bytes], Any]] = {
         KeptSpanRow,
         KeptTenantRow,
         KeptSharesRow,
+        KeptJournalRow,
+        KeptPageRow,
         CountsDayRow,
         CountsJournalRow,
         MeteringRow,

@@ -3,13 +3,17 @@
 `Leases` adds them as they are acknowledged. An entry's `Keep` says for which destinations, and with
 which limits of age and size, because replicas do not read policies.
 
-Each message has two rows. One is sorted by tenant and sequence, for replays. The other is numbered
-in the order of delivery, so that the oldest message is found without a search.
+Each message has a row that is sorted by tenant and sequence, for replays. It is also on one list in
+the order of delivery, so that the oldest message is found without a search.
 
 Below feature level 5 that order is one list for the whole destination, its *span*, so one tenant's
 burst drops the messages of all. From then on each tenant has a list; see `kept_shares`. Entries
 move the destination's list there, some messages at a time. Until it is empty, new messages pass
 through it, too, so that they stay in order, and nothing is dropped to make room.
+
+Those lists cost several rows for each message. So from feature level 8 on, a message first enters
+its destination's journal, which is stored in blocks; see `kept_journal`. It moves on to its
+tenant's list only if room gets short before it expires.
 """
 
 from __future__ import annotations
@@ -18,7 +22,7 @@ from collections.abc import Iterator
 
 from spillway.broker.core import erasure, rows
 from spillway.broker.core.bounds import check_queue, check_subject
-from spillway.broker.core.entry import Keep
+from spillway.broker.core.entry import VERSION_OF_BLOCKS, Keep
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.message import Message
 from spillway.broker.core.queue import Queue
@@ -29,6 +33,7 @@ from spillway.broker.core.queue_names import (
     prefix_of,
     subject_of_prefix,
 )
+from spillway.broker.core.shard.kept_journal import Journals
 from spillway.broker.core.shard.kept_shares import Shares
 from spillway.broker.core.shard.overlay import Overlay
 from spillway.broker.core.shard.stored_part import (
@@ -43,6 +48,10 @@ REPLAYED = b"\x12\x17\x0a\x0fspillway-replay\x12\x04true"
 DROPPED_MAX = 1024
 # This bounds in the same way how many messages an entry moves to the lists of their tenants.
 MOVED_MAX = 256
+# A journal may have this many times the room that its destination has left. So it begins to shrink
+# when three quarters are used, and is empty when the first message has to be evicted. With more,
+# each new message would have to move more old ones.
+JOURNAL_TIMES_ROOM = 3
 
 
 class KeptMessages:
@@ -55,8 +64,10 @@ class KeptMessages:
         self._rows = overlay
         self._indexes = indexes
         self._shares = Shares(overlay, indexes)
+        self._journals = Journals(overlay)
         self._added: dict[DestinationName, int] = {}
         self._shared = False  # whether the present entry keeps messages by tenant
+        self._in_blocks = False  # whether it adds them to journals
         self.keeping: set[DestinationName] = set()
         """Destinations whose acknowledged messages the present entry keeps."""
 
@@ -67,15 +78,17 @@ class KeptMessages:
             for key, value in self._rows.scan(rows.KEPT_SPAN)
         }
         self._shares.load()
+        self._journals.load(view)
         for destination in self.destinations():
             check_subject(destination)
 
     def save(self, checkpoint: Checkpoint) -> None:
-        """Does nothing, as all changes are in the shared overlays."""
+        """Adds the changes that are not in the shared overlays."""
+        self._journals.save(checkpoint)
 
     def digest(self, now_ms: int) -> int:
         """Covers the messages, their lists and the indexes of tenants."""
-        return checksum(
+        return self._journals.digest() ^ checksum(
             [checksum(self._rows.scan(kind)) for kind in rows.KEPT_KINDS]
             + [checksum(self._indexes.scan(kind)) for kind in rows.KEPT_INDEXES]
         )
@@ -92,32 +105,32 @@ class KeptMessages:
             # The keys of a list have its tenant's name, and its size would go on counting.
             for subject in step.subjects:
                 self._shares.forget_tenant(subject)
+                self._journals.forget_tenant(subject)
         elif isinstance(step, erasure.Forget):
             self.forget(step.destination)
 
     def destinations(self) -> list[DestinationName]:
         """Returns the destinations that have something here."""
-        return list(dict.fromkeys([*self._spans, *self._shares.totals]))
+        return list(
+            dict.fromkeys([*self._spans, *self._shares.totals, *self._journals.destinations()])
+        )
 
     def total_bytes(self) -> int:
         """Returns the size of the messages of all destinations."""
         return sum([span.size for span in self._spans.values()]) + sum(
-            [total.size for total in self._shares.totals.values()]
+            [self.size(destination) for destination in self.destinations()]
         )
-
-    def bytes_of(self, subject: Subject) -> int:
-        """Returns the size of a tenant's messages."""
-        value = self._rows.get(rows.KEPT_TENANT + subject)
-        return rows.decode_row(rows.KeptTenantRow, value).size if value else 0
 
     # Entries
 
-    def begin(self, keeps: list[Keep], shared: bool) -> None:
+    def begin(self, keeps: list[Keep], shared: bool, shard_version: int) -> None:
         """Begins an entry, which must call `trim` for each of its `keeps`. `shared` says that the
-        entry's version has a list for each tenant."""
+        entry's version has a list for each tenant. `shard_version` is `Shard.version`: a message
+        that went past an existing journal would be listed before older ones."""
         # `Leases` shares this set, and retains nothing for a destination that is not in it.
         self.keeping.update([keep.destination for keep in keeps])
-        self._shared = shared
+        self._in_blocks = shard_version >= VERSION_OF_BLOCKS
+        self._shared = shared or self._in_blocks
 
     def add(self, queue: Queue, messages: list[Message], now: int) -> None:
         """Keeps messages of a queue."""
@@ -135,11 +148,15 @@ class KeptMessages:
             value = rows.encode_row(
                 rows.KeptRow(rows.VERSION, queue.key, message.enqueue_ms, message.body)
             )
-            order = rows.KeptOrderRow(rows.VERSION, key[1:], 2 * len(key) + len(value), now)
+            size = 2 * len(key) + len(value)
             self._rows.put(key, value)
+            # Messages are dropped only through these lists. One that is on none would outlast its
+            # limits of age and size.
+            if span is None and self._in_blocks:
+                self._journals.add(destination, subject, message.sequence, size, now)
+                continue
+            order = rows.KeptOrderRow(rows.VERSION, key[1:], size, now)
             if span is None:
-                # Messages are dropped only through these lists. One that is on none would outlast
-                # its limits of age and size.
                 self._shares.add(destination, subject, order)
             else:
                 self._rows.put(
@@ -164,12 +181,21 @@ class KeptMessages:
                 rows.KEPT_SPAN + destination,
                 rows.encode_row(span) if destination in self._spans else b"",
             )
+        if self._in_blocks:
+            self._journals.expire(destination, now - keep.age_ms, DROPPED_MAX + more)
+            for subject, order in self._journals.shorten(
+                destination, self._journal_size_max(keep), DROPPED_MAX + 2 * more
+            ):
+                self._shares.add(destination, subject, order)
         if self._shared:
+            # The largest tenant is known only once all messages are on the lists of their tenants.
+            all_listed = destination not in self._spans and not self._journals.size(destination)
             # This also writes the rows of the tenants that `add` has changed, so it is needed even
             # if there is nothing to drop.
-            self._shares.trim(
-                keep, DROPPED_MAX + more, now, make_room=destination not in self._spans
-            )
+            self._shares.trim(keep, DROPPED_MAX + more, now, make_room=all_listed)
+
+    def _journal_size_max(self, keep: Keep) -> int:
+        return JOURNAL_TIMES_ROOM * max(0, keep.bytes_max - self.size(keep.destination))
 
     def _trim_span(self, keep: Keep, span: rows.KeptSpanRow, most: int, now: int) -> None:
         for _ in range(min(span.end - span.first, most)):
@@ -207,8 +233,8 @@ class KeptMessages:
         span.size -= oldest.size
 
     def remove(self, key: bytes) -> bool:
-        """Removes a message, and returns whether it was there. Its row in the order of delivery has
-        only its tenant and sequence. That row stays until `trim` reaches it, and the message's size
+        """Removes a message, and returns whether it was there. Its item in the order of delivery
+        has only its tenant and sequence. That stays until `trim` reaches it, and the message's size
         counts until then."""
         found = self.has(key)
         self._rows.put(key, b"")  # An empty value deletes the row.
@@ -221,12 +247,17 @@ class KeptMessages:
         if self._spans.pop(destination, None) is not None:
             self._rows.put(rows.KEPT_SPAN + destination, b"")
         self._shares.forget(destination)
+        self._journals.forget(destination)
 
     # Reads
 
     def size(self, subject: Subject) -> int:
-        """Returns the bytes on the lists of a destination's tenants, or of one of them."""
-        return self._shares.size(subject)
+        """Returns the bytes of a destination's or a tenant's messages, without those in a span."""
+        return self._shares.size(subject) + self._journals.size(subject)
+
+    def resident_after(self, after: Subject, limit: int) -> list[Subject]:
+        """Returns the next tenants that may have a size without a row of their own, in order."""
+        return self._journals.tenants.resident_after(after, limit)
 
     def has(self, key: bytes) -> bool:
         """Returns whether a message is still kept.
@@ -246,8 +277,8 @@ class KeptMessages:
         return destination_of(subject) in self._spans or self.has_list(subject)
 
     def has_list(self, subject: Subject) -> bool:
-        """Returns whether a tenant has a list."""
-        return bool(self._rows.get(rows.KEPT_TENANT + subject))
+        """Returns whether a tenant has a list, or messages in a journal."""
+        return bool(self._journals.size(subject) or self._rows.get(rows.KEPT_TENANT + subject))
 
     def needs_trim(self, keep: Keep, now: int, shared: bool) -> bool:
         """Returns whether `trim` may have something to do, in an entry that is `shared` or not.
@@ -255,6 +286,10 @@ class KeptMessages:
         `SideRows` then proposes an entry. Otherwise the messages of an idle destination would never
         expire.
         """
+        if self._journals.has_expired(keep.destination, now - keep.age_ms) or (
+            self._journals.size(keep.destination) > self._journal_size_max(keep)
+        ):
+            return True
         span = self._spans.get(keep.destination)
         if shared:
             return span is not None or self._shares.needs_trim(keep, now)

@@ -356,7 +356,7 @@ class Shard:
             if notes.labels:
                 self.log.begin(notes.logs, notes.labels, wall_ms, uses_entry_time)
             # Without this, `Leases` would retain none of the messages that the entry acknowledges.
-            self.kept.begin(notes.keeps, shared=entry.version >= VERSION_OF_SHARES)
+            self.kept.begin(notes.keeps, entry.version >= VERSION_OF_SHARES, self.version)
             # Held messages are older than this entry's, so their copies must be appended first.
             for name, last in notes.expansions:
                 self._copy_writer.expand(name, last, effects)

@@ -113,8 +113,11 @@ class UsageNotes(EntrySource):
         state = self._state
         after = Subject(state.metering.sampled_to)
         subjects: list[Subject] = []
-        kinds = (rows.TENANT, rows.DEAD, rows.KEPT_TENANT)
-        for subject in merge(*[_subjects_with(state.view, kind, after) for kind in kinds]):
+        kinds = (rows.TENANT, rows.DEAD, rows.KEPT_TENANT, rows.KEPT_SIZE)
+        for subject in merge(
+            state.kept.resident_after(after, SUBJECTS_PER_ENTRY),
+            *[_subjects_with(state.view, kind, after) for kind in kinds],
+        ):
             if subject not in subjects:
                 subjects.append(subject)
                 if len(subjects) == SUBJECTS_PER_ENTRY:
@@ -129,7 +132,7 @@ class UsageNotes(EntrySource):
             # While a warehouse is down, its sync messages pile up. They are not the tenant's data.
             if self._context.is_warehouse(destination.decode()):
                 continue
-            if size := sum(state.stored_bytes(subject)) + state.kept.bytes_of(subject):
+            if size := sum(state.stored_bytes(subject)) + state.kept.size(subject):
                 owner = tenant_of(owner_subject(self._context.policy(destination), subject))
                 sizes[owner] = sizes.get(owner, 0) + size
         hour = state.metering.sampled_hour if after else self._hour
