@@ -96,6 +96,7 @@ NAMELESS = {
     "ACCOUNTS_SINCE",
     "DEDUP",
     "DEDUP_DUE",
+    "DEDUP_BLOCK",
     "COPIER",
     "SETTINGS_REVISION",
     "KEPT_SPAN",

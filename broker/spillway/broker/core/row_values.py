@@ -295,6 +295,13 @@ class RecordRow(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields
     reason: str
 
 
+class DueIdsRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """Lists dedup ids that expire in the same minute; see `shard.dedup`."""
+
+    version: _Version
+    digests: list[bytes]
+
+
 class KeptRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     """A retained ("kept") message: it was delivered, and a replay can send it again."""
 

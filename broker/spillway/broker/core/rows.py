@@ -22,6 +22,8 @@ prefix of its own for each shard.
     As                      index of the first entry that these rows count
     u <digest>              a dedup id: the sequence of its message, and until when it is remembered
     v <minute> <digest>     the same dedup id, by the minute in which it is forgotten
+    Y <minute> <first id>   from feature level 8 on, in place of v: a block of such ids
+    Y <minute> \\xff         some ids of that minute's blocks have been used again since
     x                       the shard's clock
     n <subject>             a tenant's settings
     o                       index of the last entry that changed settings
@@ -102,6 +104,7 @@ from spillway.broker.core.row_values import CopierRow as CopierRow
 from spillway.broker.core.row_values import CountsDayRow as CountsDayRow
 from spillway.broker.core.row_values import CountsJournalRow as CountsJournalRow
 from spillway.broker.core.row_values import DeadRow as DeadRow
+from spillway.broker.core.row_values import DueIdsRow as DueIdsRow
 from spillway.broker.core.row_values import GateRow as GateRow
 from spillway.broker.core.row_values import HealthRow as HealthRow
 from spillway.broker.core.row_values import KeptJournalRow as KeptJournalRow
@@ -148,6 +151,7 @@ ACCOUNTS_SINCE: Final = b"As"
 SKIPS: Final = b"An"
 DEDUP: Final = b"u"
 DEDUP_DUE: Final = b"v"
+DEDUP_BLOCK: Final = b"Y"
 COPIER: Final = b"c"
 SETTINGS: Final = b"n"
 SETTINGS_REVISION: Final = b"o"
@@ -238,6 +242,7 @@ _decoders: dict[type, Callable[[bytes], Any]] = {
         TenantSettings,
         AttemptsRow,
         ViolationsRow,
+        DueIdsRow,
         KeptRow,
         KeptOrderRow,
         KeptSpanRow,
@@ -468,3 +473,8 @@ def dedup_due(until_ms: int, digest: bytes = b"") -> bytes:
     """Returns the key of a dedup id's other row, by the minute after which it may be deleted.
     Without `digest`, returns what the keys of that minute begin with."""
     return DEDUP_DUE + _MINUTE.pack(until_ms // 60_000) + digest
+
+
+def dedup_blocks(until_ms: int) -> bytes:
+    """Returns what the keys of the blocks begin with whose dedup ids expire in this minute."""
+    return DEDUP_BLOCK + _MINUTE.pack(until_ms // 60_000)

@@ -17,6 +17,7 @@ from spillway.broker.core.bounds import check_subject
 from spillway.broker.core.diagnosis.last_failures import Failures
 from spillway.broker.core.entry import (
     VERSION_OF_ACCOUNTS,
+    VERSION_OF_BLOCKS,
     VERSION_OF_DROPS,
     VERSION_OF_SHARES,
     Entry,
@@ -585,6 +586,7 @@ class Shard:
         """Returns the rows to commit with the applied index. They are taken as committed when this
         returns: the caller commits them before the next `apply` or read, or stops the process."""
         checkpoint = Checkpoint(self.now_ms, self._wall_ms)
+        self._dedup_ids.in_blocks = self.version >= VERSION_OF_BLOCKS
         for part in self.parts:
             part.save(checkpoint)
         # This evicts the counters of other tenants, which would otherwise stay in memory for ever.
