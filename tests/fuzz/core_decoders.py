@@ -26,6 +26,7 @@ from spillway.broker.core.entry import (
     RETRY,
     VERSION,
     VERSION_OF_ACCOUNTS,
+    VERSION_OF_BLOCKS,
     VERSION_OF_DROPS,
     AddAttempts,
     CopyPlan,
@@ -409,6 +410,35 @@ def _state(data: bytes) -> None:
     Shard(view).digest()
 
 
+def _retained(data: bytes) -> None:
+    """Loads the rows of a journal of retained messages and of blocks of dedup ids. Then moves the
+    messages to the lists of their tenants, or lets everything expire."""
+    for now, bytes_max in ((NOW, 0), (DUE + 10**7, 1 << 30)):
+        view = view_of(pairs(data))
+        shard = Shard(view)
+        shard.kept.size(b"d\0t")
+        notes = Notes([], [], [Keep(b"d", 1000, bytes_max)])
+        shard.apply(INDEX, HeadsEntry(VERSION_OF_BLOCKS, now, notes=notes))
+        view.commit(shard.checkpoint())
+        Shard(view).digest()
+
+
+def _retained_samples() -> tuple[bytes, ...]:
+    log = Log()
+    log.version_of_notes = VERSION_OF_BLOCKS
+    for name in (QUEUE, b"d\0t2\0"):
+        option = Option(0, 0, name, DUE)
+        last = log.enqueue(BODY, BODY, name=name, options={0: option}).base + 1
+        log.apply(
+            settles=[Settle(log.grant(2, name), 2, last, ACK, 0, "")],
+            notes=Notes([], [], [Keep(b"d", 1000, 1 << 30)]),
+        )
+    log.checkpoint()
+    kinds = (rows.KEPT_JOURNAL, rows.KEPT_PAGE, rows.DEDUP, rows.DEDUP_BLOCK)
+    found = sorted(row for row in log.view.rows.items() if row[0].startswith(kinds))
+    return (join(part for row in found for part in row),)
+
+
 def _expect_frame(pieces: list[bytes], count: int) -> None:
     (run,) = LeaseResponse.FromString(b"".join(pieces)).runs
     expect(len(run.messages) == count, run)
@@ -639,6 +669,9 @@ _ROWS: dict[type[Any], list[msgspec.Struct]] = {
     rows.GateRow: [rows.GateRow(1, 1_000, 3)],
     rows.ClockRow: [rows.ClockRow(1, NOW)],
     rows.DeadRow: [rows.DeadRow(1, QUEUE, 3, "no", NOW, DUE, BODY, 12)],
+    rows.DueIdsRow: [rows.DueIdsRow(1, [b"i" * 16, b"j" * 16])],
+    rows.KeptJournalRow: [rows.KeptJournalRow(1, 0, 1, 300, NOW, bytes(28))],
+    rows.KeptPageRow: [rows.KeptPageRow(1, [rows.KeptSize(b"d\0t", 7 << 20, 300)])],
 }
 _CORE = ("spillway.broker.core.entry", "spillway.broker.core.rows")
 _DIRECTORY = tuple(
@@ -704,6 +737,16 @@ def decoders() -> list[Decoder]:
             corrupt,
             _state_samples(),
             (*_STATE, "spillway.broker.runtime.base.lease_frames"),
+        ),
+        Decoder(
+            "retained",
+            plain(_retained),
+            corrupt,
+            _retained_samples(),
+            tuple(
+                f"spillway.broker.core.shard.{part}"
+                for part in ("dedup", "kept", "kept_journal", "kept_shares", "kept_sizes")
+            ),
         ),
         Decoder(
             "promise",
