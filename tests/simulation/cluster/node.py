@@ -17,7 +17,14 @@ from unittest.mock import patch
 from spillway.broker.config import NodeConfig
 from spillway.broker.core.admission import accounts, controller
 from spillway.broker.core.features import LEVEL_MIN, PROCESSES
-from spillway.broker.core.shard import counts, erasure_changes, metering
+from spillway.broker.core.shard import (
+    counts,
+    dedup,
+    erasure_changes,
+    kept_journal,
+    kept_sizes,
+    metering,
+)
 from spillway.broker.core.shard import queues as queues_module
 from spillway.broker.runtime.base import disk, rounds
 from spillway.broker.runtime.jobs import expansion_job, id_indexes, upkeep
@@ -69,6 +76,7 @@ from spillway.v1.cluster_service_pb2_grpc import add_ClusterServiceServicer_to_s
 
 from tests.simulation.cluster import rocks
 from tests.simulation.cluster.loop import PROCESS, Process
+from tests.simulation.cluster.retained import check_retained
 from tests.simulation.cluster.rpc import Server
 from tests.simulation.plan_child import ask_in_process
 
@@ -388,6 +396,7 @@ class SimNode:
             erase_within_seconds=4,
             events_after_seconds=options.events_after_seconds or 300,
             zone=self.zone,
+            feature_level_max=world.upgrade.level_max,
             peers=[f"{n}=p-{n}:1/{n}:1" for n in world.names] if len(world.names) > 1 else [],
         )
         self.transport = SpyTransport(
@@ -544,6 +553,10 @@ class SimNode:
             apply(index, term, command)
             if index % world.options.audit_every == 0:
                 observer.compare(self.name, index, runtime.state)
+                world.upgrade.check(runtime.state)
+                if world.options.tight_retention:
+                    retained = check_retained(runtime.state, world.options.erasures)
+                    world.counts["retained messages checked"] += retained
                 self.node.scheduler.check()
                 world.counts["states compared"] += 1
 
@@ -706,6 +719,10 @@ def underneath(world: World) -> Iterator[None]:
         if options.searches:  # so that a few messages split and join blocks
             stack.enter_context(patch.multiple(id_index, BLOCK_IDS=3, FEW_ROWS=2))
             stack.enter_context(patch.multiple(id_indexes, POLL_SECONDS=0.2, TIDY_SECONDS=1.0))
+        if options.tight_retention:
+            stack.enter_context(patch.object(kept_journal, "BLOCK_ITEMS", 3))
+            stack.enter_context(patch.object(kept_sizes, "RESIDENT_BYTES_MAX", 50))
+            stack.enter_context(patch.object(dedup, "BLOCK_IDS", 2))
         if options.moves:
             stack.enter_context(
                 patch.multiple(expansion_job, BACKLOG=1, READY_MIN=1, READY_MAX=1, READY_ALONE=1)

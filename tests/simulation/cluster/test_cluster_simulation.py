@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from spillway.broker.core.errors import CorruptEntry
+from spillway.broker.core.features import BLOCKS
 
 from tests.simulation.__main__ import REPLAY, some
 from tests.simulation.cluster.mutations import SEEN, checker_of
@@ -68,6 +69,28 @@ def test_skipped_copies_are_counted_once_and_their_notices_kept_whatever_fails()
         budgets=True, routes=True, seconds=6.0, success=0.5, faults={"kill_leader": 1.0}
     )
     assert any(World(seed, options).run()["copies skipped"] for seed in range(5))
+
+
+@pytest.mark.parametrize("upgrade_at", [0.3, 1.0])
+def test_retained_messages_add_up_below_the_level_of_blocks_and_across_it(
+    upgrade_at: float,
+) -> None:
+    options = Options(
+        tenants=True,
+        tight_retention=True,
+        upgrade_at=upgrade_at,
+        counted=True,
+        dedup=0.3,
+        seconds=4.0,
+        messages=30,
+        pause=0.2,
+        audit_every=4,
+        checkpoint_seconds=0.5,
+        faults={},
+    )
+    world = World(1, options)
+    assert world.run()["retained messages checked"]
+    assert {node.level >= BLOCKS for node in world.nodes.values()} == {upgrade_at < 1}
 
 
 OPTING_OUT = Options(

@@ -68,6 +68,7 @@ from tests.simulation.cluster.simple import Receiver, Sender
 from tests.simulation.cluster.switches import Switcher
 from tests.simulation.cluster.tenants import TenantOperator
 from tests.simulation.cluster.trials import Trier, is_trial
+from tests.simulation.cluster.upgrades import Upgrade
 from tests.simulation.cluster.usage import Accountant
 from tests.simulation.cluster.violation import Violation
 from tests.simulation.deliveries import checkers as log_checkers
@@ -199,6 +200,25 @@ class Options:
     counted: bool = False
     """Whether clients begin only at the feature level at which drops are counted. The balance of
     outcomes cannot be checked otherwise."""
+
+    upgrade_at: float = 0.0
+    """If not 0, nodes stay below the feature level of blocks for this part of the run."""
+    tight_retention: bool = False
+    """Whether retained messages expire or are evicted within the run, and a few fill a block."""
+
+    def with_upgrade(self, seed: int) -> Options:
+        """From 10,000,000 on, a third of the seeds upgrade on the way, and a sixth stay at the old
+        level. Half of all retain messages under tight limits."""
+        if seed < 10_000_000 or self.changes:
+            return self
+        rnd = random.Random(f"with upgrade {seed}")
+        tight = rnd.random() < 1 / 2
+        return replace(
+            self,
+            upgrade_at=rnd.choice((0.0, 0.0, 0.0, 0.1, 0.4, 1.0)),
+            tight_retention=tight,
+            tenants=self.tenants or tight,
+        )
 
     def with_counts(self, seed: int) -> Options:
         """Adds that from 1,000,000 on, in most seeds. The others have records under way while the
@@ -447,6 +467,8 @@ class World:
                 .with_opt_outs(seed)
             )
             self.options = self.options.with_logs(seed)
+        if options is None and type(self) is World:  # other worlds need the newest level
+            self.options = self.options.with_upgrade(seed)
         if nodes:
             self.options = self.options.with_nodes(nodes)
         self.counts: Counter[str] = Counter()
@@ -454,6 +476,7 @@ class World:
         self._show = show
         self._failure: BaseException | None = None
         self.calm = False
+        self.upgrade = Upgrade(self)
         self.loop = self.LOOP()
         self.names = [f"n{i + 1}" for i in range(self.options.nodes)]
         self.placement = place(
@@ -535,6 +558,9 @@ class World:
         if self.options.tenants and rnd.random() < 0.8:
             policy.keep_delivered.CopyFrom(_ms(3_600_000))
             policy.keep_delivered_bytes_max = rnd.choice((0, 1 << 20))
+            if self.options.tight_retention:
+                policy.keep_delivered.CopyFrom(_ms(rnd.choice((2000, 3_600_000))))
+                policy.keep_delivered_bytes_max = rnd.choice((0, 2000, 10_000))
         if self.options.budgets and name == budgets.FULL:
             budgets.draw(rnd, policy)
         if self.options.opt_outs:
@@ -872,6 +898,7 @@ class World:
             self.drainer.start(self.drainer.run())
         if self.options.routes:
             held_targets.watch(self)
+        self.upgrade.plan()
         if not self.calm:
             self.faults.begin()
         if self.options.changes:
@@ -1058,6 +1085,7 @@ class World:
                     observer.compare(node.name, observer.last, runtime.state)
                     self.eraser.check_final(runtime.state)
                     self.mover.check_final(runtime)
+                    self.upgrade.check(runtime.state)
             wrong = violations(observer.ordered(), drained=True)
             if wrong:
                 raise Violation("I2", f"shard {number}: {wrong[0]}")
