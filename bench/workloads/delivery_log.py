@@ -13,6 +13,7 @@ from typing import Any
 
 import grpc
 from spillway.broker.core import rows
+from spillway.broker.core.shard import Shard
 from spillway.broker.runtime.jobs.upkeep import CHECKPOINT_SECONDS
 from spillway.cluster.state_store import StateStore
 from spillway.v1 import deliveries_pb2 as pb
@@ -264,12 +265,13 @@ def log_on_disk(state: Path, shards: int, scratch: Path) -> tuple[int, int]:
         closing(StateStore(scratch, write_buffer_bytes=512 << 20)) as target,
     ):
         for shard in range(1, shards + 1):
-            log, ids = (
-                list(source.group(shard).scan(kind, rows.prefix_end(kind)))
-                for kind in (rows.LOG, rows.LOG_IDS)
-            )
-            target.group(shard).commit(1, 1, log + ids, [], [])
-            records += len(log)
+            log = [
+                row
+                for kind in (rows.LOG, rows.LOG_IDS, rows.LOG_BLOCKS, rows.LOG_BLOCK_IDS)
+                for row in source.group(shard).scan(kind, rows.prefix_end(kind))
+            ]
+            target.group(shard).commit(1, 1, log, [], [])
+            records += len(Shard(target.group(shard)).log.records())
         target.db.flush()
         return records, sum(
             file.stat().st_size for file in scratch.iterdir() if file.suffix in (".sst", ".blob")

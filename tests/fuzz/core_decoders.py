@@ -64,9 +64,10 @@ from spillway.broker.core.policy import (
     park_ms,
 )
 from spillway.broker.core.queue_names import OUTBOX
-from spillway.broker.core.row_values import RecordRow
+from spillway.broker.core.row_values import BlockRecord, RecordRow
 from spillway.broker.core.scheduler import tallies
 from spillway.broker.core.shard import Shard
+from spillway.broker.core.shard.deliveries import blocks
 from spillway.broker.core.shard.deliveries.records import decode_record, encode_record
 from spillway.broker.core.tenant_settings import TenantSettings
 from spillway.broker.core.view import Checkpoint, MemoryView
@@ -209,14 +210,14 @@ def _erasing() -> bytes:
     )
 
 
-def _logging(token: int, sequence: int) -> bytes:
+def _logging(token: int, sequence: int, version: int, outcome: int) -> bytes:
     """Returns an entry that writes a record to the log of deliveries."""
     return encode_entry(
         HeadsEntry(
-            VERSION_OF_ACCOUNTS,
+            version,
             DUE,
             [],
-            [Settle(token, 0, sequence, REJECT, 0, "no")],
+            [Settle(token, int(outcome == ACK), sequence, outcome, 0, "no")],
             notes=Notes(
                 [],
                 [],
@@ -299,7 +300,8 @@ def _entry_samples() -> tuple[bytes, ...]:
         encode_entry(every),
         msgspec.msgpack.encode(old),
         _erasing(),
-        _logging(token, first),
+        _logging(token, first, VERSION_OF_ACCOUNTS, REJECT),
+        _logging(token, first, VERSION_OF_BLOCKS, ACK),
         _dropping(),
         encode_entry(
             Entry(
@@ -343,6 +345,16 @@ def _message_row(data: bytes) -> None:
 def _record(data: bytes) -> None:
     record = decode_record(data)
     expect(decode_record(encode_record(record)) == record, record)
+
+
+def _block(data: bytes) -> None:
+    block = rows.decode_row(rows.BlockRow, data)
+    found = blocks.records_in(block)
+    again = rows.decode_row(rows.BlockRow, blocks.encode_block(found, block.earlier))
+    expect(blocks.records_in(again) == found and again.earlier == block.earlier, block)
+    for record in found:
+        _, value = blocks.row_of(b"", record)
+        _record(value)
 
 
 def _dedup_row(data: bytes) -> None:
@@ -709,6 +721,19 @@ def decoders() -> list[Decoder]:
             corrupt,
             (encode_record(RecordRow(1, b"k", b"m", b"Paid", 3, 2, 503, "why")),),
             ("spillway.broker.core.shard.deliveries.records",),
+        ),
+        Decoder(
+            "delivery-block",
+            plain(_block),
+            corrupt,
+            tuple(
+                blocks.encode_block(
+                    [BlockRecord(NOW, 1 << 20, b"d", b"k", b"m", b"Paid", 1, 2, 204, "why")] * 2,
+                    earlier,
+                )
+                for earlier in (None, {b"e": bytes(14)})
+            ),
+            ("spillway.broker.core.shard.deliveries.blocks",),
         ),
         *(
             Decoder(

@@ -14,7 +14,7 @@ _PACKAGES = {
         "bodies maintenance dedup effects intake kept kept_journal kept_shares kept_sizes leases "
         "overlay queues shard tally usage"
     ),
-    "broker.core.shard.deliveries": "index log records",
+    "broker.core.shard.deliveries": "blocks index log records",
     "broker.core.shard.routed": "copiers copy_writer",
     "broker.runtime.base": "calls lease_buffers lease_frames rounds",
     "broker.runtime.jobs": "expansion_job",

@@ -75,6 +75,8 @@ PLANTED = {
     "PLAN",
     "LOGIN",
     "LOG",
+    "LOG_BLOCKS",
+    "LOG_BLOCK_IDS",
     "KEPT_PAGE",
     "meta_OPERATOR_STOP",
 }
@@ -123,8 +125,6 @@ NAMELESS = {
 ELSEWHERE = {
     "PENDING": "lasts only as long as the erasure",
     "KEPT_ORDER": "is written below feature level 5, and has no key",
-    "LOG_BLOCKS": "is not written yet",
-    "LOG_BLOCK_IDS": "is not written yet",
     "KEPT_TENANT_ORDER": "test_kept_journal.py erases it",
     "KEPT_TENANT": "test_kept_journal.py erases it",
     "KEPT_BY_SIZE": "test_kept_journal.py erases it",
@@ -369,9 +369,11 @@ async def test_nothing_of_an_erased_user_or_tenant_stays_anywhere(
             with suppress(StaleLease):
                 await held.reject(REASON)
             await check_gone("without the user", *OF_USER)
-            assert NEIGHBOUR in archived(archive) and {"MESSAGE", "KEPT", "LOG"} <= kinds_with(
-                tmp_path / "without the user", NEIGHBOUR
-            )
+            assert NEIGHBOUR in archived(archive) and {
+                "MESSAGE",
+                "KEPT",
+                "LOG_BLOCKS",
+            } <= kinds_with(tmp_path / "without the user", NEIGHBOUR)
 
             await run("erase", TENANT, "--whole-tenant", "--yes")
             await check_gone("without the tenant", *OF_USER, *OF_TENANT)

@@ -268,6 +268,11 @@ def without_separators(part: bytes) -> bytes:
     return part.replace(b"\0", b"")
 
 
+def parts_of(name: bytes) -> list[bytes]:
+    """Returns the parts of an unchecked name. A queue has a destination, a tenant and a key."""
+    return name.split(b"\0")
+
+
 def count_parts(name: bytes) -> int:
     """Returns 1 for a destination, 2 for a tenant's subject, and 3 for a queue."""
     return name.count(b"\0") + 1

@@ -295,6 +295,33 @@ class RecordRow(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields
     reason: str
 
 
+class BlockRecord(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):
+    """A success in a block of the delivery log. From `key` on, it has a RecordRow's fields."""
+
+    time_ms: Time
+    sequence: Number
+    destination: bytes
+    key: bytes
+    message_id: bytes
+    name: bytes
+    outcome: Annotated[int, msgspec.Meta(ge=1, le=2)]  # DELIVERED or SKIPPED
+    attempt: Count
+    status: Count
+    reason: str
+
+
+class BlockRow(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):
+    """Successes of one tenant in the delivery log; see shard.deliveries.blocks."""
+
+    version: _Version
+    destinations: list[bytes]  # those that have records here
+    # A summary, which only some blocks have. For each destination of the tenant's earlier blocks in
+    # this period, it has the place of the last one with such records. A search for a destination
+    # that the tenant hardly uses would otherwise read all its blocks.
+    earlier: dict[bytes, bytes] | None
+    records: bytes  # an encoded list of BlockRecords, so that the rest can be read without them
+
+
 class DueIdsRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     """Lists dedup ids that expire in the same minute; see `shard.dedup`."""
 

@@ -99,6 +99,7 @@ from spillway.broker.core.row_values import QUARANTINED_VERSION, Quarantine
 from spillway.broker.core.row_values import VERSION as VERSION
 from spillway.broker.core.row_values import AccountRow as AccountRow
 from spillway.broker.core.row_values import AttemptsRow as AttemptsRow
+from spillway.broker.core.row_values import BlockRow as BlockRow
 from spillway.broker.core.row_values import ClockRow as ClockRow
 from spillway.broker.core.row_values import CopierRow as CopierRow
 from spillway.broker.core.row_values import CountsDayRow as CountsDayRow
@@ -241,6 +242,7 @@ _decoders: dict[type, Callable[[bytes], Any]] = {
         DeadRow,
         TenantSettings,
         AttemptsRow,
+        BlockRow,
         ViolationsRow,
         DueIdsRow,
         KeptRow,

@@ -118,6 +118,13 @@ class Overlay:
         it will delete."""
         return self._changes.items()
 
+    def last_rows(self, start: bytes, end: bytes, limit: int) -> list[tuple[bytes, bytes]]:
+        """Returns the last rows of [start, end), the last first. Those that were deleted since the
+        last checkpoint are among them, which bounds the work; see `deletes`."""
+        stored = self._view.scan_back(start, end, limit)
+        unsaved = self.unsaved_between(start, end, limit)
+        return sorted(dict(stored + unsaved).items(), reverse=True)[:limit] if unsaved else stored
+
     def unsaved_between(self, start: bytes, end: bytes, limit: int) -> list[tuple[bytes, bytes]]:
         """Returns the last `limit` of those rows that have keys in [start, end), in order."""
         keys = self._sorted

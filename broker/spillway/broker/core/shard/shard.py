@@ -355,7 +355,7 @@ class Shard:
                 # clusters. The leader proposes one with its records until the shard has it.
                 self.uid_tags.begin(sequence, notes.uid_tag)
             if notes.labels:
-                self.log.begin(notes.logs, notes.labels, wall_ms, uses_entry_time)
+                self.log.begin(notes.logs, notes.labels, wall_ms, entry.version)
             # Without this, `Leases` would retain none of the messages that the entry acknowledges.
             self.kept.begin(notes.keeps, entry.version >= VERSION_OF_SHARES, self.version)
             # Held messages are older than this entry's, so their copies must be appended first.

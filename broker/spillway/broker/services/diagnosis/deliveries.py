@@ -430,7 +430,7 @@ class _Page:
     def _sources(self, leader: Leader) -> Iterator[Iterator[Row | None]]:
         """Yields the sorted lists of a shard that may have wanted records."""
         request, state = self._request, leader.state
-        reader = Reader(state.log, state.view, self._is_wanted, self._count_owners)
+        reader = Reader(state.log, self._is_wanted, self._count_owners)
         tenant = request.tenant.encode() if request.HasField("tenant") else None
         if not request.message_id:
             yield from reader.of_tenant(tenant or b"", self._between)

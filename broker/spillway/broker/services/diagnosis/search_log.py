@@ -55,9 +55,7 @@ class LogSearch:
         self._covers = covers
         self._policy = policy
         self._now_ms = now_ms
-        self._reader = Reader(
-            state.log, state.view, lambda subject, _: covers(*decode_subject(subject))
-        )
+        self._reader = Reader(state.log, lambda subject, _: covers(*decode_subject(subject)))
         self._reads = 0
 
     def owners(

@@ -17,13 +17,20 @@ from spillway.broker.core.shard.deliveries.reading import ALWAYS, PlaceRange, Re
 from tests.unit.broker.core.shard_log import NOW, QUEUE, Log
 
 HOUR = 3_600_000
+KINDS = (rows.LOG, rows.LOG_IDS, rows.LOG_BLOCKS, rows.LOG_BLOCK_IDS)
+single_rows = pytest.mark.parametrize("log", [e.VERSION_OF_ACCOUNTS], indirect=True)
 
 
-@pytest.fixture
-def log():
+@pytest.fixture(params=[e.VERSION_OF_ACCOUNTS, e.VERSION_OF_BLOCKS])
+def log(request):
     made = Log()
-    made.version_of_notes = e.VERSION_OF_ACCOUNTS
+    made.version_of_notes = request.param
     return made
+
+
+def stored(log):
+    """Returns the keys of records and of indexes, without the row that seals a period."""
+    return [key for key in log.view.rows if key.startswith(KINDS) and len(key) > records.LIST_AT]
 
 
 def notes(sequences, status=0, age=HOUR, bytes_max=1 << 30):
@@ -51,7 +58,7 @@ def settle(log, count, outcome, reason="", name=QUEUE, now=NOW, **how):
 
 def read(log, tenant=b"t", message_id=None):
     """Returns (sequence, record), the oldest first."""
-    reader = Reader(log.shard.log, log.view, lambda subject, kind: True)
+    reader = Reader(log.shard.log, lambda subject, kind: True)
     sources = (
         reader.of_tenant(tenant, ALWAYS)
         if message_id is None
@@ -156,7 +163,10 @@ def test_a_dump_drops_only_its_own_oldest_successes(log):
     digest = log.shard.digest()
     assert log.restart().digest() == digest
     log.checkpoint()
-    assert sum(key.startswith(rows.LOG_IDS) for key in log.view.rows) == len(kept) + 4
+    assert (
+        sum(key.startswith((rows.LOG_IDS, rows.LOG_BLOCK_IDS)) for key in stored(log))
+        == len(kept) + 4
+    )
 
 
 def deliver(log, queue, message_id, now, outcome=e.ACK):
@@ -181,12 +191,13 @@ def deliver(log, queue, message_id, now, outcome=e.ACK):
 
 
 def keys_of(log, message_id, between=ALWAYS):
-    source, *_ = Reader(log.shard.log, log.view, lambda subject, kind: True).of_id(
+    source, *_ = Reader(log.shard.log, lambda subject, kind: True).of_id(
         id_hash(message_id, 0), None, between
     )
     return [row[0] for row in source if row]
 
 
+@single_rows
 @pytest.mark.parametrize("between", ["nothing", "checkpoint", "restart"])
 def test_the_successes_of_an_event_share_the_row_that_finds_them(log, between):
     log.enqueue(*[b""] * 5)
@@ -201,6 +212,7 @@ def test_the_successes_of_an_event_share_the_row_that_finds_them(log, between):
     assert len(keys_of(log, b"event")) == 5
 
 
+@single_rows
 def test_so_they_do_if_more_events_end_in_a_slot_than_are_remembered(log):
     settle(log, 1, e.ACK, now=NOW)  # in the first slot, rows are read anyway
     start = NOW - NOW % 8192 + 8192
@@ -245,7 +257,7 @@ def test_an_id_finds_its_records_in_order_whatever_is_saved_or_removed(log, seed
         for key in keys_of(log, message_id):
             log.shard.log.remove(key)
     log.checkpoint()
-    assert [key for key in log.view.rows if key.startswith((rows.LOG, rows.LOG_IDS))] == []
+    assert stored(log) == []
 
 
 @pytest.mark.parametrize("between", ["nothing", "checkpoint", "restart"])
@@ -257,9 +269,10 @@ def test_a_copy_that_fails_again_while_the_clock_stands_still_has_one_record(log
     (key,) = keys_of(log, b"event")
     log.shard.log.remove(key)
     log.checkpoint()
-    assert [key for key in log.view.rows if key.startswith((rows.LOG, rows.LOG_IDS))] == []
+    assert stored(log) == []
 
 
+@single_rows
 def test_a_slot_with_many_records_of_one_id_is_read_in_parts(log, monkeypatch):
     monkeypatch.setattr(reading, "PLACES_MAX", 4)
     queues = [b"d\0t\0k%d" % number for number in range(3)]
@@ -285,9 +298,7 @@ def test_nothing_is_left_after_the_age(log):
     log.apply(now=NOW + 2 * HOUR)
     log.checkpoint()
     assert [
-        key
-        for key in log.view.rows
-        if key.startswith((rows.LOG, rows.LOG_IDS, rows.ACCOUNT, rows.ACCOUNT_IDS))
+        key for key in log.view.rows if key.startswith((*KINDS, rows.ACCOUNT, rows.ACCOUNT_IDS))
     ] == []
     assert log.shard.accounts.logged == 0
 

@@ -217,6 +217,7 @@ async def test_counts_outlast_a_restart_and_take_no_row_for_each_event(hub, time
     await subscribe(hub, {"a": {"events": ["Paid"]}})
     await send(hub, time, *[event()] * 500)
     assert len(stored(hub, rows.DROP_COUNTS)) <= 2 and not stored(hub, rows.LOG)
+    assert not stored(hub, rows.LOG_BLOCKS)
     for shard in hub.node.shards.values():
         shard.reload()
     hub.host.lead()

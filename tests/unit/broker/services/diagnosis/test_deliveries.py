@@ -10,8 +10,8 @@ from unittest.mock import AsyncMock
 import grpc
 import pytest
 from spillway.broker.core import rows
-from spillway.broker.core.shard.deliveries import reading
-from spillway.broker.core.shard.deliveries.index import POINTER_BYTES
+from spillway.broker.core.shard.deliveries import blocks, reading
+from spillway.broker.core.shard.deliveries.index import POINTER_BYTES, id_hash
 from spillway.broker.runtime.jobs.erasure import driver
 from spillway.broker.services.diagnosis import deliveries
 from spillway.broker.serving import admin_service
@@ -315,15 +315,23 @@ async def test_a_destination_is_new_if_it_came_before_a_new_cluster_had_its_leve
     assert await ids(leader) == ["a"]
 
 
-def findable(leader):
-    return (
-        sum(
-            len(value)
-            for shard in leader.node.shards.values()
-            for _, value in shard.state.log.rows.scan(rows.LOG_IDS)
-        )
-        // POINTER_BYTES
-    )
+def logged(leader):
+    """Returns how many records there are. The indexes must point to all, and to nothing else."""
+    count = 0
+    for shard in leader.node.shards.values():
+        shard.checkpoint()
+        log = shard.state.log
+        pointers = sum(len(value) for _, value in log.rows.scan(rows.LOG_IDS)) // POINTER_BYTES
+        assert pointers == len(list(log.rows.scan(rows.LOG)))
+        indexed = {
+            key[1:5] + id_hash(record.message_id, record.sequence) + key[5:]
+            for period in log.periods
+            for key, value in log.blocks.rows.scan(*[rows.LOG_BLOCKS + period] * 2)
+            for record in blocks.records_in(rows.decode_row(rows.BlockRow, value))
+        }
+        assert {key[1:] for key, _ in log.blocks.index.scan(rows.LOG_BLOCK_IDS)} == indexed
+        count += len(log.records())
+    return count
 
 
 async def test_records_end_with_their_age_even_in_an_idle_shard(leader):
@@ -334,7 +342,7 @@ async def test_records_end_with_their_age_even_in_an_idle_shard(leader):
     leader.tick(1)
     assert await ids(leader) == []
     leader.tick(2 * DAY)
-    assert stored(leader, rows.LOG) == stored(leader, rows.LOG_IDS) == []
+    assert not logged(leader) and not stored(leader, rows.LOG_BLOCKS)
 
 
 async def test_the_log_shrinks_when_the_disk_fills(leader):
@@ -344,7 +352,7 @@ async def test_the_log_shrinks_when_the_disk_fills(leader):
             await leader.put("d", *[b"{}"] * 50)
             await settle(leader)
             leader.now += 1
-        assert least <= len(stored(leader, rows.LOG)) == findable(leader) <= most
+        assert least <= logged(leader) <= most
 
 
 async def test_records_with_one_place_are_each_found(leader):
@@ -353,7 +361,7 @@ async def test_records_with_one_place_are_each_found(leader):
     )
     leader.route("both", "d", "e")
     await send(leader, "a", to="both", integrations={"All": False})
-    assert len(stored(leader, rows.LOG)) == findable(leader) == 2
+    assert logged(leader) == 2
     assert [one.destination for one in await listed(leader, message_id="a", page_size=1)] == [
         "e",
         "d",
@@ -406,7 +414,7 @@ async def test_an_erasure_takes_the_records_of_its_user_only(leader, monkeypatch
     ):
         await erase(**who)
         assert {*await ids(leader), *await ids(leader, tenant="other")} == left
-        assert len(stored(leader, rows.LOG)) == findable(leader) == 70 * len(left)
+        assert logged(leader) == 70 * len(left)
     driving.cancel()
 
 

@@ -1,2 +1,2 @@
-"""The log of deliveries: `records` has its rows, `log` writes and drops them, and `reading` finds
-them."""
+"""The log of deliveries: `records` and `blocks` have its rows, `log` writes and drops them, and
+`reading` finds them."""

@@ -38,6 +38,8 @@ from spillway.broker.core.shard.overlay import Overlay
 TIME_BITS: Final = 13
 SEQUENCE_BITS: Final = 4
 POINTER_BYTES: Final = 4
+# Where the period, the id and the owner end in a key, here and in the index of `blocks`.
+ID_AND_OWNER_END: Final = LIST_AT + 4
 # Stands in for the id of a message that has none.
 _ID_OF_SEQUENCE: Final = b"\0%d"
 

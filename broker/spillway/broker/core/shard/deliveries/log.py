@@ -12,7 +12,8 @@ and the charge is given back when that record is dropped.
 
 Records are only noted at first, and become rows when somebody needs them, which is mostly a
 checkpoint. One loop over hundreds costs less than a few at a time between other work, and replicas
-need not agree on when it runs.
+need not agree on when it runs. From VERSION_OF_BLOCKS on, most successes share their rows; see
+`blocks`. That changes neither which records there are, nor what they are charged.
 
 A record has the time of its entry, which goes back when a clock is corrected or a leader with a
 slower clock takes over. Whatever is remembered here only to save work must allow for that, or a
@@ -21,23 +22,21 @@ replica that has restarted would end with other rows than one that has not.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from heapq import merge
 from itertools import islice
+from operator import itemgetter
 from typing import Final
 
 from spillway.broker.core import erasure, rows
 from spillway.broker.core.bounds import COUNT_MAX
-from spillway.broker.core.entry import Label, Log
+from spillway.broker.core.entry import VERSION_OF_BLOCKS, VERSION_OF_DROPS, Label, Log
 from spillway.broker.core.errors import CorruptEntry
-from spillway.broker.core.queue_names import (
-    DestinationName,
-    QueueName,
-    count_parts,
-    destination_of,
-    split_queue,
-)
-from spillway.broker.core.row_values import RecordRow
+from spillway.broker.core.queue_names import QueueName, parts_of, split_queue
+from spillway.broker.core.row_values import BlockRecord, RecordRow
 from spillway.broker.core.shard.accounts import StorageAccounts
-from spillway.broker.core.shard.deliveries.index import MessageIdIndex
+from spillway.broker.core.shard.deliveries.blocks import Blocks
+from spillway.broker.core.shard.deliveries.index import ID_AND_OWNER_END, MessageIdIndex
 from spillway.broker.core.shard.deliveries.records import (
     FAILED,
     FAILURES,
@@ -119,7 +118,7 @@ class _Noted:
             label.message_id,
             label.name,
             self.outcome,
-            min(self.attempt, COUNT_MAX),
+            self.attempt,
             label.status,
             self.reason,
         )
@@ -143,13 +142,14 @@ class DeliveryLog:
         self._rows = Overlay()
         self._noted: list[_Noted] = []
         self._index = MessageIdIndex(self._rows)
+        self.blocks = Blocks()
         self._accounts = accounts
         self.labels: dict[int, Label] = {}
         """The present entry's labels, mostly by sequence. A message without one gets no record."""
         # Of the present entry: destination -> (period, limit of a list in bytes).
-        self._logs: dict[DestinationName, tuple[bytes, int]] = {}
+        self._logs: dict[bytes, tuple[bytes, int]] = {}
         self._now = 0
-        self._future_first = False  # of the present entry: see `_cut`
+        self._version = 0  # of the present entry
         self._latest_ms = 0  # no record that has rows is later
         self.periods: list[bytes] = []
         """The periods that may have rows, sorted."""
@@ -169,18 +169,21 @@ class DeliveryLog:
         # rows, and their records could no longer be found by id.
         self._index.load(latest_ms)
         self._starts.clear()
-        self.periods = []
+        self.blocks.load(view)
+        periods = set(self.blocks.periods)
         start: bytes = rows.LOG
         while found := list(view.scan(start, rows.prefix_end(rows.LOG), 1)):
             if len(found[0][0]) <= LIST_AT + PLACE_BYTES:
                 raise CorruptEntry(f"{found[0][0]!r} is not a row of the delivery log")
-            self.periods.append(found[0][0][1 : 1 + PERIOD_BYTES])
-            start = rows.prefix_end(rows.LOG + self.periods[-1])
+            period = found[0][0][1 : 1 + PERIOD_BYTES]
+            periods.add(period)
+            start = rows.prefix_end(rows.LOG + period)
+        self.periods = sorted(periods)
         self.lapse_ms = end_ms(self.periods[0]) if self.periods else NEVER
 
     @property
     def rows(self) -> Overlay:
-        """All records so far. Reading this turns the noted ones into rows."""
+        """The records that are in no block. Reading this turns the noted ones into rows."""
         if self._noted:
             self._write_noted(len(self._noted))
         return self._rows
@@ -191,6 +194,8 @@ class DeliveryLog:
 
     def stage(self, step: Checkpoint, row_count: int) -> bool:
         """Does a part of `save` ahead; see `Shard.prepare_checkpoint`."""
+        if self.blocks.stage(step, row_count):
+            return True
         if len(self._noted) < row_count:
             return self._rows.stage(step, row_count)
         self._write_noted(row_count)
@@ -201,10 +206,25 @@ class DeliveryLog:
         noted = self._take_noted(len(self._noted))
         self._rows.save(checkpoint)
         checkpoint.puts += noted
+        self.blocks.save(checkpoint)
 
     def digest(self, now_ms: int) -> int:
-        """Covers the records and their index."""
-        return checksum([checksum(self.rows.scan(kind)) for kind in (rows.LOG, rows.LOG_IDS)])
+        """Covers the records, and what their indexes can find."""
+        self.blocks.write()
+        index = list(self.rows.scan(rows.LOG_IDS))
+        if self.blocks.periods:
+            # Replicas have a record in different rows, so only its id and owner are compared.
+            index += self.blocks.index.scan(rows.LOG_BLOCK_IDS)
+            index = sorted({(key[1:ID_AND_OWNER_END], b"") for key, _ in index})
+        return checksum([checksum(self.records()), checksum(index)])
+
+    def records(self) -> list[tuple[bytes, bytes]]:
+        """Returns all records as single rows, sorted. Reads all of them: for tests and digests."""
+        found = {
+            key: value for period in self.blocks.periods for key, value in self.blocks.scan(period)
+        }
+        found.update(self.rows.scan(rows.LOG))
+        return sorted(found.items())
 
     def erase(self, removal: Removal) -> None:
         """Removes the records that the leader has found, and listed in an erasure's `Unlog` step.
@@ -215,9 +235,7 @@ class DeliveryLog:
         """
         step = removal.step
         if isinstance(step, erasure.Unlog):
-            for key in step.keys:
-                if self.remove(key):
-                    removal.counts[erasure.ATTEMPTS] += 1
+            removal.counts[erasure.ATTEMPTS] += self.remove(*step.keys)
 
     def _take_noted(self, count: int) -> list[tuple[bytes, bytes]]:
         """Puts the oldest noted records into the index, and returns their rows."""
@@ -247,7 +265,9 @@ class DeliveryLog:
     @property
     def unsaved_bytes(self) -> int:
         """About how many bytes the next checkpoint will write."""
-        return self._rows.unsaved_bytes + NOTED_BYTES * len(self._noted)
+        blocks = self.blocks
+        in_rows = self._rows.unsaved_bytes + blocks.rows.unsaved_bytes + blocks.index.unsaved_bytes
+        return in_rows + NOTED_BYTES * (len(self._noted) + blocks.unwritten)
 
     @property
     def written_until_ms(self) -> int:
@@ -258,7 +278,7 @@ class DeliveryLog:
         show up for a new destination of the same name.
         """
         for period in self.periods[::-1]:
-            if next(self.rows.scan(rows.LOG + period), None) is not None:
+            if any(self.rows.scan(rows.LOG + period)) or any(self.blocks.scan(period)):
                 return end_ms(period)
         return 0
 
@@ -268,20 +288,19 @@ class DeliveryLog:
             period = self.periods.pop(0)
             self.rows.drop(rows.LOG + period)
             self.rows.drop(rows.LOG_IDS + period)
+            self.blocks.drop(period)
             # The index would otherwise write deleted pointers back from its cache.
             self._index.forget()
         # While this time is in the past, `SideRows` keeps proposing entries for it.
         self.lapse_ms = end_ms(self.periods[0]) if self.periods else NEVER
 
-    def begin(
-        self, logs: list[Log], labels: dict[int, Label], now: int, future_first: bool
-    ) -> None:
-        """Begins an entry with labels. Call `end` after it. For `future_first`, see `_cut`."""
+    def begin(self, logs: list[Log], labels: dict[int, Label], now: int, version: int) -> None:
+        """Begins an entry of a version that has labels. Call `end` after it."""
         if now < self._now:  # new records may come before the places where lists were cut
             self._starts.clear()
         self.labels = labels
         self._now = now
-        self._future_first = future_first
+        self._version = version
         for log in logs:
             # A tenant has two lists, and each gets half of its limit.
             self._logs[log.destination] = period_of(now, log.age_ms), log.bytes_max // 2
@@ -304,10 +323,11 @@ class DeliveryLog:
         self, label: Label, queue: QueueName, sequence: int, outcome: int, attempt: int, reason: str
     ) -> None:
         """Writes a record, if the queue's destination keeps a log."""
-        log = self._logs.get(destination_of(queue))
+        parts = parts_of(queue)
+        log = self._logs.get(parts[0])
         if log is None:
             return
-        if sequence < 0 or count_parts(queue) != 3:
+        if sequence < 0 or sequence >> 63 or len(parts) != 3:
             raise CorruptEntry(f"{queue!r} with the sequence {sequence} is not a copy")
         period, bytes_max = log
         # `Reader` searches only these periods, also for erasures, and `Shard.apply` deletes expired
@@ -322,16 +342,37 @@ class DeliveryLog:
         reason = (
             "" if not reason or label.status else before_response(reason[:REASON_CHARACTERS_MAX])
         )
-        noted = _Noted(label, queue, sequence, outcome, attempt, reason, self._now, period)
-        # Whether a record is charged follows from its key, so `_remove` can work it out again.
-        if (self._now + sequence) % SAMPLE:
+        now = self._now
+        attempt = min(attempt, COUNT_MAX)
+        is_in_block = False
+        if outcome < FAILED and self._version >= VERSION_OF_BLOCKS:
+            record = BlockRecord(
+                now,
+                sequence,
+                parts[0],
+                parts[2],
+                label.message_id,
+                label.name,
+                outcome,
+                attempt,
+                label.status,
+                reason,
+            )
+            is_in_block = self.blocks.add(period, parts[1], record, now)
+        # Whether a record is charged follows from its key, so `_refund` can work it out again.
+        is_charged = not (now + sequence) % SAMPLE
+        if is_in_block and not is_charged:
+            return
+        noted = _Noted(label, queue, sequence, outcome, attempt, reason, now, period)
+        if not is_charged:
             self._noted.append(noted)
             return
 
         key, value = noted.row()
         if outcome >= FAILED:  # a record that it replaces must give its charge back
             self.remove(key)
-        self._noted.append(noted)
+        if not is_in_block:
+            self._noted.append(noted)
         if self._charge(key, len(value), 1) > bytes_max:
             self._cut(key[1 + PERIOD_BYTES : -PLACE_BYTES], period, bytes_max)
 
@@ -358,37 +399,62 @@ class DeliveryLog:
         periods = self.periods
         # Without its last eight bytes, the sequence, a place or a key ends with the time.
         now_prefix = place_of(self._now, 0)[:-8]
-        if self._future_first and periods[-1] > present:
+        if self._version >= VERSION_OF_DROPS and periods[-1] > present:
             periods = [other for other in periods if other > present] + [
                 other for other in periods if other <= present
             ]
         for period in periods:
             prefix = rows.LOG + period + names
-            for key, value in list(
-                islice(self.rows.scan(prefix, self._starts.get(prefix) or b""), left)
-            ):
+            start = prefix + now_prefix
+            dropped: list[bytes] = []
+            is_done = False
+            for key, value in self._oldest(prefix, left):
+                if dropped and key == dropped[-1]:  # a damaged entry has logged a copy twice
+                    continue
+                dropped.append(key)
                 left -= 1
-                size = self._remove(key, value)
-                if 0 <= size <= bytes_max or not left:
+                if 0 <= self._refund(key, value) <= bytes_max or not left:
                     # A later entry may have the same time, and a lower sequence.
-                    self._starts.put(prefix, min(key[:-8], prefix + now_prefix))
-                    return
-            self._starts.put(prefix, prefix + now_prefix)
+                    start = min(key[:-8], start)
+                    is_done = True
+                    break
+            self._delete(dropped)
+            self._starts.put(prefix, start)
+            if is_done:
+                return
 
-    def _remove(self, key: bytes, value: bytes) -> int:
-        """Deletes a record. Returns the bytes of its list if it was a charged one, or else -1."""
-        self._rows.put(key, b"")  # An empty value deletes the row.
-        self._index.remove(key, decode_record(value).message_id)
-        return (
-            -1
-            if (time_of(key) + rows.sequence_of(key)) % SAMPLE
-            else self._charge(key, len(value), -1)
-        )
+    def _oldest(self, list_key: bytes, count: int) -> Iterator[tuple[bytes, bytes]]:
+        """Yields the first records of a list. Only `count` of them are sure to have no gap."""
+        single = list(islice(self.rows.scan(list_key, self._starts.get(list_key) or b""), count))
+        if list_key.endswith(FAILURES) or list_key[1 : 1 + PERIOD_BYTES] not in self.blocks.periods:
+            return iter(single)
+        return merge(single, self.blocks.oldest(list_key), key=itemgetter(0))
 
-    def remove(self, key: bytes) -> bool:
-        """Removes a record, and returns whether it was there."""
-        if not key.startswith(rows.LOG):
-            raise CorruptEntry(f"{key!r} is not a row of the delivery log")
-        if value := self.rows.get(key):
-            self._remove(key, value)
-        return bool(value)
+    def _refund(self, key: bytes, value: bytes) -> int:
+        """Gives back the charge of a record. Returns the bytes of its list, or -1 if the record is
+        not a charged one."""
+        if (time_of(key) + rows.sequence_of(key)) % SAMPLE:
+            return -1
+        return self._charge(key, len(value), -1)
+
+    def _delete(self, keys: list[bytes]) -> dict[bytes, bytes]:
+        """Deletes the records that have these keys, and returns them."""
+        deleted = self.blocks.remove(keys)
+        for key in keys:
+            if value := self.rows.get(key):
+                self._rows.put(key, b"")  # An empty value deletes the row.
+                self._index.remove(key, decode_record(value).message_id)
+                deleted[key] = value
+        return deleted
+
+    def remove(self, *keys: bytes) -> int:
+        """Removes records, and returns how many of them were there."""
+        for key in keys:
+            if not key.startswith(rows.LOG):
+                raise CorruptEntry(f"{key!r} is not a row of the delivery log")
+            if key[:-PLACE_BYTES].endswith(SUCCESSES):
+                self.blocks.write()
+        deleted = self._delete(list(keys))
+        for key, value in deleted.items():
+            self._refund(key, value)
+        return len(deleted)

@@ -161,9 +161,7 @@ class Finder:
         if not self._whole:
             searches.append(("", of_overflow))
         for tenant, wanted in searches:
-            for source in Reader(self._state.log, self._state.view, wanted).of_tenant(
-                tenant.encode(), ALWAYS
-            ):
+            for source in Reader(self._state.log, wanted).of_tenant(tenant.encode(), ALWAYS):
                 page: list[Found] = []
                 for row in source:
                     if row is None:
