@@ -52,6 +52,10 @@ MOVED_MAX = 256
 # when three quarters are used, and is empty when the first message has to be evicted. With more,
 # each new message would have to move more old ones.
 JOURNAL_TIMES_ROOM = 3
+# From feature level 8 on, an eviction frees this part of the limit beyond what it must, up to this
+# many bytes. Otherwise every entry of a full destination would search for the largest tenants.
+SPARE_DIVISOR = 1024
+SPARE_BYTES_MAX = 64 << 10
 
 
 class KeptMessages:
@@ -187,6 +191,9 @@ class KeptMessages:
                 destination, self._journal_size_max(keep), DROPPED_MAX + 2 * more
             ):
                 self._shares.add(destination, subject, order)
+            if self.size(destination) > keep.bytes_max:
+                spare = min(keep.bytes_max // SPARE_DIVISOR, SPARE_BYTES_MAX)
+                keep = Keep(destination, keep.age_ms, keep.bytes_max - spare)
         if self._shared:
             # The largest tenant is known only once all messages are on the lists of their tenants.
             all_listed = destination not in self._spans and not self._journals.size(destination)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from itertools import pairwise
 
 import pytest
 from spillway.broker.core import erasure, rows
@@ -30,9 +31,11 @@ KINDS = rows.KEPT_KINDS + rows.KEPT_INDEXES + JOURNAL_KINDS
 
 @pytest.fixture
 def small(monkeypatch):
-    """Makes a few messages fill blocks, and a few tenants the pages."""
+    """Makes a few messages fill blocks, and a few tenants the pages. Evictions free no more than
+    they must, as below the level."""
     monkeypatch.setattr(kept_journal, "BLOCK_ITEMS", 3)
     monkeypatch.setattr(kept_sizes, "RESIDENT_BYTES_MAX", 50)
+    monkeypatch.setattr(kept_module, "SPARE_BYTES_MAX", 0)
 
 
 def log_of(version):
@@ -158,6 +161,18 @@ def test_a_lower_limit_is_reached_in_small_steps_and_fairly(small, monkeypatch):
         entries += 1
     assert 10 < entries < 30 and 900 < log.shard.kept.total_bytes() <= 1000
     assert kept(log, b"d\0quiet") == [b"1", b"2"]
+
+
+def test_a_full_destination_evicts_several_messages_at_a_time():
+    """It stays within its limit, and gives up about a thousandth of it."""
+    log, keep = log_of(VERSION_OF_BLOCKS), Keep(b"d", 60_000, 1 << 20)
+    deliver(log, *[bytes(200)] * 4300, keep=keep)
+    rooms = []
+    for _ in range(20):
+        deliver(log, bytes(200), keep=keep)
+        rooms.append(keep.bytes_max - log.shard.kept.total_bytes())
+    evictions = sum(after >= before for before, after in pairwise(rooms))
+    assert min(rooms) >= 0 and 1024 <= max(rooms) < 1024 + 300 and 0 < evictions <= 5
 
 
 def test_a_deleted_destination_leaves_nothing_and_spares_the_others(small):
