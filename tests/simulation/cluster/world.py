@@ -213,11 +213,18 @@ class Options:
             return self
         rnd = random.Random(f"with upgrade {seed}")
         tight = rnd.random() < 1 / 2
+        upgrade_at = rnd.choice((0.0, 0.0, 0.0, 0.1, 0.4, 1.0))
+        options = replace(
+            self, upgrade_at=upgrade_at, tight_retention=tight, tenants=self.tenants or tight
+        )
+        if not 0 < upgrade_at < 1:
+            return options
+        # The level rises seconds after the restarts, and producers must still be sending then.
         return replace(
-            self,
-            upgrade_at=rnd.choice((0.0, 0.0, 0.0, 0.1, 0.4, 1.0)),
-            tight_retention=tight,
-            tenants=self.tenants or tight,
+            options,
+            seconds=self.seconds + 4,
+            pause=max(self.pause, 0.3),
+            messages=max(self.messages, 60),
         )
 
     def with_counts(self, seed: int) -> Options:
