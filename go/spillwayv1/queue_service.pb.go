@@ -1423,7 +1423,10 @@ type LeasedRun struct {
 	DestinationRevision uint64 `protobuf:"fixed64,13,opt,name=destination_revision,json=destinationRevision,proto3" json:"destination_revision,omitempty"`
 	// On demand: other messages are known to wait for the end of this lease, so its settlement should
 	// not be held back. Since 0.8.0.
-	Awaited       bool `protobuf:"varint,14,opt,name=awaited,proto3" json:"awaited,omitempty"`
+	Awaited bool `protobuf:"varint,14,opt,name=awaited,proto3" json:"awaited,omitempty"`
+	// On demand: the lease tests a circuit breaker that has tripped, so no further leases follow
+	// unless it succeeds. Since 0.8.0.
+	Probe         bool `protobuf:"varint,15,opt,name=probe,proto3" json:"probe,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1552,6 +1555,13 @@ func (x *LeasedRun) GetDestinationRevision() uint64 {
 func (x *LeasedRun) GetAwaited() bool {
 	if x != nil {
 		return x.Awaited
+	}
+	return false
+}
+
+func (x *LeasedRun) GetProbe() bool {
+	if x != nil {
+		return x.Probe
 	}
 	return false
 }
@@ -2016,7 +2026,7 @@ const file_spillway_v1_queue_service_proto_rawDesc = "" +
 	"\x10ReadyDestination\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x16\n" +
 	"\x06leases\x18\x02 \x01(\rR\x06leases\x12\x12\n" +
-	"\x04etag\x18\x03 \x01(\tR\x04etag\"\xdd\x03\n" +
+	"\x04etag\x18\x03 \x01(\tR\x04etag\"\xf3\x03\n" +
 	"\tLeasedRun\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\aR\x05shard\x12#\n" +
 	"\rfencing_token\x18\x02 \x01(\x06R\ffencingToken\x12$\n" +
@@ -2032,7 +2042,8 @@ const file_spillway_v1_queue_service_proto_rawDesc = "" +
 	"\bendpoint\x18\v \x01(\fR\bendpoint\x12\x1c\n" +
 	"\tfollowers\x18\f \x01(\rR\tfollowers\x121\n" +
 	"\x14destination_revision\x18\r \x01(\x06R\x13destinationRevision\x12\x18\n" +
-	"\aawaited\x18\x0e \x01(\bR\aawaited\"\xde\x01\n" +
+	"\aawaited\x18\x0e \x01(\bR\aawaited\x12\x14\n" +
+	"\x05probe\x18\x0f \x01(\bR\x05probe\"\xde\x01\n" +
 	"\rLeasedMessage\x12\x1a\n" +
 	"\bsequence\x18\x01 \x01(\x06R\bsequence\x12\x18\n" +
 	"\aattempt\x18\x02 \x01(\aR\aattempt\x12&\n" +

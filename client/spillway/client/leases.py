@@ -242,6 +242,12 @@ class LeasedRun(Lease):
         say so only on demand."""
         return self._pb.awaited
 
+    @property
+    def probe(self) -> bool:
+        """Whether the lease tests a circuit breaker that has tripped. Nodes say so only on
+        demand."""
+        return self._pb.probe
+
     def ack(self, upto: int | LeasedMessage | None = None, *, status: int = 0) -> Settlement:
         """Marks messages as done: all, or those up to and including `upto` (a message, or its
         sequence)."""

@@ -45,6 +45,9 @@ DEFINITIONS_PER_REQUEST_MAX = 10_000
 JOINED_WAIT_MS_MIN = 100
 # Requests of one destination that a dispatcher makes at a time: the default, and the limit.
 CONCURRENCY, CONCURRENCY_MAX = 16, 8192
+# A dispatcher that uses more than this part of a core has no time to spare. Only then may work that
+# somebody waits for be delayed to save its CPU time.
+DISPATCHER_BUSY_PART = 0.6
 # In one HTTP request: the default, and the limit.
 BATCH_MESSAGES, BATCH_MESSAGES_MAX = 100, RUN_MESSAGES_MAX
 BATCH_BYTES, BATCH_BYTES_MAX = 500_000, 4 << 20

@@ -813,6 +813,7 @@ class LeasedRun(_message.Message):
     FOLLOWERS_FIELD_NUMBER: _builtins.int
     DESTINATION_REVISION_FIELD_NUMBER: _builtins.int
     AWAITED_FIELD_NUMBER: _builtins.int
+    PROBE_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
     """The queue's shard; send it back with each settlement."""
     fencing_token: _builtins.int
@@ -850,6 +851,10 @@ class LeasedRun(_message.Message):
     """On demand: other messages are known to wait for the end of this lease, so its settlement should
     not be held back. Since 0.8.0.
     """
+    probe: _builtins.bool
+    """On demand: the lease tests a circuit breaker that has tripped, so no further leases follow
+    unless it succeeds. Since 0.8.0.
+    """
     @_builtins.property
     def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___LeasedMessage]:
         """The messages, oldest first. In an ordered queue, no other message of the queue is leased
@@ -877,10 +882,11 @@ class LeasedRun(_message.Message):
         followers: _builtins.int = ...,
         destination_revision: _builtins.int = ...,
         awaited: _builtins.bool = ...,
+        probe: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["gap", b"gap"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaited", b"awaited", "destination", b"destination", "destination_revision", b"destination_revision", "endpoint", b"endpoint", "expire_unix_ms", b"expire_unix_ms", "fencing_token", b"fencing_token", "followers", b"followers", "gap", b"gap", "key", b"key", "lane", b"lane", "lease_ms", b"lease_ms", "messages", b"messages", "shard", b"shard", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaited", b"awaited", "destination", b"destination", "destination_revision", b"destination_revision", "endpoint", b"endpoint", "expire_unix_ms", b"expire_unix_ms", "fencing_token", b"fencing_token", "followers", b"followers", "gap", b"gap", "key", b"key", "lane", b"lane", "lease_ms", b"lease_ms", "messages", b"messages", "probe", b"probe", "shard", b"shard", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

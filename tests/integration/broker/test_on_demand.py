@@ -121,20 +121,20 @@ async def test_acknowledgements_wait_for_each_other_and_none_is_lost_at_the_end(
 
 
 @pytest.mark.usefixtures("waits_for_ever")
-async def test_only_a_busy_program_holds_back_a_failure_or_what_another_message_waits_for(
+async def test_only_a_busy_program_holds_back_what_another_message_waits_for(
     cluster: Callable[..., Any],
 ) -> None:
     async with holding_many(cluster(1).addresses, run_messages_max=1) as (leases, runs):
         assert [key for key, run in runs.items() if run.awaited] == ["0"]
         await runs["0"].ack()
-        await runs["1"].reject("bad")
+        await runs["1"].release()
 
         leases.load = 1.0
-        failure = runs["2"].reject("bad")
+        released = runs["2"].release()
         await runs["3"].extend()
-        assert not failure.done
+        assert not released.done
         await runs["3"].down()
-        await failure
+        await released
 
 
 async def test_settlements_share_the_lease_stream_and_outlive_it(

@@ -19,5 +19,5 @@ def test_slow_and_failing_receivers_delay_no_event():
 
 def test_a_slow_start_beside_spare_time_would_be_noticed():
     """A tenant's second event would wait for the connection that its first one is using."""
-    with patch.object(pool, "SPARE_PART", 0.0):
-        assert measure(nodes=1).arrived_p99 > 1000 * pool.GROWTH_SECONDS
+    with patch.object(pool, "DISPATCHER_BUSY_PART", 0.0):
+        assert measure(nodes=1).arrived_p99 > 1000 * pool.SLOW_START_SECONDS

@@ -28,8 +28,6 @@ GAIN_UP: Final = 0.25
 LONG_GAIN_UP: Final = 0.5
 LONG_GAIN_DOWN: Final = 1 / 128
 TRIP_TIMES: Final = 1.5  # by which a node's rest may grow from one trip to the next
-# A program that uses more than this part of a core has no time to spare.
-BUSY_PART: Final = 0.65
 # A request leaves this long before a node's round, and this part of the rest earlier still: both
 # programs are busy, and a request that comes late loses a whole round.
 MARGIN_SECONDS: Final = 0.004

@@ -20,16 +20,16 @@ from typing import TYPE_CHECKING, ClassVar, Protocol
 
 from spillway.client.consumer.consumer import Consumer
 from spillway.client.consumer.demand_requests import DemandRequests
-from spillway.client.consumer.gathering import BUSY_PART, Gathering
+from spillway.client.consumer.gathering import Gathering
 from spillway.client.consumer.lease_streams import LeaseStream
 from spillway.client.errors import InternalError, InvalidArgument, SpillwayError, check_seconds
 from spillway.client.held_leases import Credits
 from spillway.client.leases import LeasedRun, Settlement
 from spillway.client.net.connection import Channels
 from spillway.client.net.topology import Router
-from spillway.client.outcomes import ACK, DOWN, SKIP, THROTTLED
+from spillway.client.outcomes import DOWN, RELEASE, RETRY, THROTTLED
 from spillway.contract.credits import Change
-from spillway.contract.limits import DEMAND_DESTINATIONS_MAX
+from spillway.contract.limits import DEMAND_DESTINATIONS_MAX, DISPATCHER_BUSY_PART
 from spillway.contract.processes import node_of
 from spillway.v1 import queue_service_pb2 as pb
 
@@ -320,14 +320,15 @@ class OnDemandConsumer(Consumer):
             self._settler.submit(settlement)
             return
         requests.gathered.append(settlement)
-        outcome, busy = settlement.outcome, self.load > BUSY_PART
-        # Until these two have tripped a circuit breaker, the failing receiver gets more leases.
-        if not self._gathers() or outcome == DOWN or (outcome == THROTTLED and not busy):
+        outcome, busy = settlement.outcome, self.load > DISPATCHER_BUSY_PART
+        # Until a circuit breaker has tripped, the failing receiver gets more leases.
+        trips = outcome in (DOWN, THROTTLED) and not run.probe
+        if not self._gathers() or (trips and (outcome == DOWN or not busy)):
             requests.send_now()
-        elif busy or (outcome in (ACK, SKIP) and not run.awaited):
-            requests.send_within(self._gathering.wait_seconds(run.came_at, now), now)
-        else:
+        elif not busy and _is_awaited(run, outcome):
             requests.send_within(0.0, now)
+        else:
+            requests.send_within(self._gathering.wait_seconds(run.came_at, now), now)
 
     def _time(self, settlement: Settlement, now: float) -> None:
         if self._timed is None or now - self._timed_at > TIMED_SECONDS_MAX:
@@ -407,6 +408,12 @@ class OnDemandConsumer(Consumer):
 
     def _report_stale(self, run: LeasedRun, error: SpillwayError) -> None:
         self._listener.lost(run)
+
+
+def _is_awaited(run: LeasedRun, outcome: int) -> bool:
+    """Returns whether a message is known to wait for a settlement. After a failure, it would wait
+    for a backoff anyway."""
+    return outcome == RELEASE or (run.awaited and outcome not in (RETRY, THROTTLED, DOWN))
 
 
 __all__ = ["Listener", "OnDemandConsumer"]

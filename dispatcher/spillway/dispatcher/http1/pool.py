@@ -26,6 +26,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
 
+from spillway.contract.limits import DISPATCHER_BUSY_PART
 from spillway.dispatcher.http1.connection import Connection, Outbox
 from spillway.dispatcher.http1.handshakes import Handshakes
 from spillway.dispatcher.http1.pool_state import Pool
@@ -57,14 +58,8 @@ LONG_AGE_SECONDS: Final = 600.0
 # For all but an origin's most recent connection, so that a burst does not hold memory for minutes.
 SPARE_IDLE_SECONDS = 30.0
 SWEEP_SECONDS = 1.0
-# Below this load of the event loop, there is time for handshakes, and no burst starts slowly.
-SPARE_PART: Final = 0.6
-GROWTH_SECONDS = 0.4  # during a slow start, the window may grow this often
-# A burst gets a connection for this many of its requests, and a few more. It gets them early, as a
-# connection that is opened near its end costs as much and helps less.
-BURST_REQUESTS_PER_CONNECTION, BURST_EXTRA_CONNECTIONS = 4, 2
-BURST_GROWTH_FACTOR_MAX = 3  # for one step, because a quick receiver is done before it needs more
-BURST_STEPS = 8  # if requests wait for longer, the window grows until none waits
+# In a busy process, the further requests of a burst wait this long for a connection that is open.
+SLOW_START_SECONDS = 0.15
 
 
 def raise_file_limit() -> int:
@@ -122,34 +117,35 @@ class Connections:
 
     def start_slowly(self, pool: Pool, idle_connections: int) -> None:
         """Limits a burst after a pause to the connections that are open, or to one. Call it before
-        each request enters. The limit grows while requests wait, so a quick receiver gets a short
-        burst over a few connections, instead of one for each request.
+        each request enters. The limit ends once requests have waited for SLOW_START_SECONDS, so a
+        quick receiver gets a short burst over one connection, instead of one for each request.
+        Nodes limit the bursts to slower ones.
 
         That only saves CPU time, so a process with time to spare makes no request wait for it."""
         now = self._clock()
-        if not pool.waiting and self._load() < SPARE_PART and not self.handshakes.are_waiting:
+        if (
+            not pool.waiting
+            and self._load() <= DISPATCHER_BUSY_PART
+            and not self.handshakes.are_waiting
+        ):
             pool.window = pool.busy_max
         elif not pool.busy and not pool.waiting and now - pool.used_at > IDLE_SECONDS:
             pool.window = min(max(1, idle_connections), pool.busy_max)
-            pool.growth_steps = 0
         pool.used_at = now
 
     def _grow_later(self, pool: Pool) -> None:
         if pool.window < pool.busy_max and not pool.growing:
             pool.growing = True
-            asyncio.get_running_loop().call_later(GROWTH_SECONDS, self._grow, pool)
+            asyncio.get_running_loop().call_later(SLOW_START_SECONDS, self._grow, pool)
 
     def _grow(self, pool: Pool) -> None:
         pool.growing = False
         if pool.waiting and pool.openings.computing:
             self._grow_later(pool)  # The delay is ours, and more handshakes would add to it.
         elif pool.waiting:
-            pool.growth_steps += 1
-            window = next_window(pool.window, pool.busy + len(pool.waiting), pool.growth_steps)
-            pool.window = min(window, pool.busy_max)
+            pool.window = pool.busy_max
             self._line_up(pool)
             self._admit()
-            self._grow_later(pool)
 
     def enter_at_once(self, pool: Pool) -> bool:
         """Is like `enter` if that would not wait. Returns whether it is so."""
@@ -310,13 +306,6 @@ class Connections:
         self._sweeping = bool(self._idle)
         if self._sweeping:
             asyncio.get_running_loop().call_later(SWEEP_SECONDS, self._sweep)
-
-
-def next_window(window: int, requests: int, step: int) -> int:
-    """Returns the window after a step of a slow start, given the requests that wait or run."""
-    for_burst = BURST_EXTRA_CONNECTIONS + requests // BURST_REQUESTS_PER_CONNECTION
-    least = window if step <= BURST_STEPS else window + max(1, window // 4)
-    return max(least, min(for_burst, BURST_GROWTH_FACTOR_MAX * window))
 
 
 def idle_seconds(keep_alive: bytes | None, long_lived: bool = False) -> float:

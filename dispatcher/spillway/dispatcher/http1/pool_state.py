@@ -21,7 +21,6 @@ class Pool:
         "busy_max",
         "closed",
         "growing",
-        "growth_steps",
         "idle",
         "openings",
         "resumption",
@@ -35,7 +34,6 @@ class Pool:
         self.busy_max = busy_max
         self.window = busy_max  # the present limit, which is lower during a slow start
         self.growing = False  # whether a timer will raise the window
-        self.growth_steps = 0  # since the slow start began
         self.used_at = -math.inf  # when its last request began; kept only with slow start
         self.openings = Openings()
         self.resumption: Resumption | None = None

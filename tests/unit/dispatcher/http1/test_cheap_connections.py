@@ -56,7 +56,7 @@ async def https(answer=None, own_url=True, tls=TRUST, timeout=60, load=1.0):
 
 
 async def test_a_burst_to_a_tenants_own_url_shares_a_connection(monkeypatch):
-    monkeypatch.setattr(pool, "GROWTH_SECONDS", 3600)
+    monkeypatch.setattr(pool, "SLOW_START_SECONDS", 3600)
     async with https() as scene:
         await scene.post(16)
         assert scene.receiver.connections == 1
@@ -66,7 +66,7 @@ async def test_a_burst_to_a_tenants_own_url_shares_a_connection(monkeypatch):
 async def test_no_request_waits_for_another_at_a_shared_url_or_with_time_to_spare(
     monkeypatch, own_url, load
 ):
-    monkeypatch.setattr(pool, "GROWTH_SECONDS", 3600)
+    monkeypatch.setattr(pool, "SLOW_START_SECONDS", 3600)
     everyone = asyncio.Barrier(16)
 
     async def answer(connection, request, writer):
@@ -125,7 +125,7 @@ async def test_openings_double_while_they_wait_for_the_network_and_not_for_the_t
 
 
 async def test_a_slow_receiver_gets_its_whole_concurrency(monkeypatch):
-    monkeypatch.setattr(pool, "GROWTH_SECONDS", 0.001)
+    monkeypatch.setattr(pool, "SLOW_START_SECONDS", 0.001)
     everyone = asyncio.Barrier(16)
 
     async def answer(connection, request, writer):
@@ -134,7 +134,7 @@ async def test_a_slow_receiver_gets_its_whole_concurrency(monkeypatch):
 
     async with https(answer) as scene:
         await scene.post(32)
-        monkeypatch.setattr(pool, "GROWTH_SECONDS", 3600)
+        monkeypatch.setattr(pool, "SLOW_START_SECONDS", 3600)
         scene.now += 20
         await scene.post(16)  # The open connections need no slow start.
         assert scene.receiver.connections == 16

@@ -18,20 +18,6 @@ from tests.unit.dispatcher.http1.test_cheap_connections import https
 from tests.unit.dispatcher.sending import local
 
 
-@pytest.mark.parametrize(
-    ("requests", "windows"),
-    [
-        (16, [3, 6, 6, 6, 6, 6, 6, 6, 7, 8, 10, 12, 15, 18]),
-        (256, [3, 9, 27, 66, 66, 66, 66, 66, 82, 102, 127, 158, 197, 246, 307]),
-    ],
-)
-def test_a_burst_gets_its_connections_early_and_lasting_demand_gets_all(requests, windows):
-    found = [1]
-    while found[-1] < requests:
-        found.append(pool.next_window(found[-1], requests, step=len(found)))
-    assert found[1:] == windows
-
-
 @pytest.mark.parametrize("batch", [None, Batch()])
 @pytest.mark.parametrize(
     ("status", "target_changes", "seconds", "sent"),
@@ -53,7 +39,7 @@ async def test_a_waiting_request_is_sent_only_if_still_wanted_and_its_wait_is_no
             courier.change(HttpChannel(target, shared))
         writer.write(b"HTTP/1.1 %b\r\nContent-Length: 0\r\n\r\n" % status)
 
-    monkeypatch.setattr(pool, "GROWTH_SECONDS", 3600)
+    monkeypatch.setattr(pool, "SLOW_START_SECONDS", 3600)
     broker = FakeBroker()
     for key in "abc":
         broker.put("d", *[b"1"] * (2 if batch and key != "a" else 1), key=key)

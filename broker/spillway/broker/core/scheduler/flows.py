@@ -137,6 +137,8 @@ class Tenant(FlowAccount):
         "asleep_until",
         "blocked",
         "bucket",
+        "burst_slots",
+        "burst_until",
         "concurrency",
         "destination",
         "failing_until",
@@ -194,6 +196,9 @@ class Tenant(FlowAccount):
         # Finds how many requests at a time the receiver at the tenant's own URL can take. Only a
         # tenant with many leases gets one.
         self.concurrency: Concurrency | None = None
+        # Unless this is 0, it limits the leases of a burst until `burst_until` (ms); see `bursts`.
+        self.burst_slots = 0
+        self.burst_until = 0
         self.failures = 0  # grows with each failed lease, and shrinks with each that succeeds
         # Unless this is 0, the destination's adaptive limit applies to it, until a lease succeeds
         # after this time (ms).
@@ -283,6 +288,8 @@ class Tenant(FlowAccount):
             if self.concurrency is not None and self.destination.tenancy.requests_auto:
                 requests_max = self.concurrency.limit
             self.slots = min(self.slots or requests_max, requests_max)
+        if self.burst_slots:
+            self.slots = min(self.slots or self.burst_slots, self.burst_slots)
 
     def __repr__(self) -> str:
         return (
@@ -308,6 +315,7 @@ class Destination:
         "bucket",
         "congestion",
         "crowded",
+        "dispatcher_is_busy",
         "failing_leased",
         "gate",
         "groups",
@@ -348,6 +356,7 @@ class Destination:
         uses_permits: bool,
     ) -> None:
         self.name = name
+        self.dispatcher_is_busy = False  # as its latest demand has said
         self.uses_permits = uses_permits  # see `FlowIndex.use_permits`
         # Supplies the settings of tenants. It has nothing to do with a route's source.
         self.source = source

@@ -38,6 +38,7 @@ from spillway.broker.core.queue_names import (
     tenant_of,
     with_endpoint,
 )
+from spillway.broker.core.scheduler.bursts import end_burst_if_over
 from spillway.broker.core.scheduler.filter_backlog import FilterBacklog
 from spillway.broker.core.scheduler.flows import (
     INTERNAL_PATTERN_PREFIX,
@@ -564,8 +565,13 @@ class FlowIndex:
         woken. Returns whether it did; then the caller takes the flow out of its heap."""
         until = self._stopped_until(flow) if flow.stopped_until else 0
         if not until:
+            if isinstance(flow, Tenant) and flow.burst_slots:
+                end_burst_if_over(flow, self._now_ms)
             if 0 < flow.slots <= flow.leased:
-                until = FOR_EVER  # the end of a lease wakes it
+                # The end of a lease wakes it, and so does the end of a burst.
+                until = (
+                    flow.burst_until if isinstance(flow, Tenant) and flow.burst_slots else FOR_EVER
+                )
             elif flow.bucket is not None and not flow.bucket.available(
                 self._now_ms, flow.limit_fraction
             ):

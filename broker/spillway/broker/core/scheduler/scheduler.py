@@ -73,6 +73,7 @@ from spillway.broker.core.gates import HALF_OPEN, OPEN, PASSABLE, Event, after
 from spillway.broker.core.queue_names import (
     QueueName,
 )
+from spillway.broker.core.scheduler.bursts import limit_burst
 from spillway.broker.core.scheduler.demands import Demands
 from spillway.broker.core.scheduler.flows import (
     DURATION_MS_START,
@@ -517,6 +518,8 @@ class Scheduler(Demands):
         if tenant.failing_until and not pick.probe:
             pick.failing = True
             destination.failing_leased += 1
+        if destination.dispatcher_is_busy and tenant.settings.has_url:
+            limit_burst(tenant, now_ms)
         # Only a tenant that comes near the default concurrency needs a limit of its own.
         if (
             tenant.concurrency is None

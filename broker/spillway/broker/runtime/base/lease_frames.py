@@ -40,8 +40,9 @@ _pack_message: Final = _MESSAGE.pack
 _MESSAGE_SIZE: Final = _MESSAGE.size
 # LeasedRun: lane = 10, with the value for the bulk lane
 _BULK_LANE_FIELD: Final = b"\x50\x02"
-# LeasedRun: awaited = 14, with the value true
-_AWAITED_FIELD: Final = b"\x70\x01"
+# LeasedRun: awaited = 14 and probe = 15, with the value true. Every probe is awaited.
+AWAITED_FIELD: Final = b"\x70\x01"
+PROBE_FIELDS: Final = AWAITED_FIELD + b"\x78\x01"
 
 
 LENGTHS: Final = [varint(i) for i in range(0x4000)]  # all varints of one or two bytes
@@ -81,18 +82,18 @@ def run_parts(
     now_ms: int,
     tags: UidTags | None = None,
     revision: int = 0,
-    awaited: bool = False,
+    flags: bytes = b"",
 ) -> tuple[list[bytes], int]:
     """Returns a LeasedRun, granted now, as `runs = 1` of a LeaseResponse: (pieces to join, their
-    total size). `revision` is that of the destination; 0 leaves it out."""
+    total size). `revision` is that of the destination; 0 leaves it out. `flags` are further
+    encoded fields."""
     lease_ms = min(max(queue.deadline - now_ms, 0), 0xFFFF_FFFF)
     fixed = _pack_run(0x0D, shard, 0x11, queue.token, 0x19, queue.deadline, 0x4D, lease_ms)
     names = name_fields(queue.key)
     # By this, a dispatcher notices that its settings of the destination are old.
     if revision:
         fixed += _pack_revision(0x69, revision)
-    if awaited:
-        fixed += _AWAITED_FIELD
+    fixed += flags
     # The first piece is filled in last, because it has the length of the whole run.
     parts = [b""]
     size = 0

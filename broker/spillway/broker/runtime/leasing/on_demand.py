@@ -29,7 +29,7 @@ from spillway.broker.runtime.base.lease_buffers import LeaseBuffer
 from spillway.broker.runtime.base.topology import Topology
 from spillway.broker.runtime.leasing.demand_stream import DemandStream
 from spillway.broker.runtime.leasing.stream_order import StreamOrder
-from spillway.contract.limits import DEMAND_LEASES_MAX
+from spillway.contract.limits import DEMAND_LEASES_MAX, DISPATCHER_BUSY_PART
 from spillway.v1 import queue_service_pb2 as pb
 
 # Work waits this long for the streams that know of it, before a further one is notified.
@@ -221,6 +221,9 @@ class OnDemand:
                 # dispatcher.
                 stream.asked += leases
                 self._order.count(name, leases)
+                self._scheduler.destinations[name].dispatcher_is_busy = (
+                    demand.load_percent > 100 * DISPATCHER_BUSY_PART
+                )
             else:
                 responses.unused(stream, name, leases)
 

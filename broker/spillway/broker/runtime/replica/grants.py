@@ -16,7 +16,12 @@ from spillway.broker.core.scheduler import Pick
 from spillway.broker.core.shard import Effects, Shard
 from spillway.broker.core.urgency import NONE, NOW, Urgency
 from spillway.broker.runtime.base.lease_buffers import LeaseBuffer
-from spillway.broker.runtime.base.lease_frames import extend_run, run_parts
+from spillway.broker.runtime.base.lease_frames import (
+    AWAITED_FIELD,
+    PROBE_FIELDS,
+    extend_run,
+    run_parts,
+)
 from spillway.broker.runtime.base.tracing import TracedLeases
 from spillway.broker.runtime.replica.bundle import Bundle
 from spillway.broker.runtime.replica.entry_source import EntrySource, Proposal
@@ -203,9 +208,11 @@ class PendingGrants(EntrySource):
             # The revision lets a dispatcher notice that its settings of the destination are old.
             # `sink.endpoints` says that the consumer gets each run with its tenant's endpoint.
             revision = self._context.revision_of(queue.counters.name) if sink.endpoints else 0
-            awaited = pick.group.on_demand and is_awaited(pick, queue)
+            flags = b""
+            if pick.group.on_demand and is_awaited(pick, queue):
+                flags = PROBE_FIELDS if pick.probe else AWAITED_FIELD
             parts, size = run_parts(
-                self._number, queue, messages, state.now_ms, state.uid_tags, revision, awaited
+                self._number, queue, messages, state.now_ms, state.uid_tags, revision, flags
             )
             if isinstance(pick.bundle, Bundle):
                 pick.bundle.add(self._number, queue.token, parts, size)

@@ -33,6 +33,7 @@ from spillway.broker.core.shard import Effects, SettleStatus, Shard
 from spillway.broker.core.tenant_settings import URLS
 from spillway.broker.core.urgency import NEXT_ROUND, NONE, NOW, PIGGYBACK, Urgency
 from spillway.broker.runtime.base.calls import Call, ReleaseCall, Reroutes
+from spillway.broker.runtime.base.piggyback_timer import PIGGYBACK_SECONDS
 from spillway.broker.runtime.base.tracing import TracedLeases
 from spillway.broker.runtime.replica.entry_source import EntrySource, Proposal
 from spillway.broker.runtime.replica.leases import LeaseTracker
@@ -120,10 +121,6 @@ class PendingSettlements(EntrySource):
             # This urgency causes no entry. Without the timer, an idle shard would not confirm the
             # acknowledgement until the lease's deadline.
             self._piggyback_timer.add(self._number, self._end_piggyback)
-        else:
-            # A stream's responses keep their order. This one would wait behind those of earlier
-            # settlements in other shards, so all of them go now.
-            self._piggyback_timer.propose()
 
     def _end_piggyback(self) -> None:
         """Gives up waiting for other work to cause an entry."""
@@ -280,7 +277,12 @@ class PendingSettlements(EntrySource):
                 # without it.
                 queue.counters.shared_ms = self._state.now_ms
         if self._urgency < NOW:
-            self._raise_urgency(_urgency_of(outcome, pick, queue))
+            pause_ms = until_ms and until_ms - self._context.now_ms()
+            self._raise_urgency(_urgency_of(outcome, pick, queue, pause_ms))
+        if outcome == e.EXTEND or pick is None or not pick.group.on_demand:
+            # The consumer waits for this response, and a stream's responses keep their order. It
+            # would wait behind those of earlier settlements in other shards, so all of them go now.
+            self._piggyback_timer.propose()
         # This keeps the call from responding before the settlement is committed. `applied` ends
         # this part of it, or `Reroute` does after a change of leader.
         call.waiting += 1
@@ -450,32 +452,41 @@ class PendingSettlements(EntrySource):
             )
 
 
-def _urgency_of(outcome: int, pick: Pick | None, queue: Queue) -> Urgency:
-    """Returns how soon a settlement needs an entry."""
+def _urgency_of(outcome: int, pick: Pick | None, queue: Queue, pause_ms: int) -> Urgency:
+    """Returns how soon a settlement needs an entry. `pause_ms` is how long its outcome makes the
+    queue or a gate wait."""
     # Only dispatchers, which lease on demand, are made to wait. Other consumers may do nothing
     # until they have the response.
     if pick is None or not pick.group.on_demand:
         return NOW
+    tenant = pick.tenant
     if outcome == e.ACK:
-        return NEXT_ROUND if is_awaited(pick, queue) or pick.tenant.destination.ready else PIGGYBACK
+        return NEXT_ROUND if is_awaited(pick, queue) or tenant.destination.ready else PIGGYBACK
 
     # Until a failure has closed its gate, further queues would be leased to the failing receiver.
-    tenant = pick.tenant
     closes_gate = OUTCOMES[outcome].closes is not None and tenant.destination.gate == OPEN
     stops_others = outcome == e.DOWN or (tenant.gate == OPEN and bool(tenant.ready))
-    return NOW if closes_gate and stops_others else NEXT_ROUND
+    if closes_gate and stops_others:
+        return NOW
+    # The next try comes at the same time whenever this is committed.
+    only_pauses = outcome == e.RETRY or (outcome == e.THROTTLED and pick.probe)
+    if only_pauses and pause_ms > 1000 * PIGGYBACK_SECONDS and not _frees_scarce_slot(pick):
+        return PIGGYBACK
+    return NEXT_ROUND
 
 
 def is_awaited(pick: Pick, queue: Queue) -> bool:
     """Returns whether another lease may depend on the end of this one."""
-    tenant = pick.tenant
     return (
         queue.count > queue.lease_size - queue.lease_acked
         or pick.probe
         or pick.failing
-        or _may_lack_slots(tenant)
-        or _may_lack_slots(tenant.destination)
+        or _frees_scarce_slot(pick)
     )
+
+
+def _frees_scarce_slot(pick: Pick) -> bool:
+    return _may_lack_slots(pick.tenant) or _may_lack_slots(pick.tenant.destination)
 
 
 def _may_lack_slots(flow: Destination | Tenant) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import pytest
 from spillway.broker.core.scheduler import Consumer, Scheduler
+from spillway.broker.core.scheduler.bursts import BURST_MS
 from spillway.broker.core.tenant_settings import SOME, URLS, SettingsSource, Tenancy, TenantSettings
 
 
@@ -38,3 +39,54 @@ def test_a_tenant_gets_more_while_its_receiver_keeps_its_pace(auto, failed, most
             scheduler.settled(pick, now + 1000, failed)
             scheduler.add(pick.queue)
     assert len(out) == most
+
+
+class Burst:
+    """Twenty queues of one tenant, whose dispatcher is busy."""
+
+    def __init__(self):
+        self.scheduler, self.consumer = Scheduler(), Consumer("c")
+        self.scheduler.settings = OwnUrls(True)
+        self.scheduler.subscribe(self.consumer, ["*"])
+        self.scheduler.credit(self.consumer, 1 << 20, 1 << 40)
+        self.add()
+        self.destination = self.scheduler.destinations[b"d"]
+        self.destination.dispatcher_is_busy = True
+
+    def add(self):
+        for key in range(20):
+            self.scheduler.add(b"d\0t\0%d" % key)
+
+    def lease_all(self, now):
+        self.scheduler.wake_due(now)
+        picks = []
+        while (pick := self.scheduler.pick(self.consumer.group, now)) is not None:
+            self.scheduler.charge(pick, 1, 0, now)
+            picks.append(pick)
+        self.scheduler.check()
+        return picks
+
+
+def test_a_burst_at_a_busy_dispatcher_gets_few_leases_at_a_time_after_each_pause():
+    burst = Burst()
+    for begin in (60_000, 120_000):
+        waves = []
+        for now in range(begin, begin + 4000, 1000):
+            waves.append(len(picks := burst.lease_all(now)))
+            for pick in picks:
+                burst.scheduler.settled(pick, now + 1000)
+        assert waves == [6, 6, 6, 2]
+        burst.add()
+
+
+def test_requests_that_hang_do_not_make_a_burst_last():
+    burst = Burst()
+    assert [len(burst.lease_all(60_000 + ms)) for ms in (0, BURST_MS - 1, BURST_MS)] == [6, 0, 10]
+
+
+def test_no_burst_is_limited_while_the_dispatcher_has_time_to_spare():
+    burst = Burst()
+    first, *_ = burst.lease_all(60_000)
+    burst.destination.dispatcher_is_busy = False
+    burst.scheduler.settled(first, 60_100)
+    assert len(burst.lease_all(60_100)) == 11
