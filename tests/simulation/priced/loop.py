@@ -27,6 +27,7 @@ class Thread:
         self.ran = self.waited = 0.0
         self.slowness = 1.0  # how many times its price any work takes here
         self.awake = False
+        self.sleep = 0.0  # for how long it blocks, without a core, after the present callback
         self.since = 0.0  # when it got its core, or began to wait for one
 
 
@@ -55,6 +56,11 @@ class PricedLoop(SimLoop):
             self.ahead += seconds
             thread.ran += seconds
             self.charged[work] += seconds
+
+    def sleep(self, seconds: float) -> None:
+        """Blocks the running process, like `time.sleep` at the end of a callback."""
+        if self._running is not None:
+            self._running.sleep = seconds
 
     def own_thread(self) -> Thread:
         """Returns the thread of the process whose code runs."""
@@ -92,8 +98,7 @@ class PricedLoop(SimLoop):
                 continue
             thread.callbacks.append(handle)
             if not thread.awake:
-                self._line_up(thread)
-                self._hand_out()
+                self._wake(thread)
 
     def _line_up(self, thread: Thread) -> None:
         thread.awake, thread.since = True, self.now
@@ -109,14 +114,24 @@ class PricedLoop(SimLoop):
 
     def _work(self, thread: Thread) -> None:
         self._running, callbacks = thread, thread.callbacks
-        while callbacks and self.ahead < AHEAD_SECONDS:
+        while callbacks and self.ahead < AHEAD_SECONDS and not thread.sleep:
             if not (handle := callbacks.popleft())._cancelled:
                 self.charge("callback")
                 handle._run()
         self.call_at(self.now + self.ahead, self._worked, thread, context=self._kernel)
         self._running, self.ahead = None, 0.0
 
+    def _wake(self, thread: Thread) -> None:
+        self._line_up(thread)
+        self._hand_out()
+
     def _worked(self, thread: Thread) -> None:
+        if thread.sleep:
+            self.call_at(self.now + thread.sleep, self._wake, thread, context=self._kernel)
+            thread.sleep = 0.0
+            self._free_cores += 1
+            self._hand_out()
+            return
         if thread.callbacks and not (self._waiting and self.now - thread.since > QUANTUM_SECONDS):
             self._work(thread)
             return

@@ -114,6 +114,7 @@ class PricedWorld(World):
             time=self.wall,
             monotonic=loop.time,
             perf_counter=loop.time,
+            sleep=loop.sleep,
             thread_time=lambda: loop.own_thread().ran,
         )
         busy = SimpleNamespace(seconds=lambda: loop.own_thread().ran + loop.own_thread().waited)

@@ -352,6 +352,7 @@ class Flow:
             return
 
         self.leases.load = self._turns.busy()
+        self._turns.rest_if_busy(len(self.runs))
         slots = self._pace.slots(now)
         for node, name, leases in self._slots.plan(slots):
             destination = self.destinations.active[name]

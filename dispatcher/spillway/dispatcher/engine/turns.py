@@ -1,13 +1,21 @@
-"""Measures how busy the event loop is, for `pace`. The simulation replaces it, so it is not
-compiled."""
+"""Measures how busy the event loop is, for `pace`, and lets a busy one rest between turns. The
+simulation replaces it, so it is not compiled."""
 
 from __future__ import annotations
 
+import asyncio
 import time
+from math import inf
 
+from spillway.contract.limits import DISPATCHER_BUSY_PART
 from spillway.system.telemetry.busy import RecentLoad
 
 LONG_SECONDS = 0.003  # of a turn, by the clock
+# A busy event loop begins a turn at most this often. Responses then come in groups, which share
+# system calls and find their code in the processor's caches.
+GROUP_SECONDS = 0.005
+# With fewer requests under way, receivers are so quick that a rest would lower the throughput.
+GROUP_REQUESTS_MIN = 256
 
 
 class Turns:
@@ -23,6 +31,7 @@ class Turns:
         self._worked: float | None = None  # CPU time when the turn began; None if it was not read
         self._exactly = False
         self._load = RecentLoad()
+        self._rested_at = -inf
 
     def busy(self) -> float:
         """Returns the part of the time in which the event loop has lately run, or waited for a
@@ -42,3 +51,16 @@ class Turns:
         if not self._exactly:
             return seconds
         return None if self._worked is None else time.thread_time() - self._worked
+
+    def rest_if_busy(self, requests: int) -> None:
+        """Lets a busy event loop rest, once it has written what this turn has caused. `requests`
+        are under way."""
+        if requests >= GROUP_REQUESTS_MIN and self.busy() > DISPATCHER_BUSY_PART:
+            asyncio.get_running_loop().call_soon(self._rest)
+
+    def _rest(self) -> None:
+        seconds = self._rested_at + GROUP_SECONDS - time.perf_counter()
+        if seconds > 0:
+            # It blocks on purpose: an event loop that waits would wake for each response.
+            time.sleep(seconds)
+        self._rested_at = time.perf_counter()

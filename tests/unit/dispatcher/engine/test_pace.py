@@ -3,6 +3,8 @@ keep up."""
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 from spillway.dispatcher.engine.pace import STEP_SECONDS, WINDOW_MIN, YOUNG_SECONDS, Pace
 from spillway.dispatcher.engine.turns import Turns
@@ -92,3 +94,28 @@ def test_only_work_makes_a_turn_long(monkeypatch: pytest.MonkeyPatch) -> None:
     assert clock.turn(measured, 0.001, 0.001) == pytest.approx(0.001)
     asked = clock.asked
     assert clock.turn(measured, 0.001, 0.001) == pytest.approx(0.001) and clock.asked == asked
+
+
+@pytest.mark.parametrize(
+    ("requests", "load", "work", "rests"),
+    [
+        (1000, 0.9, 0.002, [0.003, 0.003]),
+        (1000, 0.9, 0.02, []),  # a saturated loop gets its responses in groups anyway
+        (1000, 0.5, 0.002, []),
+        (16, 0.9, 0.002, []),
+    ],
+)
+async def test_only_a_busy_loop_with_many_requests_rests(monkeypatch, requests, load, work, rests):
+    def sleep(seconds):
+        slept.append(seconds)
+        clock.now += seconds
+
+    clock, turns, slept = Clock(), Turns(), []
+    clock.sleep = sleep
+    monkeypatch.setattr("spillway.dispatcher.engine.turns.time", clock)
+    monkeypatch.setattr(turns, "busy", lambda: load)
+    for _ in range(3):
+        clock.now += work
+        turns.rest_if_busy(requests)
+        await asyncio.sleep(0)
+    assert slept == pytest.approx(rests)
