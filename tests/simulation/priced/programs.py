@@ -15,6 +15,7 @@ from spillway.dispatcher.dispatcher import Dispatcher, Outside
 from spillway.dispatcher.http.result import Failure, Result
 from spillway.dispatcher.http1.timeouts import LAG_GAIN, STALL_SECONDS, TICK_SECONDS
 from spillway.dispatcher.ports import Clocks
+from spillway.system.telemetry.busy import RecentLoad
 from spillway.v1.simple_service_pb2 import SendRequest
 from spillway.web.api.coalescing import RequestCoalescer
 from spillway.web.errors import of_item
@@ -59,7 +60,13 @@ class Web(Program):
         }
         self.node = self._nodes["n1"]
         self._parse_time = ParseTime()
-        self._joining = RequestCoalescer(self, self)
+        self._recent_load: RecentLoad | None = None
+        self._joining = RequestCoalescer(self, self, load=self._load)
+
+    def _load(self) -> float:
+        # It is made in this process, whose time it measures.
+        self._recent_load = self._recent_load or RecentLoad()
+        return self._recent_load.part()
 
     async def post(self, request: SendRequest) -> None:
         """Makes a request, from another process. Raises Refusal."""

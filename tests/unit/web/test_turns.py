@@ -132,3 +132,19 @@ async def test_only_settlements_with_the_same_status_share_a_call():
     ]
     await asyncio.gather(*[joining.settle(one, "") for one in wanted])
     assert sorted(calls) == [(0, ["b"]), (200, ["a", "c"])]
+
+
+@pytest.mark.parametrize(
+    ("load", "token", "waits"), [(0.9, "token", True), (0.9, "other", False), (0.1, "token", False)]
+)
+async def test_a_call_waits_for_more_requests_only_if_they_are_likely_and_time_is_scarce(
+    monkeypatch, load, token, waits
+):
+    monkeypatch.setattr(coalescing, "WAIT_SECONDS", 3600)
+    node = Node()
+    node.joining = coalescing.RequestCoalescer(node, node, load=lambda: load)
+    for request_token in ("token", token):
+        node.joining.send(SendRequest(records=[{"tenant": "heavy", "key": "1"}]), request_token)
+        for _ in range(5):
+            await asyncio.sleep(0)
+    assert len(node.calls) == (1 if waits else 2)

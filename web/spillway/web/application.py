@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 
 from aiohttp import web
+from spillway.system.telemetry.busy import RecentLoad
 from spillway.web import static_files
 from spillway.web.api.admin import Administration
 from spillway.web.api.coalescing import RequestCoalescer
@@ -50,7 +51,7 @@ def application(
     devices get a `context.ip`. Raises InvalidArgument."""
     tokens, parse_time = Tokens(nodes), ParseTime()
     leaders = Leaders(nodes, tokens)
-    joining = RequestCoalescer(nodes, leaders, tokens.has_rate)
+    joining = RequestCoalescer(nodes, leaders, tokens.has_rate, RecentLoad().part)
     receiving, bodies, holding = (
         ReceiveCoalescer(nodes, joining),
         Bodies(parse_time),

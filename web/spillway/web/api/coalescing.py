@@ -8,6 +8,7 @@ turn. The node hands such requests back, and they go again in a call of their te
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Sequence
 from itertools import chain, islice
 from typing import Any, NamedTuple
@@ -28,9 +29,11 @@ from spillway.web.errors import Refusal
 from spillway.web.guards.memory_shares import Customer, Shares
 from spillway.web.nodes import Node, Nodes
 
-# For more requests, while another call is under way. Nodes that work in rounds are slow to respond,
-# and gain most from fewer calls.
+# A call waits for more requests only while a like one is under way, and CPU time is scarce. Nodes
+# that work in rounds are slow to respond, and gain most from fewer calls.
 WAIT_SECONDS, WAIT_SECONDS_MAX, WAIT_PART = 0.002, 0.025, 0.4
+# It counts as scarce if small sends take longer than this, or the web server's load is higher.
+SLOW_CALL_SECONDS, BUSY_PART = 0.015, 0.5
 GAIN = 0.1  # weight of a call in the moving average
 ITEMS_MAX, BYTES_MAX = 1024, 256 << 10
 JOINED_RECORDS_MAX = 64  # a larger request would mostly be handed back
@@ -96,8 +99,12 @@ class RequestCoalescer:
         nodes: Nodes,
         leaders: Leaders,
         has_rate: Callable[[str], bool] = lambda token: False,
+        load: Callable[[], float] = lambda: 0.0,
     ) -> None:
-        """`has_rate`: see Tokens.has_rate."""
+        """`has_rate`: see Tokens.has_rate. `load` returns the part of the time in which this
+        process has lately been busy."""
+        self._load = load
+        self._under_way: Counter[_Key] = Counter()
         self._has_rate = has_rate
         self._nodes = nodes
         self._leaders = leaders
@@ -159,15 +166,22 @@ class RequestCoalescer:
             or call.size + len(request.data) > BYTES_MAX
         ):
             call = self._filling[key] = _Call()
-            wait = max(WAIT_SECONDS, self._wait if key[2] is None else 0.0)
-            task = asyncio.get_running_loop().create_task(
-                self._make(key, call, wait if self._calls else 0)
-            )
+            wait = self._wait_seconds(key)
+            self._under_way[key] += 1
+            task = asyncio.get_running_loop().create_task(self._make(key, call, wait))
             self._calls.add(task)
             task.add_done_callback(self._calls.discard)
         call.requests.append(request)
         call.items += request.items
         call.size += len(request.data)
+
+    def _wait_seconds(self, key: _Key) -> float:
+        """Returns how long a new call waits for further requests."""
+        if key not in self._under_way or (
+            self._wait < WAIT_PART * SLOW_CALL_SECONDS and self._load() < BUSY_PART
+        ):
+            return 0.0
+        return max(WAIT_SECONDS, self._wait if key[2] is None else 0.0)
 
     async def _make(self, key: _Key, call: _Call, wait: float) -> None:
         await asyncio.sleep(wait)
@@ -205,6 +219,9 @@ class RequestCoalescer:
                 if not request.result.done():
                     request.result.set_exception(refusal)
         finally:
+            self._under_way[key] -= 1
+            if not self._under_way[key]:
+                del self._under_way[key]
             for request in held:
                 self._shares.give_back(request.customer, len(request.data))
 

@@ -47,6 +47,7 @@ from spillway.contract.limits import (
     CREDIT_BYTES_MAX,
     CREDIT_MESSAGES_MAX,
     DEMAND_DESTINATIONS_MAX,
+    DISPATCHER_BUSY_PART,
     LEASE_MS_MAX,
     LEASE_MS_MIN,
     PRODUCER_ID_BYTES_MAX,
@@ -66,8 +67,8 @@ RUNS_PER_STEP = 256
 # Bounds the concurrent relays, see `_relay`. Omitting one is safe, as the lost leases then expire.
 RELAYS_MAX = 1024
 # With more processes than this, the events of a request reach each process singly. A frame costs a
-# dispatcher over half as much as a delivery, so its stream pauses after a small one, and the next
-# leases share a frame.
+# dispatcher over half as much as a delivery, so a busy one's stream pauses after a small frame, and
+# the next leases share one.
 SCATTERED_PROCESSES = 12
 SMALL_FRAME_BYTES = 16 << 10
 FRAME_PAUSE_SECONDS = 0.01
@@ -87,6 +88,7 @@ class Subscriber:
         # Is set if the consumer also gets the leases of other processes through this one.
         self.proxy: LeaseProxy | None = None
         self.archived: list[DestinationName] = []  # its destinations, if it is an archiver
+        self.is_busy = False  # as its latest demand has said
 
 
 class ConsumerRegistry:
@@ -188,6 +190,7 @@ class ConsumerRegistry:
         """Asks for leases on demand. Raises RequestError."""
         subscriber.buffer.consumer.silent_until = 0
         _check_demand(demand)
+        subscriber.is_busy = demand.load_percent > 100 * DISPATCHER_BUSY_PART
         self._on_demand.ask(subscriber.buffer, demand)
         # A dispatcher may be saturated before this process is, so admission takes its load into
         # account.
@@ -204,8 +207,7 @@ class ConsumerRegistry:
         """Returns for how many seconds a stream collects further leases after it has sent some
         frames."""
         scattered = (
-            subscriber.subscribe.on_demand
-            and len(self._network.members.processes) > SCATTERED_PROCESSES
+            subscriber.is_busy and len(self._network.members.processes) > SCATTERED_PROCESSES
         )
         return (
             FRAME_PAUSE_SECONDS

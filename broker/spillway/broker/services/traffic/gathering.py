@@ -2,17 +2,21 @@
 and its messages to other nodes.
 
 `SimpleService` calls `join` before each call and `responded` after it. Callers are usually loops:
-one that just got a response is about to call again. So a call waits briefly for those that are
-expected back, and a lone caller never waits. Only calls with the same token wait for each other.
-They share nothing but the moment, so each has its own outcome.
+one that just got a response is about to call again. So in a busy process, a call waits briefly for
+those that are expected back. A lone caller never waits. Only calls with the same token wait for
+each other. They share nothing but the moment, so each has its own outcome.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 from spillway.primitives.bounded_map import BoundedMap
 
+# Below this load of the process, no call waits. Waiting lowers the load, so this is well below what
+# saturates a process.
+BUSY_PART = 0.4
 # Waiting calls go on when no further call has come for one gap. A gap is this long for each other
 # call that waits or is expected.
 GAP_SECONDS = 0.001
@@ -82,7 +86,9 @@ class _Caller:
 class CallBatcher:
     """Delays single calls until the other calls that are expected with their token have come."""
 
-    def __init__(self) -> None:
+    def __init__(self, load: Callable[[], float]) -> None:
+        """`load` returns the part of the time in which the process has lately been busy."""
+        self._load = load
         self._loop = asyncio.get_running_loop()
         # Evicting a caller is safe, because its timer still resumes its waiting calls.
         self._callers: BoundedMap[str, _Caller] = BoundedMap(CALLERS_MAX)
@@ -96,7 +102,7 @@ class CallBatcher:
             max(0, caller.expected - 1) if self._loop.time() < caller.expected_until else 0
         )
         caller.size += size
-        complete = not caller.expected or caller.size >= BYTES_MAX
+        complete = not caller.expected or caller.size >= BYTES_MAX or self._load() < BUSY_PART
         if complete and not caller.waiting:
             caller.size = 0
             return

@@ -85,7 +85,7 @@ class SimpleService:
         self._load = load
         self._audit = audit
         # Its `join` delays a call briefly, so that concurrent calls of one token share entries.
-        self._batcher = CallBatcher()
+        self._batcher = CallBatcher(lambda: context.admission.controller.load)
         self._workers = Workers(context.now_ms)
         # Bytes of the Send calls that wait for their limits, by token or connection.
         self._waiting: Counter[str] = Counter()

@@ -13,7 +13,7 @@ async def made(monkeypatch):
     """Has three loops of the token "busy" that are due. No time runs out."""
     monkeypatch.setattr(gathering, "GAP_SECONDS", 3600)
     monkeypatch.setattr(gathering, "DUE_SECONDS", 3600)
-    made = gathering.CallBatcher()
+    made = gathering.CallBatcher(lambda: 1.0)
     for _ in range(3):
         made.responded("busy")
     return made
@@ -65,3 +65,8 @@ async def test_calls_that_keep_coming_do_not_hold_the_first_for_ever(made, monke
             calls.append(asyncio.create_task(made.join("busy")))
             await asyncio.sleep(0)
     await asyncio.gather(*calls)
+
+
+async def test_no_call_waits_in_a_process_with_time_to_spare(made, monkeypatch):
+    monkeypatch.setattr(made, "_load", lambda: 0.2)
+    assert await gone(asyncio.create_task(made.join("busy"))) == [True]

@@ -447,6 +447,7 @@ async def test_a_lease_that_ran_out_is_no_sign_of_a_shared_name(leader, call):
 
 
 async def test_concurrent_sends_share_an_entry_and_keep_their_own_errors(leader, call, monkeypatch):
+    monkeypatch.setattr(gathering, "BUSY_PART", 0.0)
     monkeypatch.setattr(gathering, "GAP_SECONDS", 3600)
     monkeypatch.setattr(gathering, "DUE_SECONDS", 3600)
 
