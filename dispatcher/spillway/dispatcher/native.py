@@ -13,7 +13,7 @@ _PACKAGES = {
     "client.consumer": "consumer demand_requests gathering on_demand settlements",
     "contract": "exact_json field_paths field_rules field_search",
     "contract.plans": "checker choice json_types segment tally unplanned",
-    "contract.mapping": "expression json_values reads",
+    "contract.mapping": "expression json_values operations reads",
     "dispatcher.engine": (
         "attempts batch batch_courier blame courier culprits destinations flow joining line pace "
         "preparation slots violations"

@@ -54,7 +54,8 @@ _fields_in = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 class Mapper:
     """Has the compiled expressions of a step."""
 
-    def __init__(self, step: Step) -> None:
+    def __init__(self, step: Step, *, engine_only: bool = False) -> None:
+        """Pass `engine_only` in order to evaluate what is not short; see `Expression`."""
         self._format = step.format
         self._invalid: Failed | None = None
         self._expressions: list[Expression] = []
@@ -62,7 +63,7 @@ class Mapper:
         self._cost_at: dict[int, Cost] = {}  # by status
         for field, text in step.expressions:
             try:
-                self._expressions.append(Expression(field, text))
+                self._expressions.append(Expression(field, text, engine_only=engine_only))
             except MappingError as error:
                 self._invalid, self._expressions = (
                     Failed(f"mapping.{field} {error}; apply the destination again to see why"),

@@ -16,8 +16,9 @@ _STEP_CHARACTERS: Final = 200  # count for each step, whatever its length
 class Mappers:
     """Keeps the steps compiled that were used last."""
 
-    def __init__(self, characters_max: int) -> None:
-        """`characters_max` counts the expressions of all steps."""
+    def __init__(self, characters_max: int, *, engine_only: bool = False) -> None:
+        """`characters_max` counts the expressions of all steps. See `Mapper` for `engine_only`."""
+        self._engine_only = engine_only
         self._known: BoundedMap[Step, Evaluator] = BoundedMap(characters_max, _characters)
 
     def get(self, step: Step) -> Evaluator | None:
@@ -29,11 +30,11 @@ class Mappers:
 
     def compile(self, step: Step) -> Evaluator:
         """Compiles a step that is not."""
-        evaluator = self._known[step] = _compiled(step)
+        evaluator = self._known[step] = _compiled(step, self._engine_only)
         return evaluator
 
 
-def _compiled(step: Step) -> Evaluator:
+def _compiled(step: Step, engine_only: bool) -> Evaluator:
     if step.kind == CHECK:
         return PlanEvaluator(step)
     if step.kind == HIDE:
@@ -41,7 +42,7 @@ def _compiled(step: Step) -> Evaluator:
     # The engine takes 20 MB, which other dispatchers are spared.
     from spillway.dispatcher.mapping.mapper import Mapper
 
-    return Mapper(step)
+    return Mapper(step, engine_only=engine_only)
 
 
 def _characters(step: Step, evaluator: Evaluator) -> int:

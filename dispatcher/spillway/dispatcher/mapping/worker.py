@@ -21,7 +21,7 @@ def main() -> None:
     """Runs a worker."""
     Mapper(Step(REQUEST, (("body", "1"),)))  # what the engine needs once counts for no job
     importlib.import_module("jsonschema_rs")
-    mappers = Mappers(COMPILED_CHARACTERS_MAX)
+    mappers = Mappers(COMPILED_CHARACTERS_MAX, engine_only=True)
 
     def respond(job: bytes) -> bytes:
         step, content, variables = _decode(job)

@@ -28,7 +28,7 @@ class _Here(Runner):
 
     def __init__(self) -> None:
         super().__init__(Clocks())
-        self._known = Mappers(COMPILED_CHARACTERS_MAX)
+        self._known = Mappers(COMPILED_CHARACTERS_MAX, engine_only=True)
 
     async def evaluate(
         self, subject: Subject, step: Step, content: bytes, variables: Variables

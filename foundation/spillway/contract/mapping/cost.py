@@ -28,8 +28,8 @@ from spillway.contract.mapping.amounts import (
     size_of,
     total,
 )
-from spillway.contract.mapping.expression import ITERATIONS_MAX, VARIABLES
-from spillway.contract.mapping.language import FUNCTIONS
+from spillway.contract.mapping.expression import VARIABLES
+from spillway.contract.mapping.language import FUNCTIONS, ITERATIONS_MAX
 from spillway.contract.mapping.reads import selection
 from spillway.contract.mapping.syntax import Node, children
 

@@ -1,4 +1,8 @@
-"""Compiles one expression, evaluates it, and says why it failed. Pure."""
+"""Compiles one expression, evaluates it, and says why it failed. Pure.
+
+The CEL engine defines all results and errors. Most expressions are also compiled to a Python
+function, which gives the same results for usual values in a fraction of the time.
+"""
 
 from __future__ import annotations
 
@@ -12,16 +16,19 @@ from spillway.contract.mapping.errors import MappingError, MissingVariable
 from spillway.contract.mapping.fields import OF_BATCH, OF_EVENT, OF_MESSAGE, OF_RESPONSE
 from spillway.contract.mapping.functions import BODIES
 from spillway.contract.mapping.json_values import JSON
-from spillway.contract.mapping.language import environment
+from spillway.contract.mapping.language import ITERATIONS_MAX, environment
+from spillway.contract.mapping.operations import is_usual
+from spillway.contract.mapping.python_function import Function, function_of
 from spillway.contract.mapping.reads import only, reads_of, selection, selects
 from spillway.contract.mapping.rewrites import NOT_PLAIN, rewrite
 from spillway.contract.mapping.syntax import place, serialized, tree_of, walk
 
-ITERATIONS_MAX: Final = 10_000  # of all loops of an expression; the engine's own limit
 VARIABLES: Final[tuple[str, ...]] = tuple(
     dict.fromkeys((*OF_EVENT, *OF_RESPONSE, *OF_MESSAGE, *OF_BATCH["failed_item"]))
 )
 _AS_GIVEN: Final = ("event", "body", "payload", "now", "item")  # ready for the engine
+# These are times, or `json_values` has checked them. They are usual unless it has masked a NUL.
+_USUAL: Final = ("event", "body", "payload", "now")
 _MISSING = re.compile(r'(?s)Key not found in map : "(.*)"')
 # This error names only a function and types, and no data, so it may be shown.
 _NO_OVERLOAD = re.compile(r"No matching overloads found : ([\w.,()\[\]<>=!&|?*/%+@: -]{1,120})\Z")
@@ -42,8 +49,11 @@ def _engine() -> cel.Env:
 class Expression:
     """Is the expression in one field, ready to be evaluated."""
 
-    def __init__(self, field: str, text: str) -> None:
-        """Raises MappingError. The node has checked types, but the batch may have changed since."""
+    def __init__(self, field: str, text: str, *, engine_only: bool = False) -> None:
+        """Raises MappingError. The node has checked types, but the batch may have changed since.
+
+        Pass `engine_only` unless `cost` bounds each evaluation: the Python function also computes
+        the values of `cel.bind` that are not used."""
         self.field = field
         self.text = text
         self._places: dict[str, str] | None = None
@@ -60,18 +70,36 @@ class Expression:
         except (RuntimeError, DecodeError, RecursionError):
             raise MappingError("is not valid, or nests too deep") from None
         self._to_take = [name for name in self.reads if name not in _AS_GIVEN]
+        self._to_check = [name for name in self.reads if name not in _USUAL]
+        self._function: Function | None = (
+            None if engine_only else function_of(self.tree().expr, VARIABLES)
+        )
 
     def tree(self) -> Any:
         """Returns its syntax tree, as it was written."""
         return tree_of(self._parsed)
 
     def evaluate(self, variables: dict[str, Any]) -> Any:
-        """Returns what it gives, for `JSON` to write. Raises MappingError."""
+        """Returns what it gives, for `JSON` to write. Raises MappingError. The result may share
+        lists and maps with the variables, so it must not be changed."""
+        if self._hides_replay and "message" in variables:
+            message = variables["message"].copy()
+            message.pop("replay", None)
+            variables = {**variables, "message": message}
+        function = self._function
+        if function is not None and not JSON.masked:
+            try:
+                if self._are_usual(variables):
+                    return function(variables)
+            except Exception:  # noqa: S110  # the engine finds the result, or names the error
+                pass
+        return self._by_engine(variables)
+
+    def _are_usual(self, variables: dict[str, Any]) -> bool:
+        return all(is_usual(variables.get(name), self.reads[name]) for name in self._to_check)
+
+    def _by_engine(self, variables: dict[str, Any]) -> Any:
         given = only(variables, self.reads)
-        if self._hides_replay and "message" in given:
-            given["message"] = {
-                name: value for name, value in given["message"].items() if name != "replay"
-            }
         for name in self._to_take:
             if name in given:
                 given[name] = JSON.taken(given[name])

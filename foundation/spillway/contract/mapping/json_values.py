@@ -87,7 +87,9 @@ class JsonValues:
 
     def _decoded(self, text: bytes, decoder: Decoder | None) -> Any:
         value = self.whole(text) if decoder is None else decoder(text)
-        if b"\\u0000" not in text and _LONG not in text.translate(_ZEROS):
+        # Most JSON has no backslash, and a single byte is found much faster than several.
+        has_nul = text.find(b"\\") >= 0 and b"\\u0000" in text
+        if not has_nul and _LONG not in text.translate(_ZEROS):
             return value
         value = self.taken(value)
         if self.masked and (MASK.encode() in text or b"\\ufdd0" in text.lower()):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+from typing import Any, Final
 
 from cel_expr_python import cel
 from cel_expr_python.ext import (
@@ -14,6 +14,8 @@ from cel_expr_python.ext import (
     ext_optional,
     ext_strings,
 )
+
+ITERATIONS_MAX: Final = 10_000  # of all loops of an expression; the engine's own limit
 
 _T = cel.Type
 _TYPES = {

@@ -15,7 +15,7 @@ Node = Any
 """An Expr. Exactly one of the fields of `kind` is set."""
 
 _FIELD = descriptor_pb2.FieldDescriptorProto
-_SCALARS = {"int": _FIELD.TYPE_INT64, "string": _FIELD.TYPE_STRING}
+_SCALARS = {"int": _FIELD.TYPE_INT64, "double": _FIELD.TYPE_DOUBLE, "string": _FIELD.TYPE_STRING}
 _MESSAGES = {  # name -> field -> (number, type); "*" marks lists
     "Parsed": {"expr": (2, "Expr"), "source": (3, "Source")},
     "Source": {"positions": (4, "*Position")},
@@ -30,9 +30,15 @@ _MESSAGES = {  # name -> field -> (number, type); "*" marks lists
         "map": (8, "Map"),
         "loop": (9, "Loop"),
     },
-    "Constant": {"null": (1, "int"), "number": (3, "int"), "text": (6, "string")},
+    "Constant": {
+        "null": (1, "int"),
+        "truth": (2, "int"),
+        "number": (3, "int"),
+        "double": (5, "double"),
+        "text": (6, "string"),
+    },
     "Ident": {"name": (1, "string")},
-    "Select": {"operand": (1, "Expr"), "field": (2, "string")},
+    "Select": {"operand": (1, "Expr"), "field": (2, "string"), "test_only": (3, "int")},
     "Call": {"target": (1, "Expr"), "function": (2, "string"), "args": (3, "*Expr")},
     "List": {"elements": (1, "*Expr"), "optional": (2, "*int")},
     "Map": {"message": (1, "string"), "entries": (2, "*Entry")},
