@@ -223,9 +223,15 @@ class TenantMapping:
 
     async def frame(self) -> Mapped | Outcome:
         """Returns the method, URL and headers for a batch, or why there are none."""
-        frame = await self._request(self.steps.frame, b"", {})
-        if isinstance(frame, Mapped) and frame.method == "GET":
-            return failed("mapping.method: a batch needs a body, so it cannot use GET")
+        step, tenant = self.steps.frame, self._subject[1]
+        if step is not None and (known := self._sender.frame_of(tenant)) is not None:
+            return known
+        variables: Variables = {}
+        frame = await self._request(step, b"", variables)
+        if step is not None and isinstance(frame, Mapped):
+            if frame.method == "GET":
+                return failed("mapping.method: a batch needs a body, so it cannot use GET")
+            self._sender.keep_frame(tenant, variables["values"], frame)
         return frame
 
     async def _request(

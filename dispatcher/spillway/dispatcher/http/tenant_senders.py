@@ -32,7 +32,7 @@ from spillway.dispatcher.http.statuses import rules_of
 from spillway.dispatcher.http.tenant_target import TenantTarget
 from spillway.dispatcher.mapping.body_memory import BodyMemory
 from spillway.dispatcher.mapping.cleaning_steps import hide_step
-from spillway.dispatcher.mapping.parts import Step
+from spillway.dispatcher.mapping.parts import Mapped, Step
 from spillway.dispatcher.mapping.request_line import RequestLine
 from spillway.dispatcher.mapping.runner import Runner
 from spillway.dispatcher.mapping.steps import steps_of
@@ -134,6 +134,8 @@ class TenantSender:
     __slots__ = (
         "_authenticator",
         "_customer_login",
+        "_frame",
+        "_frame_tenant",
         "_fresh_until",
         "_lacks_value",
         "_login_server",
@@ -219,6 +221,8 @@ class TenantSender:
         self._authenticator: Authenticator | None = None  # after `prepare`
         self._login_server: ResolvedTarget | None = None  # after `prepare`
         self._fresh_until = -math.inf
+        self._frame: Mapped | None = None  # of the last batch, which was made from `values`
+        self._frame_tenant = ""
         self._lacks_value = False  # for the wrapper; other tenants may have it
 
     def prepare(self) -> Sends:
@@ -226,6 +230,7 @@ class TenantSender:
         shared = self.group.shared
         if self._sender is None or shared.clocks.monotonic() >= self._fresh_until:
             target, self.values, server, seconds = self._stored.resolve(shared.clocks.wall())
+            self._frame = None
             if self._sender is None or target != self.target or server != self._login_server:
                 authenticator: Authenticator | None = None
                 for configured in logins_of(target.http):
@@ -244,6 +249,21 @@ class TenantSender:
                 self.target, self._authenticator, self._login_server = target, authenticator, server
             self._fresh_until = shared.clocks.monotonic() + seconds
         return self._sender
+
+    def frame_of(self, tenant: str) -> Mapped | None:
+        """Returns what `keep_frame` got for a tenant, unless `values` may have changed since."""
+        if (
+            tenant == self._frame_tenant
+            and self.group.shared.clocks.monotonic() < self._fresh_until
+        ):
+            return self._frame
+        return None
+
+    def keep_frame(self, tenant: str, values: dict[str, str], frame: Mapped) -> None:
+        """Remembers the method, URL and headers that the mapping has made for a batch. They depend
+        only on the tenant and the values, which may have been read again in the meantime."""
+        if values is self.values:
+            self._frame_tenant, self._frame = tenant, frame
 
     def hash_secret(self, tenant: str) -> bytes:
         """Returns the secret for the hashes of a tenant's fields. Raises ValueError."""

@@ -31,6 +31,7 @@ from spillway.dispatcher.http.statuses import decide
 from spillway.dispatcher.http.tenant_senders import Shared, TenantSender
 from spillway.dispatcher.http.tenant_target import SECRETS_SECONDS
 from spillway.dispatcher.http1.proxy import Proxy
+from spillway.dispatcher.mapping.runner import Runner
 from spillway.dispatcher.ports import DELIVERED, Action, Clocks
 from spillway.v1.http_pb2 import Endpoint
 
@@ -376,6 +377,40 @@ async def test_secrets_are_read_again_and_their_faults_are_named(api, tmp_path, 
         and answer.failure is Failure.LOGIN
         and "three" not in answer.detail
     )
+
+
+@pytest.mark.interpreted
+async def test_a_batch_reuses_mapped_headers_only_for_the_same_tenant_and_secrets(
+    api, tmp_path, monkeypatch
+):
+    evaluate, evaluated = Runner.evaluate, []
+
+    def counted(runner, subject, *arguments):
+        evaluated.append(subject[1])
+        return evaluate(runner, subject, *arguments)
+
+    monkeypatch.setattr(Runner, "evaluate", counted)
+    channel = api.channel(
+        batch=Batch(),
+        mapping=HttpMapping(headers='{"X-Key": tenant + ":" + values.key}'),
+        values={"key": "${key}"},
+        secrets={"key": "file:key"},
+    )
+    for api.now, tenant, secret in (
+        (0, "a", "one"),
+        (0, "a", "one"),
+        (0, "b", "one"),
+        (SECRETS_SECONDS, "b", "two"),
+    ):
+        (tmp_path / "key").write_text(secret)
+        broker = FakeBroker()
+        broker.put("d", b"{}", tenant=tenant)
+        courier = Courier(channel, api.shared.clocks, AttemptLog(broker))
+        await BatchCourier(courier, Batch()).deliver(
+            [broker._lease(*broker.queues.values(), 1, 300.0)]
+        )
+    assert api.seen("X-Key") == ["a:one", "a:one", "b:one", "b:two"]
+    assert evaluated == ["a", "b", "b"]
 
 
 async def test_a_tenant_cannot_use_the_secrets_of_its_destination(api, tmp_path):

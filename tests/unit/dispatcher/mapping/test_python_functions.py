@@ -250,7 +250,7 @@ def test_numbers_share_the_answer_of_a_pattern_only_if_it_cannot_tell_them_apart
 @pytest.mark.parametrize(
     ("text", "result"),
     [
-        ("[1].all(x, " * 21 + "true" + ")" * 21, True),
+        ("[1].all(x, " * 22 + "true" + ")" * 22, True),
         (f"size([{', '.join(['1'] * 2000)}])", 2000),
         (f"size([{', '.join(['count.?a.orValue(1)'] * 200)}])", 200),
     ],
