@@ -361,8 +361,7 @@ class Node:
         # Replicas report their own changes of leader. This also covers groups without a replica
         # here.
         host.on_leadership(lambda group, leader, term: self.topology.changed())
-        # The granter also stages the records, so without this nothing would be stored or leased.
-        host.before_collect = self.granter.take_turn
+        host.before_collect = self._take_turn
         # A replica that went on after a failed read could come to differ from the others.
         store.unreadable = host.fatal
         meta.changed = self._meta_changed
@@ -395,6 +394,13 @@ class Node:
         knows its feature level.
         """
         return self.meta.feature(features.LARGE) or len(self.members) > NODES_MAX_BEFORE
+
+    def _take_turn(self) -> list[int]:
+        """Runs the node's part of a turn. Returns the shards that may have something to propose."""
+        # The granter also stages the records, so without this nothing would be stored or leased.
+        proposing = self.granter.take_turn()
+        self.upkeep.advance_alarm()
+        return proposing
 
     def _request_turn(self) -> None:
         """Asks for a turn because there may be leases to grant."""

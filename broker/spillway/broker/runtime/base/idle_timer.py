@@ -14,6 +14,7 @@ class IdleTimer:
         """`idle` returns whether the process has no work; see `RaftHost.idle`."""
         self.idle = idle
         self._ticked = asyncio.Event()
+        self._to_set: dict[asyncio.Event, None] = {}
 
     async def pause(self, seconds: float) -> None:
         """Waits for `seconds`. In an idle process, waits for the Raft host's next tick instead: up
@@ -23,12 +24,18 @@ class IdleTimer:
         else:
             await asyncio.sleep(seconds)
 
+    def set_at_next_tick(self, event: asyncio.Event) -> None:
+        """Sets an event when `pause` would end in an idle process. This is for a job that something
+        else may wake, too."""
+        self._to_set[event] = None
+
     def tick(self) -> None:
         """Ends the pauses that began while the process was idle.
 
-        Nothing else ends them, so without this `jobs.upkeep` would stop firing timers and expiring
-        leases.
+        Nothing else ends them, so without this the regular jobs would stop.
         """
         self._ticked.set()
         # Those who wait are woken already. Later pauses must wait for the next tick.
         self._ticked.clear()
+        while self._to_set:
+            self._to_set.popitem()[0].set()

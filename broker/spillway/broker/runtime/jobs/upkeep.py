@@ -1,8 +1,9 @@
 """Does the work of a process that the passing of time causes, and no request.
 
-`runtime.node` runs two loops. `tick` is the fast one: it fires timers, and expires leases and
-messages. `run` is the slow one, which may wait for the disk: it saves checkpoints, syncs them so
-that Raft can shorten its log, and gives memory back. Both slow down in an idle process.
+`runtime.node` runs two loops. `tick` is the punctual one: it sleeps until a timer is due, fires all
+that are, and expires leases and messages. `run` is the slow one, which may wait for the disk: it
+saves checkpoints, syncs them so that Raft can shorten its log, and gives memory back. Both slow
+down in an idle process.
 """
 
 from __future__ import annotations
@@ -30,11 +31,16 @@ from spillway.cluster.raft.host import RaftHost
 from spillway.cluster.state_store import StateStore
 from spillway.system.allocator import malloc_trim
 
-TICK_SECONDS = 0.005  # how late a timer may be
+# The shortest time between two ticks. Timers within it fire together, so one may be this late.
+TICK_SECONDS = 0.005
+# The longest time between two ticks of a process that is not idle. Work without a timer, such as
+# the return of unused demands, may be this late.
+TICK_SECONDS_MAX = 0.1
+# The same for an idle process, which the Raft host's tick normally wakes a little sooner.
+IDLE_TICK_SECONDS_MAX = 1.1
+NEVER_MS = 1 << 62
 # A consumer that is killed may have 65,536 leases, and the end of each reads a message.
 EXPIRES_PER_TICK_MAX = 64
-# An idle process ticks once a second, which is too seldom for a timer that is due within this time.
-SOON_MS = 1_100
 # Sampling yields to other work after a shard with more destinations than this.
 COUNTERS_AT_ONCE = 256
 # A new leader takes up the hourly measurement of storage within this time.
@@ -102,24 +108,17 @@ class Upkeep:
         self._overdue: deque[Leader] = deque()  # shards that may have expired leases
         self._sync_due = asyncio.Event()
         self._trimmed = context.clock.monotonic()
+        # Between two ticks, `_alarm` is the timer that sets `_tick_due` at `_alarm_ms`.
+        self._tick_due = asyncio.Event()
+        self._alarm: asyncio.TimerHandle | None = None
+        self._alarm_ms = 0
+        self._ticked_ms = 0
 
     async def tick(self) -> None:
         """Fires timers, ends leases, and saves shards that have much to save."""
         last_second = 0
         while True:
-            soon = self._context.now_ms() + SOON_MS
-            if (
-                self._checkpoints
-                or self._overdue
-                or (self._timers.next_due() or soon) < soon
-                or (self._scheduler.next_wake_ms() or soon) < soon
-            ):
-                await asyncio.sleep(TICK_SECONDS)
-            else:
-                await self._context.idle_timer.pause(
-                    TICK_SECONDS if self._timers else TICK_SECONDS * 10
-                )
-
+            await self._sleep()
             now = self._context.now_ms()
             # This gives queues back to the scheduler when their delay or backoff ends, and lets
             # closed gates send their probes.
@@ -152,6 +151,51 @@ class Upkeep:
                 # the directory.
                 self._meta.expire_links(now)
             self._end_leases(now)
+
+    async def _sleep(self) -> None:
+        """Returns when the next tick is due."""
+        idle_timer = self._context.idle_timer
+        self._ticked_ms = self._context.now_ms()
+        self._tick_due.clear()
+        seconds_max = TICK_SECONDS_MAX
+        if idle_timer.idle():
+            seconds_max = IDLE_TICK_SECONDS_MAX
+            idle_timer.set_at_next_tick(self._tick_due)
+        self._set_alarm(min(self._next_due_ms(), self._ticked_ms + round(seconds_max * 1000)))
+        try:
+            await self._tick_due.wait()
+        finally:
+            self._cancel_alarm()
+
+    def advance_alarm(self) -> None:
+        """Brings the next tick forward if something is due before it. Call it in every turn, after
+        the grants: the timers that a turn sets would otherwise wait for a regular tick."""
+        if self._alarm is not None and (due_ms := self._next_due_ms()) < self._alarm_ms:
+            self._set_alarm(due_ms)
+
+    def _next_due_ms(self) -> int:
+        """Returns when a tick has something to do next, but no time too soon after the last."""
+        earliest_ms = self._ticked_ms + round(TICK_SECONDS * 1000)
+        if self._checkpoints or self._overdue or self._granter.meta_changed:
+            return earliest_ms
+        timer_ms, wake_ms = self._timers.next_due(), self._scheduler.next_wake_ms()
+        due_ms = min(
+            NEVER_MS if timer_ms is None else timer_ms, NEVER_MS if wake_ms is None else wake_ms
+        )
+        # The event loop's timers may be a millisecond early. A tick would then find nothing due,
+        # and the next one could not follow at once.
+        return max(earliest_ms, due_ms + 1)
+
+    def _set_alarm(self, due_ms: int) -> None:
+        self._cancel_alarm()
+        self._alarm_ms = due_ms
+        seconds = (due_ms - self._context.now_ms()) / 1000
+        self._alarm = asyncio.get_running_loop().call_later(seconds, self._tick_due.set)
+
+    def _cancel_alarm(self) -> None:
+        if self._alarm is not None:
+            self._alarm.cancel()
+            self._alarm = None
 
     def _expire(self, now: int) -> None:
         """Expires messages, and lists the shards for `_end_leases`. Only work can give a shard

@@ -433,6 +433,8 @@ class Granter:
         self._context.archives.add(destinations)
         for destination in destinations:
             self._timers.hasten(destination)
+        # `jobs.upkeep` learns of earlier timers in a turn.
+        self._shards.take_turn()
 
     # Consumers that are gone
 

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from types import SimpleNamespace
 
+import pytest
 from spillway.broker.core.policy import Policy
 from spillway.broker.runtime.jobs import upkeep
 from spillway.broker.runtime.jobs.upkeep import EXPIRES_PER_TICK_MAX
 
 from tests.unit.broker.node_world import World
+from tests.unit.broker.virtual_time import STEP_MS, VirtualTime
 
 LEASES = 300
 
@@ -36,6 +39,47 @@ async def test_leases_that_expire_together_end_over_several_ticks(tmp_path: Path
         await world.node.links.close()
         world.store.close()
     assert max(steps) <= EXPIRES_PER_TICK_MAX < LEASES
+
+
+@pytest.fixture
+async def ticking(tmp_path, monkeypatch):
+    """Provides a node whose ticks run on virtual time, the time, and the list of its ticks."""
+    world, time, ticks = World(tmp_path), VirtualTime(monkeypatch), []
+    time.world = world
+    world.know("d")
+    world.host.lead()
+    monkeypatch.setattr(world.node.on_demand, "tick", ticks.append)
+    running = asyncio.create_task(world.node.upkeep.tick())
+    yield world, time, ticks
+    running.cancel()
+    await world.node.links.close()
+    world.store.close()
+
+
+@pytest.mark.parametrize("idle", [False, True])
+async def test_a_timer_is_punctual_and_causes_no_ticks_before_it_is_due(ticking, idle):
+    """The timer is set during a sleep that would have lasted longer."""
+    world, time, ticks = ticking
+    world.host.idle = idle
+    await time.run(0.21)
+    for wait_ms in (20, 730):
+        due_ms = world.now + wait_ms
+        world.node.timers.add(due_ms, 1, b"d\0t\0k")
+        ticks.clear()
+        await time.run(2, lambda: not world.node.timers)
+        assert due_ms <= world.now <= due_ms + STEP_MS
+        assert len(ticks) <= 2 + wait_ms / 1000 / upkeep.TICK_SECONDS_MAX
+
+
+async def test_a_tick_asks_for_a_turn_when_the_scheduler_is_due(ticking, monkeypatch):
+    """Only that turn grants the lease that waits for the next token of a rate limit."""
+    world, time, _ = ticking
+    await time.run(0.21)
+    due_ms, turns = world.now + 30, []
+    monkeypatch.setattr(world.node.shards, "_wake", lambda _: turns.append(world.now))
+    world.node.upkeep._scheduler = SimpleNamespace(next_wake_ms=lambda: due_ms, groups={})
+    await time.run(1, lambda: turns)
+    assert due_ms <= turns[0] <= due_ms + STEP_MS
 
 
 async def test_write_buffers_are_flushed_only_once_the_traffic_has_ended(tmp_path, monkeypatch):
