@@ -1,8 +1,8 @@
 """Remembers when the backoff or delay of a queue ends, and when a closed gate may be probed.
 
-There may be very many of these, so they are plain tuples in one heap that the process polls, and
-not timers of the event loop. A timer is never cancelled, so it is only a hint: check the queue or
-gate again before you act on it.
+There may be very many of these, so they are plain tuples in one heap, and not timers of the event
+loop. `jobs.upkeep` sleeps until the first is due. A timer is never cancelled, so it is only a hint:
+check the queue or gate again before you act on it.
 """
 
 from __future__ import annotations
@@ -16,6 +16,23 @@ from spillway.broker.core.queue_names import (
     destination_of,
     tenant_subject_of,
 )
+
+# `aligned` delays a timer by at most this part of its wait, and by less than this time.
+ALIGNMENT_PART = 4
+ALIGNMENT_MS_MAX = 512
+
+
+def aligned(due_ms: int, now_ms: int) -> int:
+    """Returns a slightly later time for a retry that has failed before, which nobody waits for.
+
+    Such retries then fall due together, in all processes, and share their turns, entries and
+    frames. The times are multiples of powers of two, so those of long and short waits coincide.
+    """
+    delay_max = min(ALIGNMENT_MS_MAX, (due_ms - now_ms) // ALIGNMENT_PART)
+    if delay_max < 2:
+        return due_ms
+    step = 1 << (delay_max.bit_length() - 1)
+    return due_ms + -due_ms % step
 
 
 class Timers:
@@ -96,11 +113,7 @@ class Timers:
         return found
 
     def next_due(self) -> int | None:
-        """Returns when the earliest timer is due, or None.
-
-        `jobs.upkeep` ticks quickly if that is soon. In an idle process, the timer would otherwise
-        be up to a second late.
-        """
+        """Returns when the earliest timer is due, or None."""
         return self._heap[0][0] if self._heap else None
 
     def __len__(self) -> int:

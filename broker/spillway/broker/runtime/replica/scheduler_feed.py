@@ -22,6 +22,7 @@ from spillway.broker.core.queue_names import (
 from spillway.broker.core.row_values import Quarantine
 from spillway.broker.core.scheduler import Pick
 from spillway.broker.core.shard import Effects, Shard
+from spillway.broker.runtime.base.timers import aligned
 from spillway.broker.runtime.replica.leases import LeaseTracker
 from spillway.broker.runtime.replica.outbox_copier import Copier
 from spillway.broker.runtime.replica.process_parts import ProcessParts
@@ -102,12 +103,26 @@ class SchedulerFeed:
                 self.schedule(name)
             else:
                 # `Granter.fire_timers` gives the queue to the scheduler when its time has come.
-                process.timers.add(due_ms, self._number, name)
+                process.timers.add(self._timer_ms(name, due_ms), self._number, name)
         if effects.acked:
             # `jobs.tenant_watch` learns from this that a tenant's deliveries succeed, and diagnoses
             # forecast its backlog by it.
             process.deliveries.note(effects.acked, effects.wall_ms)
         self._follow_replaced_heads(entry, effects)
+
+    def _timer_ms(self, name: QueueName, due_ms: int) -> int:
+        """Returns when a queue's timer fires. Only the repeated retries of HTTP requests may be
+        late, because producers and consumers choose their own delays."""
+        context = self._process.context
+        queue = self._state.queues.get(name)
+        if (
+            queue is not None
+            and queue.attempts > 1
+            and queue.not_before == due_ms
+            and context.sends_requests(destination_of(name).decode())
+        ):
+            return aligned(due_ms, context.now_ms())
+        return due_ms
 
     def _follow_ended_leases(self, effects: Effects) -> set[QueueName]:
         """Returns the queues whose failure has closed the gate of their tenant or destination."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from spillway.broker.runtime.base.timers import Timers
+from spillway.broker.runtime.base.timers import ALIGNMENT_MS_MAX, Timers, aligned
 
 QUEUE = b"d\0t\0k"
 
@@ -64,3 +64,13 @@ def test_a_queue_counts_once_and_only_while_it_waits() -> None:
     assert (timers.waiting(b"d"), timers.waiting(b"d\0t"), timers.waiting(b"d\0other")) == (1, 1, 0)
     timers.remove_shard(1)
     assert timers.waiting(b"d") == 0
+
+
+@given(st.integers(0, 1 << 42), st.integers(-1000, 3_600_000))
+def test_an_aligned_timer_is_never_early_and_only_a_little_late(now: int, wait: int) -> None:
+    late = aligned(now + wait, now) - (now + wait)
+    assert 0 <= late <= min(ALIGNMENT_MS_MAX, max(0, wait) / 4)
+
+
+def test_aligned_timers_fall_due_together() -> None:
+    assert len({aligned(now + 5000, now) for now in range(10_000)}) <= 21
