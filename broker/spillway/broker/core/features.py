@@ -65,7 +65,7 @@ LEVELS = {
         "0.8.0",
         "the routes and the operator's filter of a warehouse; the drops that loaders report; usage "
         "without the syncs of warehouses; tracking plans with common schemas and versions; the "
-        "delivery log and retained messages in blocks",
+        "delivery log and retained messages in blocks; reports that have only changes",
     ),
 }
 LEVEL_MIN, LEVEL_MAX = 1, 8  # the levels at which this version can work
@@ -146,6 +146,7 @@ SEARCH_BY_OWNER = 7
 SYNCS = 8
 ROUTE_FIELDS = 8  # older replicas would count the field `route` of a message as usage
 BLOCKS = 8  # entries of shards of version 7, and the rows that have many records each
+REPORT_CHANGES = 8  # older nodes would take a report of changes for the whole list
 SEARCHES = 5  # older leaders do not know SearchMessages
 
 

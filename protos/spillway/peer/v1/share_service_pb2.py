@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$spillway/peer/v1/share_service.proto\x12\x10spillway.peer.v1\"w\n\rBorrowRequest\x12\x12\n\nprocess_id\x18\x01 \x01(\t\x12\x0e\n\x06number\x18\x02 \x01(\x04\x12\x0f\n\x07\x66ollows\x18\x03 \x01(\x04\x12\x31\n\x08requests\x18\x04 \x03(\x0b\x32\x1f.spillway.peer.v1.PermitRequest\"]\n\rPermitRequest\x12\x0f\n\x07subject\x18\x01 \x01(\x0c\x12\r\n\x05limit\x18\x02 \x01(\r\x12\x0c\n\x04kept\x18\x03 \x01(\r\x12\x0e\n\x06wanted\x18\x04 \x01(\r\x12\x0e\n\x06urgent\x18\x05 \x01(\x08\"d\n\x0e\x42orrowResponse\x12\x13\n\x0bout_of_step\x18\x01 \x01(\x08\x12\x0e\n\x06shards\x18\x02 \x03(\r\x12-\n\x06grants\x18\x03 \x03(\x0b\x32\x1d.spillway.peer.v1.PermitGrant\"A\n\x0bPermitGrant\x12\x0f\n\x07subject\x18\x01 \x01(\x0c\x12\x0f\n\x07permits\x18\x02 \x01(\r\x12\x10\n\x08scarcity\x18\x03 \x01(\r\")\n\x13WakeBorrowerRequest\x12\x12\n\nprocess_id\x18\x01 \x01(\t\"\x16\n\x14WakeBorrowerResponse\"b\n\x0bPoolRequest\x12\x12\n\nprocess_id\x18\x01 \x01(\t\x12\x0c\n\x04\x64own\x18\x02 \x01(\x08\x12\x0f\n\x07tallies\x18\x03 \x01(\x0c\x12\x10\n\x08included\x18\x04 \x01(\x0c\x12\x0e\n\x06urgent\x18\x05 \x01(\x08\"\x0e\n\x0cPoolResponse\"q\n\x0cShareRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0e\n\x06number\x18\x02 \x01(\x04\x12\x31\n\x08subjects\x18\x03 \x03(\x0b\x32\x1f.spillway.peer.v1.SharedSubject\x12\r\n\x05\x61sked\x18\x04 \x03(\x0c\"\x8d\x01\n\rSharedSubject\x12\x0f\n\x07subject\x18\x01 \x01(\x0c\x12\x15\n\rmessage_bytes\x18\x02 \x01(\x04\x12\x16\n\x0eoldest_unix_ms\x18\x03 \x01(\x06\x12\x0e\n\x06\x64\x65mand\x18\x04 \x01(\x01\x12\x1c\n\x14parked_until_unix_ms\x18\x05 \x01(\x06\x12\x0e\n\x06opened\x18\x06 \x01(\x08\"B\n\rShareResponse\x12\x31\n\x08subjects\x18\x01 \x03(\x0b\x32\x1f.spillway.peer.v1.SharedSubject2\xcb\x02\n\x0cShareService\x12H\n\x05Share\x12\x1e.spillway.peer.v1.ShareRequest\x1a\x1f.spillway.peer.v1.ShareResponse\x12\x45\n\x04Pool\x12\x1d.spillway.peer.v1.PoolRequest\x1a\x1e.spillway.peer.v1.PoolResponse\x12K\n\x06\x42orrow\x12\x1f.spillway.peer.v1.BorrowRequest\x1a .spillway.peer.v1.BorrowResponse\x12]\n\x0cWakeBorrower\x12%.spillway.peer.v1.WakeBorrowerRequest\x1a&.spillway.peer.v1.WakeBorrowerResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$spillway/peer/v1/share_service.proto\x12\x10spillway.peer.v1\"w\n\rBorrowRequest\x12\x12\n\nprocess_id\x18\x01 \x01(\t\x12\x0e\n\x06number\x18\x02 \x01(\x04\x12\x0f\n\x07\x66ollows\x18\x03 \x01(\x04\x12\x31\n\x08requests\x18\x04 \x03(\x0b\x32\x1f.spillway.peer.v1.PermitRequest\"]\n\rPermitRequest\x12\x0f\n\x07subject\x18\x01 \x01(\x0c\x12\r\n\x05limit\x18\x02 \x01(\r\x12\x0c\n\x04kept\x18\x03 \x01(\r\x12\x0e\n\x06wanted\x18\x04 \x01(\r\x12\x0e\n\x06urgent\x18\x05 \x01(\x08\"d\n\x0e\x42orrowResponse\x12\x13\n\x0bout_of_step\x18\x01 \x01(\x08\x12\x0e\n\x06shards\x18\x02 \x03(\r\x12-\n\x06grants\x18\x03 \x03(\x0b\x32\x1d.spillway.peer.v1.PermitGrant\"A\n\x0bPermitGrant\x12\x0f\n\x07subject\x18\x01 \x01(\x0c\x12\x0f\n\x07permits\x18\x02 \x01(\r\x12\x10\n\x08scarcity\x18\x03 \x01(\r\")\n\x13WakeBorrowerRequest\x12\x12\n\nprocess_id\x18\x01 \x01(\t\"\x16\n\x14WakeBorrowerResponse\"\x83\x01\n\x0bPoolRequest\x12\x12\n\nprocess_id\x18\x01 \x01(\t\x12\x0c\n\x04\x64own\x18\x02 \x01(\x08\x12\x0f\n\x07tallies\x18\x03 \x01(\x0c\x12\x10\n\x08included\x18\x04 \x01(\x0c\x12\x0e\n\x06urgent\x18\x05 \x01(\x08\x12\x0e\n\x06number\x18\x06 \x01(\x04\x12\x0f\n\x07\x66ollows\x18\x07 \x01(\x04\"#\n\x0cPoolResponse\x12\x13\n\x0bout_of_step\x18\x01 \x01(\x08\"q\n\x0cShareRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0e\n\x06number\x18\x02 \x01(\x04\x12\x31\n\x08subjects\x18\x03 \x03(\x0b\x32\x1f.spillway.peer.v1.SharedSubject\x12\r\n\x05\x61sked\x18\x04 \x03(\x0c\"\x8d\x01\n\rSharedSubject\x12\x0f\n\x07subject\x18\x01 \x01(\x0c\x12\x15\n\rmessage_bytes\x18\x02 \x01(\x04\x12\x16\n\x0eoldest_unix_ms\x18\x03 \x01(\x06\x12\x0e\n\x06\x64\x65mand\x18\x04 \x01(\x01\x12\x1c\n\x14parked_until_unix_ms\x18\x05 \x01(\x06\x12\x0e\n\x06opened\x18\x06 \x01(\x08\"B\n\rShareResponse\x12\x31\n\x08subjects\x18\x01 \x03(\x0b\x32\x1f.spillway.peer.v1.SharedSubject2\xcb\x02\n\x0cShareService\x12H\n\x05Share\x12\x1e.spillway.peer.v1.ShareRequest\x1a\x1f.spillway.peer.v1.ShareResponse\x12\x45\n\x04Pool\x12\x1d.spillway.peer.v1.PoolRequest\x1a\x1e.spillway.peer.v1.PoolResponse\x12K\n\x06\x42orrow\x12\x1f.spillway.peer.v1.BorrowRequest\x1a .spillway.peer.v1.BorrowResponse\x12]\n\x0cWakeBorrower\x12%.spillway.peer.v1.WakeBorrowerRequest\x1a&.spillway.peer.v1.WakeBorrowerResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -43,16 +43,16 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_WAKEBORROWERREQUEST']._serialized_end=484
   _globals['_WAKEBORROWERRESPONSE']._serialized_start=486
   _globals['_WAKEBORROWERRESPONSE']._serialized_end=508
-  _globals['_POOLREQUEST']._serialized_start=510
-  _globals['_POOLREQUEST']._serialized_end=608
-  _globals['_POOLRESPONSE']._serialized_start=610
-  _globals['_POOLRESPONSE']._serialized_end=624
-  _globals['_SHAREREQUEST']._serialized_start=626
-  _globals['_SHAREREQUEST']._serialized_end=739
-  _globals['_SHAREDSUBJECT']._serialized_start=742
-  _globals['_SHAREDSUBJECT']._serialized_end=883
-  _globals['_SHARERESPONSE']._serialized_start=885
-  _globals['_SHARERESPONSE']._serialized_end=951
-  _globals['_SHARESERVICE']._serialized_start=954
-  _globals['_SHARESERVICE']._serialized_end=1285
+  _globals['_POOLREQUEST']._serialized_start=511
+  _globals['_POOLREQUEST']._serialized_end=642
+  _globals['_POOLRESPONSE']._serialized_start=644
+  _globals['_POOLRESPONSE']._serialized_end=679
+  _globals['_SHAREREQUEST']._serialized_start=681
+  _globals['_SHAREREQUEST']._serialized_end=794
+  _globals['_SHAREDSUBJECT']._serialized_start=797
+  _globals['_SHAREDSUBJECT']._serialized_end=938
+  _globals['_SHARERESPONSE']._serialized_start=940
+  _globals['_SHARERESPONSE']._serialized_end=1006
+  _globals['_SHARESERVICE']._serialized_start=1009
+  _globals['_SHARESERVICE']._serialized_end=1340
 # @@protoc_insertion_point(module_scope)

@@ -208,6 +208,8 @@ class PoolRequest(_message.Message):
     TALLIES_FIELD_NUMBER: _builtins.int
     INCLUDED_FIELD_NUMBER: _builtins.int
     URGENT_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    FOLLOWS_FIELD_NUMBER: _builtins.int
     process_id: _builtins.str
     """Id of the process that calls."""
     down: _builtins.bool
@@ -218,6 +220,12 @@ class PoolRequest(_message.Message):
     """With `down`: the receiver's report that is part of the total."""
     urgent: _builtins.bool
     """A gate or a question has changed, so pass it on at once."""
+    number: _builtins.int
+    """Grows with every call of the process."""
+    follows: _builtins.int
+    """If 0, this call has the whole list. Otherwise it has only the subjects that have changed since
+    the call with this number, and a tally of zeros removes one. From feature level 8 on.
+    """
     def __init__(
         self,
         *,
@@ -226,10 +234,12 @@ class PoolRequest(_message.Message):
         tallies: _builtins.bytes = ...,
         included: _builtins.bytes = ...,
         urgent: _builtins.bool = ...,
+        number: _builtins.int = ...,
+        follows: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["down", b"down", "included", b"included", "process_id", b"process_id", "tallies", b"tallies", "urgent", b"urgent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["down", b"down", "follows", b"follows", "included", b"included", "number", b"number", "process_id", b"process_id", "tallies", b"tallies", "urgent", b"urgent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -241,12 +251,19 @@ class PoolResponse(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    OUT_OF_STEP_FIELD_NUMBER: _builtins.int
+    out_of_step: _builtins.bool
+    """The receiver does not have the call that this one follows, and ignored it. It needs the whole
+    list.
+    """
     def __init__(
         self,
+        *,
+        out_of_step: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["out_of_step", b"out_of_step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -75,7 +75,7 @@ class ShareServiceServicer:
 
     def Pool(self, request, context):
         """Passes a report one step towards the meta group's leader, or a total one step back. Replaces
-        what the caller passed before.
+        or changes what the caller passed before.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

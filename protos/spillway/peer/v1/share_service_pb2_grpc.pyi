@@ -42,7 +42,7 @@ class ShareServiceStub:
     """
     Pool: _grpc.UnaryUnaryMultiCallable[_share_service_pb2.PoolRequest, _share_service_pb2.PoolResponse]
     """Passes a report one step towards the meta group's leader, or a total one step back. Replaces
-    what the caller passed before.
+    or changes what the caller passed before.
     """
     Borrow: _grpc.UnaryUnaryMultiCallable[_share_service_pb2.BorrowRequest, _share_service_pb2.BorrowResponse]
     """Asks for permits of limits on leases, returns some, and renews all others that the caller has
@@ -65,7 +65,7 @@ class ShareServiceAsyncStub(ShareServiceStub):
     """
     Pool: _aio.UnaryUnaryMultiCallable[_share_service_pb2.PoolRequest, _share_service_pb2.PoolResponse]  # type: ignore[assignment]
     """Passes a report one step towards the meta group's leader, or a total one step back. Replaces
-    what the caller passed before.
+    or changes what the caller passed before.
     """
     Borrow: _aio.UnaryUnaryMultiCallable[_share_service_pb2.BorrowRequest, _share_service_pb2.BorrowResponse]  # type: ignore[assignment]
     """Asks for permits of limits on leases, returns some, and renews all others that the caller has
@@ -97,7 +97,7 @@ class ShareServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_share_service_pb2.PoolResponse, _abc.Awaitable[_share_service_pb2.PoolResponse]]:
         """Passes a report one step towards the meta group's leader, or a total one step back. Replaces
-        what the caller passed before.
+        or changes what the caller passed before.
         """
 
     @_abc_1.abstractmethod

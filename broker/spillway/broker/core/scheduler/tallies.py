@@ -9,6 +9,7 @@ nobody needs to hear from everybody.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Annotated
 
 import msgspec
@@ -90,6 +91,31 @@ def without(total: Tallies, part: Tallies) -> Tallies:
                 summed.prober,
             )
     return rest
+
+
+def only(tallies: Tallies, subjects: Collection[Subject]) -> Tallies:
+    """Returns the tallies of some subjects. It takes as long as the shorter of the two lists, if
+    `subjects` is a dict."""
+    if len(tallies) <= len(subjects):
+        return {subject: tally for subject, tally in tallies.items() if subject in subjects}
+    return {subject: tallies[subject] for subject in subjects if subject in tallies}
+
+
+def replace(tallies: Tallies, subjects: Collection[Subject], new: Tallies) -> list[Subject]:
+    """Gives some subjects the tallies that they have in `new`, and removes those that have none
+    there. Returns the subjects that this has changed."""
+    changed = [subject for subject in subjects if tallies.get(subject) != new.get(subject)]
+    for subject in changed:
+        if subject in new:
+            tallies[subject] = new[subject]
+        else:
+            del tallies[subject]
+    return changed
+
+
+def replace_all(tallies: Tallies, new: Tallies) -> list[Subject]:
+    """Makes `tallies` equal to `new`. Returns the subjects that this has changed."""
+    return [] if tallies == new else replace(tallies, tallies | new, new)
 
 
 def encode(tallies: Tallies) -> bytes:

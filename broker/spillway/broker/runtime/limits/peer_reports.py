@@ -17,13 +17,13 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 
 import grpc
 from spillway.broker.core import features
-from spillway.broker.core.gates import probe_chance
+from spillway.broker.core.gates import PROBERS, probe_chance
 from spillway.broker.core.policy import UNLIMITED, Adaptive, Policy
 from spillway.broker.core.queue_names import DestinationName, Subject, count_parts, is_tenant
 from spillway.broker.core.scheduler import Scheduler, tallies
@@ -49,6 +49,10 @@ from xxhash import xxh32_intdigest
 # The time between regular reports of a busy process, and of an idle one.
 SHARE_SECONDS = 0.25
 SHARE_SECONDS_MAX = 1.0
+# Each failed probe moves the time until which its gate stays closed. Those times are reported this
+# often, and all gates of others are checked as often. It must be well below `gates.GRACE_MS` and
+# `gates.LINGER_MS`. A gate that closes or opens is reported at once.
+GATES_SECONDS = 0.7
 # After this many subjects, a loop lets other tasks run.
 PAGE = 500
 # A report or a question that is not repeated within this time no longer counts.
@@ -114,6 +118,10 @@ class PeerReports:
         self._calls: dict[str, asyncio.Task[None]] = {}
         # When the last report without news went out; -inf: the last one had some.
         self._empty_report_at = -math.inf
+        # The gates in the last report, and when they were listed.
+        self._closed: Tallies = {}
+        self._closed_at = -math.inf
+        self._followed_at = -math.inf  # when all gates of others were last checked
 
     # What is elsewhere
 
@@ -220,16 +228,22 @@ class PeerReports:
                 for subject, oldest in self._backlog_sizes.oldest.items()
             },
         )
-        tallies.add(
-            own,
-            {
-                subject: Tally(closed=1, until_ms=until, prober=self._rank(subject))
-                for subject, until in self._gates.closed_for_others()
-            },
-        )
+        tallies.add(own, self._closed_gates())
         # Without this, the others would keep an opened gate closed for `gates.LINGER_MS` more.
         tallies.add(own, dict.fromkeys(self._gates.opened_lately(), Tally(opened=1)))
         return own
+
+    def _closed_gates(self) -> Tallies:
+        """Returns the tallies of the gates that others must keep closed, too."""
+        now = self._context.clock.monotonic()
+        if self._gates.has_news or now - self._closed_at >= GATES_SECONDS or not self._pooled():
+            before, self._closed, self._closed_at = self._closed, {}, now
+            for subject, until in self._gates.closed_for_others():
+                tally = before.get(subject)
+                if tally is None or tally.until_ms != until:
+                    tally = Tally(closed=1, until_ms=until, prober=self._rank(subject))
+                self._closed[subject] = tally
+        return self._closed
 
     async def report(self) -> ShareRequest:
         """Returns `tally` as a request to another node, for clusters that do not pool reports."""
@@ -267,20 +281,24 @@ class PeerReports:
                 response.subjects.append(SharedSubject(subject=asked, message_bytes=size))
         return response
 
-    def _follow_gates(self) -> None:
-        """Closes and opens gates here as the other processes report them."""
+    def _follow_gates(self, changed: Collection[Subject] | None = None) -> None:
+        """Closes and opens gates here as the other processes report them. `changed` has the
+        subjects whose reports have changed since the last call, if that is known."""
+        if changed is None or self._context.clock.monotonic() - self._followed_at >= GATES_SECONDS:
+            changed, self._followed_at = None, self._context.clock.monotonic()
         now = self._context.now_ms()
         closed: dict[Subject, int] = {}
         opened: set[Subject] = set()
         for report in self._current(now):
             for subject, reported in report.items():
                 if reported.closed and reported.until_ms > now:
-                    closed[subject] = max(closed.get(subject, 0), reported.until_ms)
+                    if reported.until_ms > closed.get(subject, 0):
+                        closed[subject] = reported.until_ms
                 elif reported.opened:
                     opened.add(subject)
         # Without this, each process would go on sending to a failing receiver until its own
         # failures close the gate.
-        self._gates.follow_others(closed, opened)
+        self._gates.follow_others(closed, opened, changed)
         if self._context.feature(features.PERMITS):
             # After a success elsewhere, every process should find out at once whether its own
             # messages pass, too. Until then they share the probes, or a failing receiver would get
@@ -289,7 +307,7 @@ class PeerReports:
                 {
                     subject: probe_chance(reported.closed, self._rank(subject) >= reported.prober)
                     for subject, reported in self._others.items()
-                    if reported.closed and not reported.opened
+                    if reported.closed >= PROBERS and not reported.opened
                 }
             )
 
@@ -360,10 +378,12 @@ class PeerReports:
 
             begin = clock.monotonic()
             rest_min, rest_max = SHARE_SECONDS / 5, SHARE_SECONDS_MAX
+            changed = None
             if self._pooled():
                 tally = await self.tally()
                 exchange_began = clock.monotonic()
                 self._others = await self.pool.exchange(tally)
+                changed = self.pool.changed
                 begin += clock.monotonic() - exchange_began  # waiting for a peer is no work
                 # `TenantParts` needs the others' demands for `divide_limits`. Without them, it
                 # would take each tenant to have work only here.
@@ -374,7 +394,7 @@ class PeerReports:
             else:
                 self._send_to_all(await self.report(), begin)
             await self.divide_limits()
-            self._follow_gates()
+            self._follow_gates(changed)
 
             # The loop pauses even if news keeps coming. The pause grows with the work, so that very
             # many destinations take only a small part of the process's time.

@@ -8,9 +8,9 @@ that opens and closes them:
 - Failures: a shard's log says that the gate closed. After a while it is half open and lets a probe
   through; that one opens or closes it.
 - Operators pause and park; the meta group knows it.
-- Another node that keeps a gate closed says so several times a second, and probes. This one
-  delivers nothing there meanwhile. If that lasts, it probes, too: the other node may have only
-  messages that will never succeed.
+- Another node that keeps a gate closed reports that, and probes. This one delivers nothing there
+  meanwhile. If that lasts, it probes, too: the other node may have only messages that will never
+  succeed.
 - Where many processes have closed a gate, most of them skip a probe that is due, and wait as if it
   had failed.
 """
@@ -35,7 +35,7 @@ from spillway.broker.core.queue_names import (
 )
 from spillway.broker.core.scheduler import Pick, Scheduler
 from spillway.broker.runtime.base.context import Context
-from spillway.broker.runtime.base.timers import Timers
+from spillway.broker.runtime.base.timers import Timers, aligned
 from spillway.broker.runtime.replica.stuck_queues import StuckQueueIndex
 
 # Marks a timer as that of a gate. Other timers have a shard's number here, which is at least 1.
@@ -166,6 +166,10 @@ class Gates:
         self._overruled: set[Subject] = set()
         # When this process opened each gate, for `opened_lately`.
         self._opened_ms: dict[Subject, int] = {}
+        # What `closed_for_others` returned last.
+        self._reported: dict[Subject, int] = {}
+        self.has_news = False
+        """Whether a gate has closed or opened since `closed_for_others` was last called."""
 
     # Failures
 
@@ -215,11 +219,22 @@ class Gates:
         self._skipping.pop(subject, None)
         self._transition(subject, Event.FAILED)
         # `Granter.fire_timers` then calls `due`. Without the timer, no probe would ever go out.
-        self._timers.add(until, GATE, subject)
+        self._set_timer(subject)
         if self._elsewhere.get(subject):
             self._set_closed_elsewhere(subject, 0)  # from now on this node probes, too
         # `PeerReports` then reports early, so that other processes stop their deliveries sooner.
-        self._news.set()
+        # After a failed probe, they have stopped already.
+        if subject not in self._reported:
+            self.has_news = True
+            self._news.set()
+
+    def _set_timer(self, subject: Subject) -> None:
+        until, step = self.failed[subject]
+        # A tenant's first probe is punctual, as its receiver has probably just throttled a burst.
+        # So are all probes of a destination, for which its healthy tenants wait, too.
+        if step > 1 and is_tenant(subject):
+            until = aligned(until, self._context.now_ms())
+        self._timers.add(until, GATE, subject)
 
     def due(self, subject: Subject, now: int) -> None:
         """Half-opens a gate that is due: the scheduler lets one probe through."""
@@ -235,7 +250,7 @@ class Gates:
             self.failed[subject] = FailedGate(until, step)
             self._skips[subject] = self._skips.get(subject, 0) + 1
             self._skipping[subject] = None
-            self._timers.add(until, GATE, subject)
+            self._set_timer(subject)
         else:
             self._skipping.pop(subject, None)
             self._transition(subject, Event.DUE)
@@ -326,6 +341,8 @@ class Gates:
         self._stepped_ms.pop(subject, None)
         self._skips.pop(subject, None)
         self._skipping.pop(subject, None)
+        self._reported.pop(subject, None)
+        self.has_news = True
         self._transition(subject, Event.RESET)
 
     def _transition(self, subject: Subject, event: Event) -> None:
@@ -390,12 +407,13 @@ class Gates:
         half-open gate for which this node finds no probe, so that each node can probe for
         itself."""
         now = self._context.now_ms()
-        closed = []
+        closed = {}
         for subject, (until, _) in self.failed.items():
             state = self._scheduler.gate(subject)
             if state != OPEN and not (state == HALF_OPEN and now > until + PROBE_MS):
-                closed.append((subject, max(until, now) + GRACE_MS))
-        return closed
+                closed[subject] = max(until, now) + GRACE_MS
+        self._reported, self.has_news = closed, False
+        return list(closed.items())
 
     def opened_lately(self) -> Collection[Subject]:
         """Returns gates that were opened here, for the other nodes to hear of."""
@@ -407,18 +425,28 @@ class Gates:
         }
         return self._opened_ms
 
-    def follow_others(self, closed: Mapping[Subject, int], opened: Collection[Subject]) -> None:
+    def follow_others(
+        self,
+        closed: Mapping[Subject, int],
+        opened: Collection[Subject],
+        changed: Collection[Subject] | None = None,
+    ) -> None:
         """Closes the gates that other nodes keep `closed`, until the times that they give. Opens
-        those that they have opened or no longer report."""
+        those that they have opened or no longer report.
+
+        With `changed`, the other closed gates are left as they are. Call it without that about
+        once a second, so that this process begins its own probes in time.
+        """
         now = self._context.now_ms()
-        for subject, heard_ms in list(self._heard_ms.items()):
-            if subject not in closed and (subject in opened or now - heard_ms > LINGER_MS):
+        for subject in sorted(self._heard_ms.keys() - closed.keys()):
+            if subject in opened or now - self._heard_ms[subject] > LINGER_MS:
                 del self._heard_ms[subject]
                 self._probed_ms.pop(subject, None)
                 self._overruled.discard(subject)
                 self._set_closed_elsewhere(subject, 0)
-        for subject, until in closed.items():
-            self._heard_ms[subject] = now
+        self._heard_ms.update(dict.fromkeys(closed, now))
+        for subject in closed if changed is None else filter(closed.__contains__, changed):
+            until = closed[subject]
             # A process that has closed the gate itself must go on probing. If it obeyed the others,
             # and they obeyed it, nobody would probe.
             obeys_others = self._scheduler.gate(subject) == OPEN and subject not in self._overruled
@@ -436,14 +464,16 @@ class Gates:
 
     def _set_closed_elsewhere(self, subject: Subject, until: int) -> None:
         """Sets until when other nodes stop a subject here; 0 ends that."""
-        if until == self._elsewhere.get(subject, 0):
+        before = self._elsewhere.get(subject, 0)
+        if until == before:
             return
         if until:
             self._elsewhere[subject] = until
         else:
             del self._elsewhere[subject]
         self._update_stop(subject)
-        self._take_turn()
+        if until < before:  # a longer stop makes nothing ready
+            self._take_turn()
 
     # For diagnoses and notifications
 

@@ -35,8 +35,7 @@ class ShareService(share_service_pb2_grpc.ShareServiceServicer):
         back."""
         # `report_tree` only keeps the report, and uses it in its next exchange. Without it, this
         # process would not know how much of the limits and storage quotas the others use.
-        self._reports.pool.receive(request)
-        return pb.PoolResponse()
+        return self._reports.pool.receive(request)
 
     async def Borrow(self, request: pb.BorrowRequest, context: Any) -> pb.BorrowResponse:
         """Lends permits to another process, or takes them back."""

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from types import SimpleNamespace
 
 import pytest
+from spillway.broker.core import features
+from spillway.broker.core.scheduler import tallies
 from spillway.broker.core.scheduler.limit_parts import pooled_part, weight_of
 from spillway.broker.core.scheduler.tallies import Tally
-from spillway.broker.runtime.limits import report_tree
+from spillway.broker.errors import Unavailable
+from spillway.broker.runtime.limits import report_changes, report_tree
 from spillway.contract.processes import Process, node_of, process_id
-from spillway.peer.v1.share_service_pb2 import PoolRequest
+from spillway.peer.v1.share_service_pb2 import PoolRequest, PoolResponse
 
 
 class Members(list):
@@ -37,21 +41,29 @@ class Tree:
     def __init__(self, nodes: int, each: int) -> None:
         names = [f"n{number}" for number in range(nodes)]
         self.now, self.calls, self.hubs = 100.0, 0, dict.fromkeys(names, "n1")
+        self.names, self.each, self.level = names, each, features.LEVEL_MAX
+        self.requests: list[PoolRequest] = []
+        # Returns what a call loses: its "request", its "response", or nothing.
+        self.loss = lambda: ""
+        self.pools = {}
+        for node in names:
+            for number in range(each):
+                self.restart(node, number)
+
+    def restart(self, node: str, number: int = 0) -> None:
         context = SimpleNamespace(
             clock=SimpleNamespace(monotonic=lambda: self.now),
+            now_ms=lambda: int(self.now * 1000),
+            feature=lambda level: level <= self.level,
             instruments=SimpleNamespace(meters=None),
         )
-        self.pools = {
-            process_id(node, number): report_tree.ReportTree(
-                context,
-                Members(names, node, Process(number, each)),
-                SimpleNamespace(reachable=lambda group, node=node: (self.hubs[node], 1)),
-                self,
-                asyncio.Event(),
-            )
-            for node in names
-            for number in range(each)
-        }
+        self.pools[process_id(node, number)] = report_tree.ReportTree(
+            context,
+            Members(self.names, node, Process(number, self.each)),
+            SimpleNamespace(reachable=lambda group: (self.hubs[node], 1)),
+            self,
+            asyncio.Event(),
+        )
 
     start = staticmethod(asyncio.create_task)
 
@@ -59,9 +71,14 @@ class Tree:
         return True
 
     def to(self, process: str):
-        async def call(request: PoolRequest, timeout: float) -> None:
+        async def call(request: PoolRequest, timeout: float) -> PoolResponse:
             self.calls += 1
-            self.pools[process].receive(request)
+            self.requests.append(request)
+            lost = self.loss()
+            response = None if lost == "request" else self.pools[process].receive(request)
+            if lost:
+                raise Unavailable(f"the {lost} is lost")
+            return response
 
         return SimpleNamespace(share=SimpleNamespace(Pool=call))
 
@@ -70,7 +87,9 @@ class Tree:
         each knows of the others."""
         for _ in range(count):
             self.now += 1
-            known = {name: await self.pools[name].exchange(report) for name, report in own.items()}
+            known = {
+                name: dict(await self.pools[name].exchange(report)) for name, report in own.items()
+            }
             await asyncio.sleep(0)
         return known
 
@@ -128,6 +147,75 @@ async def test_a_gate_is_closed_for_the_others_only() -> None:
     own = {name: {} for name in tree.pools} | {"n2/1": {b"d": Tally(closed=1, until_ms=9)}}
     tree.pools["n1"].receive(PoolRequest(process_id="n0", tallies=b"\xc1"))
     assert await tree.rounds(5, own) == dict.fromkeys(own, own["n2/1"]) | {"n2/1": {}}
+
+
+def closed_gates(name: str) -> dict:
+    return {b"d\0%s-%d" % (name.encode(), n): Tally(closed=1, until_ms=9) for n in range(100)}
+
+
+async def test_calls_carry_only_changes_and_now_and_then_the_whole_list() -> None:
+    tree = Tree(3, 2)
+    own = {name: closed_gates(name) for name in tree.pools}
+    await tree.rounds(8, own)
+    tree.requests.clear()
+    own["n2/1"][b"d\0new"] = Tally(closed=1, until_ms=9)
+    del own["n2/1"][b"d\0n2/1-0"]
+    known = await tree.rounds(8, own)
+    assert b"d\0new" in known["n0/1"] and b"d\0n2/1-0" not in known["n0/1"]
+    assert max(len(tallies.decode(request.tallies)) for request in tree.requests) == 2
+
+    tree.requests.clear()
+    await tree.rounds(int(report_changes.WHOLE_SECONDS), own)
+    assert sum(not request.follows for request in tree.requests) == 2 * (len(own) - 1)
+
+
+async def test_calls_carry_whole_lists_while_the_cluster_may_have_older_nodes() -> None:
+    """Those send no numbers, and would take changes for all that there is."""
+    tree = Tree(3, 1)
+    tree.level = features.REPORT_CHANGES - 1
+    own = {name: closed_gates(name) for name in ("n0", "n1")}
+    for until_ms in range(10, 15):
+        older = {b"d": Tally(closed=1, until_ms=until_ms)}
+        tree.pools["n1"].receive(PoolRequest(process_id="n2", tallies=tallies.encode(older)))
+        known = await tree.rounds(1, own)
+    assert known["n1"] == own["n0"] | older
+    assert not any(request.follows for request in tree.requests)
+    assert all(len(tallies.decode(request.tallies)) >= 100 for request in tree.requests)
+
+
+@pytest.mark.parametrize("seed", range(20))
+async def test_totals_are_right_soon_after_losses_restarts_and_changes_of_the_hub(
+    seed: int, monkeypatch
+) -> None:
+    """They do not depend on the regular whole lists for that."""
+    monkeypatch.setattr(report_changes, "WHOLE_SECONDS", 1e9)
+    dice, tree = random.Random(seed), Tree(3, 2)
+    subjects = [b"d%d" % n for n in range(30)]
+    own = {
+        name: {subject: Tally(size=1) for subject in dice.sample(subjects, 20)}
+        for name in tree.pools
+    }
+    for _ in range(5):
+        tree.loss = lambda: dice.choice(["request", "response", "", "", "", ""])
+        for _ in range(dice.randrange(1, 15)):
+            for report in own.values():
+                report[dice.choice(subjects)] = Tally(size=dice.randrange(1, 4))
+                report.pop(dice.choice(subjects), None)
+                if dice.random() < 0.02:
+                    report.clear()
+            if dice.random() < 0.2:
+                tree.restart(dice.choice(tree.names), dice.randrange(2))
+            if dice.random() < 0.3:
+                tree.hubs[dice.choice(tree.names)] = dice.choice(tree.names)
+            await tree.rounds(1, own)
+
+        tree.loss = lambda: ""
+        tree.hubs = dict.fromkeys(tree.hubs, dice.choice(tree.names))
+        for name, known in (await tree.rounds(9, own)).items():
+            expected = {}
+            for other in own.keys() - {name}:
+                tallies.add(expected, own[other])
+            assert known == expected
 
 
 @pytest.mark.parametrize(
