@@ -4,7 +4,8 @@ A tenant's settings are stored in its home shard, and its queues are in all shar
 fetches the settings when it first needs them. The reader chooses how fresh they must be:
 
 - `of` serves deliveries, and follows the settings: the shard is asked every second or so which
-  tenants have changed. While it has no leader, known tenants go on, and unknown ones wait.
+  tenants have changed. While it has no leader, known tenants go on, and unknown ones wait. A
+  process with a replica of the shard reads unknown tenants there, if it is as new as the cache.
 - `read` serves routing, and misses no change that was confirmed, because its rows have a settings
   lease (`settings_leases`). Nothing is asked while no messages come.
 
@@ -64,6 +65,9 @@ subscriptions_log = logging.getLogger("spillway.broker.runtime.peers.subscriptio
 # seen.
 CHECK_SECONDS, CHECK_SECONDS_MAX = 1.0, 5.0
 CHECKS_PER_SECOND = 20  # with more leaders than this to ask, each is asked less often
+# A follower's rows are used for this long after its leader has confirmed their revision. That spans
+# the interval of the checks, if the cluster is small enough for followers to be common.
+CONFIRMED_SECONDS = 1.25
 # A lease in use is renewed this long before it ends, so that steady traffic never waits for one.
 RENEW_SECONDS = 0.6
 # The pauses after a shard has not responded. That for leased rows is shorter, as producers wait.
@@ -104,6 +108,8 @@ class _FollowedCache(_ShardCache):
         self.used: set[Subject] = set()
         self.asked_at = self.tidied_at = now
         self.responses = 0  # how many have come from the shard
+        # When the last call began that has had a response.
+        self.confirmed_at = float("-inf")
 
 
 class _LeasedCache(_ShardCache):
@@ -248,8 +254,8 @@ class TenantCache(SettingsSource):
         return replace(settings, endpoint=settings.endpoint + plan.endpoint)
 
     def _own(self, subject: Subject) -> TenantSettings | None:
-        """Returns a subject's own settings. Unknown ones are read at once from a led shard, and
-        otherwise requested."""
+        """Returns a subject's own settings. Unknown ones are read at once from a replica here if
+        possible, and otherwise requested."""
         number = shard_of_tenant(subject, self._context.config.shards)
         cache = self._followed.get(number)
         shard = self._shards.leading(number)
@@ -262,10 +268,32 @@ class TenantCache(SettingsSource):
         found = cache.known.get(subject)
         if found is None and shard is not None and subject not in cache.wanted:
             found = cache.known[subject] = decode_settings(shard.state.settings.get(subject))
+        elif found is None and (row := self._row_of_follower(number, cache, subject)):
+            found = cache.known[subject] = decode_settings(row)
         elif found is None:
             cache.wanted[subject] = None
             self._news.set()
         return found
+
+    def _row_of_follower(self, number: int, cache: _FollowedCache, subject: Subject) -> bytes:
+        """Returns a tenant's row from a follower in this process, or b"" if the leader must be
+        asked. That call would cost the tenant's message a second entry, for its lease.
+
+        The row is no older than those in the cache, and the next check names it if it has changed.
+        But the lack of a row is not believed. The tenant may just have been created, and its first
+        message must not go out without its settings. Nor are plans read here, because followers
+        learn late that a change of one is committed.
+        """
+        replica = self._shards.get(number)
+        if (
+            replica is None
+            or subject in cache.wanted
+            or self._now() - cache.confirmed_at > CONFIRMED_SECONDS
+            or replica.state.settings.revision < cache.revision
+            or destination_of(subject) == PLANS
+        ):
+            return b""
+        return replica.state.settings.get(subject)
 
     def changed(self, number: int) -> None:
         """Asks a shard at once, as settings have changed there."""
@@ -427,8 +455,9 @@ class TenantCache(SettingsSource):
                 for number, subjects in asked.items()
             ],
         )
+        asked_at = self._now()
         for cache in caches.values():
-            cache.asked_at = self._now()
+            cache.asked_at = asked_at
 
         try:
             response = (
@@ -449,11 +478,9 @@ class TenantCache(SettingsSource):
                             asked[shard_response.shard], shard_response
                         )
                     else:
-                        self._learn(
-                            self._followed[shard_response.shard],
-                            asked[shard_response.shard],
-                            shard_response,
-                        )
+                        followed = self._followed[shard_response.shard]
+                        followed.confirmed_at = asked_at
+                        self._learn(followed, asked[shard_response.shard], shard_response)
                     del asked[shard_response.shard]
         except (grpc.aio.AioRpcError, Unavailable):
             pass

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -172,6 +173,12 @@ class TenantStore:
             # This process's deliveries then follow the change at once. Otherwise they would do so
             # at the cache's next poll, within seconds, as those of other processes do.
             self._cache.changed(number)
+            if self._context.config.replicas > 1:
+                # Followers learn of a commit from the next entry, or much later from a heartbeat.
+                # Their caches read idle tenants from their own rows, so this lets the tenant's next
+                # message follow the change. The change is stored even if this fails.
+                with suppress(Unavailable):
+                    await shard.barrier()
         # Other processes may use cached settings until their settings leases end. Wait for that
         # even if nothing changed: this may be a retry of a call that did not finish waiting.
         if subscriptions or any(
