@@ -77,7 +77,8 @@ class Connector:
         ticks = self._connections.ticks
         began = ticks.now
         connection = await self._openings.idle_or_turn(
-            partial(self._connections.take, pool, origin)
+            partial(self._connections.take, pool, origin),
+            has_time_to_spare=self._connections.has_time_to_spare(),
         )
         deadline.tick += ticks.now - began  # a busy dispatcher is not the endpoint's fault
         return connection
@@ -118,9 +119,9 @@ class Connector:
         except (OSError, UnicodeError) as error:
             if connection is not None:
                 connection.close()
-            if tls is not None and tls.offered is not None and pool.resumption is not None:
+            if tls is not None and tls.offered and pool.resumption is not None:
                 # Some servers break off when they are offered a session, so try again without it.
-                pool.resumption.refused()
+                pool.resumption.suspend()
                 if not isinstance(error, TimeoutError):
                     return await self._open(origin, pool, deadline)
             return _failure(error, began_tls=tls is not None)

@@ -16,7 +16,10 @@ from typing import TypeVar
 
 from spillway.dispatcher.http1.handshakes import RunStep, Step
 
-AT_ONCE = 2  # this many connections may be opened without any wait
+AT_ONCE = 2  # this many connections may be opened without any wait, whatever the load
+# With time to spare, a usual batch of events does not wait for the steps. More handshakes than this
+# would only queue for their thread.
+AT_ONCE_WITH_TIME_TO_SPARE = 20
 STEP_SECONDS = 0.02
 
 _Connection = TypeVar("_Connection")
@@ -35,9 +38,12 @@ class Openings:
         # The result of each tells its request whether it may open a connection.
         self.waiting: OrderedDict[asyncio.Future[bool], None] = OrderedDict()
 
-    async def idle_or_turn(self, take: Callable[[], _Connection | None]) -> _Connection | None:
+    async def idle_or_turn(
+        self, take: Callable[[], _Connection | None], has_time_to_spare: bool = False
+    ) -> _Connection | None:
         """Returns an idle connection from `take`, or None when the caller may open one."""
-        may_open, is_new = self._count < AT_ONCE and not self.waiting, True
+        at_once = AT_ONCE_WITH_TIME_TO_SPARE if has_time_to_spare else AT_ONCE
+        may_open, is_new = self._count < at_once and not self.waiting, True
         while not may_open:
             woken: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
             self.waiting[woken] = None

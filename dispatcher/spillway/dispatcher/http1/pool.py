@@ -115,6 +115,10 @@ class Connections:
     def _may_enter(self, pool: Pool) -> bool:
         return pool.busy < pool.window and room(pool.busy, self.limit - self._busy, self.limit) > 0
 
+    def has_time_to_spare(self) -> bool:
+        """Returns whether one more handshake would delay nothing else."""
+        return self._load() <= DISPATCHER_BUSY_PART and not self.handshakes.are_waiting
+
     def start_slowly(self, pool: Pool, idle_connections: int) -> None:
         """Limits a burst after a pause to the connections that are open, or to one. Call it before
         each request enters. The limit ends once requests have waited for SLOW_START_SECONDS, so a
@@ -123,11 +127,7 @@ class Connections:
 
         That only saves CPU time, so a process with time to spare makes no request wait for it."""
         now = self._clock()
-        if (
-            not pool.waiting
-            and self._load() <= DISPATCHER_BUSY_PART
-            and not self.handshakes.are_waiting
-        ):
+        if not pool.waiting and self.has_time_to_spare():
             pool.window = pool.busy_max
         elif not pool.busy and not pool.waiting and now - pool.used_at > IDLE_SECONDS:
             pool.window = min(max(1, idle_connections), pool.busy_max)

@@ -1,4 +1,8 @@
-"""Remembers a server's TLS session. Resuming it halves the CPU time of a handshake."""
+"""Remembers a server's TLS session. Resuming it halves the CPU time of a handshake.
+
+A resumed handshake checks no certificate. So a session may be offered only to the host and port
+that it came from, and only with the context that has checked that host's certificate.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +10,10 @@ import ssl
 import sys
 from collections.abc import Callable
 
-# Older versions of Python leak about 6 KB whenever a session is read (CPython's gh-116810).
-CAN_RESUME = sys.version_info >= (3, 12, 7)
+from spillway.dispatcher.http1.openssl_sessions import OpenSslSession, is_available
+
+_PYTHON_LEAKS_SESSIONS = sys.version_info < (3, 12, 7)
+CAN_RESUME = not _PYTHON_LEAKS_SESSIONS or is_available()
 # A resumed handshake shows no certificate, so this bounds how long an expired one goes unnoticed.
 SESSION_SECONDS_MAX = 600.0
 # A session holds the server's certificate and ticket, whose sizes the server chooses. A usual
@@ -23,24 +29,39 @@ class Resumption:
     def __init__(self, context: ssl.SSLContext, clock: Callable[[], float]) -> None:
         self.context = context
         self._clock = clock
-        self._session: ssl.SSLSession | None = None
+        self._session: ssl.SSLSession | OpenSslSession | None = None
         self._until = 0.0
 
-    def session(self) -> ssl.SSLSession | None:
-        """Returns the session to offer in the next handshake, if there is one."""
-        return self._session if self._clock() < self._until else None
+    def offer(self, connection: ssl.SSLObject) -> bool:
+        """Offers the session in a handshake that has not begun. Returns whether there is one."""
+        assert connection.context is self.context
+        session = self._session
+        if session is None or self._clock() >= self._until:
+            return False
+        if isinstance(session, OpenSslSession):
+            session.offer(connection)
+        else:
+            connection.session = session
+        return True
 
-    def keep(self, connection: ssl.SSLObject, handshake_bytes: int) -> None:
-        """Stores the session of a full handshake, if the previous session has expired.
+    def keep(self, connection: ssl.SSLObject) -> bool:
+        """Stores the session of a full handshake, in place of one that has expired or that the
+        server has forgotten. Returns False if its ticket is still to come.
 
-        Python does not expose a session's size, so the limit applies to `handshake_bytes` instead.
+        A resumed session is never stored, or the time since the last check would have no bound.
         """
         now = self._clock()
-        if now >= self._until and handshake_bytes <= HANDSHAKE_BYTES_MAX:
-            session = self._session = connection.session
-            lifetime = 0 if session is None else session.ticket_lifetime_hint
-            self._until = now + min(lifetime or SESSION_SECONDS_MAX, SESSION_SECONDS_MAX)
+        is_suspended = self._session is None and now < self._until
+        if connection.session_reused or is_suspended:
+            return True
+        session = OpenSslSession.of(connection) if _PYTHON_LEAKS_SESSIONS else connection.session
+        if session is None or (connection.version() == "TLSv1.3" and not session.has_ticket):
+            return False
+        lifetime = session.ticket_lifetime_hint or SESSION_SECONDS_MAX
+        self._session, self._until = session, now + min(lifetime, SESSION_SECONDS_MAX)
+        return True
 
-    def refused(self) -> None:
-        """Drops a session that the server refused. No other is stored until it has expired."""
+    def suspend(self) -> None:
+        """Drops a session at which a handshake has failed. No other is stored until it would have
+        expired."""
         self._session = None

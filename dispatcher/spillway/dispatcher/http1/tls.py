@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import ssl
 
-from spillway.dispatcher.http1.resumption import Resumption
+from spillway.dispatcher.http1.resumption import HANDSHAKE_BYTES_MAX, Resumption
 
 RECORD_BYTES = 16 << 10  # the most that one record holds
 
@@ -37,7 +37,7 @@ class Tls:
         self._session = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
         self._resumption = resumption
         self._handshake_bytes = 0  # received, including tickets
-        self.offered = None if resumption is None else resumption.session()
+        self.offered = resumption is not None and resumption.offer(self._session)
         self.ready = False  # whether the handshake is done
         self.ended = False  # by the receiver, or by an error
         self.error: ssl.SSLError | None = None
@@ -49,8 +49,6 @@ class Tls:
         self._handshake_bytes += len(data)
         self._incoming.write(data)
         try:
-            if not data and self.offered is not None:
-                self._session.session = self.offered
             self._session.do_handshake()
             self.ready = True
         except ssl.SSLWantReadError:
@@ -71,18 +69,19 @@ class Tls:
             pass
         except ssl.SSLError as error:
             self.ended, self.error = True, error.with_traceback(None)
-        # In TLS 1.3, the ticket for a session is the first thing that follows the handshake.
-        if self._resumption is not None and data:
+        if self._resumption is not None:
             self._handshake_bytes += len(data) - sum(map(len, content))
-            self._note_session(self._resumption)
+            self._note_session(self._resumption, has_content=bool(content))
         return b"".join(content)
 
-    def _note_session(self, resumption: Resumption) -> None:
-        self._resumption = None
-        if self.offered is None:
-            resumption.keep(self._session, self._handshake_bytes)
-        elif not self._session.session_reused:
-            resumption.refused()
+    def _note_session(self, resumption: Resumption, has_content: bool) -> None:
+        """Keeps the session as early as possible, so that the rest of a burst can resume it. In TLS
+        1.3, its ticket arrives with the end of the handshake, or later, before the first response.
+        """
+        # Python does not expose a session's size, so the limit applies to the bytes received.
+        is_unusable = self.error is not None or self._handshake_bytes > HANDSHAKE_BYTES_MAX
+        if is_unusable or resumption.keep(self._session) or has_content:
+            self._resumption = None
 
     def replies(self) -> bytes:
         """Returns what TLS itself has to send, and content that had to wait for it."""

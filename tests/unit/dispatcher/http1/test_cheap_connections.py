@@ -12,7 +12,6 @@ from types import SimpleNamespace
 import pytest
 import trustme
 from spillway.client.endpoints import Certificates
-from spillway.dispatcher.http import connector
 from spillway.dispatcher.http.sender import Sender
 from spillway.dispatcher.http1 import openings, pool
 from spillway.dispatcher.http1.handshakes import Handshakes
@@ -93,6 +92,16 @@ async def test_requests_use_a_free_connection_instead_of_queuing_for_handshakes(
         assert scene.receiver.connections == 1 + openings.AT_ONCE
 
 
+async def test_no_request_waits_for_the_openings_of_others_while_there_is_time_to_spare(
+    monkeypatch,
+):
+    monkeypatch.setattr(openings, "STEP_SECONDS", 3600)
+    async with https(own_url=False, load=0.3) as scene:
+        under_way = scene.sender.idle_pool.openings
+        with under_way.one(), under_way.one():
+            await scene.post()
+
+
 async def test_a_tenant_does_not_wait_for_the_openings_of_another_at_the_same_server(monkeypatch):
     monkeypatch.setattr(openings, "STEP_SECONDS", 3600)
     async with https() as scene:
@@ -165,12 +174,6 @@ async def test_a_request_is_repeated_if_the_receiver_has_just_closed_the_connect
         assert scene.receiver.requests == [(0, 0), (0, 1), (1, 0)]
 
 
-@pytest.fixture
-def resuming(monkeypatch):
-    """Resumes sessions with any Python. The few that leak here do no harm."""
-    monkeypatch.setattr(connector, "CAN_RESUME", True)
-
-
 async def test_no_session_is_read_where_python_would_leak_it(monkeypatch):
     async def answer(connection, request, writer):
         writer.write(CLOSING)
@@ -183,7 +186,7 @@ async def test_no_session_is_read_where_python_would_leak_it(monkeypatch):
 
 
 @pytest.mark.parametrize("client_certificate", [False, True])
-async def test_a_session_is_resumed_for_a_while(client_certificate, resuming):
+async def test_a_session_is_resumed_for_a_while(client_certificate):
     resumed = []
 
     async def answer(connection, request, writer):
@@ -198,7 +201,7 @@ async def test_a_session_is_resumed_for_a_while(client_certificate, resuming):
     assert resumed == [False, not client_certificate] * 2
 
 
-async def test_a_failed_resumption_is_followed_by_a_full_handshake(resuming):
+async def test_a_failed_resumption_is_followed_by_a_full_handshake():
     async def answer(connection, request, writer):
         assert not writer.get_extra_info("ssl_object").session_reused
         writer.write(CLOSING)
@@ -263,7 +266,7 @@ async def test_handshakes_go_on_while_the_event_loop_is_busy():
     await running
 
 
-async def test_a_large_session_is_not_kept(resuming):
+async def test_a_large_session_is_not_kept():
     resumed = []
 
     async def answer(connection, request, writer):
