@@ -172,8 +172,11 @@ class Resolver:
             async with ticks.limit(ticks.after(patience)):
                 if threads:
                     await self._begin(name, host, port, threads)
-                if name.looking is not None:
-                    await asyncio.shield(name.looking)
+                if (looking := name.looking) is not None:
+                    # A quick look-up may be done already, while `_looked_up` has yet to store its
+                    # addresses. Unlike `await`, `wait` lets that callback run first.
+                    await asyncio.wait([looking])
+                    looking.result()
         except TimeoutError:
             if not name.addresses:
                 raise socket.gaierror(socket.EAI_AGAIN, "the DNS server does not respond") from None

@@ -188,3 +188,16 @@ async def test_hanging_names_leave_threads(hanging: str, monkeypatch: pytest.Mon
         finally:
             server.open.set()
         assert await asked == [server.error] * 20
+
+
+async def test_a_look_up_that_is_done_before_anybody_waits_for_it(world, monkeypatch) -> None:
+    """Python 3.14 returns a finished future if the thread was quick."""
+    loop = asyncio.get_running_loop()
+
+    def run_at_once(executor, function, *arguments):
+        done = loop.create_future()
+        done.set_result(function(*arguments))
+        return done
+
+    monkeypatch.setattr(loop, "run_in_executor", run_at_once)
+    assert await world.where() == "192.0.2.1"
