@@ -25,6 +25,7 @@ from spillway.contract.http.addresses import special
 from spillway.dispatcher.http1.connection import Connection
 from spillway.dispatcher.http1.resolver import Address
 from spillway.dispatcher.http1.url import Origin
+from spillway.system.trust import trust_as_curl_does
 
 NEXT_ADDRESS_SECONDS = 0.25  # until the next address is tried beside the first (RFC 8305)
 CONTEXTS_MAX = 1024
@@ -97,8 +98,7 @@ def tls_context_with(certificates: Certificates) -> ssl.SSLContext:
 def _untrusting_context() -> ssl.SSLContext:
     """Makes settings that get through where curl does, whatever the version of Python."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    # An intermediate CA is enough, and so is the receiver's own certificate.
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    trust_as_curl_does(context)
     # Servers that want a client certificate for some paths ask for it after the request.
     context.post_handshake_auth = True
     # With a ticket, a renegotiation resumes the session and shows no client certificate.

@@ -36,6 +36,7 @@ from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 from spillway.contract.version import VERSION
 from spillway.system.telemetry import names, span_wire
 from spillway.system.telemetry.metrics import COUNTER, Family, Histogram, Metric, Sample
+from spillway.system.trust import trust_as_curl_does
 
 log = logging.getLogger("spillway.contract.telemetry.otlp")  # as released: filters of logs name it
 
@@ -172,6 +173,7 @@ class SpanSender:
     def _tls(self) -> ssl.SSLContext:
         try:
             context = ssl.create_default_context(cafile=_variable("CERTIFICATE") or None)
+            trust_as_curl_does(context)
             if certificate := _variable("CLIENT_CERTIFICATE"):
                 context.load_cert_chain(certificate, _variable("CLIENT_KEY") or None, password="")
         except OSError as error:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import socket
+import ssl
 from contextlib import ExitStack
 from tempfile import NamedTemporaryFile
 from typing import Any
@@ -19,6 +20,7 @@ from pyiceberg.catalog.rest.auth import AuthManager, AuthManagerAdapter, NoopAut
 from pyiceberg.io import FileIO
 from pyiceberg.typedef import EMPTY_DICT, Identifier, Properties
 from spillway.contract.http.addresses import special
+from spillway.system.trust import trust_as_curl_does
 from spillway.warehouse.writers.iceberg.storage import REQUEST_SECONDS, Storage
 from spillway.warehouse.writers.interface import (
     CONNECT_SECONDS,
@@ -107,6 +109,17 @@ class _Session(requests.Session):
         self.max_redirects = 0
         self.verify = ca_file or True
         self.hooks["response"].append(_read_limited)
+        # It trusts no CA until the library loads those that `verify` names.
+        self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        self._tls.hostname_checks_common_name = False
+        trust_as_curl_does(self._tls)
+
+    def get_adapter(self, url: str) -> requests.adapters.BaseAdapter:
+        """Sets the TLS settings here, because the catalog adds an adapter for signed requests."""
+        adapter = super().get_adapter(url)
+        assert isinstance(adapter, requests.adapters.HTTPAdapter)
+        adapter.poolmanager.connection_pool_kw["ssl_context"] = self._tls
+        return adapter
 
     def send(self, request: requests.PreparedRequest, **options: Any) -> requests.Response:
         options["timeout"] = CONNECT_SECONDS, REQUEST_SECONDS
