@@ -45,6 +45,7 @@ from spillway.contract.limits import ENDPOINT_SUFFIXES, HEADERS_BYTES_MAX
 from spillway.contract.uids import uid
 from spillway.contract.warehouses import NO_REPLAY
 from spillway.contract.withholding import Reason, ReplayFeed
+from spillway.primitives.cancelling import shielded
 from spillway.primitives.chunks import chunks
 from spillway.system.stores import StoreError
 from spillway.v1.counts_pb2 import (
@@ -232,7 +233,7 @@ class Replay:
             if saving.done():
                 saving.result()
             sending = asyncio.create_task(self._send(producer, batch))
-            return await asyncio.shield(sending)
+            return await shielded(sending)
 
         async with self._client.producer(
             producer_id=replay_name(mark.until_ms), close_timeout=STOP_SECONDS

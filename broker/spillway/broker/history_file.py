@@ -26,6 +26,7 @@ import msgspec
 from spillway.broker.core.diagnosis.history import History
 from spillway.broker.core.diagnosis.history_rows import Rows
 from spillway.broker.core.queue_names import DestinationName
+from spillway.primitives.cancelling import shielded
 
 log = logging.getLogger(__name__)
 
@@ -127,7 +128,7 @@ class HistoryFile:
         """Writes the counts of the intervals that have ended, in a thread. With `whole`, writes
         everything: the process must count nothing more."""
         if self._writing is not None:
-            await asyncio.shield(self._writing)  # a thread goes on when its caller is cancelled
+            await shielded(self._writing)  # a thread goes on when its caller is cancelled
         if not self._allowed():
             return
         history = self._history
@@ -146,7 +147,7 @@ class HistoryFile:
         self._writing = asyncio.get_running_loop().run_in_executor(
             None, self._write, head, buckets, whole
         )
-        await asyncio.shield(self._writing)
+        await shielded(self._writing)
 
     def _write(self, head: Head, buckets: list[dict[int, bytes]], whole: bool) -> None:
         temporary = self._path.with_suffix(".tmp")

@@ -15,6 +15,7 @@ from spillway.client.errors import SpillwayError, Unavailable
 from spillway.client.model import Destination
 from spillway.contract.limits import OTHER_DESTINATIONS_MAX
 from spillway.dispatcher.ports import Leases, Run, Target
+from spillway.primitives.cancelling import shielded
 from spillway.v1.history_pb2 import RecordAttemptsRequest
 from spillway.v1.logins_pb2 import (
     ExchangeLoginCodesRequest,
@@ -53,7 +54,7 @@ class ClientBroker:
         wanted = self._wanted.get(destination)
         if wanted is None:
             wanted = self._wanted[destination] = loop.create_future()
-        found = await asyncio.shield(wanted)
+        found = await shielded(wanted)
         if found is None:
             return "", None
         if found.http is None or found.http.warehouse:

@@ -1,10 +1,12 @@
-"""Ends tasks for certain."""
+"""Ends tasks for certain, and protects others from cancellation."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, TypeVar
+
+T = TypeVar("T")
 
 AGAIN_SECONDS = 0.5  # for a task to tidy up
 
@@ -26,3 +28,28 @@ def raise_own_cancellation() -> None:
     as its call ends gets the call's result instead."""
     if (task := asyncio.current_task()) is not None and task.cancelling():
         raise asyncio.CancelledError
+
+
+def shielded(inner: asyncio.Future[T]) -> asyncio.Future[T]:
+    """Returns a future with the outcome of `inner`, whose cancellation does not reach `inner`.
+
+    From Python 3.14 on, `asyncio.shield` logs an error with a traceback if `inner` fails after a
+    caller has left, even if somebody else handles that failure.
+    """
+    if inner.done():
+        return inner
+    outer: asyncio.Future[T] = inner.get_loop().create_future()
+
+    def pass_on(_: object) -> None:
+        if outer.done():
+            return
+        if inner.cancelled():
+            outer.cancel()
+        elif (error := inner.exception()) is not None:
+            outer.set_exception(error)
+        else:
+            outer.set_result(inner.result())
+
+    inner.add_done_callback(pass_on)
+    outer.add_done_callback(lambda _: inner.remove_done_callback(pass_on))
+    return outer

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 
+from spillway.primitives.cancelling import shielded
 from spillway.system.child import Child
 
 # For a turn, and again for the answer, on a machine so busy that the child hardly runs.
@@ -67,7 +68,7 @@ class ChildLine:
         # does.
         self._asking = asyncio.create_task(self._ask(question))
         self._asking.add_done_callback(self._end_turn)
-        return await asyncio.shield(self._asking)
+        return await shielded(self._asking)
 
     async def close(self) -> None:
         """Ends the child."""

@@ -24,6 +24,7 @@ from spillway.archive.wanted import read_withholding
 from spillway.client import Admin, ListedErasure
 from spillway.contract.withholding import Withholding
 from spillway.primitives.bounded_map import BoundedMap
+from spillway.primitives.cancelling import shielded
 from spillway.system.stores import Store
 from spillway.warehouse.erasure_list import ErasureList
 from spillway.warehouse.erasure_numbers import ErasureNumbers
@@ -59,7 +60,7 @@ class _SharedReads:
             began, task = self._tick(), asyncio.ensure_future(read())
             task.add_done_callback(_has_failed)  # its callers may all have left
         self.reads.put(key, (began, task))
-        result: T = task.result() if task.done() else await asyncio.shield(task)
+        result: T = task.result() if task.done() else await shielded(task)
         return result
 
 

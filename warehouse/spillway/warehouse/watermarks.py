@@ -15,6 +15,7 @@ from spillway.archive.objects import HOUR_MS, Archive
 from spillway.client import Admin, Unavailable, Watermark
 from spillway.contract import warehouses
 from spillway.contract.limits import TENANTS_PER_REQUEST_MAX
+from spillway.primitives.cancelling import shielded
 from spillway.warehouse.workers import LoaderError
 
 # Leases come one by one as other syncs end. Without this wait, each would get a call of its own.
@@ -77,7 +78,7 @@ class _Batches:
             self.calls.append(asyncio.create_task(self._call(self._waiting)))
             self.calls[-1].add_done_callback(self.calls.remove)
         self._waiting.append(tenant)
-        return (await asyncio.shield(self.calls[-1])).get(tenant)
+        return (await shielded(self.calls[-1])).get(tenant)
 
     async def _call(self, tenants: list[str]) -> Found:
         await asyncio.sleep(LINGER_SECONDS)

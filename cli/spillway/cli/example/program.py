@@ -26,7 +26,7 @@ from spillway.client import Client, PermissionDenied, SpillwayError
 from spillway.client.programs.exit_codes import EXIT_FAILED, exit_code_of
 from spillway.client.programs.running import Failed, stop_on_signals
 from spillway.contract.text import arguments
-from spillway.primitives.cancelling import cancel_all
+from spillway.primitives.cancelling import cancel_all, shielded
 from spillway.system.program import program
 from spillway.system.stores import open_store
 
@@ -120,7 +120,7 @@ async def _live(node: asyncio.subprocess.Process, stand_ins: str) -> None:
         loading = asyncio.create_task(_load(archiver, greeting.address, warehouse))
         try:
             _greet(greeting, portal.url, stand_ins)
-            await asyncio.gather(asyncio.shield(archiving), sending, asyncio.shield(loading))
+            await asyncio.gather(shielded(archiving), sending, shielded(loading))
         finally:
             sending.cancel()
             archiver.stop()

@@ -19,6 +19,7 @@ from spillway.cli.frame.signals import on_sigterm
 from spillway.cli.output.formatting import plural
 from spillway.client.errors import InvalidArgument, PartialFailure, SpillwayError
 from spillway.contract.limits import PAYLOAD_BYTES_MAX
+from spillway.primitives.cancelling import shielded
 
 if TYPE_CHECKING:
     from spillway.client import Producer, Receipt, Record
@@ -100,7 +101,7 @@ async def send(
                 raise batch
 
             sending = asyncio.ensure_future(_send(producer, batch))
-            if await _first(asyncio.shield(sending), interrupted) is None:
+            if await _first(shielded(sending), interrupted) is None:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(PATIENCE_SECONDS):
                         await asyncio.wait([sending])

@@ -13,6 +13,7 @@ from spillway.dispatcher.mapping.cleaning_steps import check_step
 from spillway.dispatcher.mapping.parts import Step
 from spillway.dispatcher.ports import Action, Outcome
 from spillway.primitives.bounded_map import BoundedMap
+from spillway.primitives.cancelling import shielded
 
 KEPT_BYTES_MAX = 256 << 20  # enough for 5,000 plans of 30 events
 EVENT_BYTES = 600  # of memory for each rule, beside its schema
@@ -65,7 +66,7 @@ class Plans:
         if (task := self._fetching.get(key)) is None:
             task = self._fetching[key] = asyncio.create_task(self._read(tenant))
             task.add_done_callback(lambda _: self._fetching.pop(key))
-        return await asyncio.shield(task)
+        return await shielded(task)
 
     async def _read(self, tenant: str) -> PlanSteps | Outcome | None:
         try:

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import NamedTuple
 
 from spillway.primitives.bounded_map import BoundedMap
+from spillway.primitives.cancelling import shielded
 
 REST_FACTOR_MIN, REST_FACTOR = 50, 300
 # Beyond this the lower factor counts: a busy node answers late, and is the one that people watch.
@@ -76,7 +77,7 @@ class Recent:
         if entry.answer is not None and now < entry.fresh_until + STALE_SECONDS:
             return entry.answer
         assert entry.fetching is not None
-        return await asyncio.shield(entry.fetching)
+        return await shielded(entry.fetching)
 
     async def _check_again(self, token: str) -> None:
         if (now := self._clock()) >= self._checked.get(token, -math.inf):

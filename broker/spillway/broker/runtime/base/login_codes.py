@@ -16,6 +16,7 @@ import asyncio
 from dataclasses import dataclass
 
 from spillway.broker.errors import TooMuch
+from spillway.primitives.cancelling import shielded
 from spillway.v1.logins_pb2 import LoginCode, LoginCodeResult
 
 # How long a code waits to be taken. Dispatchers poll every second, so after this none is likely to
@@ -65,7 +66,7 @@ class LoginCodes:
             )
         # A caller that leaves must not cancel the result, because a repeated call waits for it,
         # too.
-        return await asyncio.shield(offers[code.id].result)
+        return await shielded(offers[code.id].result)
 
     def destinations(self) -> list[str]:
         """Returns the destinations that have codes to take.

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from spillway.broker.errors import RequestError
 from spillway.broker.runtime.base.admission import CHECKS, Admission
 from spillway.primitives.bounded_map import BoundedMap
+from spillway.primitives.cancelling import shielded
 from spillway.v1.admin_service_pb2 import HttpTarget
 from spillway.v1.http_pb2 import HttpMapping
 
@@ -85,7 +86,7 @@ class MappingChecks:
         # Beside quiet tenants, this makes the `pace_job` of later checks wait.
         done.add_done_callback(lambda _: self._admission.charge(CHECKS, loop.time() - begun))
         done.add_done_callback(lambda _: self._lock.release())
-        return await asyncio.shield(done)
+        return await shielded(done)
 
 
 def _fault_of(http: HttpTarget) -> tuple[str, str] | None:

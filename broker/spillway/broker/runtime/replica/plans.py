@@ -15,6 +15,7 @@ from spillway.broker.core.urgency import NONE, NOW, Urgency
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.replica.entry_source import EntrySource, Proposal, fail_waiters
 from spillway.cluster.machine import ENTRY_BYTES_MAX
+from spillway.primitives.cancelling import shielded
 
 # The rest is for what the leader adds afterwards, such as the labels for the delivery log.
 FILLED_BYTES_MAX = ENTRY_BYTES_MAX - (512 << 10)
@@ -42,7 +43,7 @@ class PlanChanges(EntrySource):
         self._unapplied.add(subject)
         done.add_done_callback(lambda _: self._unapplied.discard(subject))
         # The change is made even if its caller leaves, so the subject must stay noted.
-        return asyncio.shield(done)
+        return shielded(done)
 
     def urgency(self) -> Urgency:
         return NOW if self._waiting else NONE

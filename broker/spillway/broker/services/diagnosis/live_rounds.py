@@ -32,6 +32,7 @@ from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.pages import token, token_bytes
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.contract.limits import NAME_BYTES_MAX
+from spillway.primitives.cancelling import shielded
 from spillway.v1 import source_pb2 as pb
 
 # The pause after a round. Even if all processes have viewers, each gets only 50 calls a second.
@@ -110,7 +111,7 @@ class LiveRounds:
         if self._next_round is None:
             self._next_round = asyncio.create_task(self._round())
         # A viewer who leaves must not cancel the round of the others.
-        gathered = (await asyncio.shield(self._next_round))[place]
+        gathered = (await shielded(self._next_round))[place]
         if any(excerpt.refused for excerpt in gathered.excerpts.values()):
             raise TooMuch(
                 f"a token can watch {ACCOUNT_TENANTS_MAX} tenants at a time "
