@@ -14,7 +14,7 @@ CONSOLE := web/spillway/web/console
 PRETTIER := npx --yes prettier@3.10.3 --embedded-language-formatting off --log-level warn '$(CONSOLE)/**/*.js' '!$(CONSOLE)/vendor/**' '!$(CONSOLE)/fields.js'
 prettier = if command -v npx >/dev/null; then $(PRETTIER) $(1); else echo "The console's JavaScript is left out, because npm is not installed."; fi
 
-.PHONY: docs format release test-release rename help archive chdb kube seaweedfs warehouse tofu test-go go-code run native wheel demo test test-all test-stages test-native test-newest test-lowest lock sim sim-priced sim-scale sizes sim-raft torture delivery kafka fuzz lint released protos client-code cli-page settings-page policies screenshots bench plots clean venv dev
+.PHONY: docs format release test-release rename help archive chdb kube seaweedfs warehouse tofu image-python test-image-python test-go go-code run native wheel demo test test-all test-stages test-native test-newest test-lowest lock sim sim-priced sim-scale sizes sim-raft torture delivery kafka fuzz lint released protos client-code cli-page settings-page policies screenshots bench plots clean venv dev
 
 help:  ## list these commands
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 15
@@ -57,6 +57,12 @@ chdb: dev  ## install the engine of a current ClickHouse in build/chdb, for the 
 test-native: dev native  ## run the unit tests, models and simulations of compiled modules, compiled
 	@$(PYTEST) --stage=simulations $(ARGS)
 	@$(PYTEST) --stage=dispatcher $(ARGS)
+
+image-python:  ## copy the checkout to build/image-python, with the image's Python and OpenSSL (needs micromamba)
+	@scripts/image_python.sh
+
+test-image-python: image-python  ## run tests in that copy (STAGES=dispatcher, as CI does, or STAGES=quick)
+	@$(MAKE) --no-print-directory -C build/image-python/checkout test-stages STAGES="$(or $(STAGES),dispatcher)"
 
 tofu:  ## install OpenTofu in build/tofu, for the tests of the Terraform provider (needs micromamba)
 	@test -x build/tofu/bin/tofu || micromamba create --quiet --yes --prefix $(CURDIR)/build/tofu --channel conda-forge opentofu=1.11.5

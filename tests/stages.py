@@ -36,6 +36,7 @@ HOMES = {
     "tests/go": "go",
     "tests/helm": "kubernetes",
     "tests/pods": "kubernetes",
+    "tests/image": "dispatcher",  # CI runs this stage with the image's Python and OpenSSL
     "tests/unit/dispatcher": "dispatcher",
     "tests/simulation/dispatcher": "dispatcher",
     "tests/unit/broker": "simulations",

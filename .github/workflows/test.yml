@@ -45,13 +45,14 @@ jobs:
       - run: |
           git config --system --add safe.directory "$GITHUB_WORKSPACE"
           apt-get update -q && apt-get install -q -y --no-install-recommends python3-venv python3-dev iproute2
+      # The dispatcher's stage compiles for the image's Python, in a copy of the checkout.
       - id: libraries
-        if: matrix.compiled
+        if: matrix.compiled && matrix.stage != 'dispatcher'
         run: |
           stamp=$(python3 scripts/native.py --stamp)
           echo "stamp=$stamp" >>"$GITHUB_OUTPUT"
       # An older entry is useful, too: only the libraries whose own stamp differs are compiled again.
-      - if: matrix.compiled
+      - if: steps.libraries.outputs.stamp
         uses: actions/cache@0057852bfaa89a56745cba8c7296529d2fc39830  # v4.3.0
         with:
           path: "*/spillway/*/_native"

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from testkit.ports import free_ports
+from tests.image.test_openssl_settings import PACKET_BYTES, PRINT_HELLO_BYTES
 from tests.release.built import built, succeeds
 from tests.waiting import block_until
 
@@ -80,3 +81,9 @@ def test_the_image_serves(container: str, tmp_path: Path) -> None:
 def test_the_sbom_of_the_image_has_python_and_the_system() -> None:
     sbom = json.loads(built(f"spillway-image-*-{platform.machine()}.cdx.json", "sbom").read_text())
     assert {"spillway-queue", "rocksdict", "libc6"} <= {one["name"] for one in sbom["components"]}
+
+
+def test_the_image_has_a_current_openssl_whose_hello_fits_into_a_packet(container: str) -> None:
+    inside = ["buildah", "run", "--isolation", "chroot", container, "--", "python", "-c"]
+    succeeds(*inside, "import ssl; assert ssl.OPENSSL_VERSION_INFO >= (3, 5)")
+    assert int(succeeds(*inside, PRINT_HELLO_BYTES)) < PACKET_BYTES

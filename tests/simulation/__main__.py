@@ -20,6 +20,7 @@ from collections import Counter
 from collections.abc import Iterable
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
+from multiprocessing import get_context
 
 from tests.simulation.archive.world import has_archive
 from tests.simulation.cluster.gray import has_gray_failure
@@ -120,7 +121,8 @@ def many(first: int, seeds: int, jobs: int, nodes: int, only: str | None) -> int
         file=sys.stderr,
         flush=True,
     )
-    with ProcessPoolExecutor(jobs, initializer=collect_rarely) as pool:
+    # A worker that is not forked cannot import the functions of a `__main__` module.
+    with ProcessPoolExecutor(jobs, get_context("fork"), initializer=collect_rarely) as pool:
         for found, failures in pool.map(
             partial(some, nodes=nodes), pieces(chosen, 1 if nodes or only else PIECE)
         ):

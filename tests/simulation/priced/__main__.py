@@ -10,6 +10,7 @@ import traceback
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from itertools import product
+from multiprocessing import get_context
 
 from tests.simulation.priced.measuring import Setting
 from tests.simulation.priced.prices import PRICES
@@ -67,7 +68,8 @@ def main() -> int:
         )
         for change, nodes, cores, name in product(changes, given.nodes, given.cores, given.rows)
     ]
-    with ProcessPoolExecutor(given.jobs) as pool:
+    # A worker that is not forked cannot import the functions of a `__main__` module.
+    with ProcessPoolExecutor(given.jobs, get_context("fork")) as pool:
         held = sum((pool.map if given.jobs > 1 else map)(_holds, *zip(*rows, strict=True)))
     print(f"{held} of {len(rows)} rows held")
     return int(held < len(rows))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import io
 import json
+import zlib
 from collections.abc import Callable
 
 import pytest
@@ -13,6 +14,8 @@ from spillway.client import InvalidArgument
 
 from tests.golden import golden
 
+# For data that names a test. The header that `gzip.compress` writes differs between Pythons.
+GZIP_BITS = 16 + zlib.MAX_WBITS
 EVENTS = [{"payload": {"name": "Zoë", "total": n}, "key": f"k{n}"} for n in range(5)]
 LINES = "\n".join(json.dumps(one, ensure_ascii=False) for one in EVENTS)
 FORMS: dict[str, bytes] = {
@@ -54,8 +57,8 @@ def test_forms_of_json(form: str, source: Callable[[bytes], io.BytesIO]) -> None
         (b'{"a": 1}\nnull,\n', "line 2: it is not JSON"),
         (b'{\n  "a": 1,\n  "b": x\n}', "line 3: it is not JSON"),
         (b'[{"a": 1}', "line 1: it is not JSON"),
-        (gzip.compress(LINES.encode(), mtime=0)[:-20], "file is missing"),
-        (gzip.compress(b"x" * 100, mtime=0)[:15] + b"\xff" * 9, "the gzip data is damaged"),
+        (zlib.compress(LINES.encode(), 9, GZIP_BITS)[:-20], "file is missing"),
+        (zlib.compress(b"x" * 100, 9, GZIP_BITS)[:15] + b"\xff" * 9, "the gzip data is damaged"),
         (b"\xff\xfea\x00b", "the file looks like UTF-16"),
     ],
 )
