@@ -6,6 +6,7 @@ from codecs import BOM_UTF8
 from typing import Any, Final
 
 import msgspec
+from spillway.contract.json_depth import check_depth
 from spillway.contract.odd_json import without_half_pairs
 
 encode: Final = msgspec.json.Encoder().encode
@@ -39,6 +40,7 @@ def decode(payload: bytes) -> Any:
     """Returns a value. A number that a float would change, such as 1.10, is a msgspec.Raw.
     Half of a surrogate pair becomes U+FFFD. Raises ValueError and RecursionError."""
     text = payload if payload.startswith(b"{") else payload.removeprefix(BOM_UTF8)
+    check_depth(text)
     try:
         return _decode(text)
     except ValueError:

@@ -9,6 +9,8 @@ import re
 import tomllib
 from typing import Any
 
+from spillway.contract.json_depth import check_depth
+
 # UTF-32 first, as its mark begins with UTF-16's.
 _MARKS = (
     (codecs.BOM_UTF8, "utf-8"),
@@ -90,6 +92,7 @@ def parse_toml(text: str) -> dict[str, Any]:
 def parse_json(text: str, **options: Any) -> Any:
     """Parses JSON. The `options` are those of json.loads. Raises ValueError."""
     try:
+        check_depth(text.encode(errors="replace"))
         return json.loads(text, parse_int=_integer, **options)
     except RecursionError:
         raise ValueError("arrays or objects are nested too deep") from None

@@ -15,6 +15,7 @@ from decimal import Decimal, InvalidOperation
 from typing import Any, Final
 
 import msgspec
+from spillway.contract.json_depth import check_depth
 from spillway.contract.mapping.errors import MappingError
 
 MASK: Final = "\ufdd0"
@@ -87,6 +88,7 @@ class JsonValues:
 
     def _decoded(self, text: bytes, decoder: Decoder | None) -> Any:
         value = self.whole(text) if decoder is None else decoder(text)
+        check_depth(text)
         # Most JSON has no backslash, and a single byte is found much faster than several.
         has_nul = text.find(b"\\") >= 0 and b"\\u0000" in text
         if not has_nul and _LONG not in text.translate(_ZEROS):

@@ -18,6 +18,7 @@ import msgspec
 from spillway.contract import exact_json
 from spillway.contract.field_paths import path_text
 from spillway.contract.field_rules import FieldRules
+from spillway.contract.json_depth import check_depth
 from spillway.contract.odd_json import without_half_pairs
 from spillway.contract.plans.formats import FORMATS
 from spillway.contract.plans.json_types import either, type_of
@@ -72,6 +73,7 @@ _decode_strictly: Final = msgspec.json.Decoder(float_hook=_finite).decode
 
 def _decode(payload: bytes) -> Any:
     """Returns an event with plain numbers. It accepts what `exact_json.decode` accepts."""
+    check_depth(payload)
     try:
         return _decode_strictly(payload)
     except ValueError:
