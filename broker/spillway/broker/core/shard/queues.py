@@ -203,7 +203,7 @@ class Queues:
                 f"the lease {row.token} of {name!r} is of {row.lease_size} messages, of which "
                 f"{row.lease_acked} are acknowledged, and {row.count} are left"
             )
-        queue = self._make(name)
+        queue = self._make(name, self._tenant_of(name))
         # While a destination counts cold queues, each new queue of it costs a read of the store.
         self._usage.count_cold(queue.counters, -1)
         self._fill(queue, row)
@@ -233,8 +233,9 @@ class Queues:
         queue.gap_since = row.gap_since
         queue.stored = True
 
-    def _make(self, name: QueueName) -> Queue:
-        """Adds a queue without messages. Raises CorruptEntry if no queue can have this name."""
+    def _tenant_of(self, name: QueueName) -> TenantCounters:
+        """Returns the counters of a queue's tenant. Raises CorruptEntry if no queue can have this
+        name."""
         usage = self._usage
         subject = without_key(name)
         tenant = usage.tenants.get(subject)
@@ -242,9 +243,13 @@ class Queues:
         if tenant is None or len(name) > QUEUE_BYTES_MAX or not name.isascii():
             check_queue(name)
             tenant = usage.of_tenant(subject)
+        return tenant
+
+    def _make(self, name: QueueName, tenant: TenantCounters) -> Queue:
+        """Adds a queue without messages."""
         counters = tenant.counters
         if not counters.dirty:
-            usage.touch(counters)
+            self._usage.touch(counters)
         queue = self.memory[name] = Queue(name, counters, tenant)
         # `Heads` would otherwise leave the new queue out of its lists until the next checkpoint,
         # and purges and erasures find their queues there.
@@ -322,7 +327,7 @@ class Queues:
                     queue = self.open(name)
 
             if queue is None:
-                queue = self._make(name)
+                queue = self._make(name, self._tenant_of(name))
                 # After a restart, this is the number of cold queues. If it is too low, `open` stops
                 # reading the store while queues are left there.
                 queue.counters.queues += 1
@@ -373,9 +378,12 @@ class Queues:
         """Appends a message without counting it as new, as a held copy was counted before."""
         if is_unnumbered(name):
             name = numbered(name, message.sequence)
-        queue = self.open(name)
+        tenant = self._tenant_of(name)
+        # A few failing tenants give every destination cold queues. Most others have no backlog,
+        # and so no row that would have to be looked for.
+        queue = self.open(name) if tenant.messages else None
         if queue is None:
-            queue = self._make(name)
+            queue = self._make(name, tenant)
             queue.counters.queues += 1
             queue.front.append(message)
             self.head_changed(queue, effects)
@@ -394,7 +402,7 @@ class Queues:
         last = messages[-1].sequence
         queue = self.open(name)
         if queue is None:
-            queue = self._make(name)
+            queue = self._make(name, self._tenant_of(name))
             queue.counters.queues += 1
         # Only messages of an earlier redrive can come before them. Load those and at least one
         # more: before that one, the store may still have rows of messages that are gone, which a

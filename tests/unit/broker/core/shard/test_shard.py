@@ -19,6 +19,7 @@ from spillway.broker.core.entry import (
     Enqueue,
     Expire,
     Grant,
+    Option,
     Settle,
 )
 from spillway.broker.core.queue_names import destination_of, tenant_subject_of
@@ -379,3 +380,16 @@ def test_a_message_that_lives_between_checkpoints_costs_no_row(log: Log) -> None
     assert {k[:1] for k, _ in made.puts} == {rows.STATS, rows.CLOCK}
     assert made.deletes == made.ranges == []
     assert log.shard.unsaved_bytes == 0
+
+
+def test_a_message_of_a_tenant_without_a_backlog_looks_for_no_stored_queue(monkeypatch) -> None:
+    log, options = Log(), {0: Option(0, 0, b"", 0)}
+    log.enqueue(b"waits")
+    log.checkpoint()
+    log.restart()
+    asked, get = [], log.view.get
+    monkeypatch.setattr(log.view, "get", lambda key: asked.append(key) or get(key))
+    log.enqueue(b"new", name=b"d\0other\0k", options=options)
+    log.enqueue(b"behind", options=options)
+    assert [key for key in asked if key.startswith(rows.QUEUE)] == [rows.QUEUE + QUEUE]
+    assert log.bodies() == [b"waits", b"behind"]
