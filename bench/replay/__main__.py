@@ -19,7 +19,7 @@ from bench.plan import say
 
 RECORDINGS = ROOT / "build" / "bench"
 FOLLOW = str(Path(__file__).with_name("follow.py"))
-# About five checkpoints. The simulation needs most of a run's time.
+# Ten to fifteen checkpoints. The simulation needs most of a run's time.
 SECONDS = 100
 
 
