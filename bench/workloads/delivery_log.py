@@ -13,7 +13,8 @@ from typing import Any
 
 import grpc
 from spillway.broker.core import rows
-from spillway.broker.core.shard import Shard
+from spillway.broker.core.shard.deliveries.blocks import records_in
+from spillway.broker.core.shard.deliveries.records import LIST_AT
 from spillway.broker.runtime.jobs.upkeep import CHECKPOINT_SECONDS
 from spillway.cluster.state_store import StateStore
 from spillway.v1 import deliveries_pb2 as pb
@@ -271,7 +272,13 @@ def log_on_disk(state: Path, shards: int, scratch: Path) -> tuple[int, int]:
                 for row in source.group(shard).scan(kind, rows.prefix_end(kind))
             ]
             target.group(shard).commit(1, 1, log, [], [])
-            records += len(Shard(target.group(shard)).log.records())
+            records += sum(key.startswith(rows.LOG) for key, _ in log)
+            records += sum(
+                len(records_in(rows.decode_row(rows.BlockRow, value)))
+                for key, value in log
+                # The shorter keys are those that seal a period.
+                if key.startswith(rows.LOG_BLOCKS) and len(key) > LIST_AT
+            )
         target.db.flush()
         return records, sum(
             file.stat().st_size for file in scratch.iterdir() if file.suffix in (".sst", ".blob")
