@@ -29,7 +29,7 @@ BUDGET_SECONDS: Final = 0.02
 LITTLE_SECONDS: Final = 0.0008  # that an evaluation draws
 # A budget of its own, which lets a dispatcher that starts compile hundreds of mappings at once.
 COMPILING_SECONDS: Final = 1.0
-# The limits for a step that is compiled on the event loop, which takes up to about 40 ms, once.
+# The limits for a step that is compiled on the event loop, which takes up to about 55 ms, once.
 CHARACTERS_MAX, OPERATORS_MAX = 6000, 150
 # The time to compile a schema can grow with the square of its length, and is about 25 ms at worst
 # for this one. A longer schema is compiled on the event loop only after a worker has timed that.
@@ -37,7 +37,7 @@ SCHEMA_CHARACTERS_MAX: Final = 4096
 # Once schemas have been compiled for this long in one pass of the event loop, further ones wait for
 # the next pass. A burst of events with different names could otherwise block it for a second.
 PASS_SECONDS: Final = 0.005
-# The total size of the steps that stay compiled; a character takes up to 150 bytes then.
+# The total size of the steps that stay compiled; a character takes up to 200 bytes then.
 COMPILED_CHARACTERS_MAX: Final = 2 << 20
 # The most evaluations of a tenant that are metered because unmetered ones have taken long. Even the
 # worst one adds less than OWN_SECONDS to each of them.

@@ -108,7 +108,10 @@ def test_random_expressions_give_the_same_result_or_error():
     evaluations = by_engine = 0
     for seed in range(SEEDS):
         chance = random.Random(seed)
-        quick, engine = both(text := generated.expression(chance))
+        try:
+            quick, engine = both(text := generated.expression(chance))
+        except MappingError:  # the parser refuses a few, such as math.least("a")
+            continue
         watched = Watched(quick)
         for _ in range(3):
             event = generated.event(chance)
@@ -117,7 +120,7 @@ def test_random_expressions_give_the_same_result_or_error():
                 engine, variables, event=event
             ), (seed, text, event)
         evaluations, by_engine = evaluations + 3, by_engine + watched.calls
-    assert 0.2 < by_engine / evaluations < 0.6
+    assert evaluations > 2 * SEEDS and 0.2 < by_engine / evaluations < 0.6
 
 
 @pytest.mark.parametrize("name", NAMES)
