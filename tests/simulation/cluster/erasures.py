@@ -15,6 +15,7 @@ from spillway.broker.core.outbox import decode_outbox_record
 from spillway.broker.core.queue_names import OUTBOX
 from spillway.broker.core.shard import Shard
 from spillway.contract.hashing import PART, digest_of
+from spillway.contract.warehouses import SYNC_KEY
 from spillway.v1 import erasure_pb2 as pb
 from spillway.v1.message_pb2 import Message
 
@@ -256,10 +257,6 @@ class Eraser(Operator):
         had ended."""
         return any(sent.drawn_at <= end for _, end in self._spans_of(sent))
 
-    def suppresses_tenant(self, tenant: str) -> bool:
-        """Returns whether a whole tenant is suppressed now."""
-        return (tenant, "") in self._suppressed
-
     def has_touched(self, tenant: str, key: str) -> bool:
         """Returns whether an erasure of a user, or of its tenant, was ever filed."""
         return (tenant, key) in self._spans or (tenant, "") in self._spans
@@ -278,7 +275,8 @@ class Eraser(Operator):
     def check_stored(self, queue: bytes, body: bytes) -> None:
         """Checks a message that a shard has stored, put back or leased."""
         tenant, key = _user(queue, body)
-        if self._suppressed & {(tenant, key), (tenant, "")}:
+        is_sync = key == SYNC_KEY and not _payload(queue, body)
+        if self._suppressed & {(tenant, key), (tenant, "")} and not is_sync:
             raise Violation(
                 "erasure", f"a message of {tenant}/{key} is in {queue!r} while that is suppressed"
             )

@@ -126,8 +126,7 @@ class WarehouseWorld(ArchiveWorld):
             return [
                 tenant
                 for tenant, database in self.databases.items()
-                if (database.progress is None or database.progress.cursor[0] <= end_ms)
-                and not self.eraser.suppresses_tenant(tenant)  # which gets no sync
+                if database.progress is None or database.progress.cursor[0] <= end_ms
             ]
 
         if not self._run_until(REST_SECONDS + self.skew_seconds, lambda: not behind()):

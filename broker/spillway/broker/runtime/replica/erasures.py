@@ -3,6 +3,9 @@
 `jobs.erasure` drives an erasure. While it runs, or while a user is suppressed, the shard has a mark
 that blocks that user or tenant. Dropping their messages only when an entry is applied would leave
 them in the Raft log on every disk. So the leader screens each entry before it proposes it.
+
+A suppression spares the syncs of warehouses. They say nothing of a user, and without them the
+erasure could not reach tables that are connected again.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from math import inf
 
+from google.protobuf.message import DecodeError
 from spillway.broker.core import rows
 from spillway.broker.core.diagnosis.live_samples import LiveSamples
 from spillway.broker.core.diagnosis.sent_names import SentNames
@@ -38,12 +42,16 @@ from spillway.broker.core.urgency import NONE, NOW, Urgency
 from spillway.broker.runtime.base.calls import RecordBatch
 from spillway.broker.runtime.replica.entry_source import EntrySource, Proposal, fail_waiters
 from spillway.contract.ids import replayed_before_ms
+from spillway.contract.warehouses import SYNC_KEY
+from spillway.system.telemetry.context import TRACEPARENT, TRACESTATE
 from spillway.v1.history_pb2 import Attempt
+from spillway.v1.message_pb2 import Message
 
 # The times of attempts come from dispatchers, whose clocks may be ahead by this much.
 CLOCK_SKEW_MS = 5_000
 REDACTED = "(removed by an erasure: the response to a batch may name any of its users)"
 _NO_OPTION = Option(0, 0, b"", 0)
+_SYNC_KEY = SYNC_KEY.encode()
 # Counts of violations have no key. For this long after an erasure, they may come from a lease that
 # was granted before it.
 LATE_REPORTS_MS = 30_000
@@ -58,6 +66,7 @@ class PendingErasures(EntrySource):
         state: Shard,
         policy: Callable[[DestinationName], Policy],
         has_only_events: Callable[[Subject], bool],
+        is_warehouse: Callable[[str], bool],
         sent_names: SentNames,
         live_samples: LiveSamples,
     ) -> None:
@@ -65,6 +74,7 @@ class PendingErasures(EntrySource):
         self._erasures = state.erasures
         self._policy = policy
         self._has_only_events = has_only_events
+        self._is_warehouse = is_warehouse
         self._sent_names = sent_names
         self._live_samples = live_samples
         self.waiting: deque[tuple[list[Step], asyncio.Future[None]]] = deque()
@@ -137,7 +147,7 @@ class PendingErasures(EntrySource):
                 entry.redrives[i] = rows.DEAD
 
     def blocks(self, queue: QueueName) -> bool:
-        """Returns whether new messages of a queue are dropped.
+        """Returns whether new messages of a queue are dropped, apart from requests for syncs.
 
         The leader also asks this before it plans a copy, predicts a queue or makes a label, so that
         none of those writes an erased user's data to the disk again.
@@ -151,6 +161,8 @@ class PendingErasures(EntrySource):
         dropped = []
         for i, name in enumerate(batch.names):
             marks = self._marks_on(name)
+            if marks and self._is_for_syncs(name) and _is_empty(batch.bodies[i]):
+                marks = [mark for mark in marks if mark.erasing]
             # A replay may have read its message before an erasure that has ended since.
             if marks and (
                 any(
@@ -161,6 +173,9 @@ class PendingErasures(EntrySource):
             ):
                 dropped.append(i)
         return dropped
+
+    def _is_for_syncs(self, queue: QueueName) -> bool:
+        return key_of(queue) == _SYNC_KEY and self._is_warehouse(destination_of(queue).decode())
 
     def _marks_on(self, queue: QueueName) -> list[Mark]:
         """Returns the marks on a queue's user or tenant. Those of `acme` also apply to its
@@ -216,11 +231,13 @@ class PendingErasures(EntrySource):
 
         def stays(data: bytes) -> bool:
             attempt = Attempt.FromString(data)
-            marks = self._marks_on(join_queue(subject, without_separators(attempt.key.encode())))
+            queue = join_queue(subject, without_separators(attempt.key.encode()))
             return not (
                 any(
-                    mark.blocks or attempt.start_unix_ms <= mark.ended_ms + CLOCK_SKEW_MS
-                    for mark in marks
+                    mark.erasing
+                    or (mark.suppress and not self._is_for_syncs(queue))
+                    or attempt.start_unix_ms <= mark.ended_ms + CLOCK_SKEW_MS
+                    for mark in self._marks_on(queue)
                 )
                 or (deletion is not None and attempt.start_unix_ms < deletion.at_ms)
             )
@@ -246,6 +263,15 @@ def redacted(data: bytes, until_ms: float = inf) -> bytes:
         return data
     attempt.answer = REDACTED
     return attempt.SerializeToString()
+
+
+def _is_empty(body: bytes) -> bool:
+    """Returns whether a message has nothing but a trace's context."""
+    try:
+        message = Message.FromString(body)
+    except DecodeError:  # nodes do not parse all of what they store
+        return False
+    return not (message.payload or message.id or set(message.headers) - {TRACEPARENT, TRACESTATE})
 
 
 def _drop(enqueue: Enqueue, positions: list[int], batch: RecordBatch, version: int) -> None:

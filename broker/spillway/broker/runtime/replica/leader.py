@@ -136,7 +136,12 @@ class Leader:
         self.side_rows = SideRows(state, context)
         self.usage_notes = UsageNotes(state, context)
         self.erasures = PendingErasures(
-            state, context.policy, context.has_only_events, context.sent_names, context.live_samples
+            state,
+            context.policy,
+            context.has_only_events,
+            context.is_warehouse,
+            context.sent_names,
+            context.live_samples,
         )
         self.copy_planner = CopyPlanner(
             number, state, context, self.erasures.blocks, process.expansions

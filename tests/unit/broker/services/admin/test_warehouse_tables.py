@@ -17,12 +17,13 @@ from spillway.v1 import admin_service_pb2 as admin
 from spillway.v1 import erasure_pb2
 from spillway.v1 import warehouse_tables_pb2 as pb
 from spillway.v1.history_pb2 import RecordAttemptsRequest
-from spillway.v1.queue_service_pb2 import OUTCOME_ACK, OUTCOME_THROTTLED
+from spillway.v1.queue_service_pb2 import OUTCOME_ACK, OUTCOME_THROTTLED, ProduceRecord
 from spillway.v1.syncs_pb2 import RecordSyncRequest
 
 from tests.unit.broker.hub import stored
-from tests.unit.broker.node_world import Refused
+from tests.unit.broker.node_world import Refused, payloads
 from tests.unit.broker.services.admin.test_erasure import erase, rest, state_of, who
+from tests.unit.broker.several_nodes import finish
 
 OWN, OTHER, HOSTED = "s3://own/events", "s3://other/events", "dir://t"
 
@@ -264,6 +265,51 @@ async def test_hosted_tables_wait_for_a_loader_after_their_tenant_is_erased(worl
     assert "read-only" in (await state_of(world, "")).warehouses[1].explanation
     await record(world, {"url": HOSTED}, task=pb.TABLES_TASK_DELETE, is_done=True)
     assert named(await state_of(world, "")) == [(OWN, "LEFT"), ("dir://second", "NEXT_SYNC")]
+
+
+@pytest.mark.parametrize(("key", "tenant"), [("", "t"), ("", "t#2"), (SYNC_KEY, "t")])
+async def test_a_suppression_drops_all_but_requests_for_syncs(world, key, tenant):
+    """Only a sync can apply the erasure to tables that are connected again."""
+    await synced(world, OWN, await erase(world, "ada"))
+    await erase(world, key, suppress=True)
+    await connect(world, OWN, tenant)
+    await world.put("w", b"personal", b"", tenant=tenant, key=SYNC_KEY)
+    await world.put("w", b"", tenant=tenant, key=key or "bob")
+    await world.put("d", b"", tenant="t", key=SYNC_KEY)
+    runs = await world.take(world.consumer(100, 1 << 20, "w", "d"))
+    assert [(run.destination, run.key) for run in runs] == [("w", SYNC_KEY)]
+    assert set(payloads(runs)) == {b""}
+
+
+@pytest.mark.parametrize(
+    ("message", "is_stored"),
+    [
+        ({"headers": {"traceparent": f"00-{1:032x}-{1:016x}-00"}}, True),
+        ({"headers": {"email": "ada@example.com"}}, False),
+        ({"id": "ada"}, False),
+    ],
+)
+async def test_a_suppressed_tenants_request_may_have_only_a_trace(world, message, is_stored):
+    await erase(world, "", suppress=True)
+    await connect(world, OWN)
+    call = world.ingest(ProduceRecord(destination="w", tenant="t", key=SYNC_KEY, message=message))
+    await finish(world, call.done)
+    assert len(await world.take(world.consumer(100, 1 << 20, "w"))) == is_stored
+
+
+async def test_the_failed_sync_of_a_suppressed_tenant_is_reported(world):
+    await erase(world, "", suppress=True)
+    await connect(world, OWN)
+    world.tick(60_000)
+    await OBSTACLES["SYNCS_FAIL"](world)
+    assert named(await state_of(world, "")) == [(OWN, "SYNCS_FAIL")]
+
+
+async def test_requests_for_syncs_are_dropped_while_their_tenant_is_being_erased(world):
+    await erase(world, "ada")
+    await begin_last_sync(world)
+    await world.put("w", b"", key=SYNC_KEY)
+    assert await world.take(world.consumer(100, 1 << 20, "w")) == []
 
 
 @pytest.mark.parametrize(
