@@ -6,8 +6,9 @@ its credit allows. That takes these rules:
 
 - A lease is extended once half of its time has passed, until the consumer has held it for
   `total_seconds`.
-- A lease that seems to have ended when it arrives is doubtful: it may have arrived late, or this
-  clock may be ahead of the broker's. Handlers get it only after an extension has succeeded.
+- A lease that seems to have ended when it arrives, or to be seconds late, is doubtful: it may have
+  been held up, or this clock may be ahead of the broker's. Handlers get it only after an extension
+  has succeeded.
 - Messages beyond the credit are given back at once, newest first. They come if a node delivers
   while credit is taken from it.
 - A lease that was granted over a call that has ended never arrives here. So every new call tells
@@ -34,7 +35,7 @@ from spillway.contract.credits import Change
 CHECK_SECONDS_MAX = 0.25  # between checks which leases to extend
 EXTENSION_SECONDS_MIN = 1.0  # for a lease that had nearly ended when it arrived
 LEASE_SECONDS = 30.0  # what a lease is taken to last before the first one arrives
-# A lease that seems to be delayed by more than this was granted by another clock.
+# A lease that seems to be delayed by more than this may have been granted by another clock.
 LATE_SECONDS = 5.0
 # How much faster or slower a leader's clock may run: a tenth while it is being corrected, and some
 # room.
@@ -294,8 +295,15 @@ class HeldLeases(Generic[Held, Node]):
 
     def extended(self, lease: Held, until: float, now: float) -> None:
         """Notes that a lease lasts until then."""
+        self.confirm(lease)
         lease.expire_at = max(lease.expire_at, until)
         lease.extend_at = now + (lease.expire_at - now) / 2
+
+    def confirm(self, lease: Held) -> None:
+        """Notes that a lease had not ended when it arrived."""
+        if lease in self._doubtful and lease.lease_ms:
+            expire, lasts = lease.expire_unix_ms / 1000, lease.lease_ms / 1000
+            self._clocks.confirm(lease.shard, expire, lasts, lease.came_at)
 
     def end_doubt(self, lease: Held) -> bool:
         """Notes that the fate of a lease is known. Returns whether it was doubtful until now, and
@@ -346,17 +354,31 @@ class Clocks:
         `lease` is how long it lasts, and `expire` when it ends by the leader's clock. `now` is this
         process's monotonic clock, `wall` its time of day. The lease that arrived fastest shows how
         far the two clocks are apart, so a lease that was delayed has less left. The first lease of
-        a shard has no other to compare with. If it seems to have ended by the time of day, the
-        caller has to make sure.
+        a shard has no other to compare with, and is judged by the time of day. If nothing seems to
+        be left, the caller has to make sure, and then to call `confirm`.
         """
         ahead = now - (expire - lease)
         known = self._ahead.get(shard)
         if known is not None:
             least = known[0] + DRIFT * (now - known[1])
-            if least < ahead < least + LATE_SECONDS:
+            if ahead >= least + LATE_SECONDS:
+                # If this were taken for another clock, the leases that were held up with this one
+                # would look new, although an erasure may have removed their messages long ago.
+                return 0.0
+            if ahead > least:
                 return expire + least - now
-        self._ahead[shard] = ahead, now
-        return lease if known is not None and ahead <= known[0] else min(lease, expire - wall)
+        left = lease if known is not None and ahead <= known[0] else min(lease, expire - wall)
+        if left > 0:
+            self._ahead[shard] = ahead, now
+        return left
+
+    def confirm(self, shard: int, expire: float, lease: float, came_at: float) -> None:
+        """Notes that a doubtful lease had not ended. Its times count from now on, unless a delay
+        can explain them."""
+        ahead = came_at - (expire - lease)
+        known = self._ahead.get(shard)
+        if known is None or not DRIFT * (came_at - known[1]) < ahead - known[0] < lease:
+            self._ahead[shard] = ahead, came_at
 
 
 __all__ = ["Clocks", "Credits", "Delivery", "Due", "HeldLeases", "Lease", "Opening"]

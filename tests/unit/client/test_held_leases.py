@@ -6,6 +6,7 @@ from __future__ import annotations
 from itertools import count
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from spillway.client.held_leases import HeldLeases, Lease
@@ -89,6 +90,38 @@ def test_a_lease_that_seems_to_be_over_is_doubtful() -> None:
         False,
     )
     assert (late.expire_at, late.extend_at) == (NOW + 31, NOW + 16)
+
+
+@pytest.mark.parametrize("ahead", [0.0, 3600.0])
+@pytest.mark.parametrize("delay", [20.0, 100.0])
+def test_all_leases_that_were_held_up_together_are_doubtful(ahead: float, delay: float) -> None:
+    """The first of them is no proof that the leader's clock has changed."""
+    held = held_leases()
+    held.deliver("a", [run(left=ahead + 30)], NOW, WALL)
+    late = [run(left=ahead + 30 + seconds) for seconds in (1, 2, 3)]
+    assert held.deliver("a", late[:2], NOW + delay, WALL + delay).doubtful == late[:2]
+    if delay < 30:
+        held.extended(late[0], NOW + delay + 30, NOW + delay)
+    assert held.deliver("a", late[2:], NOW + delay, WALL + delay).doubtful == late[2:]
+
+
+def test_leases_that_were_held_up_after_a_quiet_time_are_doubtful() -> None:
+    """The clocks may have drifted that far by then, but the time of day says otherwise."""
+    held, late = held_leases(), [run(left=3630.0), run(left=3631.0)]
+    held.deliver("a", [run()], NOW, WALL)
+    assert held.deliver("a", late, NOW + 3700, WALL + 3700).doubtful == late
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+def test_a_clock_that_is_behind_is_believed_once_a_lease_was_extended(is_first: bool) -> None:
+    """Later leases then need no extension before they are handed out."""
+    held, runs = held_leases(), [run(left=-3600.0) for _ in range(3)]
+    if not is_first:
+        held.deliver("a", [run()], NOW, WALL)
+    assert held.deliver("a", runs[:2], NOW, WALL).doubtful == runs[:2]
+    held.extended(runs[0], NOW + 30, NOW)
+    assert held.deliver("a", runs[2:], NOW, WALL).ready == runs[2:]
+    assert runs[2].expire_at == NOW + 30
 
 
 def test_a_consumer_that_closes_keeps_nothing() -> None:

@@ -539,6 +539,10 @@ class Consumer:
                 self.replan()
             return
 
+        if isinstance(error, InvalidArgument):
+            # The lease exists, but its policy allows no extension. Otherwise all leases of a leader
+            # with another clock would stay doubtful.
+            held.confirm(run)
         run.lost()
         stream = held.live.get(run)
         if held.settled(run, run.count):

@@ -916,7 +916,8 @@ def test_a_lease_that_was_held_up_has_less_left() -> None:
     assert clocks.left(1, 1045.0, 30.0, 19.9, 1013.0) == 30.0  # the quickest so far
     assert clocks.left(2, 5030.0, 30.0, 18.0, 1013.0) == 30.0
     # Another leader's clock, or a lease of long ago: it is made sure of.
-    assert clocks.left(1, 90.0, 30.0, 20.0, 1014.0) < 0
+    assert clocks.left(1, 90.0, 30.0, 20.0, 1014.0) == 0
+    clocks.confirm(1, 90.0, 30.0, 20.0)
     assert clocks.left(1, 95.0, 30.0, 25.0, 1019.0) == 30.0
 
 
