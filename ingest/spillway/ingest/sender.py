@@ -1,7 +1,8 @@
 """Sends batches until each record is stored or clearly refused, or its lease is lost.
 
 An erasure ends leases, and keeps the user out only until they would have run out. What is sent
-later would bring the user back.
+later would bring the user back. This process's clock cannot tell whether a lease had ended before
+it arrived, so each attempt begins with an extension.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from typing import Any, Protocol
 
 from spillway.client.errors import (
@@ -27,6 +29,9 @@ log = logging.getLogger("spillway.ingest")
 
 RETRY_SECONDS = 1.0
 WATCH_SECONDS = 0.1  # between looks at the leases of a batch that is under way
+# How much of a lease's duration an attempt asks for. All of it would be refused if the policy
+# allows no more than that in total. It must exceed the three quarters for which `is_held` is true.
+CONFIRMED_SHARE = 7 / 8
 Refusals = dict[int, SpillwayError]  # by position in the batch
 
 
@@ -85,8 +90,9 @@ class Sender:
         given_up: Refusals = {}
         positions: Sequence[int] = range(len(records))
         while True:
-            runs = {leases[i] for i in positions} if leases else set()
-            if lost := {run for run in runs if not is_held(run)}:
+            runs = dict.fromkeys([leases[i] for i in positions] if leases else ())
+            held = await self._confirmed(runs)
+            if lost := runs.keys() - held:
                 given_up |= dict.fromkeys(
                     [i for i in positions if leases[i] in lost],
                     StaleLease("the lease was lost, or is about to expire"),
@@ -95,9 +101,7 @@ class Sender:
             producer = self._producer
             errors = {
                 positions[i]: error
-                for i, error in (
-                    await self._try([records[i] for i in positions], runs - lost)
-                ).items()
+                for i, error in (await self._try([records[i] for i in positions], held)).items()
             }
             given_up |= {
                 i: error for i, error in errors.items() if isinstance(error, InvalidArgument)
@@ -117,6 +121,19 @@ class Sender:
                 log.warning("cannot store records; retrying: %s", unclear)
             self.problem = str(unclear)
             await self._sleep(RETRY_SECONDS)
+
+    async def _confirmed(self, runs: Collection[LeasedRun]) -> set[LeasedRun]:
+        """Returns the runs that are held after the cluster has extended their leases."""
+        extensions = [
+            run.extend(run.lease_seconds * CONFIRMED_SHARE) for run in runs if is_held(run)
+        ]
+        for extension in extensions:
+            while not extension.done and is_held(extension.run):
+                # A refusal ends the run.
+                with suppress(SpillwayError, TimeoutError):
+                    async with asyncio.timeout(WATCH_SECONDS):
+                        await extension
+        return {one.run for one in extensions if one.done and is_held(one.run)}
 
     async def _try(self, records: list[Record], runs: Collection[LeasedRun]) -> Refusals:
         producer = self._producer

@@ -6,9 +6,9 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
-from spillway.client.errors import Closed, OutcomeUnknown, PartialFailure, Unavailable
+from spillway.client.errors import Closed, OutcomeUnknown, PartialFailure, StaleLease, Unavailable
 from spillway.client.leases import LeasedRun
-from spillway.client.outcomes import ACK, RELEASE
+from spillway.client.outcomes import ACK, EXTEND, RELEASE
 from spillway.ingest.forwarder import Forwarder
 from spillway.ingest.records import Rules, source_of
 from spillway.ingest.sender import Sender
@@ -29,6 +29,8 @@ class World:
 
     def __init__(self, first=None, fetch=None):
         self.first, self.stored, self.settled, self.open = first, [], [], 0
+        # The keys whose leases the cluster has ended, and those whose shards do not respond.
+        self.erased, self.silent = set(), set()
         self.forwarder = Forwarder(
             RULES, Sender(self.producer(), lambda _: asyncio.sleep(0), self.producer), fetch
         )
@@ -37,7 +39,14 @@ class World:
         return 0.0
 
     def submit(self, settlement):
-        self.settled.append((settlement.run.key, settlement.outcome, settlement.upto))
+        run = settlement.run
+        if settlement.outcome != EXTEND:
+            self.settled.append((run.key, settlement.outcome, settlement.upto))
+        elif run.key in self.erased:
+            run.lost()
+            settlement.finish(StaleLease("the lease has ended"))
+        elif run.key not in self.silent:
+            settlement.finish(None)
 
     def run(self, key, *payloads, id="t/0/0/0"):
         leased = pb.LeasedRun(
@@ -81,6 +90,36 @@ async def test_a_lost_run_is_not_sent(lose):
         and runs[0].ended
         and not runs[0].settled
     )
+
+
+async def test_a_run_is_not_sent_if_only_the_cluster_knows_that_its_lease_has_ended():
+    """A lease that was held up on its way looks new if the clocks differ."""
+    world = World()
+    world.erased.add("ada")
+    await world.forwarder.forward([world.run("ada", b"a"), world.run("bob", b"b")])
+    assert world.stored == [b"b"] and world.settled == [("bob", ACK, 1)]
+
+
+async def test_the_cluster_is_asked_again_before_a_retry():
+    async def fail(producer, records):
+        world.erased.add("ada")
+        raise PartialFailure([None] * 2, dict.fromkeys(range(2), Unavailable("away")))
+
+    world = World(fail)
+    await world.forwarder.forward([world.run("ada", b"a"), world.run("bob", b"b")])
+    assert world.stored == [b"b"] and world.settled == [("bob", ACK, 1)]
+
+
+async def test_a_run_whose_lease_is_never_confirmed_is_given_back():
+    world = World()
+    world.silent.add("ada")
+    runs = [world.run("ada", b"a"), world.run("bob", b"b")]
+    forwarding = asyncio.create_task(world.forwarder.forward(runs))
+    for _ in range(10):
+        await asyncio.sleep(0)
+    LOSSES["not extended"](runs[0])
+    await forwarding
+    assert world.stored == [b"b"] and world.settled == [("ada", RELEASE, 1), ("bob", ACK, 1)]
 
 
 @each_loss

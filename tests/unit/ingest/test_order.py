@@ -7,6 +7,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter, defaultdict
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -50,6 +51,10 @@ class Run:
     def seconds_left(self) -> float:
         """Is sometimes too little, so that the forwarder gives the run up."""
         return 0.0 if self.world.happens(0.05) else self.lease_seconds
+
+    def extend(self, seconds: float) -> SimpleNamespace:
+        """Succeeds at once, so that a lease can still be taken away before its records are sent."""
+        return SimpleNamespace(run=self, done=True)
 
     def release(self) -> None:
         """See LeasedRun."""
