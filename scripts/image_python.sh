@@ -14,8 +14,11 @@ if [ ! -x "$prefix/bin/python" ]; then
   micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge "python=$python" "openssl=$openssl"
 fi
 
-# The copy's index takes this checkout's files, including changes that are not committed. Ignored files of the copy stay.
-[ -d "$copy" ] || git clone --quiet --shared . "$copy"
+# The copy borrows this checkout's history. `git clone` would refuse a checkout that another user owns, as in a container.
+git init --quiet "$copy"
+git rev-parse --path-format=absolute --git-path objects >"$copy/.git/objects/info/alternates"
+git -C "$copy" reset --quiet "$(git rev-parse HEAD)"
+# Its index takes this checkout's files, including changes that are not committed. Its ignored files stay.
 git --git-dir "$copy/.git" --work-tree . add --all
 git -C "$copy" checkout-index --all --force
 git -C "$copy" clean --quiet --force -d
