@@ -189,7 +189,8 @@ class Upkeep:
     def _set_alarm(self, due_ms: int) -> None:
         self._cancel_alarm()
         self._alarm_ms = due_ms
-        seconds = (due_ms - self._context.now_ms()) / 1000
+        # If the clock has gone back since the last tick, that must not prolong the sleep.
+        seconds = (due_ms - max(self._context.now_ms(), self._ticked_ms)) / 1000
         self._alarm = asyncio.get_running_loop().call_later(seconds, self._tick_due.set)
 
     def _cancel_alarm(self) -> None:

@@ -71,6 +71,15 @@ async def test_a_timer_is_punctual_and_causes_no_ticks_before_it_is_due(ticking,
         assert len(ticks) <= 2 + wait_ms / 1000 / upkeep.TICK_SECONDS_MAX
 
 
+async def test_ticks_go_on_when_the_clock_is_set_back_during_a_sleep(ticking):
+    world, time, _ = ticking
+    await time.run(0.21)
+    world.now -= 300_000
+    world.node.timers.add(world.now + 20, 1, b"d\0t\0k")
+    await time.run(2 * upkeep.TICK_SECONDS_MAX)
+    assert not world.node.timers
+
+
 async def test_a_tick_asks_for_a_turn_when_the_scheduler_is_due(ticking, monkeypatch):
     """Only that turn grants the lease that waits for the next token of a rate limit."""
     world, time, _ = ticking
