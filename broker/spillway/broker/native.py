@@ -9,7 +9,7 @@ _PACKAGES = {
     "broker.core.admission": "lease_funds",
     "broker.core.diagnosis": "history last_deliveries sent_names",
     "broker.core.directory": "colocation",
-    "broker.core.scheduler": "bursts demands flows index limits names scheduler",
+    "broker.core.scheduler": "bursts demands flows index limits names scheduler unfunded",
     "broker.core.shard": (
         "bodies maintenance dedup effects intake kept kept_journal kept_shares kept_sizes leases "
         "overlay queues shard tally usage"

@@ -162,6 +162,32 @@ def test_a_latecomer_is_neither_owed_anything_nor_behind(weights):
     assert served(lines, 200)[b"late"] == pytest.approx(2 / (1 + sum(weights)), rel=0.15)
 
 
+def test_an_account_is_charged_only_for_the_part_of_its_slices_that_it_uses():
+    lines, used = Lines(), Counter()
+    for account in (b"whole", b"quarter"):
+        add(lines, account, 1, 0.04)
+    for _ in range(500):
+        waiter = lines.pop()
+        unused = 0.03 if waiter.account == b"quarter" else 0.0
+        lines.refund(waiter, unused)
+        used[waiter.account] += waiter.price - unused
+        add(lines, waiter.account, 1, 0.04)
+    assert used[b"quarter"] == pytest.approx(used[b"whole"], rel=0.05)
+
+
+def test_one_small_slice_at_a_time_gets_as_much_as_large_ones_that_came_together():
+    lines, parts = Lines(), Counter()
+    for i in range(20):
+        add(lines, b"%d" % i, 100, 0.05)
+    add(lines, b"small", 1, 0.005)
+    for _ in range(1500):
+        waiter = lines.pop()
+        parts[waiter.account] += waiter.price
+        if waiter.account == b"small":
+            add(lines, b"small", 1, 0.005)
+    assert parts[b"small"] == pytest.approx(parts[b"0"], rel=0.05)
+
+
 @pytest.mark.parametrize(("turns", "passes"), [(1, True), (3, False)])
 def test_a_small_call_passes_large_ones_unless_they_have_waited_for_long(turns, passes):
     lines = Lines()

@@ -64,10 +64,12 @@ class Lines:
         self._eligible: list[_Place] = []
         self._early: list[tuple[float, _Place]] = []
         # The sum of the weights of all lines.
-        self._weights = 0.0
+        self.weights = 0.0
         # Each account's virtual time. It outlives the line, or a caller that sends one slice after
         # the other would start afresh each time.
         self._served: dict[bytes, float] = {}
+        # The common virtual time at which each account was last served.
+        self._served_at: dict[bytes, float] = {}
         self._virtual_time = 0.0
         self._order = 0
 
@@ -82,7 +84,13 @@ class Lines:
                 earliest = self._virtual_time - (
                     SMALL_MAX / waiter.weight if waiter.account in self._given_up else 0.0
                 )
-                self._served[waiter.account] = max(earliest, self._served.get(waiter.account, 0.0))
+                served = self._served.get(waiter.account, 0.0)
+                if (served_at := self._served_at.get(waiter.account)) is not None:
+                    # An account keeps what it fell behind while it waited. Otherwise one that asks
+                    # for one small slice at a time would get only one for each large slice of all
+                    # others. Its absence earns it nothing.
+                    earliest = min(earliest, served + self._virtual_time - served_at)
+                self._served[waiter.account] = max(earliest, served)
             self._given_up.pop(waiter.account, None)
             self._queue(waiter, first)
         elif first:
@@ -103,7 +111,7 @@ class Lines:
         # A call that has begun may run ahead of its share by CALL_MAX, so that it can finish.
         heappush(self._early, (start - begun * CALL_MAX / head.weight, place))
         self._places[head.account] = self._order, head.weight
-        self._weights += head.weight
+        self.weights += head.weight
 
     def remove(self, waiter: Waiter) -> None:
         """Takes work out that was given up.
@@ -119,7 +127,7 @@ class Lines:
     def _take_out(self, account: bytes) -> deque[Waiter]:
         _, weight = self._places.pop(account)
         # The reset to 0 keeps rounding errors from adding up.
-        self._weights = self._weights - weight if self._places else 0.0
+        self.weights = self.weights - weight if self._places else 0.0
         return self.waiting.pop(account)
 
     def pop(self) -> Waiter | None:
@@ -136,21 +144,36 @@ class Lines:
             line = self._take_out(account)
             waiter = line.popleft()
             self._served[account] += waiter.price / waiter.weight
-            self._virtual_time += waiter.price / (waiter.weight + self._weights)
+            self._virtual_time += waiter.price / (waiter.weight + self.weights)
+            self._served_at[account] = self._virtual_time
             if line:
                 self.waiting[account] = line
                 self._queue(line[0])
             return waiter
         return None
 
+    def refund(self, waiter: Waiter, price: float) -> None:
+        """Gives an account back a part of the price of a slice that `pop` has just returned."""
+        if waiter.account in self._served_at:
+            self._served[waiter.account] -= price / waiter.weight
+            unused_time = price / (waiter.weight + self.weights)
+            self._virtual_time -= unused_time
+            self._served_at[waiter.account] -= unused_time
+
     def sweep(self) -> None:
         """Forgets the accounts that have left, and are not ahead of those that wait."""
         if not self.waiting:
             self._served, self._eligible, self._early = {}, [], []
+            self._served_at = {}
             self._given_up.clear()
         elif len(self._served) > 2 * len(self.waiting):
             self._served = {
                 account: served
                 for account, served in self._served.items()
                 if served > self._virtual_time or account in self.waiting
+            }
+            self._served_at = {
+                account: time
+                for account, time in self._served_at.items()
+                if account in self._served
             }

@@ -52,6 +52,7 @@ from spillway.broker.core.scheduler.flows import (
 )
 from spillway.broker.core.scheduler.limits import lower
 from spillway.broker.core.scheduler.names import Lanes
+from spillway.broker.core.scheduler.unfunded import Unfunded
 from spillway.broker.core.tenant_settings import NO_SETTINGS
 
 _PLAIN = Policy()
@@ -122,9 +123,7 @@ class FlowIndex:
         self.permit_changes: dict[Destination | Tenant, None] = {}
         self.on_permit_change: Callable[[], object] = lambda: None
         """Is called when `permit_changes` is no longer empty."""
-        # The tenants that wait for funds, in order. The value says whether a new queue can end the
-        # wait, as a live one does for a tenant that had only bulk queues.
-        self._unfunded: dict[Tenant, bool] = {}
+        self.unfunded = Unfunded()
         # Breaks ties in the heaps: first come, first served. Flows themselves cannot be compared.
         self._order = 0
         self._now_ms = 0  # the latest time that a caller gave
@@ -173,8 +172,8 @@ class FlowIndex:
         if tenant.permits is not None or tenant.destination.permits is not None:
             self._claim_permits(tenant)
         # Live work must not wait for the funds that the tenant's import waits for.
-        if tenant.blocked and self._unfunded.get(tenant) and not tenant.is_elastic():
-            del self._unfunded[tenant]
+        if tenant.blocked and self.unfunded.flows.get(tenant) and not tenant.is_elastic():
+            self.unfunded.remove(tenant)
             tenant.blocked = False
         if not tenant.queued and not tenant.blocked and tenant.gate in PASSABLE:
             self._queue_tenant(tenant)
@@ -498,12 +497,23 @@ class FlowIndex:
                 flow.asleep_until = 0
                 self._unblock(flow)
 
-        while self._unfunded:
-            tenant = next(iter(self._unfunded))
+        while self.unfunded.flows:
+            tenant = self.unfunded.first()
             if not self._pay(tenant):
                 break
-            del self._unfunded[tenant]
+            self.unfunded.serve_first()
             self._unblock(tenant)
+
+    def reserve_funds(self, name: bytes, price: float) -> None:
+        """Takes what a tenant has paid for the leases of its messages, and wakes its flows that
+        wait for funds."""
+        self.funds.reserve(name, price)
+        if (flows := self.unfunded.by_tenant.get(name)) is not None:
+            for tenant in list(flows):
+                if not self._pay_from_reserved(tenant):
+                    break
+                self.unfunded.remove(tenant)
+                self._unblock(tenant)
 
     def lacks_funds(self) -> bool:
         """Returns whether elastic work waits for a slice.
@@ -514,15 +524,15 @@ class FlowIndex:
         return (
             self.funds.limited
             and self.funds.balance <= 0
-            and bool(self._unfunded or self.filter_backlog.tenants)
+            and bool(self.unfunded.flows or self.filter_backlog.tenants)
         )
 
     def is_paced(self, subject: Subject) -> bool:
         """Returns whether the leases of a tenant, or of any tenant of a destination, wait for
         funds."""
         if is_tenant(subject):
-            return self.known_tenant(subject) in self._unfunded
-        return any(tenant.destination.name == subject for tenant in self._unfunded)
+            return self.known_tenant(subject) in self.unfunded.flows
+        return any(tenant.destination.name == subject for tenant in self.unfunded.flows)
 
     def _pay(self, tenant: Tenant) -> bool:
         """Pays for a tenant's next elastic lease in advance. Returns whether that is paid for."""
@@ -532,10 +542,18 @@ class FlowIndex:
                 tenant.prepaid = price
         return tenant.prepaid > 0
 
+    def _pay_from_reserved(self, tenant: Tenant) -> bool:
+        """Is like `_pay`, but uses the funds that are reserved for the tenant."""
+        if not tenant.prepaid:
+            price = tenant.next_price()
+            if self.funds.take_reserved(tenant.name, price):
+                tenant.prepaid = price
+        return tenant.prepaid > 0
+
     def next_wake_ms(self) -> int | None:
         """Returns when `wake_due` has something to do next, None if nothing sleeps."""
         due = self._sleepers[0][0] if self._sleepers else None
-        if (self._unfunded or self.filter_backlog.tenants) and (
+        if (self.unfunded.flows or self.filter_backlog.tenants) and (
             due is None or due > self._now_ms + FUNDS_POLL_MS
         ):
             return self._now_ms + FUNDS_POLL_MS
@@ -544,12 +562,12 @@ class FlowIndex:
     def _waits_for_funds(self, tenant: Tenant) -> bool:
         """Pays for a tenant's elastic (best-effort) lease, or else blocks the tenant until there
         are funds. Returns whether it has to wait."""
-        # While others wait for funds, a newcomer must not take those first.
-        if tenant.prepaid or (not self._unfunded and self._pay(tenant)):
+        # While others wait for the common funds, a newcomer must not take those first.
+        if self._pay_from_reserved(tenant) or (not self.unfunded.flows and self._pay(tenant)):
             return False
         # A tenant that is not elastic as such waits because of its backlog. New queues go behind
         # that, so they do not end the wait.
-        self._unfunded[tenant] = tenant.is_elastic()
+        self.unfunded.add(tenant)
         tenant.blocked = True
         return True
 

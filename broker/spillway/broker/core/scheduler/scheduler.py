@@ -322,7 +322,7 @@ class Scheduler(Demands):
                     restrained.append(heappop(heap))
                     continue
                 elif not (
-                    (tenant.is_elastic() or (tenant.blocked and tenant in self._unfunded))
+                    (tenant.is_elastic() or (tenant.blocked and tenant in self.unfunded.flows))
                     and self._waits_for_funds(tenant)
                 ):
                     # The lease is live work, or is paid for. (The second condition above finds a

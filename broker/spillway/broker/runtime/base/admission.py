@@ -56,6 +56,9 @@ CHECKS = JOB + b"checks"
 HISTORY = JOB + b"history"
 # A job works for many tenants, so it gets a larger share than one of them.
 JOB_WEIGHT = 8.0
+# Beyond that, BACKLOGS weighs as much as the tenants that wait in it, up to this part of the rate.
+# The rest is for tenants that send, because those get refusals if they wait for long.
+BACKLOGS_PART_MAX = 1 / 3
 # The part of the time that a periodic task may take; see `rest_after`.
 PERIODIC_PART = 0.02
 # A slice leaves the window after this long even if it is not stored. A shard without a leader must
@@ -188,6 +191,12 @@ class Admission:
         until, weight = self._storing.get(account, (0.0, 0.0))
         return weight if until > self._clock.monotonic() else 0.0
 
+    def share(self, weight: float) -> float:
+        """Returns how much work a second a waiting account of that weight gets now."""
+        if not self.limited:
+            return inf
+        return self.controller.rate * weight / max(weight, self._lines.weights)
+
     # Records
 
     def is_prompt(self, tenant: bytes, price: float) -> bool:
@@ -297,6 +306,9 @@ class Admission:
         """Corrects the price of a slice that has just entered."""
         if waiter in self._entered:
             refund = waiter.price - price
+            # A slice is dearer than asked for only if a message cannot be cut. Charging that would
+            # stop its tenant for minutes beside many others.
+            self._lines.refund(waiter, max(0.0, refund))
             waiter.price = price
             self._in_window -= refund
             self.elastic -= refund
@@ -335,8 +347,9 @@ class Admission:
 
     # Leases and jobs
 
-    def fund_leases(self) -> None:
-        """Asks for a slice that refills `funds`. Call it when elastic leases wait for them."""
+    def fund_leases(self, tenants: int) -> None:
+        """Asks for a slice that refills `funds`. Call it when the elastic leases of so many tenants
+        wait for them."""
 
         def enter() -> None:
             # Leases store no records, so they count for the rate and take no room in the window.
@@ -348,7 +361,9 @@ class Admission:
 
         if not self.waiting(BACKLOGS):
             price = self.controller.slice
-            waiter = Waiter(BACKLOGS, price, price, JOB_WEIGHT, enter)
+            weight_max = self._lines.weights * BACKLOGS_PART_MAX / (1 - BACKLOGS_PART_MAX)
+            weight = max(JOB_WEIGHT, min(tenants, weight_max))
+            waiter = Waiter(BACKLOGS, price, price, weight, enter)
             self._lines.add(waiter)
             self._serve()
 

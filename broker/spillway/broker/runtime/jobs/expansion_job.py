@@ -23,6 +23,7 @@ from itertools import islice
 from operator import attrgetter
 
 from spillway.broker.core.admission import prices
+from spillway.broker.core.admission.accounts import ALLOWANCE_MIN
 from spillway.broker.core.gates import FOR_EVER, OPEN
 from spillway.broker.core.queue_names import (
     QueueName,
@@ -68,6 +69,9 @@ SLICE_MIN, CYCLE_PRICE_MAX = 0.008, 0.4
 # a stored event can wait. While the tenant has records waiting for admission, its expansions keep
 # this part of the share, so that its deliveries never stop.
 PART_WHILE_STORING = 0.1
+# Beside many other noisy tenants, a tenth of a share is next to nothing. So the part grows until it
+# is worth the lowest rate quota, but not beyond this.
+PART_WHILE_STORING_MAX = 0.5
 # How often resting lines are checked, and of how many tenants. The limit keeps one check short.
 POLL_SECONDS, POLLED_TENANTS_MAX = 1.0, 256
 
@@ -357,8 +361,10 @@ class ExpansionJob:
             # The slice is small, because it may enter at a moment when no record waits, and the
             # next one then waits until it is paid for.
             price_max = min(price_max, SLICE_MIN)
-            # This makes the weight PART_WHILE_STORING of the sum of both weights.
-            weight = storing_weight * PART_WHILE_STORING / (1 - PART_WHILE_STORING)
+            part = ALLOWANCE_MIN / admission.share(storing_weight)
+            part = max(PART_WHILE_STORING, min(part, PART_WHILE_STORING_MAX))
+            # This makes the weight that part of the sum of both weights.
+            weight = storing_weight * part / (1 - part)
         waiter = await admission.enter(account + HELD, price_max, likely_price, weight)
 
         price_max = min(waiter.price, admission.slice)
@@ -390,9 +396,8 @@ class ExpansionJob:
         admission.reprice(waiter, price)
         # Half of the price is for storing the copies. The other half pays in advance for their
         # leases. While admission limits work, the scheduler pays for best-effort leases from
-        # `funds`. Without this, the copies would wait for a slice of their own, and be paid for
-        # twice.
-        admission.funds.balance += price / 2
+        # `funds`. Without this, the copies would wait behind all backlogs, and be paid for twice.
+        self._scheduler.reserve_funds(line.tenant, price / 2)
         # Even if nothing was proposed, this must yield, or `_run` could block the event loop.
         for done in applied or [asyncio.ensure_future(asyncio.sleep(0))]:
             with suppress(Unavailable):  # the next leader goes on

@@ -160,7 +160,7 @@ class Granter:
             # Backlogs would otherwise get only the funds that new records leave over. Admission
             # asks for a turn when it has added more.
             if self._scheduler.lacks_funds():
-                admission.fund_leases()
+                admission.fund_leases(len(self._scheduler.unfunded.by_tenant))
             self.hints.notify_busy(now)
             begins_rest = (
                 rounds.rest > 0

@@ -10,7 +10,7 @@ before it reads the state or proposes anything.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
@@ -24,6 +24,8 @@ from spillway.broker.core.queue_names import (
     Subject,
     is_holding,
     is_tenant,
+    tenant_of,
+    without_endpoint,
 )
 from spillway.broker.core.shard import Effects, Shard
 from spillway.broker.core.urgency import NEXT_ROUND, NONE, NOW, Urgency, should_propose
@@ -292,10 +294,7 @@ class Leader:
         record_count = len(batch.names)
         # `route_targets` has an item for each record that was sent to a route's source.
         if batch.route_targets is None:
-            # Admission has charged these records for their delivery in advance. That payment now
-            # goes into the funds that leases draw on. Without it, these leases would use up what
-            # backlogs wait for. `CopyPlanner.decide` does the same for routed records.
-            self._process.scheduler.funds.balance += prices.of_leases(record_count, batch.size)
+            self._pay_for_leases(batch)
         if batch.copies is not None:
             # These are a route's copies from an outbox. `Rounds` chooses its rests by how much work
             # may wait for a round (`operations`), and how much never waits (`others`).
@@ -309,6 +308,20 @@ class Leader:
         # only while admission is `limited`, which means that it protects quiet tenants.
         if self.inbox.size > ENOUGH_BYTES or (batch.held and not self._context.admission.limited):
             self.hurry()
+
+    def _pay_for_leases(self, batch: RecordBatch) -> None:
+        """Puts what admission has charged for the delivery of records into the funds that leases
+        draw on. Without it, these leases would use up what backlogs wait for. `CopyPlanner.decide`
+        does the same for routed records."""
+        scheduler = self._process.scheduler
+        record_count = len(batch.names)
+        price = prices.of_leases(record_count, batch.size)
+        # Finding the tenants takes time, which is worth it only while others could take the funds.
+        if not scheduler.unfunded.flows:
+            scheduler.funds.balance += price
+            return
+        for tenant, count in Counter([tenant_of(name) for name in batch.names]).items():
+            scheduler.reserve_funds(without_endpoint(tenant), price * count / record_count)
 
     def _expansion_added(self, copies: int) -> None:
         if copies >= ENOUGH_COPIES:

@@ -6,6 +6,7 @@ from collections import Counter
 
 import pytest
 from spillway.broker.core.admission import prices
+from spillway.broker.core.admission.lease_funds import RESERVED_SECONDS
 from spillway.broker.core.gates import HALF_OPEN
 from spillway.broker.core.scheduler import Consumer, Scheduler
 from spillway.contract.hashing import BULK
@@ -25,13 +26,15 @@ class Node:
             self.scheduler.add(queue)
         self.run(1)
 
-    def run(self, seconds, funds=None):
+    def run(self, seconds, funds=None, paid=0.0):
         """Returns the leases of each tenant in the last second. `funds` come in each second; None:
-        there is no limit."""
+        there is no limit. So much is `paid` in each second by the tenant "bulk"."""
         scheduler, got, end = self.scheduler, Counter(), self.now + 1000 * seconds
         scheduler.funds.limited, scheduler.funds.balance = funds is not None, 0.0
         while self.now < end:
             scheduler.funds.balance += (funds or 0.0) * TURN_MS / 1000
+            if paid:
+                scheduler.reserve_funds(b"bulk", paid * TURN_MS / 1000)
             scheduler.wake_due(self.now)
             out = []
             while (pick := scheduler.pick(self.consumer.group, self.now)) is not None:
@@ -82,6 +85,43 @@ def test_probes_yield_too():
         "live": 100,
         "dead": pytest.approx(20, abs=2),
     }
+
+
+@pytest.mark.parametrize("endpoint", [b"", b"#2"])
+def test_backlogs_do_not_take_what_another_tenant_has_paid_for_its_leases(endpoint):
+    backlogs = [b"d\0back%d\0k" % tenant + BULK for tenant in range(200)]
+    node = Node(*backlogs, *(name.replace(b"bulk", b"bulk" + endpoint) for name in IMPORT))
+    assert node.run(3, 40 * prices.MESSAGE, paid=100 * prices.MESSAGE) == {
+        "bulk": pytest.approx(100, abs=20),
+        "back": pytest.approx(40, abs=20),
+    }
+
+
+@pytest.mark.parametrize(("periods", "leases"), [([], 10), ([1], 10), ([1, 1], 0), ([2], 0)])
+def test_a_payment_is_reserved_whole_but_not_for_long(periods, leases):
+    node = Node(*IMPORT)
+    node.run(1, 0.0)
+    funds = node.scheduler.funds
+    funds.reserve(b"bulk", 9.5 * prices.MESSAGE)
+    for count in periods:
+        funds.fade(count * RESERVED_SECONDS)
+    assert sum(funds.take_reserved(b"bulk", prices.MESSAGE) for _ in range(20)) == leases
+
+
+def test_tenants_get_similar_funds_whatever_their_leases_cost_and_wherever_they_go():
+    wide = [b"d%d\0wide\0k" % destination + BULK for destination in range(10)]
+    node = Node(*wide, b"d\0dead\0k", *(b"d\0back%d\0k" % n + BULK for n in range(20)))
+    node.scheduler.set_gate(b"d\0dead", HALF_OPEN)
+    got = node.run(3, 22 * 8 * prices.MESSAGE)
+    assert got["back"] == pytest.approx(20 * 8, rel=0.1)
+    # A flow loses some time while its lease is out, which counts less if its tenant has others.
+    assert 4 <= got["wide"] <= 20 and got["dead"] <= 2
+
+
+def test_a_flow_that_often_leaves_the_line_takes_no_more_memory():
+    node = Node(b"d\0back\0k" + BULK, *IMPORT)
+    node.run(20, 0.0, paid=20 * prices.MESSAGE)
+    assert len(node.scheduler.unfunded._heap) < 100
 
 
 def test_a_live_event_does_not_wait_with_the_import_of_its_tenant():

@@ -8,6 +8,7 @@ import pytest
 from spillway.broker.core.admission.accounts import BURST
 from spillway.broker.core.admission.controller import RATE_MIN, RATE_START, STEP_SECONDS
 from spillway.broker.runtime.base.admission import SCANS, STUCK_SECONDS, Admission
+from spillway.primitives.cancelling import cancel_all
 
 
 @pytest.fixture
@@ -156,3 +157,28 @@ async def test_what_entered_before_the_first_quiet_tenant_is_no_debt(time, admis
     admission.is_prompt(b"quiet", BURST / 10)
     admission.leave(before)
     await time.finish(fill(admission), 0)
+
+
+@pytest.mark.parametrize(
+    ("senders", "backlogs", "part"), [(2, 600, 8 / 10), (40, 1, 8 / 48), (40, 600, 1 / 3)]
+)
+async def test_backlogs_weigh_as_much_as_their_tenants_within_bounds(
+    time, admission, senders, backlogs, part
+):
+    async def send(account):
+        while True:
+            waiter = await admission.enter(account, admission.slice)
+            await asyncio.sleep(0.001)
+            admission.leave(waiter)
+
+    funded = []
+    admission.funded = lambda: funded.append(admission.slice)
+    tasks = [asyncio.create_task(send(b"%d" % (n % senders))) for n in range(3 * senders)]
+    admission.controller.step = lambda *_: None
+    admission.controller.rate = 1.0
+    for _ in range(1500):
+        admission.is_prompt(b"quiet", 0.0)
+        admission.fund_leases(backlogs)
+        await time.run(0.01)
+    await cancel_all(tasks)
+    assert sum(funded) / admission.elastic == pytest.approx(part, rel=0.15)

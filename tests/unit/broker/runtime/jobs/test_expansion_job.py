@@ -427,8 +427,9 @@ async def test_after_a_restart_a_dead_target_holds_up_no_healthy_one_that_takes_
 
 
 @pytest.mark.parametrize("admits", [True])
-async def test_a_tenant_that_sends_at_full_speed_spends_a_tenth_of_its_share_on_deliveries(
-    hub, time, monkeypatch
+@pytest.mark.parametrize(("rate", "least", "most"), [(0.15, 0.08, 0.13), (0.015, 0.35, 0.6)])
+async def test_a_flood_spends_a_tenth_of_its_share_on_deliveries_or_half_of_a_tiny_one(
+    hub, time, monkeypatch, rate, least, most
 ):
     """Its targets want everything, and a quiet tenant keeps the rate in force."""
     monkeypatch.setattr(accounts, "QUIET_SECONDS", 1000.0)
@@ -436,6 +437,7 @@ async def test_a_tenant_that_sends_at_full_speed_spends_a_tenth_of_its_share_on_
     monkeypatch.setattr(expansion_job, "READY_MAX", 10**6)
     admission, service = hub.node.context.admission, simple_service(hub.node, hub.service)
     admission.is_prompt(b"quiet", 0.0)
+    admission.controller.rate = rate
     spent, leave = Counter(), admission.leave
     monkeypatch.setattr(
         admission,
@@ -457,9 +459,10 @@ async def test_a_tenant_that_sends_at_full_speed_spends_a_tenth_of_its_share_on_
             )
 
     senders = [asyncio.create_task(send(number)) for number in range(4)]
-    await time.run(5)
-    assert 0.08 < spent[b"t" + IMPORTS + ACCOUNT_OF_HELD] / spent.total() < 0.13
+    await time.run(0.75 / rate)
+    assert least < spent[b"t" + IMPORTS + ACCOUNT_OF_HELD] / spent.total() < most
     await cancel_all(senders)
+    admission.controller.rate = controller.RATE_START
     await time.run(30)
     assert hub.totals("a").held == 0
 

@@ -410,7 +410,7 @@ async def test_a_backlog_that_waits_for_admission_holds_no_slots(world: World, m
     await stream.ready()
     pass_time(world, 2 * BACKLOG_MS)
     monkeypatch.setattr(type(admission), "limited", True)
-    monkeypatch.setattr(admission, "fund_leases", lambda: None)
+    monkeypatch.setattr(admission, "fund_leases", lambda tenants: None)
     admission.refresh()
     stream.ask("d", 20)
     got = await stream.take()
