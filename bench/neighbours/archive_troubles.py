@@ -32,6 +32,7 @@ class Archiver(Trouble):
         )
         scene.pids["archiver"] = [archiver.pid]
         await self.store(ARCHIVE, events, 200)
+        self.units_max = events
         return archiver
 
     async def strike(self) -> None:

@@ -11,6 +11,7 @@ from bench.harness.stats import summary
 from bench.harness.usage import machine_seconds
 from bench.neighbours.rule import felt
 from bench.neighbours.scene import SET_UP_SECONDS_MAX, Scene, open_scene
+from bench.neighbours.shares import SHARE_SECONDS, shares, short_of_share
 from bench.neighbours.troubles import Trouble
 from bench.roles.plain_job import AFTER_SECONDS, TOOLS
 
@@ -39,16 +40,21 @@ async def beside_troubles(
         troubles = {name: TROUBLES[name](scene) for name in names}
         async with asyncio.timeout(SET_UP_SECONDS_MAX):
             await asyncio.gather(*(one.prepare() for one in troubles.values()))
-        return await measure(scene, troubles, LIGHT_RATE, seconds)
+        return await measure(scene, troubles, LIGHT_RATE, seconds, shared=row == "all")
 
 
 async def measure(
-    scene: Scene, troubles: dict[str, Trouble], rate: float, seconds: float, finish: bool = False
+    scene: Scene,
+    troubles: dict[str, Trouble],
+    rate: float,
+    seconds: float,
+    finish: bool = False,
+    shared: bool = False,
 ) -> dict[str, Any]:
     """Measures quiet customers that send `rate` events a second beside the troublemakers.
 
     With `finish`, no quiet event is cut off at the end, so that the ledger stays true for later
-    loads."""
+    loads. With `shared`, the counted time goes on until each troublemaker has had its share."""
     for one in sorted(troubles.values(), key=lambda one: -one.head_start):
         one.begin()
         await asyncio.sleep(one.head_start)
@@ -63,6 +69,8 @@ async def measure(
     for one in troubles.values():
         scene.start(one.strike())
     await asyncio.sleep(seconds)
+    done_before = {name: done for name, (done, _) in before.items()}
+    parts = await _wait_for_shares(troubles, done_before, since) if shared else {}
     until = time.monotonic()
     seconds = until - since
     cores = {
@@ -91,6 +99,7 @@ async def measure(
     found = {
         "quiet": quiet_figures(),
         "done": done,
+        "shares": parts,
         "cores": cores,
         "calls": {**scene.calls, "longest_seconds": scene.longest_call()},
         "confirmed": summary(
@@ -111,3 +120,16 @@ async def measure(
             await asyncio.sleep(0.02)
     await scene.stop()
     return found
+
+
+async def _wait_for_shares(
+    troubles: dict[str, Trouble], before: dict[str, float], since: float
+) -> dict[str, float]:
+    """Returns the troublemakers' shares, once all have enough or their time is up."""
+    while True:
+        done = {name: await one.done() - before[name] for name, one in troubles.items()}
+        finished = {name for name, one in troubles.items() if done[name] >= one.units_max}
+        parts = shares(done, finished)
+        if not short_of_share(parts) or time.monotonic() > since + SHARE_SECONDS:
+            return parts
+        await asyncio.sleep(1)

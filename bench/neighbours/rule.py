@@ -9,9 +9,13 @@ from typing import Any, NamedTuple
 
 from bench.harness.medians import medians
 from bench.harness.stats import summary
+from bench.neighbours.shares import short_of_share
 
 KEPT_MIN = 0.98
 P99_TIMES, P99_MORE_MS = 2.0, 250.0  # whichever allows more
+# Troublemakers must add this part of the CPU time that is used. Equal shares of nothing are no
+# progress.
+HEAVY_PART_MIN = 0.2
 
 
 class Bars(NamedTuple):
@@ -49,6 +53,7 @@ def judged(
     calls = {name: max(run["calls"][name] for run in beside) for name in row["calls"]}
     allowed = min(bars.p99_ms, max(P99_TIMES * base["p99_ms"], base["p99_ms"] + P99_MORE_MS))
     stored, stored_alone = (one["confirmed"]["p99_ms"] for one in (row, medians(alone)))
+    shares = row.get("shares", {})
     wrong = {
         "baseline": base["kept"] < 1,
         "throughput": row["quiet"]["kept"] < KEPT_MIN,
@@ -57,6 +62,7 @@ def judged(
         "p99 until stored": stored - stored_alone > bars.confirmed_p99_more_ms,
         "did nothing": bars.progress
         and any(not any(one["per_second"] for one in run["done"].values()) for run in beside),
+        "starved": shares and _used(medians(alone)) > (1 - HEAVY_PART_MIN) * _used(row),
         "timeouts": calls["timeouts"],
         "no Retry-After": calls["without_retry_after"],
     }
@@ -65,5 +71,10 @@ def judged(
         "alone": base,
         "calls": calls,
         "stored_p99_more_ms": stored - stored_alone,
-        "missed": [what for what, so in wrong.items() if so],
+        "missed": [what for what, so in wrong.items() if so] + short_of_share(shares),
     }
+
+
+def _used(run: dict[str, Any]) -> float:
+    """Returns the cores that Spillway's programs have used."""
+    return float(sum(used for name, used in run["cores"].items() if name not in ("load", "others")))

@@ -43,6 +43,7 @@ class Trouble:
 
     unit = "copies"
     head_start = 0.0  # seconds before the quiet customers
+    units_max = float("inf")  # that there are to get done from the counted time on
 
     def __init__(self, scene: Scene) -> None:
         self.scene = scene
@@ -262,6 +263,7 @@ class Outage(Trouble):
         self.scene.tools.down.add(self.customer.number)
         await self.scene.client.admin.create_destination(self.scene.tool(self.TOOL))
         await self.store(self.TOOL, self.scene.backlog, 200)
+        self.units_max = self.scene.backlog
 
     async def strike(self) -> None:
         self.scene.tools.down.clear()

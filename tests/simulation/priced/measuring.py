@@ -13,6 +13,7 @@ from typing import NamedTuple
 from spillway.broker.core.admission.accounts import QUIET_SECONDS, SWEEP_SECONDS
 from spillway.web.errors import Refusal
 
+from bench.neighbours.shares import SHARE_SECONDS, shares, short_of_share
 from tests.simulation.priced.prices import in_seconds
 from tests.simulation.priced.programs import QUIET, event
 from tests.simulation.priced.rule import Felt, Run, felt
@@ -132,26 +133,47 @@ async def _count(
             for old, new in zip(before, totals(), strict=True)
         ]
 
+    def shares_so_far() -> dict[str, float]:
+        units = {one.name: one.done() - before[0][one.name] for one in troubles}
+        return shares(units, {one.name for one in troubles if units[one.name] >= one.units_max})
+
+    async def felt_until(until: float) -> Felt:
+        while (found := quiet.felt(since, until)).kept < 1 and loop.now < until + GRACE_SECONDS:
+            await asyncio.sleep(0.05)
+        return found
+
     loop = world.loop
     since, before = loop.now, totals()
     for one in troubles:
         world.operator.start(one.strike())
     await asyncio.sleep(seconds)
-    until, (done, cores, work) = loop.now, rates()
+    done, cores, work = rates()
+    found = await felt_until(loop.now)
 
-    while (found := quiet.felt(since, until)).kept < 1 and loop.now < until + GRACE_SECONDS:
-        await asyncio.sleep(0.05)
+    parts: dict[str, float] = {}
+    if each and len(troubles) > 1:
+        # A run that has failed is not worth waiting for.
+        while short_of_share(parts := shares_so_far()):
+            if found.kept < 1 or loop.now > since + SHARE_SECONDS:
+                break
+            await asyncio.sleep(0.5)
+        done = rates()[0]
+        # The quiet customers must not pay for that progress, either.
+        later = await felt_until(loop.now)
+        found = Felt(
+            max(found.p50_ms, later.p50_ms),
+            max(found.p99_ms, later.p99_ms),
+            min(found.kept, later.kept),
+        )
     done = {name: rate for name, rate in done.items() if each or rate}
     # One slow call can outlast the counted time. That is not worth waiting for in a run that has
-    # failed. Beside all others, a turn comes about every 7 s, and an event needs one each to be
-    # stored, copied and leased.
-    patience = PATIENCE_SECONDS * (1 if len(troubles) < 2 else 2)
+    # failed.
     while not all(
         (
             done := {name: done[name] or rate for name, rate in rates()[0].items() if name in done}
         ).values()
     ):
-        if found.kept < 1 or loop.now > since + patience:
+        if found.kept < 1 or loop.now > since + PATIENCE_SECONDS:
             break
         await asyncio.sleep(0.1)
     longest = max((took for one in troubles for took in one.call_seconds()), default=0.0)
@@ -164,4 +186,5 @@ async def _count(
         longest,
         sum(one.throttled for one in troubles),
         sum(one.timeouts() for one in troubles),
+        parts,
     )

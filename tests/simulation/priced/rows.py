@@ -48,6 +48,8 @@ class Row(NamedTuple):
             parts.append(
                 f"call {run.longest_call:.1f} s, {run.throttled} 429s, {run.timeouts} timeouts"
             )
+        if run.shares:
+            parts.append(f"least share {min(run.shares.values()):.2f}")
         parts.append(
             " ".join(f"{name[:4]} {cores:.2f}" for name, cores in run.cores.items() if cores)
         )

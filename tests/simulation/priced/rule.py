@@ -8,10 +8,10 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from bench.neighbours.rule import KEPT_MIN, P99_MORE_MS, P99_TIMES
+from bench.neighbours.rule import HEAVY_PART_MIN, KEPT_MIN, P99_MORE_MS, P99_TIMES
+from bench.neighbours.shares import short_of_share
 
 ALONE_P50_MS_MAX, ALONE_P99_MS_MAX = 100.0, 250.0  # a ratio alone would reward a slow baseline
-HEAVY_PART_MIN = 0.2
 
 
 class Felt(NamedTuple):
@@ -38,6 +38,7 @@ class Run:
     longest_call: float = 0.0
     throttled: int = 0
     timeouts: int = 0
+    shares: dict[str, float] = field(default_factory=dict)  # of what each is due, in the row `all`
 
 
 def felt(
@@ -67,9 +68,8 @@ def missed(run: Run, alone: Run | None = None) -> list[str]:
         )
         wrong["starved"] = bool(run.done or run.units) and heavy_part(run, alone) < HEAVY_PART_MIN
         wrong["p99"] = run.quiet.p99_ms > max(P99_TIMES * base.p99_ms, base.p99_ms + P99_MORE_MS)
-    return [what for what, so in wrong.items() if so] + [
-        f"{name} did nothing" for name, rate in run.done.items() if not rate
-    ]
+    idle = [f"{name} did nothing" for name, rate in run.done.items() if not rate]
+    return [what for what, so in wrong.items() if so] + idle + short_of_share(run.shares)
 
 
 def heavy_part(run: Run, alone: Run) -> float:

@@ -80,6 +80,11 @@ def test_missing_copies_arrive_at_the_end_and_others_do_not_count() -> None:
         (Felt(5, 10), Run(Felt(5, 260, 0.98), {"flood": 1}, cores={"n1": 1.3}), []),
         (Felt(5, 10), Run(Felt(), {"flood": 1}, cores={"n1": 1.2}), ["starved"]),
         (Felt(5, 10), Run(Felt(5, 261)), ["p99"]),
+        (
+            Felt(5, 10),
+            Run(Felt(), shares={"flood": 0.5, "floods": 0.1}),
+            ["floods got 0.10 of its share"],
+        ),
         (Felt(5, 10), Run(Felt(5, 10, 0.97)), ["throughput"]),
         (Felt(5, 300), Run(Felt(5, 600)), ["baseline"]),
         (Felt(5, 300), Run(Felt(5, 601)), ["baseline", "p99"]),

@@ -35,6 +35,7 @@ class Trouble:
 
     unit = "copies"
     head_start = 0.0  # seconds before the quiet customers
+    units_max = float("inf")  # that there are to get done from the counted time on
 
     def __init__(self, world: PricedWorld, name: str) -> None:
         self.world, self.name, self.admin = world, name, world.client.admin
@@ -221,6 +222,7 @@ class Outage(Trouble):
         self.world.dispatcher.statuses[self.name] = 503
         await self.admin.create_destination(tool("back"))
         await self._store("back", backlog, 200)
+        self.units_max = backlog
 
     async def strike(self) -> None:
         """See Trouble."""
@@ -237,6 +239,7 @@ class CatchingUp(Trouble):
         """See Trouble."""
         await self.admin.create_destination(Destination("archive", DeliveryPolicy(ordered=False)))
         await self._store("archive", 2 * backlog, 200)
+        self.units_max = 2 * backlog
 
     async def strike(self) -> None:
         """See Trouble."""

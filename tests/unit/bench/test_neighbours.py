@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import pytest
+from spillway.broker.core.admission import prices
 
+from bench.neighbours.rows import TOGETHER
 from bench.neighbours.rule import Bars, felt, judged
+from bench.neighbours.shares import CLAIMS, LEASE, shares, short_of_share
 
 
 def test_only_copies_that_were_due_count_and_missing_ones_are_slow():
@@ -69,3 +72,39 @@ def test_a_row_may_have_stricter_bars(beside, missed):
 
 def test_a_row_may_allow_that_nothing_gets_done():
     assert not judged([run()], [run(done=0.0)], Bars(progress=False))["missed"]
+
+
+FAIR = {
+    name: claim.tenants / (108 if claim.sends else 608) / claim.price
+    for name, claim in CLAIMS.items()
+}
+
+
+def test_senders_and_backlogs_are_each_due_half_in_equal_parts_for_their_tenants():
+    assert shares(FAIR) == pytest.approx(dict.fromkeys(CLAIMS, 1.0))
+
+
+@pytest.mark.parametrize("name", CLAIMS)
+def test_a_kind_that_gets_little_is_named_unless_it_has_no_work_left(name):
+    done = FAIR | {name: FAIR[name] / 5}
+    assert [what.split()[0] for what in short_of_share(shares(done))] == [name]
+    assert not short_of_share(shares(done, finished={name}))
+
+
+def test_nobody_has_a_share_of_nothing():
+    assert len(short_of_share(shares(dict.fromkeys(CLAIMS, 0.0)))) == len(CLAIMS)
+
+
+def test_the_claims_are_those_of_the_row_all_at_the_prices_of_admission():
+    assert set(CLAIMS) == set(TOGETHER)
+    assert pytest.approx(1000 * prices.of_leases(1, 1024), rel=0.01) == LEASE
+
+
+@pytest.mark.parametrize(
+    ("share", "nodes", "missed"),
+    [(0.5, 1.3, []), (0.4, 1.3, ["flood got 0.40 of its share"]), (1.0, 1.2, ["starved"])],
+)
+def test_all_together_must_get_their_shares_of_a_real_part_of_the_cores(share, nodes, missed):
+    alone = run() | {"cores": {"nodes": 1.0, "load": 0.1}}
+    beside = run() | {"cores": {"nodes": nodes, "load": 0.5}, "shares": {"flood": share}}
+    assert judged([alone], [beside])["missed"] == missed
