@@ -196,7 +196,7 @@ def test_replicas_with_blocks_have_the_records_and_charges_of_single_rows(seed, 
         assert not replica.kinds()
 
 
-def test_the_copies_of_an_event_take_two_rows_and_those_of_a_busy_tenant_fewer():
+def test_copies_that_end_together_share_a_block_and_a_row_of_the_index():
     small, large = Replica(), Replica()
     for number in range(640):
         small.end(event(b"t%d" % number, b"k", b"m%d" % number), NOW + number)
