@@ -1,5 +1,5 @@
 """Tests that the Python functions of expressions give what the engine gives, and that their source
-has no text of a tenant. EXPRESSION_SEEDS=100000 makes the comparisons longer."""
+has no text of a tenant. EXPRESSION_SEEDS=20000 makes the comparisons longer."""
 
 import ast
 import contextlib
@@ -263,6 +263,12 @@ def test_the_engine_evaluates_what_is_too_large_to_compile(text, result):
     watched = Watched(expression := Expression("body", text))
     JSON.begin()
     assert expression.evaluate(VARIABLES) == result and watched.calls == 1
+
+
+def test_a_loop_that_ends_early_leaves_later_values_alone():
+    """The engine gives "2" here, an item that the loop has left behind; see design.md."""
+    JSON.begin()
+    assert Expression("body", '[1, 2].exists(x, true) ? string("a") : ""').evaluate({}) == "a"
 
 
 def test_a_function_has_no_builtins():
