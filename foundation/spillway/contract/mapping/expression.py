@@ -46,6 +46,11 @@ def _engine() -> cel.Env:
     return environment(VARIABLES, BODIES)
 
 
+def _program_of(tree: Any, *, clear_after_loops: bool) -> Any:
+    rewrite(tree.expr, clear_after_loops=clear_after_loops)
+    return _engine().deserialize(serialized(tree))
+
+
 class Expression:
     """Is the expression in one field, ready to be evaluated."""
 
@@ -65,8 +70,10 @@ class Expression:
             self._hides_replay = self.reads.get("message", {}) is None and not selects(
                 tree.expr, "message", "replay"
             )
-            rewrite(tree.expr)
-            self._program = _engine().deserialize(serialized(tree))
+            try:
+                self._program = _program_of(tree, clear_after_loops=True)
+            except (RuntimeError, DecodeError):  # it is valid, but has no room for more nesting
+                self._program = _program_of(self.tree(), clear_after_loops=False)
         except (RuntimeError, DecodeError, RecursionError):
             raise MappingError("is not valid, or nests too deep") from None
         self._to_take = [name for name in self.reads if name not in _AS_GIVEN]

@@ -29,6 +29,7 @@ _FIELD = (
     "optional.none()"
 )
 _OF_OPTIONAL, _OF_EITHER = "@of_optional", "@of_either"  # stand for `.?`, by what it is applied to
+_ENDS_EARLY = "@ends_early"  # stands for the loop of `exists` or `all`
 _PLAIN = "cel.bind(Z, A, type(Z) == type(optional.none()) ? Z.orValue(null) : Z)"
 # Function -> what stands for a call of it. A, B, C are the receiver and the arguments; X, Y, Z are
 # the template's own.
@@ -64,6 +65,9 @@ _TEMPLATES = {
     ),
     "mapOf": f"cel.bind(X, {_PLAIN}, type(X) == type({{}}) ? X : {{}})",
     "format": "string(bytes(A.format(B)))",  # it copies bytes unchecked
+    # After such a loop, the engine leaves an item in the slot of the loop's variable, and the next
+    # `cel.bind` there would take it for its own value. This one uses no value, and clears the slot.
+    _ENDS_EARLY: "A == cel.bind(X, true, true)",
     NOT_PLAIN: f"cel.bind(X, A, type(X) == type(optional.none()) ? {{}}['{NOT_PLAIN}'] : X)",
 }
 _ARGUMENTS = {"A": 0, "B": 1, "C": 2}
@@ -74,8 +78,9 @@ _OPTIONAL = frozenset(
 )
 
 
-def rewrite(root: Node) -> None:
-    """Changes a tree in place. Its ids then say nothing about positions."""
+def rewrite(root: Node, *, clear_after_loops: bool) -> None:
+    """Changes a tree in place. Its ids then say nothing about positions. `clear_after_loops` makes
+    the tree deeper at each `exists` and `all`."""
     nodes = list(walk(root))
     named = {
         node.loop.accumulator
@@ -97,6 +102,8 @@ def rewrite(root: Node) -> None:
         guarded, function = node.id in doubtful, chained.get(node.id, node.call.function)
         if function in _TEMPLATES and not (function == "_+_" and _no_number(node)):
             _replace(node, function, children(node))
+        if clear_after_loops and node.loop.condition.call.function == "@not_strictly_false":
+            _replace(node, _ENDS_EARLY, [node])
         if guarded:
             _replace(node, NOT_PLAIN, [node])
     # The engine finds functions such as `json.encode` by these.

@@ -266,9 +266,11 @@ def test_the_engine_evaluates_what_is_too_large_to_compile(text, result):
 
 
 def test_a_loop_that_ends_early_leaves_later_values_alone():
-    """The engine gives "2" here, an item that the loop has left behind; see design.md."""
     JSON.begin()
-    assert Expression("body", '[1, 2].exists(x, true) ? string("a") : ""').evaluate({}) == "a"
+    for expression in both('[[1, 2].exists(x, true) ? string("a") : "", [7, 2].all(x, false)]'):
+        assert expression.evaluate({}) == ["a", False]
+    for expression in both("[7, 2].all(x, false) ? 0 : 100 + 1"):
+        assert expression.evaluate({}) == 101
 
 
 def test_a_function_has_no_builtins():
