@@ -8,9 +8,16 @@ from spillway.dispatcher.engine.line import Line
 
 from tests.simulation.__main__ import REPLAY, some
 from tests.simulation.cluster.violation import Violation
+from tests.simulation.dispatcher.checkers import waits
 from tests.simulation.dispatcher.mutations import SCENES, SEEN, one_slow, overloaded
-from tests.simulation.dispatcher.scenes import HANG
-from tests.simulation.dispatcher.world import AWS_EVERY, MAPPED_LEFT, SEALED_EVERY, QuietWorld
+from tests.simulation.dispatcher.scenes import HANG, KINDS, large
+from tests.simulation.dispatcher.world import (
+    AWS_EVERY,
+    MAPPED_LEFT,
+    PAIRED_EVERY,
+    SEALED_EVERY,
+    QuietWorld,
+)
 
 
 @pytest.mark.parametrize("seed", [4, 7, 10, 13, 16])
@@ -39,10 +46,27 @@ def test_a_users_events_are_held_and_released() -> None:
     assert not failures and counts["held events released"]
 
 
-def test_a_quick_tenant_that_begins_to_hang_takes_few_requests() -> None:
-    """It has a third of the leases at that moment."""
-    counts, failures = some([574134571])
-    assert not failures and counts["pairs compared"]
+@pytest.mark.interpreted
+def test_a_quick_tenant_that_begins_to_hang_takes_few_requests(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """It has a third of the leases at that moment. How many of them it starts depends on chance, so
+    the healthy tenants' events of five runs are compared, with the rule and without it."""
+
+    def healthy_events() -> int:
+        worlds = [
+            QuietWorld(seed + run * 5 * PAIRED_EVERY * len(KINDS), scene, baseline=True)
+            for run in range(5)
+        ]
+        for world in worlds:
+            world.run()
+        return sum(len(waits(world, "healthy")) for world in worlds)
+
+    seed = 574134571
+    scene = large(seed, "far")
+    with_rule = healthy_events()
+    monkeypatch.setattr("spillway.dispatcher.engine.line.RISKED_TIMES", 1000)
+    assert with_rule > 1.02 * healthy_events()
 
 
 @pytest.mark.parametrize("broken", [False, pytest.param(True, marks=pytest.mark.interpreted)])
