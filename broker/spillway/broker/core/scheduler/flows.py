@@ -317,11 +317,13 @@ class Destination:
         "crowded",
         "dispatcher_is_busy",
         "failing_leased",
+        "flowing_since_ms",
         "gate",
         "groups",
         "healthy_ms",
         "heap",
         "leased",
+        "leased_ms",
         "light",
         "light_ms",
         "limit_fraction",
@@ -356,6 +358,9 @@ class Destination:
         uses_permits: bool,
     ) -> None:
         self.name = name
+        # When its latest lease was granted, and since when they have followed each other without a
+        # pause. Probes do not count.
+        self.leased_ms = self.flowing_since_ms = 0
         self.dispatcher_is_busy = False  # as its latest demand has said
         self.uses_permits = uses_permits  # see `FlowIndex.use_permits`
         # Supplies the settings of tenants. It has nothing to do with a route's source.

@@ -135,6 +135,12 @@ EXPIRED_MAX: Final = 4096
 # Others are preferred to a consumer for this long after it let a lease expire. If it is suspended,
 # keepalive has ended its stream by then.
 SILENT_MS: Final = 45_000
+# A destination's deliveries count as interrupted if it gets no lease for this long.
+PAUSE_MS: Final = 1000
+# A tenant with at most this many waiting queues has no burst or import, and one of its messages
+# counts as live work for this long while it only waits for its turn.
+FEW_QUEUES: Final = 32
+TURN_MS_MAX: Final = 30_000
 # How much a failed lease counts as a sign of overload. The scheduler does not know why it failed,
 # so it counts only in part.
 PRESSURE: Final = 1 / 3
@@ -419,6 +425,22 @@ class Scheduler(Demands):
 
     # What becomes of a pick
 
+    def only_waited_for_its_turn(self, pick: Pick, due_ms: int, now_ms: int) -> bool:
+        """Returns whether an old message is late only because dispatchers are overloaded.
+
+        It is then no backlog. Otherwise newer messages would overtake it until the overload ends,
+        and some tenants would bear all of the wait.
+        """
+        tenant = pick.tenant
+        destination = tenant.destination
+        return (
+            pick.group.on_demand
+            and now_ms - destination.leased_ms <= PAUSE_MS
+            and due_ms >= max(destination.flowing_since_ms, now_ms - TURN_MS_MAX)
+            and len(tenant.ready) <= FEW_QUEUES
+            and not tenant.probes
+        )
+
     def defers(self, pick: Pick) -> bool:
         """Treats a pick as elastic (best effort), since its queue is a backlog. Returns whether it
         has to wait; then the queue is taken back."""
@@ -518,6 +540,10 @@ class Scheduler(Demands):
         if tenant.failing_until and not pick.probe:
             pick.failing = True
             destination.failing_leased += 1
+        if not pick.probe:
+            if now_ms - destination.leased_ms > PAUSE_MS:
+                destination.flowing_since_ms = now_ms
+            destination.leased_ms = now_ms
         if destination.dispatcher_is_busy and tenant.settings.has_url:
             limit_burst(tenant, now_ms)
         # Only a tenant that comes near the default concurrency needs a limit of its own.

@@ -270,8 +270,8 @@ class Granter:
         """Returns whether a lease is best-effort work, which must wait for funds from admission.
 
         A message pays for its delivery when it is stored. That payment is used up if its queue has
-        failed or waited for long. A tenant with a burst needs funds at once, because the burst may
-        have been stored at full speed before a quiet tenant came.
+        failed, or has waited for more than its turn. A tenant with a burst needs funds at once,
+        because the burst may have been stored at full speed before a quiet tenant came.
         """
         if self._scheduler.funds.limited and self._context.admission.accounts.leases_much(
             pick.tenant.name
@@ -292,7 +292,10 @@ class Granter:
         if not queue.front:
             shard.state.ensure(queue, 1, LEASE_BYTES)
         bundle = pick.consumer.bundle
-        return now - due_ms(queue) > BACKLOG_MS + (0 if bundle is None else bundle.wait_ms)
+        due = due_ms(queue) + (0 if bundle is None else bundle.wait_ms)
+        return now - due > BACKLOG_MS and not self._scheduler.only_waited_for_its_turn(
+            pick, due, now
+        )
 
     def _grant(self, pick: Pick, now: int) -> None:
         """Proposes a lease of the picked queue, if that can be leased."""
