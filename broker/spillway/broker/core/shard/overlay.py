@@ -120,8 +120,12 @@ class Overlay:
 
     def last_rows(self, start: bytes, end: bytes, limit: int) -> list[tuple[bytes, bytes]]:
         """Returns the last rows of [start, end), the last first. Those that were deleted since the
-        last checkpoint are among them, which bounds the work; see `deletes`."""
-        stored = self._view.scan_back(start, end, limit)
+        last checkpoint are among them, which bounds the work; see `deletes`. That does not hold
+        within a dropped prefix, where new rows may lie between the old ones."""
+        is_dropped = any(
+            start.startswith(prefix) and end <= prefix_end(prefix) for prefix in self._dropped
+        )
+        stored = [] if is_dropped else self._view.scan_back(start, end, limit)
         unsaved = self.unsaved_between(start, end, limit)
         return sorted(dict(stored + unsaved).items(), reverse=True)[:limit] if unsaved else stored
 

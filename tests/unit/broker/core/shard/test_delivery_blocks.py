@@ -288,6 +288,22 @@ def test_no_row_has_anything_of_removed_records():
         assert replica.kinds()[rows.LOG_BLOCK_IDS] == ids_left
 
 
+def test_the_blocks_of_a_lapsed_period_hide_no_record_from_a_removal():
+    """A wrong clock ends the period. It begins anew before one of the replicas has saved."""
+    saved, unsaved = replicas = Replica(), Replica()
+    for replica in replicas:
+        replica.end(event(b"t", b"k", b"lapsed"), NOW + 10)
+        replica.save()
+        replica.apply(e.HeadsEntry(replica.version, NOW + 24 * HOUR))
+    saved.save()
+    for replica in replicas:
+        replica.end(event(b"t", b"ada", b"stays"), NOW)
+        replica.end(event(b"t", b"grace", b"erased"), NOW + 20)
+        log = replica.shard.log
+        assert log.remove(*[key for key, value in log.records() if b"grace" in value]) == len(TOOLS)
+    assert saved.shard.digest() == unsaved.shard.digest()
+
+
 def test_removing_an_id_keeps_another_with_the_same_hash_findable():
     assert id_hash(b"plumless", 0) == id_hash(b"buckeroo", 0)
     replica = Replica()
