@@ -14,8 +14,9 @@ from spillway.broker.runtime.base.calls import Call
 from spillway.contract.limits import FRAME_BYTES_SOFT_MAX
 from spillway.primitives.varint import varint
 
-# The stream is not read while the results of this many requests are missing or not sent.
+# The stream is not read while the results of this many requests or bytes are missing or not sent.
 REQUESTS_MAX = 64
+BYTES_MAX = 1 << 20
 _ACKED_TAG = b"\x52"  # of `acked = 10` in a LeaseResponse
 
 
@@ -38,15 +39,19 @@ class LeaseAcks:
         self._respond = respond
         self._wake = wake
         self._calls: deque[Call] = deque()
+        self._size = 0  # of their requests
         self._has_room = asyncio.Event()
 
     async def add(self, request: bytes) -> None:
         """Takes in an encoded AckRequest. Raises RequestError."""
-        while len(self._calls) >= REQUESTS_MAX:
+        while self._calls and (
+            len(self._calls) >= REQUESTS_MAX or self._size + len(request) > BYTES_MAX
+        ):
             self._has_room.clear()
             await self._has_room.wait()
         call = self._settle(request)
         self._calls.append(call)
+        self._size += call.size
         call.done.add_done_callback(self._wake_if_results_wait)
 
     def _wake_if_results_wait(self, _: object) -> None:
@@ -61,7 +66,9 @@ class LeaseAcks:
             if size >= FRAME_BYTES_SOFT_MAX:
                 self._wake()
                 break
-            response = self._respond(self._calls.popleft())
+            call = self._calls.popleft()
+            self._size -= call.size
+            response = self._respond(call)
             fields.append(_ACKED_TAG + varint(len(response)) + response)
             size += len(response)
             self._has_room.set()
