@@ -34,7 +34,7 @@ from spillway.dispatcher.http.result import Failure, Result
 from spillway.dispatcher.http.secrets import PEM_MARK
 from spillway.dispatcher.http.signing import SIGNATURE_HEADERS, Signer
 from spillway.dispatcher.http.template_signing import TemplateSigner
-from spillway.dispatcher.http1.connection import End
+from spillway.dispatcher.http1.connection import Connection, End
 from spillway.dispatcher.http1.decompress import CannotUnpack, unpacked
 from spillway.dispatcher.http1.dial import (
     AddressCheck,
@@ -59,6 +59,7 @@ _GZIP_THREAD = DaemonThreads(1, "gzip")  # one, so that compression never takes 
 _GZIP_TURNS: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()  # by destination
 _FOLLOWED = frozenset((307, 308))  # redirects that keep method and body
 _REQUEST_TIMEOUT: Final = 408
+_MISDIRECTED: Final = 421
 _TOO_MANY_REQUESTS: Final = 429
 # Headers that other origins do not get.
 _CREDENTIALS = frozenset(("authorization", "cookie", "x-amz-security-token"))
@@ -413,9 +414,16 @@ class Sender:
             end = await connection.exchange(
                 head, payload, response, max(deadline.tick, ticks.now + 1)
             )
-            # If the receiver closed an idle connection just as it was reused, the request is
-            # repeated once over a new one.
-            if not reused or not _unheard(response, end):
+            if reused:
+                # If the receiver closed an idle connection just as it was reused, the request is
+                # repeated over a new one.
+                if not _unheard(response, end):
+                    break
+            elif _rejects_resumption(connection, response, end):
+                connection.close()
+                if (resumption := self.idle_pool.resumption) is not None:
+                    resumption.suspend()
+            else:
                 break
             reused, connection = False, None
 
@@ -553,6 +561,15 @@ def _asks_for_pause(result: Result) -> bool:
 
 def _value(line: str) -> str:
     return line.partition(": ")[2]
+
+
+def _rejects_resumption(connection: Connection, response: Response, end: End) -> bool:
+    """Returns whether the first request of a connection may have failed only because its TLS
+    session was resumed. The client's side of such a handshake ends first, so it cannot see a
+    rejection earlier. Some servers also lose the name by which they route."""
+    return (
+        (end is End.CLOSED and not response.begun) or response.status == _MISDIRECTED
+    ) and connection.is_resumed
 
 
 def _unheard(response: Response, end: End) -> bool:

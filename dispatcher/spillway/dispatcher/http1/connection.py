@@ -148,6 +148,11 @@ class Connection(asyncio.BufferedProtocol):
         """Whether a request can be sent, as far as is known on this side."""
         return self._transport is not None and not self._transport.is_closing()
 
+    @property
+    def is_resumed(self) -> bool:
+        """Whether its handshake has resumed an earlier TLS session."""
+        return self._tls is not None and self._tls.is_resumed
+
     async def handshake(self, tls: Tls, run_step: RunStep) -> None:
         """Does the TLS handshake. Raises OSError."""
         self._tls = tls

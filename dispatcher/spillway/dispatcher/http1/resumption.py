@@ -62,6 +62,6 @@ class Resumption:
         return True
 
     def suspend(self) -> None:
-        """Drops a session at which a handshake has failed. No other is stored until it would have
-        expired."""
+        """Drops a session with which a new connection has failed. No other is stored until it would
+        have expired."""
         self._session = None

@@ -43,6 +43,11 @@ class Tls:
         self.error: ssl.SSLError | None = None
         self.unsent = b""  # content that waits for the end of a renegotiation
 
+    @property
+    def is_resumed(self) -> bool:
+        """Whether the receiver has accepted the session that was offered."""
+        return self.offered and bool(self._session.session_reused)
+
     def shake(self, data: bytes) -> None:
         """Takes a part of the handshake, which the first call begins without data. Send `replies()`
         afterwards. Only this method may be called in another thread."""

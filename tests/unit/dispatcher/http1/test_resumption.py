@@ -158,3 +158,45 @@ async def test_tenants_share_a_session_only_if_they_would_make_the_same_checks(h
     if result.failure is Failure.CONNECT and "bad certificate" in result.detail:
         handshakes.append("refused")
     assert handshakes == ["full", outcome]
+
+
+MISDIRECTED = b"HTTP/1.1 421 Misdirected Request\r\nContent-Length: 0\r\n\r\n"
+
+
+@pytest.mark.parametrize(
+    "reject",
+    [
+        lambda writer: writer.close(),
+        lambda writer: writer.transport.abort(),
+        lambda writer: writer.write(MISDIRECTED),
+    ],
+    ids=["closes", "breaks off", "421"],
+)
+async def test_a_server_that_rejects_resumed_connections_after_the_handshake_gets_full_ones(reject):
+    """Servers that route by the TLS server name may lose that name when a session is resumed."""
+    resumed = []
+
+    async def answer(connection, request, writer):
+        resumed.append(writer.get_extra_info("ssl_object").session_reused)
+        if resumed[-1]:
+            reject(writer)
+        else:
+            writer.write(CLOSING)
+
+    async with https(answer) as scene:
+        for _ in range(3):
+            await scene.post()
+    assert resumed == [False, True, False, False]
+
+
+async def test_a_request_that_also_fails_after_a_full_handshake_is_not_sent_again():
+    async def answer(connection, request, writer):
+        if len(scene.receiver.requests) == 1:
+            writer.write(CLOSING)
+        else:
+            writer.close()
+
+    async with https(answer) as scene:
+        await scene.post()
+        assert (await scene.sender.post(b"", MESSAGE)).failure is Failure.BROKEN
+        assert len(scene.receiver.requests) == 3
