@@ -11,10 +11,13 @@ import math
 import re
 import sys
 from collections.abc import Callable
+from datetime import datetime, timedelta
 from decimal import Decimal, InvalidOperation
 from typing import Any, Final
 
 import msgspec
+from google.protobuf.duration_pb2 import Duration
+from google.protobuf.timestamp_pb2 import Timestamp
 from spillway.contract.json_depth import check_depth
 from spillway.contract.mapping.errors import MappingError
 
@@ -116,6 +119,15 @@ class JsonValues:
             return self._double(str(value))
         if isinstance(value, bytearray):
             return whole_bytes(bytes(value))
+        # Inside a list or map, the engine takes times only as protobuf messages.
+        if isinstance(value, datetime):
+            timestamp = Timestamp()
+            timestamp.FromDatetime(value)
+            return timestamp
+        if isinstance(value, timedelta):
+            duration = Duration()
+            duration.FromTimedelta(value)
+            return duration
         return value
 
     def encode(self, value: Any) -> bytes:

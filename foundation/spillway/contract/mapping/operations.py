@@ -520,5 +520,3 @@ def _check_returnable(container: Any, levels: int) -> None:
     for item in container.values() if type(container) is dict else container:
         if type(item) is dict or type(item) is list:
             _check_returnable(item, levels - 1)
-        elif type(item) is datetime or type(item) is timedelta:
-            raise Unusual

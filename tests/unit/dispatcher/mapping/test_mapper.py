@@ -86,6 +86,16 @@ def body(expression, event="{}", **more):
         ("event[event.which]", '{"which": "b", "b": 2}', "2"),
         ("event.a > 1 ? event.a : null", '{"a": 1}', "null"),
         ('merge(omit(event, ["a", "z"]), {"c": 3})', '{"a": 1, "b": 2, "c": 0}', '{"b":2,"c":3}'),
+        (
+            'omit(merge(event, {"t": timestamp(event.t), "l": [{"d": duration("-90m")}]}), ["a"])',
+            '{"a": 1, "t": "1969-12-31T23:59:59.5Z"}',
+            '{"l":[{"d":"-PT5400S"}],"t":"1969-12-31T23:59:59.500000Z"}',
+        ),
+        (
+            'merge({"t": timestamp(0), "d": duration("1.5s")}, {}).t.getFullYear()',
+            "{}",
+            "1970",
+        ),
         ("json.decode(event.text).a", '{"text": "{\\"a\\": [1.50]}"}', "[1.50]"),
         (
             '[escape("a b/ü"), escape(7), md5("a"), sha256(b"a") == sha256("a")]',
