@@ -52,6 +52,9 @@ MOVED_MAX = 256
 # when three quarters are used, and is empty when the first message has to be evicted. With more,
 # each new message would have to move more old ones.
 JOURNAL_TIMES_ROOM = 3
+# An entry may move one more old message for every so many bytes that it adds. Otherwise a few large
+# messages would exceed the limit many times over before thousands of small ones have moved.
+BYTES_PER_MOVE = 256
 # From feature level 8 on, an eviction frees this part of the limit beyond what it must, up to this
 # many bytes. Otherwise every entry of a full destination would search for the largest tenants.
 SPARE_DIVISOR = 1024
@@ -70,6 +73,7 @@ class KeptMessages:
         self._shares = Shares(overlay, indexes)
         self._journals = Journals(overlay)
         self._added: dict[DestinationName, int] = {}
+        self._added_bytes: dict[DestinationName, int] = {}
         self._shared = False  # whether the present entry keeps messages by tenant
         self._in_blocks = False  # whether it adds them to journals
         self.keeping: set[DestinationName] = set()
@@ -158,6 +162,7 @@ class KeptMessages:
             # limits of age and size.
             if span is None and self._in_blocks:
                 self._journals.add(destination, subject, message.sequence, size, now)
+                self._added_bytes[destination] = self._added_bytes.get(destination, 0) + size
                 continue
             order = rows.KeptOrderRow(rows.VERSION, key[1:], size, now)
             if span is None:
@@ -187,8 +192,9 @@ class KeptMessages:
             )
         if self._in_blocks:
             self._journals.expire(destination, now - keep.age_ms, DROPPED_MAX + more)
+            moves = max(2 * more, self._added_bytes.pop(destination, 0) // BYTES_PER_MOVE)
             for subject, order in self._journals.shorten(
-                destination, self._journal_size_max(keep), DROPPED_MAX + 2 * more
+                destination, self._journal_size_max(keep), DROPPED_MAX + moves
             ):
                 self._shares.add(destination, subject, order)
             if self.size(destination) > keep.bytes_max:

@@ -163,6 +163,16 @@ def test_a_lower_limit_is_reached_in_small_steps_and_fairly(small, monkeypatch):
     assert kept(log, b"d\0quiet") == [b"1", b"2"]
 
 
+def test_large_messages_after_many_small_ones_exceed_the_limit_only_a_little():
+    log, keep, sizes = log_of(VERSION_OF_BLOCKS), Keep(b"d", 60_000, 4 << 20), []
+    for _ in range(12):
+        deliver(log, *[bytes(200)] * 1000, name=b"d\0small\0k", keep=keep)
+    for _ in range(12):
+        deliver(log, bytes(1 << 20), name=b"d\0large\0k", keep=keep)
+        sizes.append(log.shard.kept.total_bytes())
+    assert max(sizes) < 1.5 * keep.bytes_max and sizes[-1] <= keep.bytes_max
+
+
 def test_a_full_destination_evicts_several_messages_at_a_time():
     """It stays within its limit, and gives up about a thousandth of it."""
     log, keep = log_of(VERSION_OF_BLOCKS), Keep(b"d", 60_000, 1 << 20)
