@@ -227,7 +227,7 @@ def _acked(data: bytes) -> None:
     settler = settlements.Settler(_router(), _CHANNELS, lambda one, error: finished.append(one))
     settler.unfinished = ASKED
     run: Any = Lease(1, 5, 1, 0, 0, 0)
-    batch = settlements._Request(
+    batch = settlements.SettlementRequest(
         b"",
         [
             Settlement(run, outcome, 1, 7, None, "")
