@@ -57,6 +57,7 @@ async def ticking(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("idle", [False, True])
+@pytest.mark.interpreted
 async def test_a_timer_is_punctual_and_causes_no_ticks_before_it_is_due(ticking, idle):
     """The timer is set during a sleep that would have lasted longer."""
     world, time, ticks = ticking
@@ -71,6 +72,7 @@ async def test_a_timer_is_punctual_and_causes_no_ticks_before_it_is_due(ticking,
         assert len(ticks) <= 2 + wait_ms / 1000 / upkeep.TICK_SECONDS_MAX
 
 
+@pytest.mark.interpreted
 async def test_ticks_go_on_when_the_clock_is_set_back_during_a_sleep(ticking):
     world, time, _ = ticking
     await time.run(0.21)
@@ -80,6 +82,7 @@ async def test_ticks_go_on_when_the_clock_is_set_back_during_a_sleep(ticking):
     assert not world.node.timers
 
 
+@pytest.mark.interpreted
 async def test_a_tick_asks_for_a_turn_when_the_scheduler_is_due(ticking, monkeypatch):
     """Only that turn grants the lease that waits for the next token of a rate limit."""
     world, time, _ = ticking
