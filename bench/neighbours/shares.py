@@ -14,8 +14,8 @@ from typing import NamedTuple
 # Each must get this part of what it is due. The rest allows for the start, when the tenants' first
 # requests are stored one after the other, and nothing can be delivered for the last ones.
 SHARE_MIN = 0.5
-# It has this long to get there, on average since the counted time began. Among so many, a tenant's
-# turn comes only every few seconds.
+# Its average since the counted time began must reach SHARE_MIN within this long. Among hundreds of
+# noisy tenants, each gets a turn only every few seconds.
 SHARE_SECONDS = 24.0
 
 

@@ -41,7 +41,7 @@ _STATUSES = {THROTTLED: 429, BAD_GATEWAY: 502, BAD_REQUEST: 400}
 
 
 def record(tenants: int, seconds: float) -> list[tuple[int, bytes]]:
-    """Returns the entries of so many simulated seconds, each with its index."""
+    """Simulates the job for `seconds`, and returns its log entries, each with its index."""
     world = _World(seed=1, nodes=1, shards=1)
     with patch.object(node, "NodeConfig", partial(NodeConfig, commit_interval_ms=ROUND_MS)):
         world.play(world.send(tenants, seconds))

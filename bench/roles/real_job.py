@@ -25,10 +25,10 @@ from bench.roles.real_tools import TOOLS, RealTools, enrol, set_up
 from bench.roles.receivers import Tool, Tools, event
 from bench.roles.storing import store
 
-REPEATED_EVERY = 5  # one event in so many has the user of another one in its batch
+REPEATED_EVERY = 5  # every fifth event has the same user as another one in its batch
 USERS = (*range(16), *range(4))  # of the events in such a batch, if a customer has few users
-# So many that an event seldom waits behind one of an earlier batch, which would hide our latency
-# behind that of the receivers.
+# With this many users for each customer, an event seldom waits behind one of an earlier batch. Such
+# waits would hide our latency behind that of the receivers.
 USERS_EACH = 500
 SYSTEM_CALL_SECONDS = 4.0
 SLOW_HOOKS = Tool("hooks", 0.2, 2.0, own_urls=True)

@@ -348,8 +348,8 @@ class Admission:
     # Leases and jobs
 
     def fund_leases(self, tenants: int) -> None:
-        """Asks for a slice that refills `funds`. Call it when the elastic leases of so many tenants
-        wait for them."""
+        """Asks for a slice that refills `funds`. Call it when elastic leases wait for them.
+        `tenants` is the number of tenants that wait."""
 
         def enter() -> None:
             # Leases store no records, so they count for the rate and take no room in the window.

@@ -54,7 +54,8 @@ RECORDS_MAX: Final = 64
 # One block in this many has a summary (`BlockRow.earlier`). It is a prime, so that the choice
 # depends on all bits of a place.
 SUMMARY_EVERY: Final = 31
-# A summary is made from the blocks since the last one. At most so many pages of them are read.
+# A summary covers the blocks since the last summary. They are read in pages of SUMMARY_PAGE blocks,
+# and at most SUMMARY_PAGES_MAX pages are read.
 SUMMARY_PAGE: Final = 16
 SUMMARY_PAGES_MAX: Final = 16
 # Stands in a summary for all destinations, where earlier blocks were not read.
