@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from spillway.client import ConsumerState, LeasedRun, SpillwayError
 from spillway.client.consumer.on_demand import OnDemandConsumer
+from spillway.dispatcher.engine.pace import YOUNG_SECONDS
 from spillway.dispatcher.engine.slots import Slots
 from spillway.v1.queue_service_pb2 import BundleDemand
 
@@ -138,7 +139,8 @@ class DispatchingApplication(ConsumingApplication):
     def _plan(self) -> None:
         self.planning = False
         if self.leases is not None:
-            for node, destination, leases in self.slots.plan(WINDOW):
+            generation = int(asyncio.get_running_loop().time() / YOUNG_SECONDS)
+            for node, destination, leases in self.slots.plan(WINDOW, generation):
                 self.leases.ask(
                     node, destination, leases, self.rnd.choice((1, 1, 4)), self.rnd.choice(BUNDLES)
                 )

@@ -354,7 +354,7 @@ class Flow:
         self.leases.load = self._turns.busy()
         self._turns.rest_if_busy(len(self.runs))
         slots = self._pace.slots(now)
-        for node, name, leases in self._slots.plan(slots):
+        for node, name, leases in self._slots.plan(slots, self._pace.generation):
             destination = self.destinations.active[name]
             courier, batching = destination.courier, destination.batching
             assert courier is not None, "no slots are given without a target"

@@ -39,7 +39,7 @@ class Pace:
         self.window = min(WINDOW_MIN, window_max)
         self._max = window_max
         self._changed_at = 0.0
-        self._generation = 0
+        self.generation = 0  # grows about every YOUNG_SECONDS
         self._generation_at = 0.0  # when it began
         self._young = [0, 0]  # requests under way of this generation, and of the one before
         self._old = 0
@@ -47,11 +47,11 @@ class Pace:
     def began(self) -> int:
         """Notes that a request has begun. Returns what to give to `ended`."""
         self._young[0] += 1
-        return self._generation
+        return self.generation
 
     def ended(self, generation: int) -> None:
         """Notes that a request has ended."""
-        age = self._generation - generation
+        age = self.generation - generation
         if age < len(self._young):
             self._young[age] -= 1
         else:
@@ -61,7 +61,7 @@ class Pace:
         """Returns how many slots may be taken now: the window, and those of the requests that have
         left it."""
         if now - self._generation_at >= YOUNG_SECONDS:
-            self._generation, self._generation_at = self._generation + 1, now
+            self.generation, self._generation_at = self.generation + 1, now
             self._old += self._young[1]
             self._young = [0, self._young[0]]
         return min(self._max, self.window + self._old)

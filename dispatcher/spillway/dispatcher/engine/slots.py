@@ -5,7 +5,10 @@ for its `line`. All destinations together have a `window` of slots, which bounds
 connections that a dispatcher holds. A lease takes its slot when it is asked for, and keeps it until
 it is worked off or given back.
 
-- With fewer slots than work, the destination that has taken the fewest comes first.
+- With fewer slots than work, the destination that has lately asked for the fewest leases comes
+  first; among equals, the one that has taken the fewest slots. The window is full when this process
+  lacks CPU time, and a slow request takes no more of that than a quick one. With equal slots, slow
+  receivers would bear the whole wait.
 - Destinations that hang leave slots to the others, however many they are; `fair_share` has the
   rule.
 - Of the nodes that have leases of a destination, the one that has taken the fewest of its slots
@@ -20,13 +23,14 @@ Check a change here, in `line` or in `pace` with `make sim ARGS="--only paired"`
 from __future__ import annotations
 
 from collections import defaultdict
-from heapq import heapify, heappop, heappush
+from heapq import heapify, heappop, heappush, heapreplace
 from typing import Final, NamedTuple
 
 from spillway.contract.limits import DEMAND_LEASES_MAX
 from spillway.primitives.fair_share import room
 
 OUTDATED_MAX: Final = 1024  # outdated places in the queue before it is tidied up
+WITHOUT_ROOM: Final = 1 << 40  # puts a destination behind all that may take a slot
 
 
 class Demand(NamedTuple):
@@ -91,8 +95,10 @@ class _Claim:
         "destination",
         "limit",
         "parts",
+        "queued_recent",
         "queued_taken",
         "queued_turn",
+        "recent",
         "taken",
         "taking_back",
     )
@@ -102,9 +108,10 @@ class _Claim:
         # Slots that it may take; 0 until it is known how the destination is delivered.
         self.limit = 0
         self.taken = 0
+        self.recent = 0  # leases that it has asked for; halved in each of `Pace`'s generations
         self.parts: defaultdict[str, _Part] = defaultdict(_Part)  # by node
         self.queued_turn = 0  # names its place in the queue; 0: it has none
-        self.queued_taken = 0  # slots that it had taken when it got that place
+        self.queued_recent = self.queued_taken = 0  # its counts when it got that place
         self.taking_back = False  # a demand is being taken back, so that another node can be asked
 
     def wants_slot(self) -> bool:
@@ -135,9 +142,9 @@ class _Claim:
         return node
 
 
-# A place in the queue for slots: how many the claim had taken when it queued up, and its turn,
-# which no other place has. It is outdated once the claim has another turn, or none.
-_Place = tuple[int, int, _Claim]
+# A place in the queue for slots: the claim's recent leases and taken slots when it queued up, and
+# its turn, which no other place has. It is outdated once the claim has another turn, or none.
+_Place = tuple[int, int, int, _Claim]
 
 
 class Slots:
@@ -151,6 +158,8 @@ class Slots:
         # A heap of those that could use a slot, and of outdated places.
         self._queue: list[_Place] = []
         self._turn = 0
+        self._generation = 0
+        self._recent: dict[_Claim, None] = {}  # those that have lately asked for leases
         self._taken_back: list[Demand] = []
         self._promising: dict[_Part, None] = {}  # since the last plan
 
@@ -160,7 +169,7 @@ class Slots:
     def full(self, window: int) -> bool:
         """Returns whether a destination could use a slot, and none is left."""
         queue = self._queue
-        while queue and queue[0][1] != queue[0][2].queued_turn:
+        while queue and queue[0][2] != queue[0][3].queued_turn:
             heappop(queue)
         return self._taken >= window and bool(queue)
 
@@ -249,27 +258,37 @@ class Slots:
         if claim.taken or any(part.offered > 0 for part in claim.parts.values()):
             return False
         claim.queued_turn = 0  # it may wait for a slot in the hope of an event
+        self._recent.pop(claim, None)
         del self._claims[destination]
         return True
 
     # Decisions
 
-    def plan(self, window: int) -> list[Demand]:
+    def plan(self, window: int, generation: int = 0) -> list[Demand]:
         """Returns what to ask for now, and counts it as asked for. `window` is how many slots may
-        be taken in all."""
+        be taken in all, and `generation` is that of `Pace`."""
+        if generation != self._generation:
+            self._generation = generation
+            self._halve_recent()
+
         asked: defaultdict[tuple[str, str], int] = defaultdict(int)
         queue = self._queue
         while queue and self._taken < window:
-            taken, turn, claim = queue[0]
+            recent, taken, turn, claim = queue[0]
             if turn != claim.queued_turn:
                 heappop(queue)
                 continue
             if not room(taken, self._max - self._taken, self._max):
-                break  # those behind it have taken as many or more, so they get none either
+                if recent == WITHOUT_ROOM:
+                    break  # those behind it have taken as many or more, so they get none either
+                heapreplace(queue, (WITHOUT_ROOM, taken, turn, claim))
+                continue
 
             heappop(queue)
             claim.queued_turn = 0
             asked[claim.ask(turn), claim.destination] += 1
+            claim.recent += 1
+            self._recent[claim] = None
             self._take(claim, 1)
             self._requeue(claim)
 
@@ -285,6 +304,14 @@ class Slots:
             self._taken_back = []
         return demands
 
+    def _halve_recent(self) -> None:
+        for claim in list(self._recent):
+            claim.recent //= 2
+            if not claim.recent:
+                del self._recent[claim]
+            if claim.queued_turn:
+                self._requeue(claim)
+
     def _claim(self, destination: str) -> _Claim:
         claim = self._claims.get(destination)
         if claim is None:
@@ -298,13 +325,18 @@ class Slots:
     def _requeue(self, claim: _Claim) -> None:
         """Gives a claim the place in the queue that it has now, or none if it can use no slot."""
         if claim.wants_slot():
-            if not claim.queued_turn or claim.queued_taken != claim.taken:
+            if (
+                not claim.queued_turn
+                or claim.queued_taken != claim.taken
+                or claim.queued_recent != claim.recent
+            ):
                 self._turn += 1
-                claim.queued_turn, claim.queued_taken = self._turn, claim.taken
-                heappush(self._queue, (claim.taken, self._turn, claim))
+                claim.queued_turn = self._turn
+                claim.queued_recent, claim.queued_taken = claim.recent, claim.taken
+                heappush(self._queue, (claim.recent, claim.taken, self._turn, claim))
                 if len(self._queue) > OUTDATED_MAX + 2 * len(self._claims):
                     self._queue[:] = [
-                        place for place in self._queue if place[1] == place[2].queued_turn
+                        place for place in self._queue if place[2] == place[3].queued_turn
                     ]
                     heapify(self._queue)
             return

@@ -34,7 +34,7 @@ def test_asks_for_what_is_ready_up_to_the_limit() -> None:
 
 
 def test_whoever_hangs_leaves_the_rest_to_others() -> None:
-    """With fewer slots than work, the destinations that have taken the fewest come first."""
+    """With fewer slots than work, the destinations that have had the fewest come first."""
     slots = Slots(MANY)
     for name in "abc":
         slots.limit(name, 100)
@@ -49,6 +49,45 @@ def test_whoever_hangs_leaves_the_rest_to_others() -> None:
         slots.done("n1", "a")
         got.update({one.destination: one.leases for one in slots.plan(WINDOW)})
     assert got == {"b": 3, "c": 3}
+
+
+def requests_of_a_busy_dispatcher(steps_of_request: dict[str, int], each_step: int) -> Counter[str]:
+    """Counts the requests for backlogs, if the CPU time suffices for `each_step` of them."""
+    slots, begun, under_way = Slots(MANY), Counter(), []
+    for name in steps_of_request:
+        slots.limit(name, MANY)
+        slots.ready("n1", name, 1_000_000)
+    for step in range(400):
+        for _, name in (request for request in under_way if request[0] == step):
+            slots.done("n1", name)
+        under_way = [request for request in under_way if request[0] > step]
+        for _, name, leases in slots.plan(len(under_way) + each_step, step):
+            for _ in range(leases):
+                slots.came("n1", name)
+                under_way.append((step + steps_of_request[name], name))
+            begun[name] += leases
+    return begun
+
+
+def test_slow_receivers_get_as_many_requests_of_a_busy_dispatcher_as_quick_ones() -> None:
+    begun = requests_of_a_busy_dispatcher({"quick": 1, "usual": 4, "slow": 25}, each_step=30)
+    assert min(begun.values()) > 0.95 * max(begun.values()), begun
+
+
+def test_one_that_hangs_gets_no_more_than_its_room_and_blocks_nobody() -> None:
+    begun = requests_of_a_busy_dispatcher({"hanging": 1000, "slow": 25}, each_step=60)
+    assert begun["hanging"] == MANY // 2 and begun.total() == 400 * 60
+
+
+def test_a_quiet_destination_goes_before_many_with_backlogs() -> None:
+    slots = Slots(MANY)
+    for number in range(200):
+        slots.limit(f"slow{number}", 100)
+        slots.ready("n1", f"slow{number}", 100)
+    slots.plan(200, generation=0)
+    slots.limit("quiet", 100)
+    slots.ready("n1", "quiet", 1)
+    assert slots.plan(201, generation=1) == [Demand("n1", "quiet", 1)]
 
 
 @pytest.mark.parametrize("hanging", [1, 10, 100, 500])
@@ -225,10 +264,10 @@ class Worlds(RuleBasedStateMachine):
         self.ready[node, name] += count
         self.tell(node, name)
 
-    @rule()
-    def plan(self) -> None:
+    @rule(generation=st.integers(0, 1))
+    def plan(self, generation: int = 0) -> None:
         """The dispatcher asks for leases."""
-        for node, name, leases in self.slots.plan(WINDOW):
+        for node, name, leases in self.slots.plan(WINDOW, generation):
             if leases < 0:
                 taken = min(-leases, self.asked[node, name])
                 self.asked[node, name] -= taken
