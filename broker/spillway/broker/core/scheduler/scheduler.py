@@ -135,8 +135,10 @@ EXPIRED_MAX: Final = 4096
 # Others are preferred to a consumer for this long after it let a lease expire. If it is suspended,
 # keepalive has ended its stream by then.
 SILENT_MS: Final = 45_000
-# A destination's deliveries count as interrupted if it gets no lease for this long.
+# A destination's deliveries count as interrupted if it gets no lease for this long. An
+# overloaded dispatcher may ask for none for over a second, so beside it the time is longer.
 PAUSE_MS: Final = 1000
+BUSY_PAUSE_MS: Final = 5000
 # A tenant with at most this many waiting queues has no burst or import, and one of its messages
 # counts as live work for this long while it only waits for its turn.
 FEW_QUEUES: Final = 32
@@ -435,7 +437,7 @@ class Scheduler(Demands):
         destination = tenant.destination
         return (
             pick.group.on_demand
-            and now_ms - destination.leased_ms <= PAUSE_MS
+            and not _was_interrupted(destination, now_ms)
             and due_ms >= max(destination.flowing_since_ms, now_ms - TURN_MS_MAX)
             and len(tenant.ready) <= FEW_QUEUES
             and not tenant.probes
@@ -541,7 +543,7 @@ class Scheduler(Demands):
             pick.failing = True
             destination.failing_leased += 1
         if not pick.probe:
-            if now_ms - destination.leased_ms > PAUSE_MS:
+            if _was_interrupted(destination, now_ms):
                 destination.flowing_since_ms = now_ms
             destination.leased_ms = now_ms
         if destination.dispatcher_is_busy and tenant.settings.has_url:
@@ -750,6 +752,11 @@ class Scheduler(Demands):
             tenant.prober = None
             tenant.gate = after(tenant.gate, Event.PROBE_ENDED)
         self._wake_tenant(tenant)
+
+
+def _was_interrupted(destination: Destination, now_ms: int) -> bool:
+    pause_ms = BUSY_PAUSE_MS if destination.dispatcher_is_busy else PAUSE_MS
+    return now_ms - destination.leased_ms > pause_ms
 
 
 def _probe_of(tenant: Tenant) -> QueueName:

@@ -21,12 +21,23 @@ NOW = 100_000
     ],
 )
 def test_only_a_pause_a_long_wait_or_many_queues_make_a_backlog(pause, queues, due, is_live):
+    assert only_waited_for_its_turn(pause, queues, due) == is_live
+
+
+@pytest.mark.parametrize(("pause_ms", "is_live"), [(3000, True), (6000, False)])
+def test_a_busy_dispatcher_may_ask_for_nothing_for_a_few_seconds(pause_ms, is_live):
+    pause = range(NOW - 8000, NOW - 8000 + pause_ms)
+    assert only_waited_for_its_turn(pause, 20, NOW - 10_000, dispatcher_is_busy=True) == is_live
+
+
+def only_waited_for_its_turn(pause, queues, due, dispatcher_is_busy=False):
     scheduler, consumer = Scheduler(), Consumer("c")
     scheduler.listeners = lambda destination: 1
     for now in range(NOW - 60_000, NOW, 500):
         if now not in pause:
             scheduler.add(b"d\0other\0k")
             scheduler.ask(consumer, b"d", 1)
+            scheduler.destinations[b"d"].dispatcher_is_busy = dispatcher_is_busy
             scheduler.charge(pick := scheduler.pick(consumer.group, now), 1, 0, now)
             scheduler.settled(pick, now)
 
@@ -34,4 +45,4 @@ def test_only_a_pause_a_long_wait_or_many_queues_make_a_backlog(pause, queues, d
         scheduler.add(b"d\0t\0%d" % key)
     scheduler.ask(consumer, b"d", 1)
     pick = scheduler.pick(consumer.group, NOW)
-    assert scheduler.only_waited_for_its_turn(pick, due, NOW) == is_live
+    return scheduler.only_waited_for_its_turn(pick, due, NOW)
