@@ -345,9 +345,9 @@ class Flow:
         self._planning = False
         seconds, now = self._turns.end(), self._monotonic()
         if seconds is not None:
-            self._pace.turn(
-                seconds, self._slots.full(self._pace.slots(now)), now, self._turns.busy()
-            )
+            full = self._slots.full(self._pace.slots(now))
+            lead_seconds = 0.0 if self.leases is None else self.leases.lead_seconds
+            self._pace.turn(seconds, full, now, self._turns.busy(), lead_seconds)
         if self.leases is None or self.stopping:
             return
 

@@ -13,22 +13,31 @@ time: a turn may also be long because other processes have the CPUs. And leases 
 long turns with rests between them are not too much: while the loop has time to spare, they may be
 longer.
 
+A busy node grants leases in rounds, so a larger window shows its effect only with the next ones,
+and the turns until then are short. A process that was busy lately therefore waits that long between
+changes, and judges by the longest turn. Otherwise it would take several times what it can handle,
+open connections for all of that, and mistake its own delay for that of its receivers.
+
 A request that has waited for its receiver for a while makes no work, and leaves the window. So slow
 and hanging requests never keep others from beginning, however small the window is.
 """
 
 from __future__ import annotations
 
+from math import inf
+
 WINDOW_MIN = 64
 # The window may grow while a turn takes less CPU time than the first. Beyond the second it shrinks,
 # because people notice the latency.
 LITTLE_SECONDS, MUCH_SECONDS = 0.005, 0.012
-IDLE_PART, BUSY_PART = 0.7, 0.9  # of a core
+# Parts of a core. The loop has time to spare below the second, and none above the third.
+CALM_PART, SPARE_PART, SATURATED_PART = 0.7, 0.88, 0.96
+CALM_SECONDS = 2.0  # below CALM_PART for this long, the process was not busy lately
 BURST_TIMES = 5  # turns may be this many times as long while the loop has time to spare
-GROWTH, SHRINKING = 1.25, 0.8
+GROWTH, SHRINKING = 1.25, 0.85
 YOUNG_SECONDS = 0.05  # a request stays in the window for once to twice this time
-# The least time between changes of the window, so that the last one can show its effect.
-STEP_SECONDS = 0.02
+# The bounds of the time between changes of the window, in which the last one shows its effect.
+STEP_SECONDS, STEP_SECONDS_MAX = 0.02, 0.25
 
 
 class Pace:
@@ -38,7 +47,10 @@ class Pace:
     def __init__(self, window_max: int) -> None:
         self.window = min(WINDOW_MIN, window_max)
         self._max = window_max
-        self._changed_at = 0.0
+        self._busy_at = -inf  # when the load was last above CALM_PART
+        self._step_at = 0.0  # when the present step began
+        self._longest_turn = 0.0  # of this step
+        self._was_full = False  # in this step
         self.generation = 0  # grows about every YOUNG_SECONDS
         self._generation_at = 0.0  # when it began
         self._young = [0, 0]  # requests under way of this generation, and of the one before
@@ -66,7 +78,9 @@ class Pace:
             self._young = [0, self._young[0]]
         return min(self._max, self.window + self._old)
 
-    def turn(self, seconds: float, full: bool, now: float, busy: float = 1.0) -> None:
+    def turn(
+        self, seconds: float, full: bool, now: float, busy: float = 1.0, lead_seconds: float = 0.0
+    ) -> None:
         """Adapts the window after a turn of the event loop.
 
         Args:
@@ -74,16 +88,22 @@ class Pace:
             full: whether more requests would be under way if the window were larger.
             now: seconds of any clock.
             busy: the part of a core that the loop has used lately.
+            lead_seconds: how long it takes from a demand until its lease comes.
         """
-        if now - self._changed_at < STEP_SECONDS:
+        self._longest_turn = max(self._longest_turn, seconds)
+        self._was_full = self._was_full or full
+        if busy > CALM_PART:
+            self._busy_at = now
+        step = STEP_SECONDS
+        if now - self._busy_at < CALM_SECONDS:
+            step = max(step, min(lead_seconds, STEP_SECONDS_MAX))
+        if now - self._step_at < step:
             return
-        if seconds > MUCH_SECONDS * (1 if busy > BUSY_PART else 2 * BURST_TIMES):
-            self._change(max(WINDOW_MIN, self.window * SHRINKING), now)
-        elif full and seconds < (
-            MUCH_SECONDS * BURST_TIMES if busy < IDLE_PART else LITTLE_SECONDS
-        ):
-            self._change(self.window * GROWTH, now)
 
-    def _change(self, window: float, now: float) -> None:
-        self.window = min(self._max, int(window))
-        self._changed_at = now
+        if self._longest_turn > MUCH_SECONDS * (1 if busy > SATURATED_PART else 2 * BURST_TIMES):
+            self.window = min(self._max, max(WINDOW_MIN, int(self.window * SHRINKING)))
+        elif self._was_full and self._longest_turn < (
+            MUCH_SECONDS * BURST_TIMES if busy < SPARE_PART else LITTLE_SECONDS
+        ):
+            self.window = min(self._max, int(self.window * GROWTH))
+        self._step_at, self._longest_turn, self._was_full = now, 0.0, False

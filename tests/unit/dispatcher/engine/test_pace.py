@@ -13,7 +13,7 @@ from spillway.dispatcher.engine.turns import Turns
 def after(pace: Pace, seconds: float, full: bool, turns: int) -> int:
     """Returns the window after so many turns, each with `seconds` of work."""
     for turn in range(turns):
-        pace.turn(seconds, full, (turn + 1) * STEP_SECONDS + pace._changed_at)
+        pace.turn(seconds, full, (turn + 1) * STEP_SECONDS + pace._step_at)
     return pace.window
 
 
@@ -36,6 +36,28 @@ def test_bursts_with_rests_between_them_are_not_too_much() -> None:
     for turn in range(25):
         pace.turn(0.02, True, 2 * (turn + 1) * STEP_SECONDS, busy=0.1)
     assert pace.window == 2048
+
+
+def window_beside_rounds(busy: float, frame_seconds: float) -> int:
+    """Returns the window after a second in which leases come five times. Between the turns that
+    handle them, which take `frame_seconds`, there is little to do."""
+    pace = Pace(100_000)
+    pace.window = 1000
+    for turn in range(1, 101):
+        pace.turn(0.001 if turn % 20 else frame_seconds, True, turn / 100, busy, lead_seconds=0.19)
+    return pace.window
+
+
+def test_short_turns_between_rounds_do_not_widen_the_window_of_a_saturated_process() -> None:
+    assert window_beside_rounds(busy=1.0, frame_seconds=0.03) < 1000
+
+
+def test_a_busy_process_waits_for_its_leases_before_it_asks_for_still_more() -> None:
+    assert 2000 < window_beside_rounds(busy=0.8, frame_seconds=0.03) < 4000
+
+
+def test_a_process_with_time_to_spare_does_not_wait_for_that() -> None:
+    assert window_beside_rounds(busy=0.3, frame_seconds=0.03) == 100_000
 
 
 def test_nothing_changes_without_need() -> None:
