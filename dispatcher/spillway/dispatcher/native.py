@@ -24,7 +24,7 @@ _PACKAGES = {
     ),
     "dispatcher.mapping": "body_memory cleaning_steps mapper mappers runner stopwatch writing",
     "dispatcher.http1": "connection pool response timeouts",
-    "primitives": "fair_share",
+    "primitives": "concurrency fair_share",
 }
 LIBRARY = Library(
     Path(__file__).parent,
