@@ -4,13 +4,16 @@ Each request at a time needs a connection, and a TLS handshake costs as much as 
 burst after a pause gets only a few connections, and uses each several times. The other messages
 wait in their queues. In a dispatcher they would soon have to be given back and leased again,
 because only nodes know whether a message is still wanted.
+
+While many tenants wait for their turn, a burst gets still fewer, for as long as that lasts. Its
+messages wait for the dispatcher anyway, and more connections would only stand idle in between.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from spillway.broker.core.scheduler.flows import Tenant
+from spillway.broker.core.scheduler.flows import Destination, Tenant
 
 # A tenant's first lease begins a burst if none has ended for about this long.
 PAUSE_MS: Final = 5000
@@ -19,6 +22,13 @@ BURST_MS: Final = 4000
 # A burst may have this many leases, and one more for every QUEUES_PER_SLOT of its queues.
 SLOTS_MIN: Final = 2
 QUEUES_PER_SLOT: Final = 5
+# The same while the destination is crowded.
+CROWDED_SLOTS_MIN: Final = 1
+CROWDED_QUEUES_PER_SLOT: Final = 8
+# It is crowded if more tenants than this wait for their turn, and it has fewer leases than that for
+# each of them.
+CROWDED_TENANTS: Final = 32
+CROWDED_LEASES_EACH: Final = 8
 
 
 def limit_burst(tenant: Tenant, now_ms: int) -> None:
@@ -27,11 +37,21 @@ def limit_burst(tenant: Tenant, now_ms: int) -> None:
         tenant.burst_until = now_ms + BURST_MS
         tenant.burst_slots = 0
     if now_ms < tenant.burst_until:
-        slots = SLOTS_MIN + (tenant.leased + len(tenant.ready)) // QUEUES_PER_SLOT
+        queues = tenant.leased + len(tenant.ready)
+        if _is_crowded(tenant.destination):
+            slots = CROWDED_SLOTS_MIN + queues // CROWDED_QUEUES_PER_SLOT
+            tenant.burst_until = now_ms + BURST_MS
+        else:
+            slots = SLOTS_MIN + queues // QUEUES_PER_SLOT
         if slots > tenant.burst_slots:
             tenant.burst_slots = slots
             tenant.update_slots()
             tenant.limited = True
+
+
+def _is_crowded(destination: Destination) -> bool:
+    waiting = len(destination.heap)
+    return waiting > CROWDED_TENANTS and destination.leased < waiting * CROWDED_LEASES_EACH
 
 
 def end_burst_if_over(tenant: Tenant, now_ms: int) -> None:

@@ -90,3 +90,27 @@ def test_no_burst_is_limited_while_the_dispatcher_has_time_to_spare():
     burst.destination.dispatcher_is_busy = False
     burst.scheduler.settled(first, 60_100)
     assert len(burst.lease_all(60_100)) == 11
+
+
+def test_bursts_get_fewer_leases_for_as_long_as_many_tenants_wait_for_their_turn():
+    burst = Burst()
+    scheduler, group = burst.scheduler, burst.consumer.group
+    for tenant in range(100):
+        for key in range(15):
+            scheduler.add(b"d\0other%d\0%d" % (tenant, key))
+
+    def lease(leases, now):
+        scheduler.wake_due(now)
+        picks = []
+        while len(picks) < leases:
+            scheduler.charge(pick := scheduler.pick(group, now), 1, 0, now)
+            picks.append(pick)
+        return picks
+
+    out = []
+    for now in range(60_000, 60_000 + 2 * BURST_MS, 1000):
+        for pick in out:
+            scheduler.settled(pick, now)
+        out = lease(110, now)
+    scheduler.check()
+    assert burst.destination.tenants[b"other7"].slots == 2
