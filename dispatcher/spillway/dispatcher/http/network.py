@@ -3,9 +3,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import time
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Executor
 from contextlib import suppress
+from math import inf
 from pathlib import Path
 from typing import Protocol
 from weakref import WeakValueDictionary
@@ -32,6 +34,11 @@ MEMORY_LIMITS = (
     Path("/sys/fs/cgroup/memory/memory.limit_in_bytes"),
 )
 USER_AGENT = f"spillway/{VERSION}"
+# An event loop that was this busy within SATURATED_SECONDS works in bursts. Their responses queue
+# up for longer than its timers show, so its lag counts as at least SATURATED_LAG_SECONDS.
+SATURATED_PART = 0.9
+SATURATED_SECONDS = 1.0
+SATURATED_LAG_SECONDS = 0.1
 
 
 class Sends(Protocol):
@@ -80,17 +87,25 @@ class HttpNetwork:
         connections: Connections,
         address_check: AddressCheck | None = None,
         threads: Executor | None = None,
+        load: Callable[[], float] = lambda: 0.0,
     ) -> None:
-        """`threads` are those of the connections' resolver, if they are to end with the network."""
+        """`threads` are those of the connections' resolver, if they are to end with the network.
+        `load` returns the part of the time in which the event loop has lately been busy."""
         self.connections = connections
         self.address_check = address_check
         self.requests_max = connections.limit
         self._threads = threads
+        self._load = load
+        self._saturated_at = -inf
 
     @property
     def lag(self) -> float:
         """See Network."""
-        return self.connections.ticks.lag
+        now, lag = time.monotonic(), self.connections.ticks.lag
+        if self._load() > SATURATED_PART:
+            self._saturated_at = now
+        was_saturated = now - self._saturated_at < SATURATED_SECONDS
+        return max(lag, SATURATED_LAG_SECONDS) if was_saturated else lag
 
     def senders(self) -> HttpSenders:
         """See Network."""
@@ -141,5 +156,6 @@ def open_network(address_check: AddressCheck | None, proxy: Proxy | None) -> Htt
     """Returns a network with as many connections as this process may have."""
     threads = DaemonThreads(THREADS, "resolve")
     limit = min(raise_file_limit(), connections_in_memory())
-    connections = Connections(limit, Resolver(threads), proxy=proxy, load=RecentLoad().part)
-    return HttpNetwork(connections, address_check, threads)
+    load = RecentLoad().part
+    connections = Connections(limit, Resolver(threads), proxy=proxy, load=load)
+    return HttpNetwork(connections, address_check, threads, load)
