@@ -30,7 +30,8 @@ WINDOW_MIN = 64
 # The window may grow while a turn takes less CPU time than the first. Beyond the second it shrinks,
 # because people notice the latency.
 LITTLE_SECONDS, MUCH_SECONDS = 0.005, 0.012
-# Parts of a core. The loop has time to spare below the second, and none above the third.
+# Loads of the event loop, as parts of a core. Above CALM_PART the window changes more slowly, below
+# SPARE_PART it may grow despite long turns, and above SATURATED_PART long turns shrink it.
 CALM_PART, SPARE_PART, SATURATED_PART = 0.7, 0.88, 0.96
 CALM_SECONDS = 2.0  # below CALM_PART for this long, the process was not busy lately
 BURST_TIMES = 5  # turns may be this many times as long while the loop has time to spare

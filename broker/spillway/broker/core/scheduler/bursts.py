@@ -5,8 +5,8 @@ burst after a pause gets only a few connections, and uses each several times. Th
 wait in their queues. In a dispatcher they would soon have to be given back and leased again,
 because only nodes know whether a message is still wanted.
 
-While many tenants wait for their turn, a burst gets still fewer, for as long as that lasts. Its
-messages wait for the dispatcher anyway, and more connections would only stand idle in between.
+While many tenants wait for their turn, a burst gets even fewer leases, and its limit does not end.
+Its messages wait for the dispatcher anyway, so more connections would mostly stand idle.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ BURST_MS: Final = 4000
 # A burst may have this many leases, and one more for every QUEUES_PER_SLOT of its queues.
 SLOTS_MIN: Final = 2
 QUEUES_PER_SLOT: Final = 5
-# The same while the destination is crowded.
-CROWDED_SLOTS_MIN: Final = 1
-CROWDED_QUEUES_PER_SLOT: Final = 8
-# It is crowded if more tenants than this wait for their turn, and it has fewer leases than that for
-# each of them.
-CROWDED_TENANTS: Final = 32
-CROWDED_LEASES_EACH: Final = 8
+# These two replace SLOTS_MIN and QUEUES_PER_SLOT while the destination is contended.
+CONTENDED_SLOTS_MIN: Final = 1
+CONTENDED_QUEUES_PER_SLOT: Final = 8
+# A destination is contended if more than CONTENDED_TENANTS wait for their turn, and it has fewer
+# than CONTENDED_LEASES_EACH leases out for each of them.
+CONTENDED_TENANTS: Final = 32
+CONTENDED_LEASES_EACH: Final = 8
 
 
 def limit_burst(tenant: Tenant, now_ms: int) -> None:
@@ -38,8 +38,8 @@ def limit_burst(tenant: Tenant, now_ms: int) -> None:
         tenant.burst_slots = 0
     if now_ms < tenant.burst_until:
         queues = tenant.leased + len(tenant.ready)
-        if _is_crowded(tenant.destination):
-            slots = CROWDED_SLOTS_MIN + queues // CROWDED_QUEUES_PER_SLOT
+        if _is_contended(tenant.destination):
+            slots = CONTENDED_SLOTS_MIN + queues // CONTENDED_QUEUES_PER_SLOT
             tenant.burst_until = now_ms + BURST_MS
         else:
             slots = SLOTS_MIN + queues // QUEUES_PER_SLOT
@@ -49,9 +49,9 @@ def limit_burst(tenant: Tenant, now_ms: int) -> None:
             tenant.limited = True
 
 
-def _is_crowded(destination: Destination) -> bool:
+def _is_contended(destination: Destination) -> bool:
     waiting = len(destination.heap)
-    return waiting > CROWDED_TENANTS and destination.leased < waiting * CROWDED_LEASES_EACH
+    return waiting > CONTENDED_TENANTS and destination.leased < waiting * CONTENDED_LEASES_EACH
 
 
 def end_burst_if_over(tenant: Tenant, now_ms: int) -> None:

@@ -135,8 +135,8 @@ EXPIRED_MAX: Final = 4096
 # Others are preferred to a consumer for this long after it let a lease expire. If it is suspended,
 # keepalive has ended its stream by then.
 SILENT_MS: Final = 45_000
-# A destination's deliveries count as interrupted if it gets no lease for this long. An
-# overloaded dispatcher may ask for none for over a second, so beside it the time is longer.
+# A destination's deliveries count as interrupted if it gets no lease for PAUSE_MS. A busy
+# dispatcher may ask for no lease for over a second, so BUSY_PAUSE_MS applies then.
 PAUSE_MS: Final = 1000
 BUSY_PAUSE_MS: Final = 5000
 # A tenant with at most this many waiting queues has no burst or import, and one of its messages
