@@ -17,6 +17,7 @@ from unittest.mock import patch
 from spillway.broker.config import NodeConfig
 from spillway.broker.core.admission import accounts, controller
 from spillway.broker.core.features import LEVEL_MIN, PROCESSES
+from spillway.broker.core.scheduler import merging, pairing
 from spillway.broker.core.shard import (
     counts,
     dedup,
@@ -730,6 +731,9 @@ def underneath(world: World) -> Iterator[None]:
             )
         if options.scattered:
             stack.enter_context(patch.object(on_demand, "SCATTERED_PROCESSES", 0))
+            # So that a few leases move a destination, and a small bundle divides its tenant.
+            stack.enter_context(patch.multiple(pairing, STEP_LEASES=2, STEPS=3))
+            stack.enter_context(patch.object(merging, "BUNDLE_MESSAGES_PER_MERGER", 1))
         if options.moves:
             stack.enter_context(
                 patch.multiple(expansion_job, BACKLOG=1, READY_MIN=1, READY_MAX=1, READY_ALONE=1)

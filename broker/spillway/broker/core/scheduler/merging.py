@@ -27,12 +27,13 @@ PICKUP_MS: Final = 1000
 # A queue has a backlog if this many messages wait behind its lease. It then waits for no pickup, or
 # a key whose messages go one at a time would get only one in a second.
 BACKLOG_MESSAGES: Final = 2
-# What a message in a batch costs a dispatcher, as a part of a request of its own.
-BATCHED_COST: Final = 0.42
-# A tenant whose bundles have this many messages could overload one dispatcher. It is merged by
-# several, each for a group of the processes, which still makes large batches.
-LARGE_BUNDLE_MESSAGES: Final = 6
-LARGE_TENANT_MERGERS: Final = 4
+# What a message in a batch costs a dispatcher, as a part of a request of its own. This includes the
+# frames of the pickups.
+BATCHED_COST: Final = 0.52
+# A large tenant could overload one dispatcher. So it gets a merger for every so many messages in a
+# bundle, and each merger serves a group of the processes. That still makes large batches: this
+# number times the processes of the cluster.
+BUNDLE_MESSAGES_PER_MERGER = 2
 # The counts of work are multiplied by this about once a second.
 FADING: Final = 0.85
 # So much other work is assumed beside what was counted. A process with little work would otherwise
@@ -97,6 +98,11 @@ def weighted_rank(hashed: int, part: float) -> float:
     changes (Schindelhauer and Schomaker, 2005).
     """
     return part / -log(((hashed >> 12) + 0.5) / (1 << 52))
+
+
+def mergers_for(bundle_messages: int) -> int:
+    """Returns among how many dispatchers a tenant with bundles of this size is divided."""
+    return max(1, bundle_messages // BUNDLE_MESSAGES_PER_MERGER)
 
 
 def next_pickup(after_ms: int, wait_ms: int, dispatcher_hash: int) -> int:

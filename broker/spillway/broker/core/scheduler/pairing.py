@@ -10,6 +10,12 @@ cannot carry goes to zones with dispatchers to spare. Each process works this ou
 disagree for a moment, the load is less even, but nothing else changes.
 `runtime.leasing.stream_order` offers work in the resulting order.
 
+A process often spans two pieces. Each destination has a position within the process, which decides
+between them. That is even for many destinations, but a few busy ones may all fall on one side. So
+in a large cluster, a destination moves across the process with its leases, and each dispatcher gets
+its part of them. In a small one it stays, as moving would take it to more dispatchers, which need
+their own connections. In a large one, other processes take it to nearly all of them anyway.
+
 Check a change with `make sim-scale`, which shows the frames per copy in a large cluster.
 """
 
@@ -22,6 +28,15 @@ from typing import NamedTuple
 # Traffic between zones costs money, so the dispatchers of a zone keep its work up to this many
 # times the mean load.
 ZONE_LOAD_MAX = 1.1
+# Multiples of the golden ratio spread evenly between 0 and 1 even if there are only a few, which
+# hashes do not.
+GOLDEN_RATIO = 0.6180339887498949
+# In a large cluster, a destination moves one step after this many leases. A move to another
+# dispatcher delays some messages by an announcement, so it must be rare beside the leases.
+STEP_LEASES = 32
+# So many steps cross the work of a process. It is a prime, so that large demands of one size, which
+# take several steps at once, still reach them all.
+STEPS = 13
 
 
 class Place(NamedTuple):
@@ -48,6 +63,16 @@ def place_of(own: str, shards_led: Mapping[str, int], zones: Mapping[str, str]) 
     return Place(zones[own], start, shards_led[own] / total, dict(zone_loads))
 
 
+def step_after(leases: int) -> int:
+    """Returns which step a destination that moves has reached after so many leases."""
+    return leases // STEP_LEASES % STEPS
+
+
+def position_of(revision: int, step: int) -> float:
+    """Returns where a destination lies within the work of a process, from 0 to below 1."""
+    return (revision * GOLDEN_RATIO + step / STEPS) % 1
+
+
 def dispatchers_for(
     place: Place, position: float, zones: Sequence[str], capacities: Sequence[float]
 ) -> list[int]:
@@ -56,7 +81,7 @@ def dispatchers_for(
 
     Args:
         place: where the process lies, from `place_of`.
-        position: where the destination lies within the work of a process, from 0 to below 1.
+        position: where the destination lies within the work of a process, from `position_of`.
         zones: the zone of each dispatcher. All processes must list the dispatchers in the same
             order.
         capacities: the part of each dispatcher that is free for this work. Not all may be 0.

@@ -23,12 +23,7 @@ from spillway.broker.core.directory import Destination
 from spillway.broker.core.queue_names import DestinationName
 from spillway.broker.core.scheduler import Pick, Scheduler
 from spillway.broker.core.scheduler.flows import BundleDemand, Tenant
-from spillway.broker.core.scheduler.merging import (
-    LARGE_BUNDLE_MESSAGES,
-    PICKUP_MS,
-    end_of_wait,
-    next_pickup,
-)
+from spillway.broker.core.scheduler.merging import PICKUP_MS, end_of_wait, mergers_for, next_pickup
 from spillway.broker.runtime.leasing.demand_stream import DemandStream
 from spillway.broker.runtime.leasing.stream_order import StreamOrder
 from spillway.contract.limits import JOINED_WAIT_MS_MIN
@@ -97,7 +92,7 @@ class Pickups:
         """
         tenant = pick.tenant
         # A destination with a `wait` is promised one request in that time.
-        spreads = not wait_ms and tenant.merged_messages >= LARGE_BUNDLE_MESSAGES
+        mergers = 1 if wait_ms else mergers_for(tenant.merged_messages)
         wait_ms = wait_ms or PICKUP_MS
         pickup = tenant.pickup
         if (
@@ -107,7 +102,7 @@ class Pickups:
             # It was booked for newer messages than the oldest here.
             or pickup.moment_ms > max(now, due_ms + wait_ms)
         ):
-            pickup = self._plan(tenant, wait_ms, due_ms, has_backlog, spreads, now)
+            pickup = self._plan(tenant, wait_ms, due_ms, has_backlog, mergers, now)
             if pickup is None:
                 return 0
             tenant.pickup = pickup
@@ -125,14 +120,14 @@ class Pickups:
         return pickup.moment_ms + PATIENCE_MS
 
     def _plan(
-        self, tenant: Tenant, wait_ms: int, due_ms: int, has_backlog: bool, spreads: bool, now: int
+        self, tenant: Tenant, wait_ms: int, due_ms: int, has_backlog: bool, mergers: int, now: int
     ) -> Pickup | None:
         """Returns the pickup that a bundle should wait for, if any."""
         name = tenant.destination.name
         destination = self._destination(name.decode())
         if destination is None:
             return None
-        stream = self._order.merger_of(name, destination, tenant.name, spreads=spreads)
+        stream = self._order.merger_of(name, destination, tenant.name, mergers)
         if stream is None:
             return None
         dispatcher_hash = xxh32_intdigest(stream.session)

@@ -11,19 +11,14 @@ In a large cluster, each tenant also has a dispatcher that merges its batches; s
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
 from spillway.broker.core.directory import Destination
 from spillway.broker.core.queue_names import DestinationName
-from spillway.broker.core.scheduler.merging import (
-    LARGE_TENANT_MERGERS,
-    MergedShare,
-    merging_parts,
-    weighted_rank,
-)
-from spillway.broker.core.scheduler.pairing import Place, dispatchers_for
+from spillway.broker.core.scheduler.merging import MergedShare, merging_parts, weighted_rank
+from spillway.broker.core.scheduler.pairing import Place, dispatchers_for, position_of, step_after
 from spillway.broker.runtime.leasing.demand_stream import DemandStream
 from spillway.broker.runtime.process.topology import Topology
 from spillway.contract.limits import CONCURRENCY, JOINED_WAIT_MS_MIN
@@ -35,11 +30,6 @@ from spillway.v1.admin_service_pb2 import HttpTarget
 RARE_LEASES: Final = 20
 # The length of that period in calls of `sweep`, so about in seconds.
 PERIOD_SWEEPS: Final = 20
-# Multiples of the golden ratio spread evenly between 0 and 1 even if there are only a few, which
-# hashes do not.
-GOLDEN_RATIO: Final = 0.6180339887498949
-# Makes the text that is hashed differ for each group of processes. No tenant's name contains it.
-_GROUP_PADDING: Final = b"\0"
 
 
 class _Order(NamedTuple):
@@ -70,7 +60,8 @@ class StreamOrder:
         self._revision = topology.revision
         self._find_place = find_place
         self._place: Place | None = None
-        self._orders: dict[DestinationName, _Order] = {}
+        # For each destination, by the step to which it has moved.
+        self._orders: defaultdict[DestinationName, dict[int, _Order]] = defaultdict(dict)
         # How many leases of each destination were asked for in this period.
         self._leases: Counter[DestinationName] = Counter()
         # Destinations with few leases in this period and the one before.
@@ -86,34 +77,29 @@ class StreamOrder:
         return self._order_of(name, destination).streams
 
     def merger_of(
-        self,
-        name: DestinationName,
-        destination: Destination,
-        tenant: bytes,
-        *,
-        spreads: bool = False,
+        self, name: DestinationName, destination: Destination, tenant: bytes, mergers: int = 1
     ) -> DemandStream | None:
-        """Returns the stream that merges a tenant's batches; None if the destination has none.
-        If the tenant `spreads`, each group of processes chooses for itself."""
-        subject = name + tenant
-        if spreads:
-            place = self._own_place()
-            group = int(LARGE_TENANT_MERGERS * place.start / place.zone_loads[place.zone])
-            # The first group keeps the usual one, as do processes that have seen less of it.
-            subject += _GROUP_PADDING * group
-        found, highest = None, -1.0
-        for stream, part in self._order_of(name, destination).mergers:
-            if (rank := weighted_rank(stream.rank(subject), part)) > highest:
-                found, highest = stream, rank
-        return found
+        """Returns the stream that merges this process's part of a tenant's batches; None if the
+        destination has none. `mergers` is among how many streams the tenant is to be divided."""
+        candidates, subject = self._order_of(name, destination).mergers, name + tenant
+        if not candidates:
+            return None
+        ranks = [weighted_rank(stream.rank(subject), part) for stream, part in candidates]
+        # Processes may disagree on the number. They all take the tenant's highest ranks, so that
+        # this costs only a few more batches.
+        place = self._own_place()
+        group = int(min(mergers, len(ranks)) * place.start / place.zone_loads[place.zone])
+        return candidates[ranks.index(sorted(ranks, reverse=True)[group])][0]
 
     def _order_of(self, name: DestinationName, destination: Destination) -> _Order:
-        order = self._orders.get(name)
+        step = step_after(self._leases[name]) if self.is_scattered() else 0
+        orders = self._orders[name]
+        order = orders.get(step)
         if order is None or order.destination is not destination:
-            order = self._orders[name] = self._make_order(name, destination)
+            order = orders[step] = self._make_order(name, destination, step)
         return order
 
-    def _make_order(self, name: DestinationName, destination: Destination) -> _Order:
+    def _make_order(self, name: DestinationName, destination: Destination, step: int) -> _Order:
         streams = [stream for stream in self._streams() if stream.wants(destination)]
         if (
             len(streams) <= 1
@@ -130,8 +116,7 @@ class StreamOrder:
         zones = [stream.zone for stream in streams]
         parts = merging_parts(self._share, zones)
         capacities = [1 - part for part in parts]
-        # This gives each destination a number in [0, 1) that is the same in all processes.
-        position = destination.revision * GOLDEN_RATIO % 1
+        position = position_of(destination.revision, step)
         indexes = dispatchers_for(self._own_place(), position, zones, capacities)
         mergers = [(stream, part) for stream, part in zip(streams, parts, strict=True) if part]
         return _Order(

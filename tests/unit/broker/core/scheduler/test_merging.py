@@ -37,7 +37,7 @@ def share_after(seconds, events_per_second, estimate=None, batched=2):
 
 def test_the_share_follows_the_mix_of_the_work_unless_there_is_little():
     estimate = MergedShare()
-    assert share_after(3, 200, estimate) == pytest.approx(0.22, abs=0.01)
+    assert share_after(3, 200, estimate) == pytest.approx(0.25, abs=0.01)
     assert share_after(30, 200, estimate, batched=0) == 0
     assert share_after(30, 200, estimate, batched=5) == SHARE_MAX
     assert share_after(1, 1) < 0.03

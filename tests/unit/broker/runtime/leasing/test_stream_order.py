@@ -3,12 +3,13 @@ one."""
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 from spillway.broker.core.directory import HttpTarget, destination
 from spillway.broker.core.policy import Policy
 from spillway.broker.core.scheduler import Consumer
-from spillway.broker.core.scheduler.merging import LARGE_TENANT_MERGERS
-from spillway.broker.core.scheduler.pairing import place_of
+from spillway.broker.core.scheduler.pairing import STEP_LEASES, STEPS, place_of
 from spillway.broker.runtime.leasing.demand_stream import DemandStream
 from spillway.broker.runtime.leasing.stream_order import PERIOD_SWEEPS, RARE_LEASES, StreamOrder
 from spillway.broker.runtime.process.topology import Topology
@@ -98,23 +99,60 @@ async def test_all_processes_choose_the_same_merger_for_a_tenant(http, mergers):
     assert len(set(choice)) == mergers
 
 
-async def test_a_large_tenant_has_a_few_mergers_among_them_its_usual_one():
+def cluster_of(processes, dispatchers, is_scattered=True):
+    """Returns the `StreamOrder` of each process in a cluster of one zone."""
     streams = [
         DemandStream(LeaseBuffer(Consumer("", 0, 0, "")), f"s{number}", lambda _: True)
-        for number in range(64)
+        for number in range(dispatchers)
     ]
-    zones = {f"n{number}": "" for number in range(64)}
-    target, usual, spread = (
-        destination("d", Policy(), HttpTarget("https://t.example/")),
-        set(),
-        set(),
-    )
-    for process in zones:
-        place = place_of(process, dict.fromkeys(zones, 1), zones)
-        order = StreamOrder(lambda: streams, Topology(), lambda place=place: place, lambda: True)
-        order.merged_share.count_bundle(3000, merged=True)
+    zones = {f"n{number}": "" for number in range(processes)}
+    places = [place_of(process, dict.fromkeys(zones, 1), zones) for process in zones]
+    return [
+        StreamOrder(lambda: streams, Topology(), lambda place=place: place, lambda: is_scattered)
+        for place in places
+    ]
+
+
+async def test_a_large_tenant_is_divided_evenly_among_mergers_that_include_those_of_a_smaller_one():
+    target = destination("d", Policy(), HttpTarget("https://t.example/"))
+    orders = cluster_of(processes=64, dispatchers=32)
+    for order in orders:
+        order.merged_share.count_bundle(10_000, merged=True)
+        order.merged_share.count_bundle(10_000, merged=False)
         order.sweep(lambda name: True)
-        usual.add(order.merger_of(b"d", target, b"t"))
-        spread.add(order.merger_of(b"d", target, b"t", spreads=True))
-    assert usual < spread
-    assert len(spread) <= LARGE_TENANT_MERGERS
+
+    def processes_by_merger(mergers):
+        return Counter(order.merger_of(b"d", target, b"t", mergers) for order in orders)
+
+    one, four, all_mergers = map(processes_by_merger, (1, 4, 1000))
+    assert set(one) < set(four) < set(all_mergers)
+    assert list(four.values()) == [16] * 4
+    assert list(all_mergers.values()) == [4] * 16
+
+
+def leases_by_dispatcher(order, leases_per_demand, demands):
+    target, found = destination("d", Policy(), HttpTarget("https://t.example/")), Counter()
+    for _ in range(demands):
+        found[order.of(b"d", target)[0]] += leases_per_demand
+        order.count(b"d", leases_per_demand)
+    return found
+
+
+@pytest.mark.parametrize("leases_per_demand", [1, 7, 256, 1024])
+async def test_one_busy_destination_loads_the_dispatchers_of_a_large_cluster_evenly(
+    leases_per_demand,
+):
+    found = Counter()
+    for order in cluster_of(processes=16, dispatchers=12):
+        found += leases_by_dispatcher(order, leases_per_demand, STEPS * STEP_LEASES)
+    assert len(found) == 12
+    # If each process kept to one dispatcher, some would have 1.5 times the mean.
+    assert max(found.values()) <= 1.06 * found.total() / 12
+
+
+@pytest.mark.parametrize(("is_scattered", "demands"), [(False, 10_000), (True, STEP_LEASES)])
+async def test_a_destination_keeps_its_dispatcher_in_a_small_cluster_or_with_little_work(
+    is_scattered, demands
+):
+    for order in cluster_of(processes=3, dispatchers=8, is_scattered=is_scattered):
+        assert len(leases_by_dispatcher(order, 1, demands)) == 1
