@@ -56,9 +56,14 @@ async def _script(world: ScaleWorld, traffic: Traffic) -> dict[str, Any]:
     await asyncio.sleep(setting.lead_in)
 
     since, before = loop.now, totals()
+    world.accepted_copies.clear()
+    world.accepted_requests.clear()
     await asyncio.sleep(setting.seconds)
     confirmed, received, copies_to, requests_to, frames, ports, zone_bytes, rows, ran, charged = (
         new - old for old, new in zip(before, totals(), strict=True)
+    )
+    accepted_batch = world.accepted_copies[AMPLITUDE.name] / max(
+        1, world.accepted_requests[AMPLITUDE.name]
     )
     due = [at for at in senders.due if at >= since]
 
@@ -114,6 +119,7 @@ async def _script(world: ScaleWorld, traffic: Traffic) -> dict[str, Any]:
             "events_per_amplitude_request": round(
                 copies_to[AMPLITUDE.name] / max(1, requests_to[AMPLITUDE.name]), 1
             ),
+            "events_per_accepted_amplitude_request": round(accepted_batch, 1),
             "per_copy": {name: round(count / copies, 3) for name, count in counts.items()},
         }
     return figures

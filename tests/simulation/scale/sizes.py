@@ -22,7 +22,7 @@ RUNS = (
     f"--processes 64 --destinations 100 --skew 1 {BRIEF}",
     # The real job, at a terabyte a day. Its batches wait for pickups, so it takes longer to settle.
     "--job production --processes 64 --dispatchers 64 --webs 8 --rate 176 --skew 1 --failing 293 "
-    "--lead-in 3.5 --seconds 2",
+    "--lead-in 3.5 --seconds 4",
 )
 EVENT_BYTES, DAY_SECONDS = 1024, 86_400
 # A few copies of the real job take longer than a run goes on after its counted time.

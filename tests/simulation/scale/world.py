@@ -133,6 +133,9 @@ class ScaleWorld(PricedWorld):
         self.received: Counter[str] = Counter()
         self.copies: Counter[str] = Counter()
         self.requests: Counter[str] = Counter()
+        # The same two, without the tenants whose receivers fail.
+        self.accepted_copies: Counter[str] = Counter()
+        self.accepted_requests: Counter[str] = Counter()
         # For each destination, when each timed copy was due, and how much later it arrived.
         self.waits: defaultdict[str, list[tuple[float, float]]] = defaultdict(list)
         self._per_node = setting.processes // setting.nodes
@@ -157,6 +160,9 @@ class ScaleWorld(PricedWorld):
         self.received[QUIET if kind == UNTIMED else kind] += len(marks)
         self.copies[destination] += len(marks)
         self.requests[destination] += 1
+        if kind != FAILING:
+            self.accepted_copies[destination] += len(marks)
+            self.accepted_requests[destination] += 1
         self.waits[destination] += [
             (float(due), now - float(due)) for mark, due in marks if mark.decode() == QUIET
         ]
