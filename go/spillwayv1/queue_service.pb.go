@@ -1439,7 +1439,11 @@ type LeasedRun struct {
 	Probe bool `protobuf:"varint,15,opt,name=probe,proto3" json:"probe,omitempty"`
 	// In a bundle: the other nodes are sending their bundles of this tenant to the same consumer now,
 	// so that it can merge them. The node has no more until it announces them. Since 0.8.0.
-	Merges        bool `protobuf:"varint,16,opt,name=merges,proto3" json:"merges,omitempty"`
+	Merges bool `protobuf:"varint,16,opt,name=merges,proto3" json:"merges,omitempty"`
+	// In a bundle: the destination's bundles usually go to the consumers that merge them, but this one
+	// does not. That is most often because its tenant fails, so its failure says nothing about the
+	// destination. Since 0.8.0.
+	SkipsPickup   bool `protobuf:"varint,17,opt,name=skips_pickup,json=skipsPickup,proto3" json:"skips_pickup,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1582,6 +1586,13 @@ func (x *LeasedRun) GetProbe() bool {
 func (x *LeasedRun) GetMerges() bool {
 	if x != nil {
 		return x.Merges
+	}
+	return false
+}
+
+func (x *LeasedRun) GetSkipsPickup() bool {
+	if x != nil {
+		return x.SkipsPickup
 	}
 	return false
 }
@@ -2047,7 +2058,7 @@ const file_spillway_v1_queue_service_proto_rawDesc = "" +
 	"\x10ReadyDestination\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x16\n" +
 	"\x06leases\x18\x02 \x01(\rR\x06leases\x12\x12\n" +
-	"\x04etag\x18\x03 \x01(\tR\x04etag\"\x8b\x04\n" +
+	"\x04etag\x18\x03 \x01(\tR\x04etag\"\xae\x04\n" +
 	"\tLeasedRun\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\aR\x05shard\x12#\n" +
 	"\rfencing_token\x18\x02 \x01(\x06R\ffencingToken\x12$\n" +
@@ -2065,7 +2076,8 @@ const file_spillway_v1_queue_service_proto_rawDesc = "" +
 	"\x14destination_revision\x18\r \x01(\x06R\x13destinationRevision\x12\x18\n" +
 	"\aawaited\x18\x0e \x01(\bR\aawaited\x12\x14\n" +
 	"\x05probe\x18\x0f \x01(\bR\x05probe\x12\x16\n" +
-	"\x06merges\x18\x10 \x01(\bR\x06merges\"\xde\x01\n" +
+	"\x06merges\x18\x10 \x01(\bR\x06merges\x12!\n" +
+	"\fskips_pickup\x18\x11 \x01(\bR\vskipsPickup\"\xde\x01\n" +
 	"\rLeasedMessage\x12\x1a\n" +
 	"\bsequence\x18\x01 \x01(\x06R\bsequence\x12\x18\n" +
 	"\aattempt\x18\x02 \x01(\aR\aattempt\x12&\n" +

@@ -258,6 +258,12 @@ class LeasedRun(Lease):
         this lease."""
         return self._pb.merges
 
+    @property
+    def skips_pickup(self) -> bool:
+        """Whether its bundle is not merged, although the destination's usual bundles are. Its
+        failure then says nothing about the destination."""
+        return self._pb.skips_pickup
+
     def ack(self, upto: int | LeasedMessage | None = None, *, status: int = 0) -> Settlement:
         """Marks messages as done: all, or those up to and including `upto` (a message, or its
         sequence)."""

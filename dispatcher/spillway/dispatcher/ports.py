@@ -189,6 +189,10 @@ class Run(Protocol):
         """Whether its bundle is to be merged with those that other nodes are sending now."""
 
     @property
+    def skips_pickup(self) -> bool:
+        """Whether its bundle is not merged, although the destination's usual bundles are."""
+
+    @property
     def payloads(self) -> list[builtins.bytes]:
         """The payloads of the messages."""
 

@@ -821,6 +821,7 @@ class LeasedRun(_message.Message):
     AWAITED_FIELD_NUMBER: _builtins.int
     PROBE_FIELD_NUMBER: _builtins.int
     MERGES_FIELD_NUMBER: _builtins.int
+    SKIPS_PICKUP_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
     """The queue's shard; send it back with each settlement."""
     fencing_token: _builtins.int
@@ -866,6 +867,11 @@ class LeasedRun(_message.Message):
     """In a bundle: the other nodes are sending their bundles of this tenant to the same consumer now,
     so that it can merge them. The node has no more until it announces them. Since 0.8.0.
     """
+    skips_pickup: _builtins.bool
+    """In a bundle: the destination's bundles usually go to the consumers that merge them, but this one
+    does not. That is most often because its tenant fails, so its failure says nothing about the
+    destination. Since 0.8.0.
+    """
     @_builtins.property
     def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___LeasedMessage]:
         """The messages, oldest first. In an ordered queue, no other message of the queue is leased
@@ -895,10 +901,11 @@ class LeasedRun(_message.Message):
         awaited: _builtins.bool = ...,
         probe: _builtins.bool = ...,
         merges: _builtins.bool = ...,
+        skips_pickup: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["gap", b"gap"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaited", b"awaited", "destination", b"destination", "destination_revision", b"destination_revision", "endpoint", b"endpoint", "expire_unix_ms", b"expire_unix_ms", "fencing_token", b"fencing_token", "followers", b"followers", "gap", b"gap", "key", b"key", "lane", b"lane", "lease_ms", b"lease_ms", "merges", b"merges", "messages", b"messages", "probe", b"probe", "shard", b"shard", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaited", b"awaited", "destination", b"destination", "destination_revision", b"destination_revision", "endpoint", b"endpoint", "expire_unix_ms", b"expire_unix_ms", "fencing_token", b"fencing_token", "followers", b"followers", "gap", b"gap", "key", b"key", "lane", b"lane", "lease_ms", b"lease_ms", "merges", b"merges", "messages", b"messages", "probe", b"probe", "shard", b"shard", "skips_pickup", b"skips_pickup", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -705,6 +705,7 @@ class _PickupCounter:
     def came(self, node: str, run: Run, *followers: Run) -> None:
         """See Listener."""
         self._counts["bundles to merge"] += run.merges
+        self._counts["bundles that skip their pickup"] += run.skips_pickup
         self._listener.came(node, run, *followers)
 
     def __getattr__(self, name: str):

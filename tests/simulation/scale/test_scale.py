@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 
 import pytest
 from spillway.broker.runtime.leasing import on_demand
 from spillway.contract.hashing import queue_key, shards_of
+from spillway.dispatcher.engine.blame import Blame
+from spillway.dispatcher.ports import Action
 
 from tests.simulation.priced.world import SOURCE
 from tests.simulation.scale import sizes
@@ -54,6 +57,23 @@ def test_a_large_cluster_merges_a_tenants_events_although_the_recipe_has_no_wait
     found = measure(setting)
     assert found["arrivals"]["part"] == 1
     assert found["events_per_amplitude_request"] >= 10  # unmerged, it is about three
+
+
+def test_failing_tenants_do_not_stop_a_destination_whose_batches_are_merged_elsewhere(monkeypatch):
+    actions, judge = Counter(), Blame.judge
+
+    def count_action(*arguments):
+        outcome = judge(*arguments)
+        actions[outcome.action] += 1
+        return outcome
+
+    monkeypatch.setattr(Blame, "judge", count_action)
+    monkeypatch.setattr(on_demand, "SCATTERED_PROCESSES", 2)
+    # One dispatcher merges. The others get only the probes and retries of the batched destinations.
+    sizes = {"processes": 3, "shards": 6, "dispatchers": 4, "tenants": 20, "failing": 40}
+    found = measure(Setting("production", rate=40, seconds=4, **sizes))
+    assert found["arrivals"]["part"] == 1
+    assert actions[Action.STOP_TENANT] and not actions[Action.DOWN]
 
 
 def test_concentrated_tenants_have_as_many_shards_as_their_load_needs():

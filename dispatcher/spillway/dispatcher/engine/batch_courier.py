@@ -296,7 +296,7 @@ class BatchCourier:
         )
         span_error = "cancelled"
         try:
-            exchange = courier.begin_exchange(self._channel, run.tenant, delivery.own_endpoint)
+            exchange = courier.begin_exchange(self._channel, run, delivery.own_endpoint)
             try:
                 report = await delivery.send(items, span is not None)
             except BaseException as error:

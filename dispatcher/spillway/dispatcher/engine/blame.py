@@ -15,7 +15,9 @@ thing that explains all recent requests:
   letter.
 - **The destination**, if nobody can connect, or if many tenants fail and none has succeeded for a
   while. Its circuit breaker opens. A tenant that went on failing while others succeeded says
-  nothing about the destination, and neither does a tenant's own endpoint.
+  nothing about the destination, and neither does a tenant's own endpoint. Nor does a bundle that
+  has skipped its pickup in a large cluster: those are mostly probes and retries, while the healthy
+  tenants' bundles go to other dispatchers.
 
 A failure is called believed if its first guess stands, and doubted if it opens a breaker instead.
 An event that has failed and not succeeded since is called a suspect.
@@ -231,7 +233,15 @@ _NO_FAILING_KEYS: dict[str, int] = {}
 class Request:
     """One request, from `Blame.begin` until it is judged."""
 
-    __slots__ = ("began", "history", "is_tenant_specific", "may_hang", "may_have_queued", "number")
+    __slots__ = (
+        "began",
+        "history",
+        "is_tenant_specific",
+        "may_hang",
+        "may_have_queued",
+        "number",
+        "skips_pickup",
+    )
 
     def __init__(
         self,
@@ -249,6 +259,7 @@ class Request:
         self.may_hang = may_hang  # whether its tenant's latest request timed out
         # It may have waited at the receiver, because "auto" has tried too many requests at a time.
         self.may_have_queued = False
+        self.skips_pickup = False  # see `Run.skips_pickup`
 
 
 class Blame:
@@ -528,6 +539,7 @@ class Blame:
         """Returns whether a failure may be the destination's."""
         return (
             not request.is_tenant_specific
+            and not request.skips_pickup
             and not self._relay
             and request.history.first_failure > self._last_success
             and not (guess.action is Action.THROTTLED and guess.delay is not None)

@@ -291,6 +291,7 @@ class Courier:
             request = self.blame.unsent(
                 run.tenant, delivery.own_endpoint or delivery.own_mapping, number, now
             )
+            request.skips_pickup = run.skips_pickup
             outcome = self.blame.judge(
                 request, guess, Event(run.key, run.shard, message.sequence), now
             )
@@ -308,10 +309,11 @@ class Courier:
             )
         return outcome
 
-    def begin_exchange(self, channel: Channel, tenant: str, own_endpoint: bool) -> Exchange:
+    def begin_exchange(self, channel: Channel, run: Run, own_endpoint: bool) -> Exchange:
         """Notes that a request begins. Call `end_exchange` or `abandon_exchange` for it."""
         began = self.monotonic()
-        request, auto = self.blame.begin(tenant, own_endpoint, began), self._auto_concurrency
+        request, auto = self.blame.begin(run.tenant, own_endpoint, began), self._auto_concurrency
+        request.skips_pickup = run.skips_pickup
         exchange = Exchange(channel, self.blame, auto, request, began)
         exchange.is_probe = self._is_down
         self._probes += exchange.is_probe

@@ -271,7 +271,7 @@ async def _request(
     if tracing is not None and (context := tracing.context_of(message.headers)) is not None:
         span = tracing.process(run, message, context)
     try:
-        exchange = courier.begin_exchange(courier.channel, run.tenant, delivery.own_endpoint)
+        exchange = courier.begin_exchange(courier.channel, run, delivery.own_endpoint)
         try:
             # 5. Authenticate, sign and send. These are one call, because a request whose token has
             # expired is signed and sent again with a new one.

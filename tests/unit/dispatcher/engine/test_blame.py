@@ -21,9 +21,12 @@ class Endpoint:
 
     def __init__(self, own=False, rules=None):
         self.blame, self.now, self.own, self.rules = Blame(), 0.0, own, rules or {}
+        self.skips_pickup = False
 
     def begin(self, tenant):
-        return self.blame.begin(tenant, self.own, self.now)
+        request = self.blame.begin(tenant, self.own, self.now)
+        request.skips_pickup = self.skips_pickup
+        return request
 
     def takes(self, tenant, number, request=None, key=None):
         request = request or self.begin(tenant)
@@ -175,6 +178,17 @@ def test_tenants_that_fail_while_another_succeeds_never_park_the_destination():
     endpoint.takes("well", 1000)
     endpoint.now = 600.0
     assert {endpoint.fails(f"t{number}", 100 + number, 401) for number in range(100)} == {"park"}
+
+
+@pytest.mark.parametrize("answer", [400, 401, 429, 502, TIMEOUT])
+def test_bundles_that_skip_their_pickup_park_the_destination_only_if_nobody_can_connect(answer):
+    endpoint = Endpoint()
+    endpoint.skips_pickup = True
+    for number in range(100):
+        endpoint.now += 1.0
+        assert endpoint.fails(f"t{number}", number, answer) != "down"
+    assert endpoint.fails("well", 100, 400) == "reject"
+    assert endpoint.fails("well", 101, NOBODY) == "down"
 
 
 def test_quick_failures_do_not_park_the_destination_while_a_slow_request_may_succeed():

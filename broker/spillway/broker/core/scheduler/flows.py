@@ -692,6 +692,7 @@ class Pick:
         "queue",
         "settles_late",
         "since_ms",
+        "skips_pickup",
         "tenant",
         "unsent",
         "whole",
@@ -732,6 +733,7 @@ class Pick:
         self.bundle: object = None
         self.merges = False  # the consumer is to merge the bundle with those of other processes
         self.settles_late = False  # its settlement may wait until the consumer's next pickup
+        self.skips_pickup = False  # it is not merged, although its destination's usual bundles are
         # In the whole, the number of parts that have not ended.
         self.parts = 0
         # In the whole, whether all parts with a known outcome have failed. In a single lease, False
@@ -747,6 +749,7 @@ class Pick:
         # `bundle`, `PendingGrants` sends the runs together and not one by one.
         part.whole, part.bundle, part.since_ms = self, bundle, self.since_ms
         part.merges, part.settles_late = self.merges, self.settles_late
+        part.skips_pickup = self.skips_pickup
         # `Scheduler.settled` counts this down. If it missed 0, the bundle would count against the
         # limits of its tenant and destination for ever.
         self.parts += 1

@@ -25,6 +25,7 @@ from spillway.broker.runtime.requests.lease_frames import (
     AWAITED_FIELD,
     MERGES_FIELD,
     PROBE_FIELDS,
+    SKIPS_PICKUP_FIELD,
     extend_run,
     run_parts,
 )
@@ -215,6 +216,8 @@ class PendingGrants(EntrySource):
                 flags = PROBE_FIELDS if pick.probe else AWAITED_FIELD
             if pick.merges:
                 flags += MERGES_FIELD
+            elif pick.skips_pickup:
+                flags += SKIPS_PICKUP_FIELD
             parts, size = run_parts(
                 self._number, queue, messages, state.now_ms, state.uid_tags, revision, flags
             )

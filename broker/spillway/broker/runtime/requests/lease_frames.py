@@ -45,6 +45,8 @@ AWAITED_FIELD: Final = b"\x70\x01"
 PROBE_FIELDS: Final = AWAITED_FIELD + b"\x78\x01"
 # LeasedRun: merges = 16, with the value true
 MERGES_FIELD: Final = b"\x80\x01\x01"
+# LeasedRun: skips_pickup = 17, with the value true
+SKIPS_PICKUP_FIELD: Final = b"\x88\x01\x01"
 
 
 LENGTHS: Final = [varint(i) for i in range(0x4000)]  # all varints of one or two bytes

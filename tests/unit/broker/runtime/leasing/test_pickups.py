@@ -79,12 +79,12 @@ async def test_the_bundles_of_all_tenants_go_to_their_merger_together(cluster):
     assert await cluster.pickup() == 2
     runs = await cluster.fetch(2)
     assert sorted((run.tenant, run.key) for run in runs) == [("t", "a"), ("t", "b"), ("u", "c")]
-    assert all(run.merges and not run.awaited for run in runs)
+    assert all(run.merges and not run.awaited and not run.skips_pickup for run in runs)
 
 
 async def test_a_full_bundle_waits_for_nothing(cluster):
     runs = await cluster.put("abcdefghij")
-    assert len(runs) == 10 and not any(run.merges for run in runs)
+    assert len(runs) == 10 and all(run.skips_pickup and not run.merges for run in runs)
 
 
 @pytest.mark.parametrize("demand", [{"merges": False}, {"wait_ms": 1}])
@@ -98,7 +98,22 @@ async def test_an_older_dispatcher_or_a_short_wait_needs_no_pickup(cluster, dema
 
 async def test_a_small_cluster_has_no_pickups(cluster, monkeypatch):
     monkeypatch.setattr(on_demand, "SCATTERED_PROCESSES", 1)
-    assert len(await cluster.put("a")) == 1
+    (run,) = await cluster.put("a")
+    assert not run.skips_pickup
+
+
+@pytest.mark.parametrize(
+    ("outcome", "skips"), [(pb.OUTCOME_THROTTLED, True), (pb.OUTCOME_DOWN, False)]
+)
+async def test_only_the_probe_of_a_destination_counts_against_it(cluster, outcome, skips):
+    await cluster.put("a")
+    await cluster.pickup()
+    (run,) = await cluster.fetch()
+    cluster.world.settle(run, outcome, delay={"seconds": 1})
+    await cluster.pass_time(2000)
+    cluster.ask(cluster.paired)
+    (probe,) = (await cluster.paired.take()).runs
+    assert probe.probe and probe.skips_pickup == skips
 
 
 async def test_a_long_wait_ends_with_one_of_the_pickups_within_it(cluster):
@@ -182,7 +197,7 @@ async def test_a_message_that_has_had_its_long_wait_does_not_wait_for_newer_ones
 async def test_a_limit_on_leases_rules_out_pickups_unless_there_is_a_wait(cluster):
     await cluster.world.set_tenant(policy={"limit": {"leases_max": 1}})
     (run,) = await cluster.put("a")
-    assert not run.merges
+    assert not run.merges and not run.skips_pickup
 
 
 async def test_settlements_are_not_held_back_under_a_short_wait(cluster):
