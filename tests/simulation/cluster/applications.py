@@ -7,6 +7,7 @@ import asyncio
 import logging
 import random
 from collections import deque
+from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
@@ -715,22 +716,25 @@ class OperatingApplication(_Application, clients.Operator):
         self, client: Client, change: Coroutine[Any, Any, T], read: Coroutine[Any, Any, U]
     ) -> tuple[T, U | None]:
         """Makes a change, and reads it back. Returns both results. The second is None if it may be
-        outdated, because another node answered, or one that could not learn of the change in
-        time."""
+        outdated, because another node answered, or one that has restarted, or that could not learn
+        of the change in time."""
         assert client._router is not None
-        router, began = client._router, self.world.loop.now
+        # A node may restart while its response is under way, so starts are counted from here.
+        router, began, starts = client._router, self.world.loop.now, self._starts()
         try:
             changed = await change
-            soon, node = self.world.loop.now - began < BEHIND_SECONDS, self._node(router.answered)
+            soon, address = self.world.loop.now - began < BEHIND_SECONDS, router.answered
             found = await read
         finally:
             read.close()
-        return changed, found if soon and self._node(router.answered) == node else None
+        node = address.partition(":")[0]
+        is_same_process = router.answered == address and self._starts()[node] == starts[node]
+        return changed, found if soon and is_same_process else None
 
-    def _node(self, address: str) -> tuple[str, int]:
-        """Returns a node and how often it was started. The pair changes when the node restarts."""
-        return address, sum(
-            node.life for node in self.world.nodes[address.partition(":")[0]].family
+    def _starts(self) -> Counter[str]:
+        """Returns how often the processes of each node were started."""
+        return Counter(
+            {name: sum(one.life for one in node.family) for name, node in self.world.nodes.items()}
         )
 
     @staticmethod
