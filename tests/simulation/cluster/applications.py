@@ -6,8 +6,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections import deque
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
