@@ -185,6 +185,10 @@ class Run(Protocol):
         to tell."""
 
     @property
+    def probe(self) -> bool:
+        """Whether it tests a circuit breaker that has tripped."""
+
+    @property
     def merges(self) -> bool:
         """Whether its bundle is to be merged with those that other nodes are sending now."""
 

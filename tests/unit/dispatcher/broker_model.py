@@ -63,7 +63,7 @@ class Run:
         self.queue = queue
         self.fencing_token = token
         self.destination, self.tenant, self.key = queue.name
-        self.merges = self.skips_pickup = False
+        self.probe = self.merges = self.skips_pickup = False
         self.destination_revision = 0 if broker.old else broker.etags.get(self.destination, 0)
         self.messages = [replace(m) for m in list(queue.messages)[:count]]
         self.count = len(self.messages)

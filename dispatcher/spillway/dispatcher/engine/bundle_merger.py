@@ -95,8 +95,9 @@ class BundleMerger:
         self._mean_fill += FILL_GAIN * (fill - self._mean_fill)
         self._seconds_max = min(SECONDS_MAX, settings.wait / 2) if settings.wait else SECONDS_MAX
         self._unmerged_part += UNMERGED_GAIN * (1 - self._unmerged_part)
-        # Without a `wait`, a bundle that is not marked has a backlog behind it.
-        if fill >= 1 or not (settings.wait or lease.runs[0].merges):
+        # Without a `wait`, a bundle that is not marked has a backlog behind it. A probe must stay
+        # single, because a poison message is searched for if only single events succeed.
+        if fill >= 1 or lease.runs[0].probe or not (settings.wait or lease.runs[0].merges):
             self._complete.append(lease)
             return False
 

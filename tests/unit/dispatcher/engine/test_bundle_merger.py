@@ -20,6 +20,7 @@ def add(joining, node, keys, now=0.0, nodes=3, revision=1, settings=SETTINGS, **
         "endpoint": b"",
         "count": 1,
         "bytes": 100,
+        "probe": False,
     } | fields
     return joining.add(
         Lease([SimpleNamespace(key=key, **fields) for key in keys], node, now, 0, revision),
@@ -57,6 +58,13 @@ def test_a_trickle_of_bundles_holds_no_batch_back():
     add(joining, "n2", "b", now=SECONDS_MAX)
     joining.end_waits(0.0, SECONDS_MAX)
     assert keys_of(joining.remove_complete()) == ["ab"]
+
+
+def test_the_probes_of_several_processes_stay_single():
+    joining = BundleMerger()
+    add(joining, "n1", "a")
+    assert not add(joining, "n2", "b", probe=True) and not add(joining, "n3", "c", probe=True)
+    assert keys_of(joining.remove_complete()) == ["b", "c"]
 
 
 def test_a_full_bundle_does_not_wait_and_a_backlog_needs_no_further_slots():
