@@ -716,6 +716,7 @@ class Pick:
         self.group = group
         self.account = account  # the account of its destination in the group
         self.messages_max = MESSAGES_MAX  # what the rate limits allow, at least 1
+
         # `charge` sets the fields from here to `due_ms`, and `settled` undoes the charge by them.
         self.duration_ms = 0.0  # its expected duration, for which it was charged
         self.probes_destination = False  # whether it is one of the group's probes
@@ -727,6 +728,7 @@ class Pick:
         self.bytes = 0  # the bytes of credit that it uses
         self.since_ms = 0  # when it was granted
         self.due_ms = 0  # when it was expected to end
+
         # A bundle is charged as one pick, the whole, which has a part for each lease. A part points
         # to the whole, and to the bundle in which its run waits for the others.
         self.whole: Pick | None = None

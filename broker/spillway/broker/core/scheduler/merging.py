@@ -30,9 +30,9 @@ BACKLOG_MESSAGES: Final = 2
 # What a message in a batch costs a dispatcher, as a part of a request of its own. This includes the
 # frames of the pickups.
 BATCHED_COST: Final = 0.52
-# A large tenant could overload one dispatcher. So it gets a merger for every so many messages in a
-# bundle, and each merger serves a group of the processes. That still makes large batches: this
-# number times the processes of the cluster.
+# A large tenant could overload one dispatcher, so several merge its batches, each for a group of
+# the processes. Their number is the size of the tenant's last bundle divided by this constant. Each
+# batch then still has about this many messages for every process of the cluster.
 BUNDLE_MESSAGES_PER_MERGER = 2
 # The counts of work are multiplied by this about once a second.
 FADING: Final = 0.85

@@ -10,11 +10,13 @@ cannot carry goes to zones with dispatchers to spare. Each process works this ou
 disagree for a moment, the load is less even, but nothing else changes.
 `runtime.leasing.stream_order` offers work in the resulting order.
 
-A process often spans two pieces. Each destination has a position within the process, which decides
-between them. That is even for many destinations, but a few busy ones may all fall on one side. So
-in a large cluster, a destination moves across the process with its leases, and each dispatcher gets
-its part of them. In a small one it stays, as moving would take it to more dispatchers, which need
-their own connections. In a large one, other processes take it to nearly all of them anyway.
+A process's stretch of the line often overlaps the pieces of two dispatchers. Each destination has a
+position on that stretch, which decides which dispatcher gets its work. Many destinations divide the
+load evenly, but a few busy ones may all go to the same dispatcher. So in a large cluster, a
+position moves along the stretch as leases are counted, and both dispatchers get their part.
+
+In a small cluster, positions are fixed, because every further dispatcher of a destination opens its
+own connections. In a large cluster, nearly all dispatchers have those connections anyway.
 
 Check a change with `make sim-scale`, which shows the frames per copy in a large cluster.
 """
@@ -31,11 +33,12 @@ ZONE_LOAD_MAX = 1.1
 # Multiples of the golden ratio spread evenly between 0 and 1 even if there are only a few, which
 # hashes do not.
 GOLDEN_RATIO = 0.6180339887498949
-# In a large cluster, a destination moves one step after this many leases. A move to another
-# dispatcher delays some messages by an announcement, so it must be rare beside the leases.
+# In a large cluster, a destination's position moves one step after this many leases. If the step
+# leads to another dispatcher, messages wait until that one has been notified and has asked for
+# them. So steps must be much rarer than leases.
 STEP_LEASES = 32
-# So many steps cross the work of a process. It is a prime, so that large demands of one size, which
-# take several steps at once, still reach them all.
+# The number of steps after which a position is back where it began. A large demand takes several
+# steps at once. Because this number is a prime, repeated demands of one size still visit all steps.
 STEPS = 13
 
 
@@ -64,7 +67,7 @@ def place_of(own: str, shards_led: Mapping[str, int], zones: Mapping[str, str]) 
 
 
 def step_after(leases: int) -> int:
-    """Returns which step a destination that moves has reached after so many leases."""
+    """Returns a destination's step, from 0 to below STEPS, given its number of leases."""
     return leases // STEP_LEASES % STEPS
 
 

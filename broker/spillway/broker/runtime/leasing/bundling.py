@@ -92,7 +92,8 @@ class Bundler:
         # The whole bundle counts as one lease of the dispatcher's demand and of the limits on
         # leases. Rate limits count its messages.
         self._scheduler.charge(pick, count, sum([part.size for part in parts]), now)
-        # The failure of a destination's own probe must keep its breaker tripped.
+        # A dispatcher does not blame the destination for a bundle that skips its pickup. So the
+        # probe of a destination is not marked, as its failure must keep the breaker tripped.
         if not pick.merges and not pick.probes_destination:
             pick.skips_pickup = self._pickups.are_for(tenant, demand)
         deadline = lease_deadline(pick.consumer, policy, now)

@@ -85,8 +85,8 @@ class StreamOrder:
         if not candidates:
             return None
         ranks = [weighted_rank(stream.rank(subject), part) for stream, part in candidates]
-        # Processes may disagree on the number. They all take the tenant's highest ranks, so that
-        # this costs only a few more batches.
+        # Processes may disagree on the number of mergers. All choose among the streams that rank
+        # highest for the tenant, so a disagreement adds only a few batches.
         place = self._own_place()
         group = int(min(mergers, len(ranks)) * place.start / place.zone_loads[place.zone])
         return candidates[ranks.index(sorted(ranks, reverse=True)[group])][0]
