@@ -160,7 +160,7 @@ class NaiveShard:
         self.producers_max = producers_max
         self.breakers: dict[bytes, tuple[int, int]] = {}
         # Fencing token -> acknowledged messages, and index at which it was settled.
-        self.remembered: dict[int, tuple[int, int]] = {}
+        self.remembered: dict[int, tuple[int, int, int]] = {}  # position, outcome, index
         # row -> queue, message, attempts, reason, ms, index of the entry
         self.dead: dict[bytes, tuple[bytes, Message, int, str, int, int]] = {}
         self.index = self.ahead = 0
@@ -477,8 +477,7 @@ class NaiveShard:
         )
         lease = self._lease(token)
         if lease is None:
-            known = self.remembered.get(token)
-            return ALREADY if known and position <= known[0] and outcome != EXTEND else STALE
+            return ALREADY if self._was_settled(token, position, outcome) else STALE
         queue = self.queues[lease.queue]
         if outcome == EXTEND and position <= lease.acked:
             lease.deadline = max(lease.deadline, argument)
@@ -525,9 +524,19 @@ class NaiveShard:
                     self._gate(subject, argument, step + 1, out)
             elif outcome in (REJECT, DISCARD):
                 self._bury_leased(lease, DEAD if outcome == REJECT else GONE, settle.reason)
-        self.remembered[token] = (position, index)
+        self.remembered[token] = (position, outcome, index)
         self._end(lease, outcome, out)
         return OK
+
+    def _was_settled(self, token: int, position: int, outcome: int) -> bool:
+        if token not in self.remembered or outcome == EXTEND:
+            return False
+        ended_at, ended_by, _ = self.remembered[token]
+        if position != ended_at or outcome in (ACK, SKIP, RELEASE):
+            return position <= ended_at
+        if outcome in (REJECT, DISCARD):
+            return ended_by in (REJECT, DISCARD)
+        return ended_by != RELEASE
 
     @staticmethod
     def _finish(queue: NaiveQueue, count: int) -> None:

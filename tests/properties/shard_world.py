@@ -381,9 +381,9 @@ class World:
             DOWN: self.now + b,
             EXTEND: self.now + (b - 100) * 100,
         }.get(outcome, 0)
-        self.settles.append(
-            Settle(lease.token, position, sequence, outcome, argument, f"because {b % 3}")
-        )
+        settle = Settle(lease.token, position, sequence, outcome, argument, f"because {b % 3}")
+        # A consumer repeats a settlement whose response is late.
+        self.settles += [settle] * (2 if a % 5 == 0 else 1)
 
     def expire(self, a: int, b: int, c: int) -> None:
         """Expires a lease, sometimes too early."""
@@ -510,7 +510,7 @@ class World:
         self.reached["restarts with live leases"] += bool(fresh.leases)
         if replica is self.replicas[0]:
             self.naive.remembered = {
-                t: (n, i) for t, (n, i) in self.naive.remembered.items() if i > replica.saved
+                t: end for t, end in self.naive.remembered.items() if end[-1] > replica.saved
             }
             self.announced = {}
             self.rebuild = fresh.ready_queues()

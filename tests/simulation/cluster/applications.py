@@ -548,7 +548,7 @@ class ConsumingApplication(_Application):
                 run.shard,
                 run.fencing_token,
                 settlement.outcome,
-                acked if settlement.outcome == OUTCOME_ACK else 0,
+                acked if settlement.outcome == OUTCOME_ACK else settlement.sequence,
             )
 
     def _stale(self, run: LeasedRun, error: SpillwayError) -> None:

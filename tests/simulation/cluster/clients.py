@@ -453,7 +453,7 @@ class Consumer(Client):
                 raise Violation("bug", f"{len(response.results)} answers to one settlement")
             if not number:
                 result = response.results[0]
-            if response.results[0] == SETTLEMENT_RESULT_OK:
+            if response.results[0] != SETTLEMENT_RESULT_REFUSED:
                 self._settled(settlement)
             for error in response.errors:
                 self._refused(settlement, error)

@@ -67,6 +67,8 @@ class Observer:
         self.cramped_ms = 0
         self.times: dict[int, int] = {}  # index -> the time of its records
         self.acked_by: dict[int, int] = {}  # sequence -> fencing token
+        # Fencing token -> the outcome that ended the lease, and the sequence that it was about.
+        self.ended_by: dict[int, tuple[int, int]] = {}
         self.digests: dict[int, tuple[int, str]] = {}  # index -> (digest, node)
         self.totals: dict[int, Any] = {}
         self.live: dict[int, NaiveLease] = {}
@@ -248,6 +250,7 @@ class Observer:
                 and (outcome not in (e.ACK, e.SKIP) or position == len(lease.run))
                 and outcome != e.EXTEND
             ):
+                self.ended_by[token] = outcome, settle.sequence
                 self._end(lease)
         for expire in entry.expires:
             token, fate = expire.token, expire.fate

@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any
 
 from google.protobuf.duration_pb2 import Duration
+from spillway.broker.core import entry as e
 from spillway.broker.core.admission import prices
 from spillway.broker.core.features import DELIVERY_LOG, DROPS, PROCESSES
 from spillway.broker.core.queue_names import OUTBOX, destination_of
@@ -33,7 +34,14 @@ from spillway.v1 import admin_service_pb2 as admin
 from spillway.v1.counts_pb2 import DeliveryCount
 from spillway.v1.deliveries_pb2 import Delivery
 from spillway.v1.message_pb2 import Message
-from spillway.v1.queue_service_pb2 import OUTCOME_ACK, LeasedRun
+from spillway.v1.queue_service_pb2 import (
+    OUTCOME_ACK,
+    OUTCOME_DOWN,
+    OUTCOME_REJECT,
+    OUTCOME_RETRY,
+    OUTCOME_THROTTLED,
+    LeasedRun,
+)
 
 from tests.properties.order_history import violations
 from tests.simulation.cluster import applications, budgets, held_targets, opt_outs
@@ -841,6 +849,15 @@ class World:
                     "I4",
                     f"messages {open_} of shard {shard} are acknowledged, says the broker, and "
                     "are not",
+                )
+        elif outcome in (OUTCOME_REJECT, OUTCOME_RETRY, OUTCOME_THROTTLED, OUTCOME_DOWN):
+            ended = self.observers[shard].ended_by.get(token)
+            dropped = ended in ((e.REJECT, sequence), (e.DISCARD, sequence))
+            if ended == (e.RELEASE, sequence) or (outcome == OUTCOME_REJECT and not dropped):
+                raise Violation(
+                    "I4",
+                    f"message {sequence} of shard {shard} has had the outcome {outcome}, says the "
+                    f"broker, and its lease ended with {ended}",
                 )
 
     def over(self, shard: int, token: int) -> None:

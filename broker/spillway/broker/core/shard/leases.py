@@ -16,11 +16,14 @@ from spillway.broker.core.diagnosis.history import History
 from spillway.broker.core.diagnosis.last_failures import Failures
 from spillway.broker.core.entry import (
     ACK,
+    DISCARD,
     EXPIRED,
     EXTEND,
     GONE,
     HOLD,
     KEEP,
+    REJECT,
+    RELEASE,
     SKIP,
     VERSION_OF_ACCOUNTS,
     Expire,
@@ -78,9 +81,9 @@ class Leases:
         self._log = log
         # This is the same set, which each entry fills and clears in place.
         self._keeping = retained.keeping
-        # Token -> (messages of the run that were acknowledged, first sequence that was not). In
-        # memory only.
-        self.settled: dict[int, tuple[int, int]] = {}
+        # Token -> (messages of the run that were acknowledged, first sequence that was not, and the
+        # sequence and outcome of the settlement that ended the lease). In memory only.
+        self.settled: dict[int, tuple[int, int, int, int]] = {}
         # Asking the dictionary for its oldest key would walk over all deleted ones.
         self._settled_order: deque[int] = deque()
 
@@ -173,8 +176,10 @@ class Leases:
             known = self.settled.get(token)
             if known is None or outcome == EXTEND:
                 return SettleStatus.STALE
-            acked, _ = known
-            return SettleStatus.STALE if position > acked else SettleStatus.ALREADY
+            acked, _, _, ended_by = known
+            if position < acked or (position == acked and _fulfils(ended_by, outcome)):
+                return SettleStatus.ALREADY
+            return SettleStatus.STALE
         # `position` is how many messages of the run are done after this settlement. Only an
         # acknowledgement or a skip may advance it. Any failure is about the first unsettled one.
         if position > queue.lease_acked:
@@ -239,7 +244,7 @@ class Leases:
             queue.gap = gap
 
         if queue.lease_acked == queue.lease_size:
-            self._remember(queue)
+            self._remember(queue, last, outcome)
             self.end(queue, outcome, effects)
             # Only this hands the queue back to the scheduler, or removes it if it is empty.
             self._queues.head_changed(queue, effects)
@@ -304,7 +309,7 @@ class Leases:
 
         # This must precede dropping the head, or a late ACK of a dead letter would count as a
         # repetition.
-        self._remember(queue)
+        self._remember(queue, settle.sequence, outcome)
         failures = queue.attempts + 1
         if rules.is_attempt:
             # A dispatcher may delay only one ordering key for a failure that would otherwise trip
@@ -430,19 +435,39 @@ class Leases:
         # released lease by them.
         queue.token = 0
 
-    def _remember(self, queue: Queue) -> None:
+    def _remember(self, queue: Queue, sequence: int, outcome: int) -> None:
         """Remembers how a lease has ended, so that a repeated settlement is not called stale."""
         settled = self.settled
-        settled[queue.token] = (queue.lease_acked, queue.floor)
+        settled[queue.token] = (queue.lease_acked, queue.floor, sequence, outcome)
         self._settled_order.append(queue.token)
         if len(settled) > SETTLED_MAX:
             del settled[self._settled_order.popleft()]
 
     def settled_before(self, token: int, sequence: int, outcome: int) -> bool:
-        """Returns whether a settlement repeats one that ended its lease, or acknowledges what that
-        lease acknowledged."""
+        """Returns whether a lease has ended, and has left a message as a settlement asks."""
         known = self.settled.get(token)
         if known is None or outcome == EXTEND:
             return False
-        _, first_left = known
-        return sequence < first_left if outcome in (ACK, SKIP) else sequence >= first_left - 1
+        _, first_left, ended_at, ended_by = known
+        if outcome in (ACK, SKIP):
+            return sequence < first_left
+        if sequence < first_left:
+            # Some consumers give a message back in a `finally` block, even if they have just
+            # acknowledged it.
+            return sequence == first_left - 1
+        if sequence == ended_at:
+            return _fulfils(ended_by, outcome)
+        # The rest of the run has gone back to the queue, and will be delivered again.
+        return outcome != REJECT
+
+
+def _fulfils(ended_by: int, asked: int) -> bool:
+    """Returns whether the outcome that ended a lease has done what a later settlement asks.
+
+    The two need not be equal, because the leader may make another outcome of a consumer's, such as
+    a rejection of the last retry. But a release may be the node's own, after the consumer's stream
+    broke, and has then neither counted an attempt nor begun a delay.
+    """
+    if asked in (REJECT, DISCARD):
+        return ended_by in (REJECT, DISCARD)
+    return ended_by != RELEASE or asked in (ACK, SKIP, RELEASE)

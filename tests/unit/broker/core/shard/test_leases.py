@@ -274,14 +274,65 @@ def test_a_repeated_settlement_is_recognised_by_its_sequence():
     story = Story()
     story.then(1, e.ACK)
     story.then(1, e.REJECT)
-    first = story.sequences[0]
+    sequences = story.sequences[0] - 1, *story.sequences
 
     def repeats(outcome, token=story.token):
-        return [story.shard.settled_before(token, first + n, outcome) for n in (-1, 0, 1)]
+        return [story.shard.settled_before(token, sequence, outcome) for sequence in sequences]
 
-    assert repeats(e.ACK) == repeats(e.SKIP) == [True, True, False]
-    assert repeats(e.REJECT) == [False, True, True]
-    assert repeats(e.EXTEND) == repeats(e.ACK, token=1) == [False] * 3
+    assert repeats(e.ACK) == repeats(e.SKIP) == [True, True, False, False]
+    assert repeats(e.REJECT) == [False, True, True, False]
+    assert repeats(e.EXTEND) == repeats(e.ACK, token=1) == [False] * 4
+
+
+FAILURES = e.RETRY, e.THROTTLED, e.DOWN, e.HOLD, e.REJECT, e.DISCARD
+
+
+@pytest.mark.parametrize("outcome", FAILURES)
+def test_a_failure_that_comes_after_a_release_is_stale(outcome):
+    """A node releases the leases of a consumer that has gone. The consumer must not hear that its
+    outcome has been applied."""
+    story = Story()
+    story.then(0, e.RELEASE)
+    assert not story.shard.settled_before(story.token, story.sequences[0], outcome)
+    assert story.then(0, outcome).settled == [SettleStatus.STALE]
+
+
+@pytest.mark.parametrize("outcome", [*FAILURES, e.RELEASE])
+def test_a_failure_may_be_repeated(outcome):
+    story = Story()
+    story.then(1, e.ACK)
+    story.then(1, outcome)
+    assert story.shard.settled_before(story.token, story.sequences[1], outcome)
+    assert story.then(1, outcome).settled == [SettleStatus.ALREADY]
+
+
+@pytest.mark.parametrize(
+    ("asked", "applied"),
+    [(e.RETRY, e.REJECT), (e.RETRY, e.DISCARD), (e.REJECT, e.DISCARD), (e.DOWN, e.THROTTLED)],
+)
+def test_a_failure_may_be_repeated_after_the_policy_has_made_another_of_it(asked, applied):
+    story = Story()
+    story.then(0, applied)
+    assert story.shard.settled_before(story.token, story.sequences[0], asked)
+
+
+@pytest.mark.parametrize("ended_by", [e.RETRY, e.THROTTLED, e.HOLD])
+def test_a_rejection_of_a_message_that_will_come_again_is_stale(ended_by):
+    story = Story()
+    story.then(0, ended_by)
+    assert not story.shard.settled_before(story.token, story.sequences[0], e.REJECT)
+    assert story.then(0, e.REJECT).settled == [SettleStatus.STALE]
+
+
+@pytest.mark.parametrize("ended_by", [e.REJECT, e.RETRY, e.RELEASE])
+def test_a_message_behind_a_failure_may_be_asked_for_again_but_not_rejected(ended_by):
+    """A client of single calls may settle each message of a run by itself."""
+    story = Story()
+    story.then(0, ended_by)
+    behind = story.token, story.sequences[1]
+    assert story.shard.settled_before(*behind, e.RETRY)
+    assert story.shard.settled_before(*behind, e.RELEASE)
+    assert not story.shard.settled_before(*behind, e.REJECT)
 
 
 def test_only_the_latest_leases_are_remembered(log, monkeypatch):
