@@ -15,7 +15,7 @@ from unittest.mock import patch
 from msgspec.structs import replace
 from spillway.broker.core.entry import Option
 from spillway.broker.core.queue import Queue
-from spillway.broker.core.shard import Shard
+from spillway.broker.core.shard import Shard, leases
 from spillway.broker.core.shard.leases import Leases
 from spillway.broker.core.tenant_settings import UNSET
 from spillway.broker.runtime.destinations import route_table
@@ -159,6 +159,11 @@ def _miscount() -> Any:
             queue.counters.acked -= 1
 
     return patch.object(Leases, "_acknowledge", short)
+
+
+def _confirm_any_failure() -> Any:
+    """I4: a failure counts as a repetition, whatever has ended its lease."""
+    return patch.object(leases, "_fulfils", lambda ended_by, asked: True)
 
 
 def _gap_anywhere() -> Any:
@@ -347,6 +352,7 @@ SEEN = {
     ),
     "I3, tokens used again": Mutation(_shard(shards.ReusesTokens), "two runs", "I3"),
     "I4, delivered after its acknowledgement": Mutation(_deliver_again, "two runs", "I4"),
+    "I4, a rejection that was not applied": Mutation(_confirm_any_failure, "late rejection", "I4"),
     "I4, rows of what is acknowledged stay": Mutation(
         _shard(shards.ForgetsToDeleteRows), "restart", "CorruptEntry"
     ),

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from itertools import count
 from typing import Any, NamedTuple
 
-from spillway.client import Client, ConsumerState
+from spillway.client import Client, ConsumerState, StaleLease
 from spillway.contract.hashing import queue_key
 from spillway.v1 import admin_service_pb2 as admin
 
@@ -187,6 +187,24 @@ async def _retry(stage: ClusterStage) -> None:
         run = await consumer.next_run()
         stage.delivered(stage.leaver, run._pb)
         await run.retry(0.001)
+
+
+async def _late_rejection(stage: ClusterStage) -> None:
+    """A consumer rejects a message after the node has released its lease."""
+    await stage.send("a")
+    async with _client() as client, client.consumer("a") as consumer:
+        run = await consumer.next_run()
+        stage.delivered(stage.leaver, run._pb)
+        node = stage.nodes["n1"].node
+        node.shards[run.shard].leader.release_lease(run.fencing_token)
+        node.context.wake(run.shard)
+        await stage.until(lambda: run.fencing_token in stage.observers[run.shard].ended_by)
+        rejection = run.reject("simulated")
+        with suppress(StaleLease):
+            await rejection
+            stage.settled(
+                stage.leaver, run.shard, run.fencing_token, rejection.outcome, rejection.sequence
+            )
 
 
 async def _restart(stage: ClusterStage) -> None:
@@ -437,6 +455,7 @@ SCENES = {
     "two runs on three nodes": Scene(_two_runs, THREE),
     "slow followers": Scene(_slow_followers, THREE),
     "retry": Scene(_retry),
+    "late rejection": Scene(_late_rejection),
     "restart": Scene(_restart, replace(ONE, checkpoint_seconds=0.0)),
     "backup": Scene(_backup, replace(ONE, checkpoint_seconds=3600.0)),
     "repeated number": Scene(_repeated_number),
