@@ -532,10 +532,10 @@ class NaiveShard:
         if token not in self.remembered or outcome == EXTEND:
             return False
         ended_at, ended_by, _ = self.remembered[token]
+        if outcome in (REJECT, DISCARD):
+            return position == ended_at and ended_by in (REJECT, DISCARD)
         if position != ended_at or outcome in (ACK, SKIP, RELEASE):
             return position <= ended_at
-        if outcome in (REJECT, DISCARD):
-            return ended_by in (REJECT, DISCARD)
         return ended_by != RELEASE
 
     @staticmethod

@@ -49,6 +49,8 @@ from spillway.contract.reasons import is_for_key
 # A consumer repeats a settlement whose response was lost. For this many recent leases it then hears
 # "already settled", and for older ones "stale".
 SETTLED_MAX = 4_096
+# A consumer's rejection is the second of these if its destination keeps no dead letters.
+REJECTIONS = (REJECT, DISCARD)
 
 
 class Leases:
@@ -177,9 +179,11 @@ class Leases:
             if known is None or outcome == EXTEND:
                 return SettleStatus.STALE
             acked, _, _, ended_by = known
-            if position < acked or (position == acked and _fulfils(ended_by, outcome)):
-                return SettleStatus.ALREADY
-            return SettleStatus.STALE
+            if position == acked:
+                repeats = _fulfils(ended_by, outcome)
+            else:
+                repeats = position < acked and outcome not in REJECTIONS
+            return SettleStatus.ALREADY if repeats else SettleStatus.STALE
         # `position` is how many messages of the run are done after this settlement. Only an
         # acknowledgement or a skip may advance it. Any failure is about the first unsettled one.
         if position > queue.lease_acked:
@@ -451,14 +455,11 @@ class Leases:
         _, first_left, ended_at, ended_by = known
         if outcome in (ACK, SKIP):
             return sequence < first_left
-        if sequence < first_left:
-            # Some consumers give a message back in a `finally` block, even if they have just
-            # acknowledged it.
-            return sequence == first_left - 1
         if sequence == ended_at:
             return _fulfils(ended_by, outcome)
-        # The rest of the run has gone back to the queue, and will be delivered again.
-        return outcome != REJECT
+        # The rest of the run has gone back to the queue, and will be delivered again. Some
+        # consumers also give back what they have just acknowledged, in a `finally` block.
+        return sequence >= first_left - 1 and outcome not in REJECTIONS
 
 
 def _fulfils(ended_by: int, asked: int) -> bool:
@@ -468,6 +469,6 @@ def _fulfils(ended_by: int, asked: int) -> bool:
     a rejection of the last retry. But a release may be the node's own, after the consumer's stream
     broke, and has then neither counted an attempt nor begun a delay.
     """
-    if asked in (REJECT, DISCARD):
-        return ended_by in (REJECT, DISCARD)
+    if asked in REJECTIONS:
+        return ended_by in REJECTIONS
     return ended_by != RELEASE or asked in (ACK, SKIP, RELEASE)

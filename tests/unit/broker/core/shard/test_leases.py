@@ -280,7 +280,7 @@ def test_a_repeated_settlement_is_recognised_by_its_sequence():
         return [story.shard.settled_before(token, sequence, outcome) for sequence in sequences]
 
     assert repeats(e.ACK) == repeats(e.SKIP) == [True, True, False, False]
-    assert repeats(e.REJECT) == [False, True, True, False]
+    assert repeats(e.REJECT) == [False, False, True, False]
     assert repeats(e.EXTEND) == repeats(e.ACK, token=1) == [False] * 4
 
 
@@ -321,6 +321,18 @@ def test_a_rejection_of_a_message_that_will_come_again_is_stale(ended_by):
     story = Story()
     story.then(0, ended_by)
     assert not story.shard.settled_before(story.token, story.sequences[0], e.REJECT)
+    assert story.then(0, e.REJECT).settled == [SettleStatus.STALE]
+
+
+def test_an_acknowledged_message_may_be_given_back_but_not_rejected():
+    """Some consumers give every message back in a `finally` block."""
+    story = Story(leased=1)
+    story.then(1, e.ACK)
+    acknowledged = story.token, story.sequences[0]
+    for outcome in e.RETRY, e.RELEASE:
+        assert story.shard.settled_before(*acknowledged, outcome)
+        assert story.then(0, outcome).settled == [SettleStatus.ALREADY]
+    assert not story.shard.settled_before(*acknowledged, e.REJECT)
     assert story.then(0, e.REJECT).settled == [SettleStatus.STALE]
 
 
