@@ -742,3 +742,23 @@ def test_a_burst_leaves_headroom_to_those_who_come_and_go(slots: int) -> None:
     assert take(2) == [b"other"]
     assert take(3) == []
     assert set(take(1500)) == {b"burst"} and consumer.messages == 0
+
+
+def test_a_tenant_that_was_light_gets_only_its_share_once_it_has_a_backlog() -> None:
+    """The first message of a burst may come alone. If the others then left the last credit to its
+    tenant, that would take every slot that comes free."""
+    scheduler = Scheduler()
+    consumer = Consumer("c")
+    scheduler.subscribe(consumer, ["d"])
+    scheduler.credit(consumer, 64, 1 << 40)
+    scheduler.add(b"d\0burst\0first")
+    scheduler.charge(scheduler.pick(consumer.group, 0), 1, 100, 0)
+    for key in range(100):
+        for tenant in b"a", b"b", b"c", b"burst":
+            scheduler.add(b"d\0%s\0%d" % (tenant, key))
+
+    taken = Counter([b"burst"])
+    while (pick := scheduler.pick(consumer.group, 0)) is not None:
+        scheduler.charge(pick, 1, 100, 0)
+        taken[pick.tenant.name] += 1
+    assert taken == dict.fromkeys((b"a", b"b", b"c", b"burst"), 16)

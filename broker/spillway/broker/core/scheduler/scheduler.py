@@ -305,8 +305,7 @@ class Scheduler(Demands):
             healthy = self._latest_healthy(destination)
             if healthy is not None:
                 return healthy
-        # Without a recent light tenant, credit that is kept free would only be wasted.
-        if ceiling >= 0 and (destination.light is None or now - destination.light_ms > LIGHT_MS):
+        if ceiling >= 0 and not _keeps_headroom(destination, ceiling, now):
             ceiling = -1
         # The tenants above the ceiling, set aside as in `pick`. There are fewer than HEADROOM.
         restrained: list[tuple[float, int, Tenant]] | None = None
@@ -340,7 +339,7 @@ class Scheduler(Demands):
                 ):
                     tenant.blocked = True
                     self._sleep(tenant, now + NAP_MS)
-                elif 0 <= ceiling < tenant.taken and destination.light is not tenant:
+                elif 0 <= ceiling < tenant.taken:
                     if restrained is None:
                         restrained = []
                     restrained.append(heappop(heap))
@@ -770,6 +769,18 @@ class Scheduler(Demands):
             tenant.prober = None
             tenant.breaker = after(tenant.breaker, Trigger.PROBE_ENDED)
         self._wake_tenant(tenant)
+
+
+def _keeps_headroom(destination: Destination, ceiling: int, now_ms: int) -> bool:
+    """Returns whether the last credit is kept for a light tenant.
+
+    Without a recent one, it would only be wasted. If that tenant has become heavy and wants more,
+    it would get every slot that comes free, while the other heavy tenants hold back.
+    """
+    light = destination.light
+    if light is None or now_ms - destination.light_ms > LIGHT_MS:
+        return False
+    return light.taken <= ceiling or not light.ready
 
 
 def _was_interrupted(destination: Destination, now_ms: int) -> bool:
