@@ -156,7 +156,8 @@ def _may_lose(requests: list[Request], tenant: Tenant) -> int:
     """Returns how many good events of a tenant one dispatcher may give up. It is more for as long
     as only one key has failed alone."""
     failed = [one for one in requests if one.tenant is tenant and one.in_spell]
-    alone = [one for one in failed if len(one.events) == 1]
+    # A response that names the failed events of a batch can make dead letters without any probe.
+    alone = [one for one in failed if len(one.events) == 1] or failed
     begin, end = alone[0].began, max(one.ended for one in failed)
     second_key = min(
         (one.ended for one in alone if one.events[0].key != alone[0].events[0].key), default=end
