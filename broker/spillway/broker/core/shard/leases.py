@@ -49,7 +49,7 @@ from spillway.contract.reasons import is_for_key
 # A consumer repeats a settlement whose response was lost. For this many recent leases it then hears
 # "already settled", and for older ones "stale".
 SETTLED_MAX = 4_096
-# A consumer's rejection is the second of these if its destination keeps no dead letters.
+# The leader turns a consumer's REJECT into DISCARD if the destination keeps no dead letters.
 REJECTIONS = (REJECT, DISCARD)
 
 
@@ -448,7 +448,7 @@ class Leases:
             del settled[self._settled_order.popleft()]
 
     def settled_before(self, token: int, sequence: int, outcome: int) -> bool:
-        """Returns whether a lease has ended, and has left a message as a settlement asks."""
+        """Returns whether a settlement of an ended lease is to be confirmed as already settled."""
         known = self.settled.get(token)
         if known is None or outcome == EXTEND:
             return False
