@@ -61,6 +61,8 @@ if TYPE_CHECKING:
 
 BROKEN = (grpc.aio.AioRpcError, asyncio.InvalidStateError, TimeoutError)
 REPLY_SECONDS = 15.0  # after this time a client gives up waiting for an answer
+# At a full storage quota, a redrive waits for room before it gives up.
+REDRIVE_SECONDS = 10.0 + ROOM_SECONDS
 CREDIT_BYTES = 1 << 20
 
 
@@ -534,9 +536,14 @@ class Operator(Client):
         self.idle = True
 
     async def finish(self) -> None:
-        """Opens all gates and removes all limits, so that what is left is delivered soon."""
+        """Waits for the last action to end, and leaves all destinations open."""
         while not self.idle:
             await asyncio.sleep(0.05)
+        await self._open_all()
+        self.finished = True
+
+    async def _open_all(self) -> None:
+        """Opens all gates and removes all limits, so that what is left is delivered soon."""
         for destination in self.world.destinations:
             opened = admin.Destination(
                 name=destination.name,
@@ -546,7 +553,6 @@ class Operator(Client):
             if self.world.options.opt_outs:
                 opt_outs.describe(opened.name, opened.policy)
             await self._open(opened)
-        self.finished = True
 
     async def _open(self, destination: admin.Destination) -> None:
         await self._call(
@@ -607,9 +613,13 @@ class Operator(Client):
                 ):
                     if self.world.calm or method == "CreateDestination":
                         await asyncio.sleep(self.rnd.uniform(0.05, 0.5))
-                        # At a full budget, it waits for room before it gives up.
                         if method == "RedriveDeadLetters":
-                            seconds = 10.0 + ROOM_SECONDS
+                            # A paused destination gains room only as its messages expire. The
+                            # redrive then outlasts any deadline, and the next one finds the same
+                            # dead letters again.
+                            if seconds == REDRIVE_SECONDS:
+                                await self._open_all()
+                            seconds = REDRIVE_SECONDS
                         continue
                     return None
                 if error.code() in (grpc.StatusCode.UNKNOWN, grpc.StatusCode.INTERNAL):
