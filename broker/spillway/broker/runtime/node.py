@@ -235,6 +235,7 @@ class Node:
             lambda: leaders.place(config.shards),
             lambda: len(members.processes),
         )
+        admission.accounts.is_scattered = self.on_demand.is_scattered
         self.granter = Granter(
             context,
             scheduler,

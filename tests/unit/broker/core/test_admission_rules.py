@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections import Counter
 
 import pytest
@@ -11,6 +12,9 @@ from spillway.broker.core.admission.accounts import (
     QUIET_SECONDS,
     RATE_QUOTA_MAX,
     RATE_QUOTA_MIN,
+    SAVED_BURSTS,
+    SAVINGS_SECONDS,
+    SMALL_CALL_BURSTS,
     CpuAccounts,
 )
 from spillway.broker.core.admission.controller import (
@@ -41,8 +45,47 @@ def test_a_burst_costs_only_its_tenant_and_not_for_long():
     )
 
 
-def test_tenants_that_have_left_take_no_memory():
+def in_large_cluster():
     accounts = CpuAccounts()
+    accounts.is_scattered = lambda: True
+    return accounts
+
+
+def test_random_calls_at_a_third_of_the_rate_quota_keep_their_priority_in_a_large_cluster():
+    accounts, rnd, now, taken = in_large_cluster(), random.Random(1), 0.0, []
+    price = BURST / 2  # about 20 events with five copies each
+    for _ in range(10_000):
+        now += rnd.expovariate(RATE_QUOTA_MAX / 3 / price)
+        accounts.sweep(now)
+        taken.append(accounts.take(b"t", price, now))
+    assert taken.count(False) < 10
+
+
+@pytest.mark.parametrize(
+    ("pause", "bursts"), [(0, 1), (SAVINGS_SECONDS / 2, SAVED_BURSTS), (2 * SAVINGS_SECONDS, 1)]
+)
+def test_only_a_tenant_that_has_sent_lately_has_savings(pause, bursts):
+    accounts = in_large_cluster()
+    accounts.take(b"t", 0.0, 0.0)
+    accounts.sweep(pause)
+    assert sum(accounts.take(b"t", 0.99 * BURST, pause) for _ in range(20)) == bursts
+
+
+def test_savings_do_not_pay_for_a_large_call():
+    accounts = in_large_cluster()
+    accounts.take(b"t", 0.0, 0.0)
+    assert not accounts.take(b"t", 1.1 * SMALL_CALL_BURSTS * BURST, SAVINGS_SECONDS / 2)
+
+
+def test_savings_do_not_raise_the_rate_quota():
+    accounts = in_large_cluster()
+    taken = [accounts.take(b"t", 1.5 * RATE_QUOTA_MAX / 100, i / 100) for i in range(1000)]
+    assert not any(taken[200:]) and b"t" not in accounts.quiet
+
+
+@pytest.mark.parametrize("new_accounts", [CpuAccounts, in_large_cluster])
+def test_tenants_that_have_left_take_no_memory(new_accounts):
+    accounts = new_accounts()
     for i in range(100):
         accounts.take(b"%d" % i, i * BURST / 50, 0.0)
     accounts.sweep(10 * QUIET_SECONDS)

@@ -8,6 +8,7 @@ Times and prices are in seconds.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from spillway.primitives.token_bucket import TokenBucket
@@ -20,6 +21,14 @@ RATE_QUOTA_MIN = 0.01
 JOB_RATE_QUOTA = 0.05
 # The size of each bucket. It lets a small batch pass at once.
 BURST = 0.06
+# In a large cluster, a tenant's calls reach each process seldom and in clumps, which would overflow
+# that bucket although the tenant is far below its rate quota. So a tenant that keeps sending may
+# save up this many bursts. A new tenant starts with one, or a crowd of floods would all get in.
+SAVED_BURSTS: Final = 4
+# Savings pay only for calls of up to this many bursts. A larger call is the start of an import.
+SMALL_CALL_BURSTS: Final = 2
+# Savings last this long after a tenant's last call, which spans several of the process's shifts.
+SAVINGS_SECONDS: Final = 10.0
 # A tenant is light if it causes less than this many times the work of the least active one. Such
 # tenants do not make a process busy, so the rate quota is not lowered below their use.
 LIGHT_TIMES: Final = 4
@@ -41,7 +50,8 @@ LEASES: Final = b"\0leases"
 class CpuAccounts:
     """Tracks the recent work of each account in one process, and which tenants are quiet.
 
-    An account whose bucket is full again is forgotten, so idle tenants take no memory.
+    An account is forgotten once its bucket is full again and its savings have lapsed, so idle
+    tenants take no memory.
     """
 
     def __init__(self) -> None:
@@ -51,6 +61,8 @@ class CpuAccounts:
         tenants may be heavy."""
         self.quiet: dict[bytes, float] = {}
         """The tenants whose latency is to be protected, and until when."""
+        self.is_scattered: Callable[[], bool] = lambda: False
+        """Returns whether the cluster is so large that tenants may save up their rate quota."""
         self._heavy_until: dict[bytes, float] = {}
         self._buckets: dict[bytes, TokenBucket] = {}
         self._used_since_sweep: dict[bytes, float] = {}
@@ -82,6 +94,8 @@ class CpuAccounts:
 
     def take(self, tenant: bytes, price: float, now: float) -> bool:
         """Charges a tenant for live work. Returns whether that is within its rate quota."""
+        may_use_savings = price <= SMALL_CALL_BURSTS * BURST and self.is_scattered()
+        self._bucket(tenant, now).burst = SAVED_BURSTS * BURST if may_use_savings else BURST
         within = self.charge(tenant, price, now)
         # This sets `rate_quota_min`. Without it that would stay at RATE_QUOTA_MAX, and the
         # controller could never lower the rate quota of an overloaded process.
@@ -136,7 +150,8 @@ class CpuAccounts:
         self._buckets = {
             account: bucket
             for account, bucket in self._buckets.items()
-            if self.excess(account, now) > -BURST
+            if (bucket.burst > BURST and now - bucket.at < SAVINGS_SECONDS)
+            or self.excess(account, now) > -BURST
         }
         # `leases_much` and `Admission.limited` do not compare these times. Without the removal, a
         # past burst would slow a tenant's leases for ever, and the rate would never be lifted.

@@ -11,6 +11,7 @@ import pytest
 from spillway.broker.core.access import PRODUCE, Permissions, Scope
 from spillway.broker.core.admission import accounts, controller, prices
 from spillway.broker.runtime.cpu.admission import BACKLOGS, STUCK_SECONDS
+from spillway.broker.runtime.leasing import on_demand
 from spillway.broker.runtime.leasing.granting import BACKLOG_MS
 from spillway.broker.runtime.peers.tenant_cache import TenantCache
 from spillway.broker.services.rpc.principal import Principal, enter
@@ -284,6 +285,18 @@ async def test_prompt_only_hands_back_what_would_wait(leader, send, time):
     )
     await time.run(1)
     assert leader.totals("d").messages == 2
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+async def test_in_a_large_cluster_a_clump_of_small_calls_does_not_wait(
+    send, time, monkeypatch, is_large
+):
+    monkeypatch.setattr(on_demand, "SCATTERED_PROCESSES", 0 if is_large else 1)
+    await time.finish(send(records(1)))
+    await time.run(2.5)
+    clump = [send(records(SLICE - 1), prompt_only=True) for _ in range(3)]
+    responses = await time.finish(asyncio.gather(*clump))
+    assert [bool(one.deferred) for one in responses] == [False, not is_large, not is_large]
 
 
 @pytest.mark.usefixtures("hub")
