@@ -254,6 +254,7 @@ async def test_the_counts_do_not_wait_for_a_search_that_gets_no_turn(
     """Beside hundreds of heavy tenants, a scan may wait for longer than its caller."""
     monkeypatch.setattr(message_ages, "AT_ONCE_MAX", 0)
     monkeypatch.setattr(destination_stats, "AGE_SECONDS_MAX", 0.05)
+    world.clock_runs = True
     await world.put("d", b"x")
     async with world.node.shards[1].leader.ages._spare_time._step_lock:
         found = await stats(world)
