@@ -616,7 +616,7 @@ class Operator(Client):
                         if method == "RedriveDeadLetters":
                             # A paused destination gains room only as its messages expire. The
                             # redrive then outlasts any deadline, and the next one finds the same
-                            # dead letters again.
+                            # dead letters again. So after one long attempt, resume deliveries.
                             if seconds == REDRIVE_SECONDS:
                                 await self._open_all()
                             seconds = REDRIVE_SECONDS

@@ -21,13 +21,16 @@ RATE_QUOTA_MIN = 0.01
 JOB_RATE_QUOTA = 0.05
 # The size of each bucket. It lets a small batch pass at once.
 BURST = 0.06
-# In a large cluster, a tenant's calls reach each process seldom and in clumps, which would overflow
-# that bucket although the tenant is far below its rate quota. So a tenant that keeps sending may
-# save up this many bursts. A new tenant starts with one, or a crowd of floods would all get in.
+# In a large cluster, a tenant's calls reach each process seldom, and several at once. They would
+# empty its bucket although the tenant is far below its rate quota. So the bucket of a tenant that
+# keeps sending fills up to this many times BURST. What it has above BURST is the tenant's savings.
+# A new tenant has none, because many floods that begin together would otherwise get high priority.
 SAVED_BURSTS: Final = 4
-# Savings pay only for calls of up to this many bursts. A larger call is the start of an import.
+# Savings pay only for calls that cost up to this many times BURST. A larger call is probably part
+# of an import, and its tenant loses the savings.
 SMALL_CALL_BURSTS: Final = 2
-# Savings last this long after a tenant's last call, which spans several of the process's shifts.
+# Savings last this long after a tenant's last call. Web servers send small calls to one process
+# after the other, and come back to each several times in this period.
 SAVINGS_SECONDS: Final = 10.0
 # A tenant is light if it causes less than this many times the work of the least active one. Such
 # tenants do not make a process busy, so the rate quota is not lowered below their use.
