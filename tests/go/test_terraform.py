@@ -920,7 +920,7 @@ def test_installing_and_the_providers_settings(
         SPILLWAY_ADDRESS=secure.nodes["n1"].peer_address,
         SPILLWAY_TOKEN_FILE=str(tmp_path / "missing"),
     )
-    folder = tofu.mirror / SOURCE / "0.8.0" / "_".join(go("env", "GOOS", "GOARCH").split())
+    folder = tofu.mirror / SOURCE / "0.9.0" / "_".join(go("env", "GOOS", "GOARCH").split())
     shutil.copytree(provider, folder)
     settings = {
         "addresses": secure.addresses,

@@ -30,7 +30,7 @@ FIRST = {
 }
 # Earlier releases have those of 0.3.0.
 PROGRAMS = {"0.3.0": FIRST, "0.4.0": FIRST | {"customer_data.py", "pools.py", "app.py"}}
-PROGRAMS["0.5.0"] = PROGRAMS["0.6.0"] = PROGRAMS["0.7.0"] = PROGRAMS["0.4.0"]
+PROGRAMS["0.5.0"] = PROGRAMS["0.6.0"] = PROGRAMS["0.7.0"] = PROGRAMS["0.8.0"] = PROGRAMS["0.4.0"]
 ARGUMENTS = {"customer_data.py": ["--imported", "5000"]}
 ENDLESS = ("receiver.py", "relay.py")  # they use nothing of Spillway
 # Parts of the programs that no page or example named, and that were rewritten.

@@ -3,4 +3,4 @@ is installed."""
 
 from __future__ import annotations
 
-VERSION = "0.8.0"
+VERSION = "0.9.0"

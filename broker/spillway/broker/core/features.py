@@ -70,8 +70,14 @@ LEVELS = {
         "categories of destinations, what they send, and the choices and defaults of their needs; "
         "imported write keys, and names and rate limits of write keys",
     ),
+    9: Level(
+        "0.9.0",
+        "credentials that belong to an origin; endpoints that are created, disconnected and "
+        "deleted; a quota of dead letters, and their selection by reason; erasures that cover a "
+        "customer's sources and wait for archives",
+    ),
 }
-LEVEL_MIN, LEVEL_MAX = 1, 8  # the levels at which this version can work
+LEVEL_MIN, LEVEL_MAX = 1, 9  # the levels at which this version can work
 
 # Each constant below is the first level at which something may be written or called. Its comment
 # names that thing, or says what an older node would do wrong with it.

@@ -30,7 +30,7 @@ from spillway.contract.http.secrets import PLAIN, wrapper_names
 
 GUARD, LEVEL = "(needs 0.5.0)", 5  # the first entry, and its level
 # By feature level.
-_ENTRIES = {LEVEL: GUARD, 6: "(needs 0.6.0)", 7: "(needs 0.7.0)", 8: "(needs 0.8.0)"}
+_ENTRIES = {LEVEL: GUARD} | {level: f"(needs 0.{level}.0)" for level in (6, 7, 8, 9)}
 GUARDS = tuple(_ENTRIES.values())
 # The names of features that need a guard, and are not fields. Older clients preserve all of them;
 # `customers` explains how they do for CUSTOMER_PARTS.

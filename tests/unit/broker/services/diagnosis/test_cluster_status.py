@@ -137,10 +137,10 @@ def test_who_holds_the_feature_level_back() -> None:
         == []
     )
     found = cluster_status(
-        "c", nodes("a", "b", "c"), {1: ["a", "b", "c"]}, levels(8, a=10, b=8, c=9)
+        "c", nodes("a", "b", "c"), {1: ["a", "b", "c"]}, levels(9, a=11, b=9, c=10)
     )
     (said,) = told(found)
-    assert "level 8" in said and ": b (version 1): " in said and "the other nodes" in said
+    assert "level 9" in said and ": b (version 1): " in said and "the other nodes" in said
 
 
 def test_a_node_below_the_feature_level() -> None:
