@@ -98,6 +98,17 @@ FieldFiles = Annotated[
         help=("Like --with, but read the value from a file; - is standard input. Repeatable."),
     ),
 ]
+Remove = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--remove",
+        metavar="PATH",
+        help=(
+            "Confirm that the change may remove this setting, such as http.drop_fields. A change "
+            "that is refused names the paths. Repeatable."
+        ),
+    ),
+]
 DryRun = Annotated[
     bool, typer.Option("--dry-run", help="Show what would change, without changing anything.")
 ]
