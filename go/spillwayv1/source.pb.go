@@ -769,7 +769,10 @@ type ImportWriteKeyRequest struct {
 	MessagesPerSecond uint32 `protobuf:"varint,5,opt,name=messages_per_second,json=messagesPerSecond,proto3" json:"messages_per_second,omitempty"`
 	// Only checks the request and the secret, and stores nothing. It does not check whether the
 	// tenant has room for another key.
-	ValidateOnly  bool `protobuf:"varint,6,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
+	ValidateOnly bool `protobuf:"varint,6,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
+	// Also imports a key that was revoked or has expired, so that it works again. Otherwise such a key
+	// is refused with INVALID_ARGUMENT, which names this field. Since 0.9.0.
+	Revive        bool `protobuf:"varint,7,opt,name=revive,proto3" json:"revive,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -842,6 +845,13 @@ func (x *ImportWriteKeyRequest) GetMessagesPerSecond() uint32 {
 func (x *ImportWriteKeyRequest) GetValidateOnly() bool {
 	if x != nil {
 		return x.ValidateOnly
+	}
+	return false
+}
+
+func (x *ImportWriteKeyRequest) GetRevive() bool {
+	if x != nil {
+		return x.Revive
 	}
 	return false
 }
@@ -1174,14 +1184,15 @@ const file_spillway_v1_source_proto_rawDesc = "" +
 	"\x13messages_per_second\x18\x06 \x01(\rR\x11messagesPerSecond\"Y\n" +
 	"\x16CreateWriteKeyResponse\x12'\n" +
 	"\x03key\x18\x01 \x01(\v2\x15.spillway.v1.WriteKeyR\x03key\x12\x16\n" +
-	"\x06secret\x18\x02 \x01(\tR\x06secret\"\xc8\x01\n" +
+	"\x06secret\x18\x02 \x01(\tR\x06secret\"\xe0\x01\n" +
 	"\x15ImportWriteKeyRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x16\n" +
 	"\x06source\x18\x02 \x01(\tR\x06source\x12\x16\n" +
 	"\x06secret\x18\x03 \x01(\tR\x06secret\x12\x12\n" +
 	"\x04name\x18\x04 \x01(\tR\x04name\x12.\n" +
 	"\x13messages_per_second\x18\x05 \x01(\rR\x11messagesPerSecond\x12#\n" +
-	"\rvalidate_only\x18\x06 \x01(\bR\fvalidateOnly\"[\n" +
+	"\rvalidate_only\x18\x06 \x01(\bR\fvalidateOnly\x12\x16\n" +
+	"\x06revive\x18\a \x01(\bR\x06revive\"[\n" +
 	"\x16ImportWriteKeyResponse\x12'\n" +
 	"\x03key\x18\x01 \x01(\v2\x15.spillway.v1.WriteKeyR\x03key\x12\x18\n" +
 	"\acreated\x18\x02 \x01(\bR\acreated\"\xb9\x01\n" +

@@ -446,7 +446,8 @@ def test_a_key_that_is_imported_again_for_another_tenant_loses_no_batch(server):
     imported = server.call("ImportWriteKey", tenant="acme", source="moved", secret=key)["key"]
     server.call("RevokeWriteKey", tenant="acme", token_id=imported["token_id"])
     assert status() == 401
-    server.call("ImportWriteKey", tenant="beta", source="moved", secret=key)
+    assert server.request("/v1/batch", {"batch": []}, token=key)[0] == 401
+    server.call("ImportWriteKey", tenant="beta", source="moved", secret=key, revive=True)
     assert [status(), status()] == [503, 200]
     assert sorted(one["tenant"] for one in server.take("moved", 2)) == ["acme", "beta"]
 

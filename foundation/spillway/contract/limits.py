@@ -74,6 +74,7 @@ SEARCHED_TENANTS_MAX = 100  # that one call of SearchUser names; each costs seek
 SUBSCRIPTIONS_MAX = 100  # of one tenant on one route
 # Replicas check this when they apply a command, so changing it needs a feature level.
 TENANT_WRITE_KEYS_MAX = 10
+WRITE_KEY_NAME = "write key"  # of every write key, among the tokens
 # The most JSON values in the response to a batch. All deliveries wait while it is parsed.
 RESPONSE_VALUES_MAX = 100_000
 # The most failed items in the response to a batch, each of which is evaluated by `failed_item`.

@@ -405,6 +405,7 @@ class ImportWriteKeyRequest(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     MESSAGES_PER_SECOND_FIELD_NUMBER: _builtins.int
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
+    REVIVE_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     """The tenant. It may not be empty, or have a '*'."""
     source: _builtins.str
@@ -421,6 +422,10 @@ class ImportWriteKeyRequest(_message.Message):
     """Only checks the request and the secret, and stores nothing. It does not check whether the
     tenant has room for another key.
     """
+    revive: _builtins.bool
+    """Also imports a key that was revoked or has expired, so that it works again. Otherwise such a key
+    is refused with INVALID_ARGUMENT, which names this field. Since 0.9.0.
+    """
     def __init__(
         self,
         *,
@@ -430,10 +435,11 @@ class ImportWriteKeyRequest(_message.Message):
         name: _builtins.str = ...,
         messages_per_second: _builtins.int = ...,
         validate_only: _builtins.bool = ...,
+        revive: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["messages_per_second", b"messages_per_second", "name", b"name", "secret", b"secret", "source", b"source", "tenant", b"tenant", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["messages_per_second", b"messages_per_second", "name", b"name", "revive", b"revive", "secret", b"secret", "source", b"source", "tenant", b"tenant", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

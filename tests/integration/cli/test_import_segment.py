@@ -229,6 +229,14 @@ def test_later_changes_are_kept_unless_they_are_overwritten(hub, run, move, tmp_
     assert len(move(files)["unchanged"]) == 5 + 6 + 1 + 5
 
 
+def test_an_erased_source_is_not_brought_back(hub, run, move):
+    exported = files_of([source("erased")], [])
+    move(exported)
+    run("erase", "erased", "--whole-tenant", "--yes")
+    assert names(move(exported), "not_carried_over", "source") == ["erased"]
+    assert not accepts(hub, key_of("erased"))
+
+
 def test_bad_input_changes_nothing_and_shows_no_secret(hub, run, move, tmp_path):
     move({"sources": [source("owner")]})
     before = state_of(hub)

@@ -383,3 +383,13 @@ def test_a_missing_destination_or_route_is_named_with_its_remedy(hub):
     assert "apply webhooks --recipe webhooks" in hub.run("import", "svix", hub.file, code=2)
     said = hub.run("import", "svix", hub.file, "--destination", hub.destination, code=2)
     assert f"route add events {hub.destination} --by-subscription" in said
+
+
+def test_a_default_route_with_write_keys_must_be_named(hub):
+    hub.run("route", "add", "events", hub.destination, "--by-subscription")
+    hub.move(application("acme", endpoint("ep_1")), options=["--dry-run"])
+    words = "import", "svix", hub.file, "--destination", hub.destination, "--dry-run"
+    hub.run(*words)
+    hub.admin.create_write_key("events", "another")
+    assert "has write keys" in hub.run(*words, code=2)
+    hub.run(*words, "--route", "events")

@@ -72,6 +72,7 @@ LEVELS = {
     ),
     9: Level(
         "0.9.0",
+        "the memory of revoked write keys; "
         "credentials that belong to an origin; endpoints that are created, disconnected and "
         "deleted; a quota of dead letters, and their selection by reason; erasures that cover a "
         "customer's sources and wait for archives",
@@ -150,6 +151,7 @@ WRITE_KEYS = 7  # the meta group's commands 22 and 23, tokens of version 3 and l
 # Imported write keys, and names and limits of write keys: the meta group's commands 24 and 25, and
 # tokens of version 4.
 WRITE_KEY_SETTINGS = 8
+ENDED_KEYS = 9  # the directory's rows for write keys that were revoked or have expired
 DEMOTIONS = 7  # the meta group's command 20, and its rows
 # Page tokens of SearchMessages that name an owner in the log of deliveries; older leaders would
 # skip its records.

@@ -63,10 +63,16 @@ async def create(
             "Segment, or one that a restore has lost.",
         ),
     ] = None,
+    revive: Annotated[
+        bool,
+        typer.Option("--revive", help="Import the key even if it was revoked or has expired."),
+    ] = False,
     output: Format = Output.TABLE,
 ) -> None:
     """Creates a write key and prints it. The key cannot be shown again."""
     if secret_file is None:
+        if revive:
+            raise typer.BadParameter("--revive is for an imported key; give it with --secret-file")
         key, secret = await admin.create_write_key(
             source, tenant, name=name, messages_per_second=messages_per_second
         )
@@ -74,7 +80,7 @@ async def create(
         return
     secret = value_in(secret_file, "--secret-file")
     imported, created = await admin.import_write_key(
-        source, tenant, secret, name=name, messages_per_second=messages_per_second
+        source, tenant, secret, name=name, messages_per_second=messages_per_second, revive=revive
     )
     assert imported is not None  # It can be None only with `validate_only`.
     state = "is imported" if created else "already exists, and was not changed"

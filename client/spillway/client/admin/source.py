@@ -91,6 +91,7 @@ class SourceCalls(Calls):
         name: str = "",
         messages_per_second: int = 0,
         validate_only: bool = False,
+        revive: bool = False,
         timeout: float = TIMEOUT_SECONDS,
     ) -> tuple[WriteKey | None, bool]:
         """Stores a write key whose secret senders already have: one of Segment, or one that a
@@ -99,7 +100,8 @@ class SourceCalls(Calls):
         Returns the key, and whether it is new. A key that exists is left as it is. With
         `validate_only` nothing is stored, and a new key is returned as None. Raises AlreadyExists
         if the secret belongs to another tenant or source, and NotFound if there is no such
-        source."""
+        source. Raises InvalidArgument for a key that was revoked or has expired, unless `revive`
+        says that it shall work again."""
         request = pb.ImportWriteKeyRequest(
             tenant=tenant,
             source=source,
@@ -107,6 +109,7 @@ class SourceCalls(Calls):
             name=name,
             messages_per_second=messages_per_second,
             validate_only=validate_only,
+            revive=revive,
         )
         response = await self._call_about(NotFound, request, timeout)
         key = from_pb(WriteKey, response.key) if response.HasField("key") else None

@@ -987,6 +987,7 @@ class Admin:
         name: str = "",
         messages_per_second: int = 0,
         validate_only: bool = False,
+        revive: bool = False,
         timeout: float = TIMEOUT_SECONDS,
     ) -> tuple[WriteKey | None, bool]:
         """Stores a write key whose secret senders already have: one of Segment, or one that a
@@ -994,8 +995,9 @@ class Admin:
 
         Returns the key, and whether it is new. A key that exists is left as it is. With
         `validate_only` nothing is stored, and a new key is returned as None. Raises AlreadyExists
-        if the secret belongs to another tenant or source, and NotFound if there is no such
-        source."""
+        if the secret belongs to another tenant or source, and NotFound if there is no such source.
+        Raises InvalidArgument for a key that was revoked or has expired, unless `revive` says that
+        it shall work again."""
         return self._loop.run(
             self._admin.import_write_key(
                 source,
@@ -1004,6 +1006,7 @@ class Admin:
                 name=name,
                 messages_per_second=messages_per_second,
                 validate_only=validate_only,
+                revive=revive,
                 timeout=timeout,
             )
         )

@@ -137,6 +137,9 @@ class Segment:
         with charge.continued():
             parsed = _read(request, body)
         key = token_of(request, basic=True) or checked_token(parsed.write_key or "")
+        if not parsed.batch:
+            # This is how an application checks its key, and no node sees it in a call to send.
+            await self._tokens.check(key, again=True)
         target, count = await self._target(request, key), len(parsed.batch)
         if not self._tokens.is_write_key(key):
             self._check_origin(request)

@@ -64,12 +64,14 @@ from spillway.broker.core.directory.commands import (
     UpdateWriteKey,
     decode_commands,
 )
+from spillway.broker.core.directory.ended_keys import EndedKeys
 from spillway.broker.core.directory.items import (
     Assignment,
     ColocationItem,
     Demotion,
     DemotionCause,
     Destination,
+    EndedKey,
     Identity,
     Item,
     Level,
@@ -84,7 +86,7 @@ from spillway.broker.core.directory.items import (
     with_default_log,
 )
 from spillway.broker.core.directory.links import PortalLinks
-from spillway.broker.core.features import DELIVERY_LOG, LARGE, LEVEL_MIN
+from spillway.broker.core.features import DELIVERY_LOG, ENDED_KEYS, LARGE, LEVEL_MIN
 from spillway.broker.core.policy import Policy
 from spillway.broker.core.queue_names import Subject, decode_subject, destination_of
 from spillway.contract.limits import NOTIFICATIONS, TENANT_WRITE_KEYS_MAX
@@ -169,6 +171,7 @@ class Directory:
         self._write_keys: dict[str, dict[str, WriteKey]] = {}  # by tenant and id
         self.foreign_keys: dict[bytes, WriteKeyV2] = {}
         """The write keys that another service has issued, by the digests of their secrets."""
+        self.ended_keys = EndedKeys()
         self.links = PortalLinks()
         self.only_links = False
         """Whether the last entry only changed links or write keys. Customers cause that often,
@@ -301,13 +304,15 @@ class Directory:
         self.tokens_revision += 1
         self.routes_revision += 1
         self.nodes_revision += 1
-        links = []
+        links, ended_keys = [], []
         for key, value in rows:
             if isinstance(item := decode_item(key, value), Link):
                 links.append(item)
+            elif isinstance(item, EndedKey):
+                ended_keys.append(item)
             else:
                 self._add(item)
-        self.links = PortalLinks(links)
+        self.links, self.ended_keys = PortalLinks(links), EndedKeys(ended_keys)
 
     def _add(self, item: Item) -> None:
         match item:
@@ -639,7 +644,7 @@ class Directory:
         if isinstance(old, Link):
             self.links.remove(old)
         else:
-            self._remove_token(old)
+            self._remove_token(old, rows)
             for link in self.links.remove_made_by(command.token_id):
                 rows.delete(link)
         # New calls fail without this, too. But only this makes each process end the token's open
@@ -647,7 +652,7 @@ class Directory:
         self.tokens_revision += 1
         rows.delete(old)
 
-    def _remove_token(self, token: Token) -> None:
+    def _remove_token(self, token: Token, rows: _Rows) -> None:
         del self.tokens[token.token_id], self.token_ids[bisect_left(self.token_ids, token.token_id)]
         if isinstance(token, WriteKey):
             del self._write_keys[token.tenant][token.token_id]
@@ -655,6 +660,11 @@ class Directory:
                 del self._write_keys[token.tenant]
         if isinstance(token, WriteKeyV2) and token.foreign:
             del self.foreign_keys[token.digest]
+        if isinstance(token, WriteKey) and self.level >= ENDED_KEYS:
+            ended, displaced = self.ended_keys.add(token.current())
+            rows.put(ended)
+            if displaced is not None:
+                rows.delete(displaced)
 
     def _change_write_keys(
         self, command: ChangeWriteKeys, index: int, change: Change, rows: _Rows
@@ -710,11 +720,13 @@ class Directory:
         if expired_holder is not None and expired_holder not in ended:
             ended.append(expired_holder)
         for token in ended:
-            self._remove_token(token)
+            self._remove_token(token, rows)
             rows.delete(token)
         for key in after.values():
             if key not in before:
                 self._put(key, rows)
+        if new is not None and (revived := self.ended_keys.remove(new.current())) is not None:
+            rows.delete(revived)
 
     def _update_write_key(self, command: UpdateWriteKey, change: Change, rows: _Rows) -> None:
         old = self._write_keys.get(command.tenant, {}).get(command.token_id)

@@ -320,6 +320,14 @@ class Level(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
     revision: Number
 
 
+class EndedKey(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag=1):
+    """A write key that was revoked or has expired; see `ended_keys`."""
+
+    digest: bytes  # of its secret
+    foreign: bool  # another service has issued it
+    number: Number  # is higher for a key that has ended later
+
+
 class PlansEnabled(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag=1):
     """Says that some tenant has had a tracking plan. Until then, no process looks for one."""
 
@@ -360,6 +368,7 @@ Item = (
     | MoveItem
     | Demotion
     | PlansEnabled
+    | EndedKey
 )
 
 # Rows
@@ -380,6 +389,7 @@ _LEVEL, _IDENTITY, _LINK, _COLOCATED, _MOVING = b"\x01l", b"\x01i", b"\x01k", b"
 # A node's id follows, as after _MEMBER.
 _DEMOTION = b"\x01d"
 _PLANS_ENABLED = b"\x01p"  # the whole key
+_ENDED_KEY = b"\x01w"  # whether it is foreign follows, and then the digest
 # The newest shapes that are read.
 _DESTINATION_NEWEST, _ROUTE_NEWEST, _TOKEN_NEWEST, _LINK_NEWEST = 3, 2, 4, 3
 
@@ -398,6 +408,7 @@ _DECODERS: dict[bytes, Callable[[bytes], Item | RouteV1]] = {
     _MOVING: msgspec.msgpack.Decoder(MoveItem).decode,
     _DEMOTION: msgspec.msgpack.Decoder(Demotion).decode,
     _PLANS_ENABLED: msgspec.msgpack.Decoder(PlansEnabled).decode,
+    _ENDED_KEY: msgspec.msgpack.Decoder(EndedKey).decode,
 }
 
 
@@ -420,6 +431,8 @@ def key_of(item: Item) -> bytes:
             return _TOKEN + item.token_id.encode()
         case Link():
             return _LINK + item.token_id.encode()
+        case EndedKey():
+            return _ENDED_KEY + bytes([item.foreign]) + item.digest
         case ColocationItem():
             return _COLOCATED + item.destination
         case MoveItem():

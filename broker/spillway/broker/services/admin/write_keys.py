@@ -36,7 +36,7 @@ from spillway.broker.services.rpc.fields import check_destination, check_name, c
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.principal import OWN_TOKEN, PREFIX, current, digest_of, make_token
-from spillway.contract.limits import NOTIFICATIONS
+from spillway.contract.limits import NOTIFICATIONS, WRITE_KEY_NAME
 from spillway.v1 import source_pb2 as pb
 
 # A day is enough to deploy a new key to servers. Apps take weeks to be updated.
@@ -162,12 +162,14 @@ class WriteKeyHandlers:
         await self._meta_leader.destination_or_route("source", request.source)
         response = await self._meta_leader.forward(request, pb.ImportWriteKeyResponse)
         if response is None:
-            response = await self._import(key, validate_only=request.validate_only)
+            response = await self._import(key, request)
             self._meta_leader.report_applied(context)
         note(token_id=response.key.token_id, created=response.created)
         return response
 
-    async def _import(self, key: WriteKeyV2, *, validate_only: bool) -> pb.ImportWriteKeyResponse:
+    async def _import(
+        self, key: WriteKeyV2, request: pb.ImportWriteKeyRequest
+    ) -> pb.ImportWriteKeyResponse:
         """Stores a key unless it exists, as the meta group's leader."""
         # The directory decides again when it applies the change. If a concurrent call has stored
         # the same key by then, the next round finds it.
@@ -177,7 +179,14 @@ class WriteKeyHandlers:
                 raise secret_taken(holder)
             if outcome == directory.EXISTS and isinstance(holder, WriteKey):
                 return pb.ImportWriteKeyResponse(key=_key_proto(holder))
-            if validate_only:
+            has_ended = holder is not None or self._meta.directory.ended_keys.has(key)
+            if has_ended and not request.revive:
+                raise RequestError(
+                    "revive",
+                    "is needed, because this key was revoked or has expired, and everybody who has "
+                    "it could send again; create a new key, or set revive (--revive)",
+                )
+            if request.validate_only:
                 return pb.ImportWriteKeyResponse(created=True)
             if stored := await self._meta.change_write_keys(key.tenant, key.created_ms, key, "", 0):
                 return pb.ImportWriteKeyResponse(key=_key_proto(stored), created=True)
@@ -324,7 +333,7 @@ def _new_key(
     key = WriteKeyV2(
         token_id,
         0,
-        "write key",
+        WRITE_KEY_NAME,
         digest,
         (Scope(PRODUCE, request.source, request.tenant),),
         now_ms,

@@ -32,8 +32,13 @@ AsJson = Annotated[bool, typer.Option("--json", help="The same as -o json.")]
 async def import_svix(
     paths: Exports,
     route: Annotated[
-        str, typer.Option(metavar="SOURCE", help="The route to which your backend sends events.")
-    ] = "events",
+        str | None,
+        typer.Option(
+            metavar="SOURCE",
+            show_default="events, unless it has write keys",
+            help="The route to which your backend sends events.",
+        ),
+    ] = None,
     destination: Annotated[
         str, typer.Option(metavar="NAME", help="The destination that gets the endpoints.")
     ] = "webhooks",
@@ -54,11 +59,12 @@ async def import_svix(
     can be repeated. See docs/start/from-svix.md."""
     from spillway.cli.commands.importing.exports import read_exports
     from spillway.cli.commands.importing.report import Report
-    from spillway.cli.commands.importing.svix_applying import SvixImport
+    from spillway.cli.commands.importing.svix_applying import SvixImport, default_route
     from spillway.cli.commands.importing.svix_export import read_svix
 
     export, report = read_svix(read_exports(paths)), Report(dry_run=dry_run)
     async with admin_of(connection) as admin:
+        route = await default_route(admin) if route is None else route
         importer = SvixImport(admin, route, destination, report, trusted=trusted)
         await importer.run(export, dry_run=dry_run)
     report.show(as_json=as_json or output is Output.JSON)

@@ -63,6 +63,10 @@ _OVERWRITE = "To store what the files say, pass --overwrite."
 _DIFFERS = f"The hub has something else, which may be a later change, so it is kept. {_OVERWRITE}"
 _DISCONNECTED = f"The tenant has disconnected this destination. {_OVERWRITE}"
 _REVOKED = f"The tenant exists without this key, which may have been revoked. {_OVERWRITE}"
+_ERASED = (
+    "Its write keys were revoked, and the tenant has nothing else, so it may have been erased. "
+    f"{_OVERWRITE}"
+)
 _OTHER_KEYS = (
     "The tenant has only other write keys. Either it has replaced Segment's, or it is somebody "
     f"else's and needs another name in --tenants. {_OVERWRITE}"
@@ -107,6 +111,7 @@ class _Source:
     exists: bool = False  # the cluster had it before this import
     is_left_alone: bool = False
     stored_keys: int = 0  # the number of the tenant's write keys
+    has_ended_key: bool = False  # the cluster remembers that a key in the export was revoked
     is_key_new: dict[str, bool] = field(default_factory=dict)  # by the secrets in the export
     new_keys: list[str] = field(default_factory=list)
     new_plan: tuple[str, str] | None = None  # its document, and the etag of the one to replace
@@ -198,7 +203,12 @@ class SegmentImport:
         async def add_keys(source: _Source) -> None:
             for secret in source.new_keys:
                 await admin.import_write_key(
-                    self._options.route, source.tenant, secret, name=KEY_NAME, timeout=CALL_SECONDS
+                    self._options.route,
+                    source.tenant,
+                    secret,
+                    name=KEY_NAME,
+                    revive=self._options.overwrite,
+                    timeout=CALL_SECONDS,
                 )
 
         async def set_plan(source: _Source) -> None:
@@ -279,6 +289,9 @@ class SegmentImport:
         if source.stored_keys and all(secrets.values()) and not self._options.overwrite:
             self._leave_alone(source, _OTHER_KEYS)
             return
+        if source.has_ended_key and not (source.exists or self._options.overwrite):
+            self._leave_alone(source, _ERASED)
+            return
 
         if source.exported.child("metadata").flag("isCloudEventSource"):
             self._report.omit(SOURCE, tenant, "its sender", _CLOUD_SOURCE)
@@ -309,6 +322,9 @@ class SegmentImport:
                 self._options.route, source.tenant, secret, validate_only=True, timeout=CALL_SECONDS
             )
         except (InvalidArgument, AlreadyExists) as error:
+            if isinstance(error, InvalidArgument) and error.field == "revive":
+                source.has_ended_key = True
+                return True
             reason = str(error).removeprefix("secret: ")
             raise source.exported.error("writeKeys", f"an entry {reason}") from None
         return is_new

@@ -35,15 +35,17 @@ from spillway.client import (
     InvalidArgument,
     Limit,
     NotFound,
+    PermissionDenied,
     Subscription,
     Tenant,
     TenantChange,
     TenantPolicy,
 )
-from spillway.contract.limits import TENANT_ENDPOINTS_MAX
+from spillway.contract.limits import TENANT_ENDPOINTS_MAX, WRITE_KEY_NAME
 
 AT_ONCE = 200  # tenants in one call; after each refusal, the others are checked again
 CALL_SECONDS = 60.0
+DEFAULT_ROUTE = "events"
 _REFUSED = re.compile(r"tenants\[(\d+)\]\.?(.*)", re.DOTALL)
 _CHANNELS_WARNING = (
     f"only messages of certain channels are delivered; give each message a header {CHANNEL_HEADER}"
@@ -79,6 +81,25 @@ class _Move:
 class _Refusal(NamedTuple):
     place: int  # of the tenant in its request
     reason: str
+
+
+async def default_route(admin: Admin) -> str:
+    """Returns the route for an import that names none. Raises InvalidArgument if it may carry
+    Segment's events, which every endpoint without event types would get."""
+    try:
+        async for token in admin.list_tokens(timeout=CALL_SECONDS):
+            if token.name == WRITE_KEY_NAME and token.scopes[0].destinations == DEFAULT_ROUTE:
+                why = f"{DEFAULT_ROUTE!r} has write keys"
+                break
+        else:
+            return DEFAULT_ROUTE
+    except PermissionDenied:
+        why = f"your token may not look up whether {DEFAULT_ROUTE!r} has write keys"
+    raise InvalidArgument(
+        "--route",
+        f"is required, because {why}, and the endpoints would get the events that apps send with "
+        f"them; name a route that has only webhooks, or pass --route {DEFAULT_ROUTE}",
+    )
 
 
 class SvixImport:

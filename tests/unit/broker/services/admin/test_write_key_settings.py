@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from spillway.broker.core import features
 from spillway.broker.core.access import PRODUCE, Scope, WriteKey
-from spillway.broker.core.directory import Directory
+from spillway.broker.core.directory import Directory, ended_keys
 from spillway.broker.errors import Unauthenticated
 from spillway.broker.services.auth.audit import asked
 from spillway.broker.services.auth.quotas import Quotas, share_of
@@ -80,9 +80,25 @@ async def test_a_lost_key_of_our_own_is_put_back_under_its_id(world):
     lost = await create(world)
     assert not (await put(world, lost.secret)).created
     await call(world, "RevokeWriteKey", token_id=lost.key.token_id)
-    back = await put(world, lost.secret)
+    with pytest.raises(Refused, match="revive"):
+        await put(world, lost.secret)
+    back = await put(world, lost.secret, revive=True)
     assert back.created and back.key.token_id == lost.key.token_id and not back.key.foreign
     assert (await sender(world, lost)).write_key_tenant == "acme"
+
+
+async def test_a_revoked_key_stays_so_however_many_keys_a_customer_revokes(world, monkeypatch):
+    monkeypatch.setattr(ended_keys, "ENDED_KEYS_MAX", 2)
+    await call(world, "RevokeWriteKey", token_id=(await put(world)).key.token_id)
+    own = [await create(world) for _ in range(3)]
+    for made in own:
+        await call(world, "RevokeWriteKey", token_id=made.key.token_id)
+        world.node.meta.reload()
+        world.node.meta.directory.level = features.LEVEL_MAX
+    assert (await put(world, own[0].secret, validate_only=True)).created
+    for secret in (SEGMENT_KEY, own[1].secret, own[2].secret):
+        with pytest.raises(Refused, match="revive"):
+            await put(world, secret, tenant="beta", validate_only=True)
 
 
 async def test_a_secret_that_is_in_use_elsewhere_or_malformed_is_refused_unrepeated(world):
@@ -119,12 +135,16 @@ async def test_an_import_does_not_prolong_a_grace_period_and_an_erasure_ends_the
     world.now += 60_000
     with pytest.raises(Unauthenticated, match="expired"):
         await bearer(world)
-    assert (await put(world, tenant="beta")).created
+    with pytest.raises(Refused, match="revive"):
+        await put(world)
+    assert (await put(world, tenant="beta", revive=True)).created
     assert (await bearer(world)).write_key_tenant == "beta"
 
     request = EraseRequest(tenant="beta", whole_tenant=True)
     await finish(world, admin_service(world.node).Erase(request, Context()))
     assert not world.node.meta.directory.foreign_keys
+    with pytest.raises(Refused, match="revive"):
+        await put(world, tenant="beta")
 
 
 async def test_a_random_key_takes_no_place_among_the_calls_that_wait_for_new_tokens():
