@@ -50,8 +50,8 @@ BROKER, CONTRACT = "broker/spillway/broker", "foundation/spillway/contract"
 LOADER = "warehouse/spillway/warehouse"
 # An internal route is also not that of the tables, which is a second reason to leave it out.
 _ALL_ROUTES_ARE_LOADED = [
-    Edit(f"{LOADER}/feed.py", "self._rules.is_internal(event.route)", "False"),
-    Edit(f"{LOADER}/table_route.py", "self._may_mix or event.route == progress.route", "True"),
+    Edit(f"{LOADER}/feed.py", "rules.is_internal(event.route)", "False"),
+    Edit(f"{LOADER}/table_route.py", "event.route == self._route", "True"),
 ]
 
 MUTANTS = [
@@ -59,7 +59,7 @@ MUTANTS = [
         "withheld-event-is-loaded",
         promises.operators_filter,
         "parquet",
-        [Edit(f"{LOADER}/feed.py", "return self._rules.refusal(event)", "return 0")],
+        [Edit(f"{LOADER}/feed.py", "return rules.refusal(event)", "return 0")],
     ),
     Mutant(
         "internal-route-is-loaded", promises.operators_filter, "parquet", _ALL_ROUTES_ARE_LOADED

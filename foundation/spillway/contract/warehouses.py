@@ -33,6 +33,8 @@ NOTE_DELAYED = "later events wait for a delayed event"
 NOTE_BEHIND = "later events are not archived yet"
 NOTE_DEAD_LETTERS = "some events are missing until we archive them again"
 NOTE_LOST = "some events were lost before they were archived"
+# The whole summary of a sync that has read no events. It names no route, which may be internal.
+WAITS_FOR_ROUTE = "loading waits until the operator chooses the route whose events these tables get"
 # Follows the name of a table, in the summary of a sync that has to wait for the table's owner.
 TABLE_IS_BUSY = " is busy, because another session has locked it or waits for it"
 # This one is always the last, and lists the values that the sync has put there.

@@ -123,26 +123,29 @@ class Withholding:
         """`archive` is the archived destination. `url_per_tenant` has the destinations at which
         each tenant has its own URL."""
         self.routes, self.archive = routes, archive
-        archived = RoutePaths(routes, lambda target: target.destination == archive).sources
+        self.archived = RoutePaths(routes, lambda target: target.destination == archive).sources
+        """The routes that lead to the archive."""
         inner = {target.destination for targets in routes.values() for target in targets}
-        # The archived routes that no other route leads to. An event whose route is unknown may have
-        # come in by any of these.
-        self._entries = archived - inner - {NOTIFICATIONS}
+        self.entries = self.archived - inner - {NOTIFICATIONS}
+        """The archived routes that no other route leads to. An event whose route is unknown may
+        have come in by any of these."""
         self._to_customers = RoutePaths(
             routes, lambda target: target.by_subscription or target.destination in url_per_tenant
         )
-        # If no archived route leads to a customer, none is more internal than another.
-        self._has_customers = not self._to_customers.sources.isdisjoint(self._entries)
+
+    def leads_to_customers(self, route: str) -> bool:
+        """Returns whether a route leads to a target that customers can connect."""
+        return route in self._to_customers.sources
 
     def is_internal(self, route: str) -> bool:
-        """Returns whether a route leads to no target that customers can connect, although another
-        archived route does. That includes a deleted route, or its deletion would give its whole
-        history to customers. An empty name is no route."""
-        return self._has_customers and bool(route) and route not in self._to_customers.sources
+        """Returns whether nothing says that a route is for customers: it leads to no target that
+        they can connect, and is not the only archived one. That includes a deleted route, or its
+        deletion would give its whole history to customers. An empty name is no route."""
+        return bool(route) and not self.leads_to_customers(route) and self.entries != {route}
 
     def customers_routes(self) -> list[str]:
         """Returns the archived routes at which events come in, except the internal ones, sorted."""
-        return sorted(route for route in self._entries if not self.is_internal(route))
+        return sorted(route for route in self.entries if not self.is_internal(route))
 
     def refusal(self, event: Event) -> Reason:
         """Returns why filters keep an event from all targets that customers can connect, or
@@ -153,7 +156,7 @@ class Withholding:
         """Returns why filters keep an event from the goals of `paths`, or PASSES. Returns None if
         its route does not lead there. If its route is unknown or deleted, the filters of any
         archived route may let it pass."""
-        sources = (event.route,) if event.route in self.routes else self._entries
+        sources = (event.route,) if event.route in self.routes else self.entries
         return None if paths.sources.isdisjoint(sources) else paths.refusal(sources, event)
 
 
@@ -162,7 +165,15 @@ class WarehouseFeed:
     `http.warehouse_routes` and `http.warehouse_filter`. By default, the warehouse gets what
     customers may get."""
 
-    def __init__(self, withholding: Withholding, routes: Collection[str], expression: str) -> None:
+    def __init__(
+        self,
+        withholding: Withholding,
+        routes: Collection[str],
+        expression: str,
+        write_keys: Collection[str],
+    ) -> None:
+        """`write_keys` has the routes and destinations for which the tenant has a write key."""
+        self._write_keys = frozenset(write_keys)
         self._withholding, self._listed, self._expression = withholding, routes, expression
         # The warehouse is like a further target of each listed route. No destination has this name.
         warehouse = Target("")
@@ -176,9 +187,34 @@ class WarehouseFeed:
 
     def is_internal(self, route: str) -> bool:
         """Returns whether the warehouse leaves out a route because it is internal. That applies
-        only if no routes are listed. The caller makes the exception for a tenant that sends there
-        itself."""
-        return not self._listed and self._withholding.is_internal(route)
+        only if no routes are listed, and the tenant does not send there itself."""
+        if self._listed or not route or route in self._write_keys:
+            return False
+        if self._write_keys:  # Its events come in elsewhere, so being the only route says nothing.
+            return not self._withholding.leads_to_customers(route)
+        return self._withholding.is_internal(route)
+
+    def has_open_route(self) -> bool:
+        """Returns whether any archived route is not internal."""
+        return not all(map(self.is_internal, self._withholding.archived))
+
+    def route_for(self, stored: str) -> str | None:
+        """Returns the one route whose events a tenant's tables take, if no routes are listed.
+        `stored` is the route that they have taken so far, if any.
+
+        It is empty if the tenant's events go straight to the archive. It is None if the operator
+        has to choose, because a guess could give the customer events that it must not see.
+        """
+        if stored:
+            return None if self.is_internal(stored) else stored
+        withholding = self._withholding
+        candidates = [*self._write_keys & withholding.archived] or [
+            route for route in withholding.entries if not self.is_internal(route)
+        ]
+        if len(candidates) == 1:
+            return candidates[0]
+        sends_straight = not withholding.entries or withholding.archive in self._write_keys
+        return "" if sends_straight and not candidates else None
 
     def refusal(self, event: Event) -> Reason:
         """Returns why the warehouse does not get an event, or PASSES. Ask `is_internal` first."""

@@ -14,6 +14,7 @@ import pytest
 from spillway.archive.archiver import Archiver
 from spillway.archive.events import line_of, time_text
 from spillway.archive.objects import HOUR_MS, Archive
+from spillway.cli.commands.check.waiting_warehouses import waiting_warehouses
 from spillway.client import (
     Client,
     DeliveryPolicy,
@@ -27,7 +28,7 @@ from spillway.client import (
 )
 from spillway.contract.http.seal_keys import new_key
 from spillway.contract.trial import TEST_HEADER, new_test_key
-from spillway.contract.warehouses import NOTE_DELAYED, NOTE_LOST
+from spillway.contract.warehouses import NOTE_DELAYED, NOTE_LOST, WAITS_FOR_ROUTE
 from spillway.system.stores import open_store
 from spillway.warehouse import metrics, sync
 from spillway.warehouse.loader import Loader, Settings
@@ -159,20 +160,26 @@ async def test_chosen_events_consent_and_erasure_reach_the_tables(hub):
     assert await hub.loaded() == ["m2", "m6"]
 
 
-async def test_two_routes_share_the_tables_only_once_the_operator_lists_both(hub):
+async def test_tables_wait_for_their_route_and_lose_nothing(hub):
     production, development = routes = f"{hub.name}-production", f"{hub.name}-development"
     for route in routes:
         await hub.admin.create_route(Route(route, [RouteTarget(hub.source)]))
-    # Development comes first, as it does in any history.
     for number, route in enumerate((development, production, production), 1):
         await hub.send(track(number), route=route)
-    # The first sync chooses the route by the events that are archived by then.
     await hub.wait_until_archived()
     await hub.connect()
-    await hub.answered(lambda answer: "1 filtered out" in answer and development in answer)
-    assert await hub.loaded() == ["m2", "m3"]
+    await hub.answered(WAITS_FOR_ROUTE.__eq__)
+    problems = (await hub.admin.explain(hub.name, hub.name)).problems
+    assert any("warehouse_routes" in problem.remedy for problem in problems)
+    (finding,) = await waiting_warehouses(hub.admin, hub.name.__eq__)
+    assert f"nothing is loaded for {hub.name}" in finding.what
 
-    # The choice is stored with the tables, so it outlasts a reload and a busier route.
+    await hub.admin.create_write_key(production, hub.name)
+    assert await hub.loaded() == ["m2", "m3"]
+    assert not await waiting_warehouses(hub.admin, hub.name.__eq__)
+
+    # The choice is stored with the tables, so it outlasts a reload and another key.
+    await hub.admin.create_write_key(development, hub.name)
     for number in 4, 5:
         await hub.send(track(number), route=development)
     await hub.connect(since="2020-01-01")

@@ -164,6 +164,8 @@ def test_a_warehouse_that_several_routes_feed_must_list_them():
     assert "development, events" in text
     assert not reported(offering, warehouse_routes=["events"])
     assert not reported(offering[:1]) and not reported(offering[1:])
+    offering.pop()
+    assert reported(offering)
 
 
 def test_every_item_is_tested_and_documented():

@@ -27,8 +27,8 @@ def event(name, route="events"):
     return Event("", 1, 1, "acme", "ada", headers={"event": name} if name else {}, route=route)
 
 
-def feed(routes=ROUTES, listed=(), expression="", url_per_tenant=()):
-    return WarehouseFeed(Withholding(routes, "archive", url_per_tenant), listed, expression)
+def feed(routes=ROUTES, listed=(), expression="", url_per_tenant=(), keys=()):
+    return WarehouseFeed(Withholding(routes, "archive", url_per_tenant), listed, expression, keys)
 
 
 @pytest.mark.parametrize("route", ["events", ""])
@@ -64,7 +64,7 @@ def test_a_filter_before_an_inner_route_counts(route):
     assert feed(routes).refusal(event("order", route)) == PASSES
 
 
-def test_a_route_is_internal_only_beside_an_archived_one_for_customers():
+def test_a_route_is_internal_unless_something_says_that_it_is_for_customers():
     assert feed().is_internal("internal")
     assert feed().is_internal("deleted")
     assert not feed(listed=["internal"]).is_internal("internal")
@@ -72,6 +72,40 @@ def test_a_route_is_internal_only_beside_an_archived_one_for_customers():
         alone = feed(routes | {"internal": ROUTES["internal"]})
         assert not alone.is_internal("internal")
         assert alone.refusal(event("fraud", "internal")) == PASSES
+        assert alone.is_internal("deleted")
+
+
+ONE = {"events": [ARCHIVE]}
+TWO = ONE | {"risk": [ARCHIVE]}
+
+
+@pytest.mark.parametrize(
+    ("routes", "keys", "stored", "chosen"),
+    [
+        (ONE, [], "", "events"),
+        (TWO, ["events", "not archived"], "", "events"),
+        (ROUTES, [], "", "events"),
+        (ROUTES, ["internal"], "", "internal"),
+        ({}, [], "", ""),
+        (TWO, ["archive"], "", ""),
+        (TWO, [], "", None),
+        (TWO, ["events", "risk"], "", None),
+        (ONE, ["not archived"], "", None),
+        (ROUTES | {"development": [ARCHIVE, HOOKS]}, [], "", None),
+        (ROUTES | {"development": [ARCHIVE, HOOKS]}, [], "events", "events"),
+        (TWO, ["events", "risk"], "events", "events"),
+        (TWO, ["events"], "risk", None),
+        (TWO, [], "events", None),
+        (ONE, [], "deleted", None),
+    ],
+)
+def test_the_route_of_tables_is_never_guessed(routes, keys, stored, chosen):
+    assert feed(routes, keys=keys).route_for(stored) == chosen
+
+
+def test_a_replay_to_customers_gets_neither_of_two_routes_without_their_targets():
+    rules = ReplayFeed(Withholding(TWO, "archive", ()), "new", to_customers=True)
+    assert [rules.refusal(event("order", route)) for route in TWO] == [FILTER, FILTER]
 
 
 @pytest.mark.parametrize(

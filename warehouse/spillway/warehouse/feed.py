@@ -1,12 +1,12 @@
 """Decides which of a tenant's archived events the operator allows into the tenant's warehouse.
 
 A route is a name to which events are sent, and which copies them to targets such as the archive.
-It is internal if, unlike other archived routes, it leads to no target that customers can connect.
-By default, a warehouse gets no events of an internal route, unless the tenant has a write key for
-that route. It also gets none that the operator's filters keep from customers.
+By default, a warehouse gets only the events of a route for which the tenant has a write key, which
+leads to a target that customers can connect, or which is the only archived one. Any other route is
+internal. It also gets none that the operator's filters keep from customers.
 
 `contract.withholding.WarehouseFeed` has these rules. `Feed` fetches what they need from the
-cluster, and adds the exception for write keys.
+cluster.
 """
 
 from __future__ import annotations
@@ -41,25 +41,25 @@ class Feed:
         self._admin, self._archive, self._http = admin, archive, http
         self._on_internal = on_internal
         self._rules: WarehouseFeed | None = None
-        self._own_routes: set[str] | None = None
 
     async def refusal(self, event: Event) -> Reason:
         """Returns why the operator withholds an event, or `filters.PASSES` if the warehouse may
         have it. Raises SpillwayError."""
-        if self._rules is None:
-            self._rules = WarehouseFeed(
-                await self._archive.withholding(self._archive_destination),
-                frozenset(self._http.warehouse_routes),
-                self._http.warehouse_filter,
-            )
-        if self._rules.is_internal(event.route) and not await self._has_write_key(event.route):
+        rules = self._rules or await self.rules()
+        if rules.is_internal(event.route):
             self._on_internal(event.route)
             return DROP_REASON_FILTER
-        return self._rules.refusal(event)
+        return rules.refusal(event)
 
-    async def _has_write_key(self, route: str) -> bool:
-        if self._own_routes is None:
-            keys = await self._admin.list_write_keys(self._archive.tenant)
-            # A write key's `source` is the route to which it sends.
-            self._own_routes = {key.source for key in keys}
-        return route in self._own_routes
+    async def rules(self) -> WarehouseFeed:
+        """Returns the rules for this tenant. Raises SpillwayError."""
+        if self._rules is None:
+            listed = frozenset(self._http.warehouse_routes)
+            keys = [] if listed else await self._admin.list_write_keys(self._archive.tenant)
+            self._rules = WarehouseFeed(
+                await self._archive.withholding(self._archive_destination),
+                listed,
+                self._http.warehouse_filter,
+                [key.source for key in keys],  # the routes to which they send
+            )
+        return self._rules

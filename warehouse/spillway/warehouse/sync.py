@@ -213,7 +213,7 @@ class Sync:
 
     async def _load(self, until_ms: int) -> bool:
         """Reads the events from the cursor up to a time. Returns False if the time runs out
-        first."""
+        first. Tables that wait for their route have nothing more to do."""
         progress = self.progress
         oldest = await anext(self._archive.hours(0, until_ms, stop_at_damage), None)
         if oldest is None:
@@ -229,7 +229,7 @@ class Sync:
             start = start_of(hour)
             end = min(until_ms, start + HOUR_MS)
             if not await self._load_span(Selection(start, end, self._archive.tenant), erased):
-                return False
+                return bool(self._route and self._route.waits)
             progress.cursor = max(progress.cursor, _before(end))
             if end < until_ms and self._now() > self._deadline:
                 return False
@@ -238,11 +238,13 @@ class Sync:
 
     async def _load_span(self, span: Selection, erased: Erased) -> bool:
         """Reads the tenant's events of at most one hour, and commits whenever a batch is full.
-        Returns False if the time runs out first."""
+        Returns False if the time runs out first, or if the tables wait for their route."""
         async with aclosing(
             merged(self._archive, span, self.progress.cursor, stop_at_damage)
         ) as batches:
             async for batch in batches:
+                if self._route and not await self._route.decide(self.progress):
+                    return False
                 for place, event in batch:
                     # The "tenant" of a notification is really the name of a destination, so such
                     # an event is not this tenant's, and is not even counted.
@@ -266,7 +268,7 @@ class Sync:
             except FilterError as error:
                 # The worker rejects this event, so that the tenant finds it in `_rejects`.
                 refusal, self._filter_errors[position] = PASSES, printable(str(error))
-        if not refusal and self._route and not await self._route.takes(event, self.progress):
+        if not refusal and self._route and not self._route.takes(event, self.progress):
             refusal = DROP_REASON_FILTER
             self._filter_errors.pop(position, None)
         if refusal:

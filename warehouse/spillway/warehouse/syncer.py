@@ -32,10 +32,11 @@ from spillway.client import (
     Watermark,
 )
 from spillway.contract.event_names import filter_of
+from spillway.contract.limits import NAME_BYTES_MAX
 from spillway.contract.plans.tally import Tally
 from spillway.contract.trial import is_test_event
 from spillway.contract.unmapped import Reason
-from spillway.contract.warehouses import LOADED_UP_TO, SYNC_KEY
+from spillway.contract.warehouses import LOADED_UP_TO, SYNC_KEY, WAITS_FOR_ROUTE
 from spillway.system.keyring import Keyring
 from spillway.system.stores import Store, StoreError
 from spillway.v1.history_pb2 import Attempt
@@ -115,6 +116,8 @@ class Syncer:
         # once: internal routes, and those that `TableRoute` has left out.
         self._internal_routes: set[tuple[str, str]] = set()
         self._other_routes: set[tuple[str, str]] = set()
+        # The pairs of a destination and a tenant whose tables had a route at their last sync here.
+        self._with_route: set[tuple[str, str]] = set()
         self._directory = directory
         self._keyring = Keyring(seal_keys, time.monotonic)
         self._workers = Workers()
@@ -228,14 +231,14 @@ class Syncer:
         archive = TenantArchive(self.archive, owner)
         assert destination.http is not None  # `tenant_connection` has checked that
         warn = partial(self._warn_of_internal, destination.name)
+        feed = Feed(self._admin, archive, self._watermarks.archived, destination.http, warn)
         event_filter = EventFilter(
             destination,
             [tenant_filter] if tenant_filter else [],
             lambda _: own_categories(self._admin, destination.name, [tenant.name, owner]),
-            Feed(self._admin, archive, self._watermarks.archived, destination.http, warn).refusal,
+            feed.refusal,
         )
-        may_mix = bool(destination.http.warehouse_routes)
-        route = TableRoute(archive, event_filter, until_ms, may_mix=may_mix)
+        route = TableRoute(feed, may_mix=bool(destination.http.warehouse_routes))
 
         async with turn.worker((connection.host, connection.port)), self._workers.session() as ask:
             sync = Sync(ask, archive, event_filter, seconds, state.violations, route)
@@ -261,12 +264,35 @@ class Syncer:
             raise watermark_error
         if is_test:
             return _Result(LOADED, "connected")
+        if await self._waits_for_route(run, route, sync):
+            return _Result(ERROR, WAITS_FOR_ROUTE, finished)
         if route.left_out:
             self._warn_of_other_routes(destination.name, owner, route.left_out)
         if sync.gap:
             self.gaps[run.destination] += 1
             log.warning("tenant %r of %r: %s", run.tenant, run.destination, sync.gap)
         return _Result(LOADED, _summary(sync, route, watermark, finished=finished), finished)
+
+    async def _waits_for_route(self, run: LeasedRun, route: TableRoute, sync: Sync) -> bool:
+        """Returns whether the operator must choose the route of a sync's tables. Reading the routes
+        is too costly for every sync without events, so only a tenant's first one does that."""
+        place = run.destination, run.tenant
+        if route.waits is None and place in self._with_route:
+            return False
+        if await route.decide(sync.progress):
+            self._with_route.add(place)
+            return False
+        self._with_route.discard(place)
+        log.error(
+            "cannot sync tenant %r of %r: %s; list the routes to load in http.warehouse_routes",
+            run.tenant,
+            run.destination,
+            f"its tables have the events of the route {sync.progress.route[:NAME_BYTES_MAX]!r}, "
+            "which may be internal"
+            if sync.progress.route
+            else "its write keys do not say which of the archived routes is its own",
+        )
+        return True
 
     async def _begin_counting(self, run: LeasedRun, sync: Sync) -> None:
         """Makes sure that nodes know the running totals of events before they grow. If the customer
@@ -326,7 +352,7 @@ def _summary(sync: Sync, route: TableRoute, watermark: Watermark, *, finished: b
     notes = [
         LOADED_UP_TO + time_text(until_ms if finished else sync.progress.cursor[0]),
         left_out_by(counts_of(sync.events)),
-        route.note(sync.progress),
+        route.note(),
     ]
     if since_ms > until_ms:
         notes.append(f"nothing is loaded before {time_text(since_ms)} (since)")

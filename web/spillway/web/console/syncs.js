@@ -4,11 +4,14 @@ import { useCall } from "./api.js";
 import { reasonWords } from "./drops.js";
 import { badge, link, table } from "./parts.js";
 import { html } from "./ui.js";
-import { lastWord, number, plural, time, visible } from "./words.js";
+import { lastWord, number, plural, sentence, time, visible } from "./words.js";
 
 const LOADED = /^loaded up to ([^\s;]+)/;
 const COUNTED = /^(events|values in _unmapped): /; // begins the remarks that repeat the counts of a sync
 const BUSY_TABLE = /^(the table .+|a table) is busy, /; // only the customer can end that
+const NO_ROUTE = /^loading waits until the operator chooses /;
+const OUR_CHOICE =
+  "Loading waits until we have chosen which of your events belong in these tables. Please contact us.";
 const OUR_FAULT = "Loading is delayed on our side.";
 
 const isSync = (attempt) => attempt.message_id === "sync";
@@ -119,6 +122,10 @@ export function resultOf(attempt) {
       if (!loadedBy(attempt)) return ["good", "connected", "The connection works."];
       return resultOfSync(attempt);
     case "skip": {
+      if (NO_ROUTE.test(attempt.answer)) {
+        const remedy = `${sentence(attempt.answer)}. Set "Routes that feed it" in the warehouse's settings.`;
+        return ["warn", "waiting for a route", viewer.customer ? OUR_CHOICE : remedy];
+      }
       const isHidden = viewer.customer && !BUSY_TABLE.test(attempt.answer);
       return ["warn", "delayed", isHidden ? OUR_FAULT : visible(attempt.answer)];
     }

@@ -45,6 +45,11 @@ def add_syncs(response: ExplainResponse, attempts: Sequence[Attempt]) -> None:
             what=f"the last sync had to wait ({last.answer})",
             remedy="if this persists, ask the tenant to end that transaction in its database",
         )
+    elif last.outcome == OUTCOME_SKIP and last.answer == warehouses.WAITS_FOR_ROUTE:
+        response.problems.add(
+            what=last.answer,
+            remedy="list the routes to load in the warehouse's http.warehouse_routes",
+        )
     elif last.outcome == OUTCOME_SKIP:
         response.problems.add(
             what=f"the loader could not finish the last sync ({last.answer})",

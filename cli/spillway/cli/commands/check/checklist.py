@@ -324,11 +324,12 @@ def _of_warehouse_routes(
     }
     url_per_tenant = {one.name for one in known if one.http and one.http.url_per_tenant}
     for archive in _archives_among(known):
-        feeding = Withholding(targets, archive, url_per_tenant).customers_routes()
+        withholding = Withholding(targets, archive, url_per_tenant)
+        feeding = withholding.customers_routes() or sorted(withholding.entries)
         if len(feeding) > 1:
             what = (
-                f"several routes feed it ({first_names(feeding)}), but a tenant's new tables take "
-                "only one, and tables from 0.7 mix them; list those to load in "
+                f"several routes are archived ({first_names(feeding)}), so a tenant's tables may "
+                "wait unless it has write keys for exactly one; list those to load in "
                 "http.warehouse_routes"
             )
             yield from (("warehouse-routes", name, what) for name in unlisted)

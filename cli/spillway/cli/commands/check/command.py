@@ -10,6 +10,7 @@ import enum
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -141,7 +142,8 @@ async def check(
     dispatchers' token, one warning covers all destinations whose messages wait for it.
 
     A tenant causes a warning if its event selection, consent categories or filters drop everything
-    that it sends, or if a selected event name contains a `*` that does not act as a wildcard.
+    that it sends, or if a selected event name contains a `*` that does not act as a wildcard. So
+    does one whose warehouse waits for you to choose its route.
 
     On the machine of a hub from `spillway init`, a backup that is missing or too old is a warning.
 
@@ -153,7 +155,8 @@ async def check(
     from spillway.cli.commands.check.backups import backup_findings
     from spillway.cli.commands.check.checklist import ITEMS
     from spillway.cli.commands.check.formats import print_checklist, print_report
-    from spillway.cli.commands.check.health import Bounds, Finding, Level, judge, worst
+    from spillway.cli.commands.check.health import SEVERITY, Bounds, Finding, Level, judge, worst
+    from spillway.cli.commands.check.waiting_warehouses import waiting_warehouses
     from spillway.cli.commands.hub.status import hub_with_ca
     from spillway.client import SpillwayError
 
@@ -183,6 +186,7 @@ async def check(
                 )
             backlogs = await _backlogs(client.admin, reports)
             settings = await _setting_warnings(client.admin, filter_)
+            waiting = await waiting_warehouses(client.admin, partial(_matches, filter_))
             if production or output not in (Form.NAGIOS, Form.PROMETHEUS):
                 violations = [
                     violation
@@ -201,6 +205,7 @@ async def check(
             settings,
             violations if production else (),
         )
+        findings = sorted([*findings, *waiting], key=lambda finding: SEVERITY.index(finding.level))
     if backup_warning and (hub := hub_with_ca(connection.tls_ca)):
         findings += backup_findings(hub, backup_warning, datetime.now(UTC))
         findings.sort(key=lambda finding: -finding.level)
@@ -211,6 +216,12 @@ async def check(
     return worst(findings)
 
 
+def _matches(pattern: str, name: str) -> bool:
+    from spillway.contract.patterns import fits
+
+    return fits(tuple(pattern.split("*")), name) if "*" in pattern else pattern in (name, "")
+
+
 async def _checklist(
     client: Client, status: ClusterStatus, reports: Mapping[str, DestinationReport], pattern: str
 ) -> list[Violation]:
@@ -218,11 +229,8 @@ async def _checklist(
     hide what else is known."""
     from spillway.cli.commands.check.checklist import Violation, violations, warehouses_among
     from spillway.client import SpillwayError
-    from spillway.contract.patterns import fits
 
-    def matches(name: str) -> bool:
-        return fits(tuple(pattern.split("*")), name) if "*" in pattern else pattern in (name, "")
-
+    matches = partial(_matches, pattern)
     try:
         listed = [destination async for destination in client.admin.list_destinations()]
         destinations = [one for one in listed if matches(one.name)]

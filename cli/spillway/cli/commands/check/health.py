@@ -53,6 +53,9 @@ class Level(enum.IntEnum):
     UNKNOWN = 3
 
 
+SEVERITY = (Level.CRITICAL, Level.UNKNOWN, Level.WARNING, Level.OK)  # the worst first
+
+
 @dataclass(frozen=True, slots=True)
 class Finding:
     """Something that is wrong or, at the level OK, worth knowing."""
@@ -142,8 +145,7 @@ def judge(
         for violation in violations
     ]
 
-    order = (Level.CRITICAL, Level.UNKNOWN, Level.WARNING, Level.OK)
-    return sorted(found, key=lambda finding: order.index(finding.level))
+    return sorted(found, key=lambda finding: SEVERITY.index(finding.level))
 
 
 def _relay_findings(reports: Mapping[str, DestinationReport]) -> list[Finding]:
