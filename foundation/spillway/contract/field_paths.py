@@ -136,6 +136,13 @@ def path_text(keys: list[str]) -> str:
     return ".".join([key if key.isidentifier() else _SPECIAL.sub(_escaped, key) for key in keys])
 
 
+def keys_of(field: str) -> list[str]:
+    """The inverse of `path_text`."""
+    if "\\" in field:
+        return [_unescaped(key) for key in _WRITTEN_KEY.findall("." + field)]
+    return field.split(".") if field else []
+
+
 def _escaped(special: re.Match[str]) -> str:
     return "\\" + special[0]
 
@@ -148,10 +155,7 @@ class FieldMatcher:
     """
 
     def __init__(self, field: str) -> None:
-        if "\\" in field:
-            keys = [_unescaped(key) for key in _WRITTEN_KEY.findall("." + field)]
-        else:
-            keys = field.split(".") if field else []
+        keys = keys_of(field)
         self._all_positions = (1 << len(keys)) - 1
         self._positions: dict[str, int] = {}
         for position, key in enumerate(keys):

@@ -19,8 +19,8 @@ from urllib.parse import unquote, unquote_plus
 
 from spillway.contract import exact_json
 from spillway.contract.event_names import NAME_FIELDS
-from spillway.contract.field_paths import FieldMatcher, Path, paths_of_rule
-from spillway.contract.field_search import FieldSearch
+from spillway.contract.field_paths import FieldMatcher, Path, keys_of, path_text, paths_of_rule
+from spillway.contract.field_search import FieldSearch, Spelling
 from spillway.contract.hidden_message import Hidden
 
 UNREADABLE: Final = "the payload is not a JSON object or array, so its fields cannot be hidden"
@@ -87,11 +87,19 @@ class Hasher:
 class FieldRules:
     """Applies two lists of paths. A field that is in both is dropped."""
 
-    def __init__(self, drop_fields: Sequence[str], hash_fields: Sequence[str]) -> None:
-        """Raises ValueError."""
+    def __init__(
+        self,
+        drop_fields: Sequence[str],
+        hash_fields: Sequence[str],
+        spellings: Sequence[Spelling] = (),
+    ) -> None:
+        """With `spellings`, a path also covers the fields that have the same words; see
+        `field_search`. Raises ValueError."""
         named_dropped, named_hashed = _paths_of(drop_fields), _paths_of(hash_fields)
         dropped, to_hash = list(named_dropped.values()), list(named_hashed.values())
-        self._dropped, self._hashed = FieldSearch(dropped), FieldSearch(to_hash, each_item=True)
+        self._dropped = FieldSearch(dropped, spellings=spellings)
+        self._hashed = FieldSearch(to_hash, each_item=True, spellings=spellings)
+        self._has_spellings = bool(spellings)
         named = [*named_dropped.items(), *named_hashed.items()]
         self._outermost_first = sorted(named, key=lambda rule: len(rule[1]))
         self.path_keys = sum([len(path) for path in dropped + to_hash])
@@ -171,6 +179,10 @@ class FieldRules:
         for text, path in self._outermost_first:
             if matcher.is_covered_by(path):
                 return text
+        if self._has_spellings:
+            keys = keys_of(field)
+            depths = self._dropped.depth_of(keys), self._hashed.depth_of(keys)
+            return path_text(keys[: min([depth for depth in depths if depth], default=0)])
         return ""
 
 

@@ -31,6 +31,7 @@ In a child process:
   worker.py           its jobs
   memory.py           its memory limits
   cleaning.py         applies a tracking plan and field rules
+  column_rules.py     makes a field rule cover every spelling that has the same column
   rows.py             makes rows from events, with `calls`, `row_maker`, `schema` and `user_changes`
   column_types.py     converts values, with `numerals`, `times` and `event_json`
   layout.py           the fixed tables and columns; `names` names the others

@@ -9,16 +9,19 @@ This module does no I/O.
 
 from __future__ import annotations
 
+from functools import cache, partial
+
 import msgspec
 from spillway.archive.events import Event
 from spillway.contract.event_names import name_in_headers
-from spillway.contract.field_rules import UNREADABLE, FieldRules, hashed
+from spillway.contract.field_rules import UNREADABLE, hashed
 from spillway.contract.hashing import digest_of
 from spillway.contract.plans.checker import VALID, concealed
 from spillway.contract.plans.checkers import Checkers
 from spillway.contract.plans.plan import DEAD_LETTER, HOLD, TRACK, parse_plan
 from spillway.contract.plans.tally import Tally
 from spillway.warehouse.calls import CALLS
+from spillway.warehouse.column_rules import ColumnRules
 from spillway.warehouse.layout import EVENT_TABLES_DEFAULT
 from spillway.warehouse.rows import Batch
 
@@ -55,9 +58,8 @@ class Cleaner:
         self._checkers = None if self._plan is None else Checkers(self._plan)
         self._secret = cleaning.hash_secret
         self.secret_check = secret_check(self._secret)
-        self._rules: FieldRules | None = None
-        if cleaning.drop_fields or cleaning.hash_fields:
-            self._rules = FieldRules(cleaning.drop_fields, cleaning.hash_fields)
+        self._has_rules = bool(cleaning.drop_fields or cleaning.hash_fields)
+        self._rules_in = cache(partial(ColumnRules, cleaning.drop_fields, cleaning.hash_fields))
 
     @property
     def planned_events(self) -> tuple[str, ...]:
@@ -70,7 +72,7 @@ class Cleaner:
     def add(self, event: Event, batch: Batch, tally: Tally, filter_error: str = "") -> None:
         """Adds an event's rows to a batch, and its violations to a tally. An event for which the
         tenant's filter has failed is rejected, but cleaned like any other."""
-        if self._plan is None and self._rules is None and not filter_error:
+        if self._plan is None and not self._has_rules and not filter_error:
             batch.add(event)
             return
 
@@ -80,8 +82,9 @@ class Cleaner:
             content = checked.payload or content
 
         message_id = event.id
-        if self._rules is not None:
-            hidden = self._rules.apply(self._secret, content, event.key, event.id, {})
+        rules = self._rules_in(batch.layout).of(event) if self._has_rules else None
+        if rules is not None:
+            hidden = rules.apply(self._secret, content, event.key, event.id, {})
             if event.key and (hidden is None or hidden.key != event.key):
                 digest = digest_of(event.tenant.encode(), event.key.encode()).hex()
                 batch.keyed_digests[event.key] = keyed_digest(self._secret, digest)
@@ -93,7 +96,7 @@ class Cleaner:
 
         event = _with_content(event, content)
         if checked.violations:
-            name, checked = concealed(name, checked, self._rules)
+            name, checked = concealed(name, checked, rules)
             tally.add(name, checked)
             batch.add_violations(event, message_id, name, checked)
         # A dispatcher would hold such an event until the plan changes. A sync cannot wait for one
@@ -102,7 +105,7 @@ class Cleaner:
             batch.withhold(event, checked.reason)
         elif filter_error:
             # The error may quote the key or a header, and so a hidden value.
-            detail = f": {filter_error}" if self._rules is None else ""
+            detail = f": {filter_error}" if rules is None else ""
             batch.withhold(event, f"the tenant's filter fails{detail}")
         else:
             batch.add(event)

@@ -144,6 +144,7 @@ class Batch:
         self._long_integers: set[tuple[str, str]] = set()  # columns that a double would round
         self._makers: dict[str, RowMaker] = {}
         self._rules = rules
+        self.layout = rules.layout
         self._now = now
         self._reloading_until_ms = reloading_until_ms
 
