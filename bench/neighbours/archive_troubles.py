@@ -101,6 +101,7 @@ class Replay(Archiver):
             scene.addresses,
             "replay",
             ANALYTICS.name,
+            "--whole-destination",
             "--from",
             str(scene.folder / ARCHIVE),
             "--yes",

@@ -142,10 +142,12 @@ async def _leave(company: Company, customer: Customer, named: dict[str, str]) ->
     purged = dead = 0
     for tool in TOOLS if customer.trouble or customer.outstanding else (HOOKS,):
         purged += (
-            await client.admin.purge(tool.name, customer.name, timeout=CALL_SECONDS)
+            await client.admin.purge(
+                tool.name, customer.name, timeout=CALL_SECONDS, whole_tenant=True
+            )
         ).messages
         dead += await client.admin.purge_dead_letters(
-            tool.name, customer.name, timeout=CALL_SECONDS
+            tool.name, customer.name, timeout=CALL_SECONDS, whole_tenant=True
         )
     for tool in TOOLS:
         await client.admin.delete_tenants(tool.name, [customer.name], timeout=CALL_SECONDS)

@@ -106,6 +106,7 @@ async def _drain(directory: Path, nodes: Nodes, backlog: Backlog) -> dict[str, A
             "replay",
             "tool",
             "t500",
+            "--whole-tenant",
             "--from",
             str(directory / ARCHIVE),
             "--yes",

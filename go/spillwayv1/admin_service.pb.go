@@ -3676,7 +3676,11 @@ type ListDeadLettersRequest struct {
 	// Page size; 0 means 100, at most 1000.
 	PageSize int32 `protobuf:"varint,3,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	// `next_page_token` of the previous response; empty for the first page.
-	PageToken     string `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	PageToken string `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// If set, selects only the dead letters of this group of SummarizeDeadLetters. Needs feature
+	// level 9. An earlier node ignores the field and selects all, so check the level first, with
+	// GetCaller. Since 0.9.0.
+	Reason        *string `protobuf:"bytes,5,opt,name=reason,proto3,oneof" json:"reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3735,6 +3739,13 @@ func (x *ListDeadLettersRequest) GetPageSize() int32 {
 func (x *ListDeadLettersRequest) GetPageToken() string {
 	if x != nil {
 		return x.PageToken
+	}
+	return ""
+}
+
+func (x *ListDeadLettersRequest) GetReason() string {
+	if x != nil && x.Reason != nil {
+		return *x.Reason
 	}
 	return ""
 }
@@ -4210,9 +4221,19 @@ type PurgeDeadLettersRequest struct {
 	ValidateOnly bool `protobuf:"varint,3,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
 	// If set, deletes only this dead letter. Nodes before 0.4.0 ignore the field, and delete all dead
 	// letters.
-	Only          *DeadLetterId `protobuf:"bytes,4,opt,name=only,proto3" json:"only,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Only *DeadLetterId `protobuf:"bytes,4,opt,name=only,proto3" json:"only,omitempty"`
+	// If set, selects only the dead letters of this group of SummarizeDeadLetters. Needs feature
+	// level 9. An earlier node ignores the field and selects all, so check the level first, with
+	// GetCaller. Since 0.9.0.
+	Reason *string `protobuf:"bytes,5,opt,name=reason,proto3,oneof" json:"reason,omitempty"`
+	// Confirms that the call covers a whole tenant. Required with `tenant`, unless `only` or
+	// `validate_only` is set. Since 0.9.0.
+	WholeTenant bool `protobuf:"varint,6,opt,name=whole_tenant,json=wholeTenant,proto3" json:"whole_tenant,omitempty"`
+	// Confirms that the call covers all tenants. Required without `tenant`, unless `only` or
+	// `validate_only` is set. Since 0.9.0.
+	WholeDestination bool `protobuf:"varint,7,opt,name=whole_destination,json=wholeDestination,proto3" json:"whole_destination,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *PurgeDeadLettersRequest) Reset() {
@@ -4271,6 +4292,27 @@ func (x *PurgeDeadLettersRequest) GetOnly() *DeadLetterId {
 		return x.Only
 	}
 	return nil
+}
+
+func (x *PurgeDeadLettersRequest) GetReason() string {
+	if x != nil && x.Reason != nil {
+		return *x.Reason
+	}
+	return ""
+}
+
+func (x *PurgeDeadLettersRequest) GetWholeTenant() bool {
+	if x != nil {
+		return x.WholeTenant
+	}
+	return false
+}
+
+func (x *PurgeDeadLettersRequest) GetWholeDestination() bool {
+	if x != nil {
+		return x.WholeDestination
+	}
+	return false
 }
 
 // Names one dead letter.
@@ -4389,9 +4431,19 @@ type RedriveDeadLettersRequest struct {
 	ValidateOnly bool `protobuf:"varint,5,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
 	// If set, redrives only this dead letter. Nodes before 0.4.0 ignore the field, and redrive all
 	// dead letters.
-	Only          *DeadLetterId `protobuf:"bytes,6,opt,name=only,proto3" json:"only,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Only *DeadLetterId `protobuf:"bytes,6,opt,name=only,proto3" json:"only,omitempty"`
+	// If set, selects only the dead letters of this group of SummarizeDeadLetters. Needs feature
+	// level 9. An earlier node ignores the field and selects all, so check the level first, with
+	// GetCaller. Since 0.9.0.
+	Reason *string `protobuf:"bytes,7,opt,name=reason,proto3,oneof" json:"reason,omitempty"`
+	// Confirms that the call covers a whole tenant. Required with `tenant`, unless `key`, `only` or
+	// `validate_only` is set. Since 0.9.0.
+	WholeTenant bool `protobuf:"varint,8,opt,name=whole_tenant,json=wholeTenant,proto3" json:"whole_tenant,omitempty"`
+	// Confirms that the call covers all tenants. Required without `tenant`, unless `only` or
+	// `validate_only` is set. Since 0.9.0.
+	WholeDestination bool `protobuf:"varint,9,opt,name=whole_destination,json=wholeDestination,proto3" json:"whole_destination,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *RedriveDeadLettersRequest) Reset() {
@@ -4464,6 +4516,27 @@ func (x *RedriveDeadLettersRequest) GetOnly() *DeadLetterId {
 		return x.Only
 	}
 	return nil
+}
+
+func (x *RedriveDeadLettersRequest) GetReason() string {
+	if x != nil && x.Reason != nil {
+		return *x.Reason
+	}
+	return ""
+}
+
+func (x *RedriveDeadLettersRequest) GetWholeTenant() bool {
+	if x != nil {
+		return x.WholeTenant
+	}
+	return false
+}
+
+func (x *RedriveDeadLettersRequest) GetWholeDestination() bool {
+	if x != nil {
+		return x.WholeDestination
+	}
+	return false
 }
 
 // Response of RedriveDeadLetters.
@@ -4760,7 +4833,10 @@ type ListStuckQueuesRequest struct {
 	// Page size; 0 means 100, at most 1000.
 	PageSize int32 `protobuf:"varint,3,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	// `next_page_token` of the previous response; empty for the first page.
-	PageToken     string `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	PageToken string `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// Lists only queues whose first message is held. Below feature level 9, others may be listed,
+	// too. Since 0.9.0.
+	HeldOnly      bool `protobuf:"varint,5,opt,name=held_only,json=heldOnly,proto3" json:"held_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4821,6 +4897,13 @@ func (x *ListStuckQueuesRequest) GetPageToken() string {
 		return x.PageToken
 	}
 	return ""
+}
+
+func (x *ListStuckQueuesRequest) GetHeldOnly() bool {
+	if x != nil {
+		return x.HeldOnly
+	}
+	return false
 }
 
 // Response of ListStuckQueues.
@@ -5163,9 +5246,18 @@ type DeadLetterStuckQueuesRequest struct {
 	ValidateOnly bool `protobuf:"varint,7,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
 	// Selects only the message with this `sequence`, from StuckQueue, so that a retried call cannot
 	// dead-letter the next message. Requires `key`. Since 0.6.0.
-	Sequence      *uint64 `protobuf:"fixed64,15,opt,name=sequence,proto3,oneof" json:"sequence,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Sequence *uint64 `protobuf:"fixed64,15,opt,name=sequence,proto3,oneof" json:"sequence,omitempty"`
+	// Selects only messages that are held because they violate the tracking plan. Needs feature level
+	// 9. An earlier node ignores the field, so check the level first, with GetCaller. Since 0.9.0.
+	HeldOnly bool `protobuf:"varint,16,opt,name=held_only,json=heldOnly,proto3" json:"held_only,omitempty"`
+	// Confirms that the call covers a whole tenant. Required with `tenant`, unless `key` or
+	// `validate_only` is set. Since 0.9.0.
+	WholeTenant bool `protobuf:"varint,17,opt,name=whole_tenant,json=wholeTenant,proto3" json:"whole_tenant,omitempty"`
+	// Confirms that the call covers all tenants. Required without `tenant`, unless
+	// `validate_only` is set. Since 0.9.0.
+	WholeDestination bool `protobuf:"varint,18,opt,name=whole_destination,json=wholeDestination,proto3" json:"whole_destination,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *DeadLetterStuckQueuesRequest) Reset() {
@@ -5252,6 +5344,27 @@ func (x *DeadLetterStuckQueuesRequest) GetSequence() uint64 {
 		return *x.Sequence
 	}
 	return 0
+}
+
+func (x *DeadLetterStuckQueuesRequest) GetHeldOnly() bool {
+	if x != nil {
+		return x.HeldOnly
+	}
+	return false
+}
+
+func (x *DeadLetterStuckQueuesRequest) GetWholeTenant() bool {
+	if x != nil {
+		return x.WholeTenant
+	}
+	return false
+}
+
+func (x *DeadLetterStuckQueuesRequest) GetWholeDestination() bool {
+	if x != nil {
+		return x.WholeDestination
+	}
+	return false
 }
 
 // Response of DeadLetterStuckQueues.
@@ -6680,9 +6793,15 @@ type PurgeMessagesRequest struct {
 	// If set, limits the call to this ordering key. Requires `tenant`.
 	Key *string `protobuf:"bytes,3,opt,name=key,proto3,oneof" json:"key,omitempty"`
 	// Dry run: returns the count without changing anything.
-	ValidateOnly  bool `protobuf:"varint,4,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	ValidateOnly bool `protobuf:"varint,4,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
+	// Confirms that the call covers a whole tenant. Required with `tenant`, unless `key` or
+	// `validate_only` is set. Since 0.9.0.
+	WholeTenant bool `protobuf:"varint,5,opt,name=whole_tenant,json=wholeTenant,proto3" json:"whole_tenant,omitempty"`
+	// Confirms that the call covers all tenants. Required without `tenant`, unless
+	// `validate_only` is set. Since 0.9.0.
+	WholeDestination bool `protobuf:"varint,6,opt,name=whole_destination,json=wholeDestination,proto3" json:"whole_destination,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *PurgeMessagesRequest) Reset() {
@@ -6739,6 +6858,20 @@ func (x *PurgeMessagesRequest) GetKey() string {
 func (x *PurgeMessagesRequest) GetValidateOnly() bool {
 	if x != nil {
 		return x.ValidateOnly
+	}
+	return false
+}
+
+func (x *PurgeMessagesRequest) GetWholeTenant() bool {
+	if x != nil {
+		return x.WholeTenant
+	}
+	return false
+}
+
+func (x *PurgeMessagesRequest) GetWholeDestination() bool {
+	if x != nil {
+		return x.WholeDestination
 	}
 	return false
 }
@@ -10795,14 +10928,16 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\fdead_letters\x18\x04 \x01(\x04R\vdeadLetters\x12%\n" +
 	"\x0eenqueued_total\x18\x05 \x01(\x04R\renqueuedTotal\x12\x1f\n" +
 	"\vacked_total\x18\x06 \x01(\x04R\n" +
-	"ackedTotal\"\x9e\x01\n" +
+	"ackedTotal\"\xc6\x01\n" +
 	"\x16ListDeadLettersRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x1b\n" +
 	"\x06tenant\x18\x02 \x01(\tH\x00R\x06tenant\x88\x01\x01\x12\x1b\n" +
 	"\tpage_size\x18\x03 \x01(\x05R\bpageSize\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x04 \x01(\tR\tpageTokenB\t\n" +
-	"\a_tenant\"}\n" +
+	"page_token\x18\x04 \x01(\tR\tpageToken\x12\x1b\n" +
+	"\x06reason\x18\x05 \x01(\tH\x01R\x06reason\x88\x01\x01B\t\n" +
+	"\a_tenantB\t\n" +
+	"\a_reason\"}\n" +
 	"\x17ListDeadLettersResponse\x12:\n" +
 	"\fdead_letters\x18\x01 \x03(\v2\x17.spillway.v1.DeadLetterR\vdeadLetters\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xe6\x02\n" +
@@ -10843,27 +10978,35 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\n" +
 	"first_time\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\tfirstTime\x127\n" +
 	"\tlast_time\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\blastTime\x12\x12\n" +
-	"\x04rest\x18\x05 \x01(\bR\x04rest\"\xb7\x01\n" +
+	"\x04rest\x18\x05 \x01(\bR\x04rest\"\xaf\x02\n" +
 	"\x17PurgeDeadLettersRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x1b\n" +
 	"\x06tenant\x18\x02 \x01(\tH\x00R\x06tenant\x88\x01\x01\x12#\n" +
 	"\rvalidate_only\x18\x03 \x01(\bR\fvalidateOnly\x12-\n" +
-	"\x04only\x18\x04 \x01(\v2\x19.spillway.v1.DeadLetterIdR\x04onlyB\t\n" +
-	"\a_tenant\"@\n" +
+	"\x04only\x18\x04 \x01(\v2\x19.spillway.v1.DeadLetterIdR\x04only\x12\x1b\n" +
+	"\x06reason\x18\x05 \x01(\tH\x01R\x06reason\x88\x01\x01\x12!\n" +
+	"\fwhole_tenant\x18\x06 \x01(\bR\vwholeTenant\x12+\n" +
+	"\x11whole_destination\x18\a \x01(\bR\x10wholeDestinationB\t\n" +
+	"\a_tenantB\t\n" +
+	"\a_reason\"@\n" +
 	"\fDeadLetterId\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x06R\bsequence\"=\n" +
 	"\x18PurgeDeadLettersResponse\x12!\n" +
-	"\fdead_letters\x18\x01 \x01(\x04R\vdeadLetters\"\x88\x02\n" +
+	"\fdead_letters\x18\x01 \x01(\x04R\vdeadLetters\"\x80\x03\n" +
 	"\x19RedriveDeadLettersRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x1b\n" +
 	"\x06tenant\x18\x02 \x01(\tH\x00R\x06tenant\x88\x01\x01\x12\x15\n" +
 	"\x03key\x18\x03 \x01(\tH\x01R\x03key\x88\x01\x01\x12.\n" +
 	"\x13messages_per_second\x18\x04 \x01(\x01R\x11messagesPerSecond\x12#\n" +
 	"\rvalidate_only\x18\x05 \x01(\bR\fvalidateOnly\x12-\n" +
-	"\x04only\x18\x06 \x01(\v2\x19.spillway.v1.DeadLetterIdR\x04onlyB\t\n" +
+	"\x04only\x18\x06 \x01(\v2\x19.spillway.v1.DeadLetterIdR\x04only\x12\x1b\n" +
+	"\x06reason\x18\a \x01(\tH\x02R\x06reason\x88\x01\x01\x12!\n" +
+	"\fwhole_tenant\x18\b \x01(\bR\vwholeTenant\x12+\n" +
+	"\x11whole_destination\x18\t \x01(\bR\x10wholeDestinationB\t\n" +
 	"\a_tenantB\x06\n" +
-	"\x04_key\"L\n" +
+	"\x04_keyB\t\n" +
+	"\a_reason\"L\n" +
 	"\x1aRedriveDeadLettersResponse\x12\x1a\n" +
 	"\bredriven\x18\x01 \x01(\x04R\bredriven\x12\x12\n" +
 	"\x04done\x18\x02 \x01(\bR\x04done\"\xcd\x01\n" +
@@ -10884,13 +11027,14 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1a\n" +
 	"\bmessages\x18\x03 \x01(\x04R\bmessages\x12#\n" +
 	"\rmessage_bytes\x18\x04 \x01(\x04R\fmessageBytes\x12=\n" +
-	"\fenqueue_time\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\venqueueTime\"\x9e\x01\n" +
+	"\fenqueue_time\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\venqueueTime\"\xbb\x01\n" +
 	"\x16ListStuckQueuesRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x1b\n" +
 	"\x06tenant\x18\x02 \x01(\tH\x00R\x06tenant\x88\x01\x01\x12\x1b\n" +
 	"\tpage_size\x18\x03 \x01(\x05R\bpageSize\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x04 \x01(\tR\tpageTokenB\t\n" +
+	"page_token\x18\x04 \x01(\tR\tpageToken\x12\x1b\n" +
+	"\theld_only\x18\x05 \x01(\bR\bheldOnlyB\t\n" +
 	"\a_tenant\"\x99\x01\n" +
 	"\x17ListStuckQueuesResponse\x12/\n" +
 	"\x06queues\x18\x01 \x03(\v2\x17.spillway.v1.StuckQueueR\x06queues\x12&\n" +
@@ -10920,7 +11064,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x04_key\"H\n" +
 	"\x18RetryStuckQueuesResponse\x12\x16\n" +
 	"\x06queues\x18\x01 \x01(\x04R\x06queues\x12\x14\n" +
-	"\x05gates\x18\x02 \x01(\x04R\x05gates\"\xcd\x02\n" +
+	"\x05gates\x18\x02 \x01(\x04R\x05gates\"\xba\x03\n" +
 	"\x1cDeadLetterStuckQueuesRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x1b\n" +
 	"\x06tenant\x18\x02 \x01(\tH\x00R\x06tenant\x88\x01\x01\x12\x15\n" +
@@ -10929,7 +11073,10 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\fattempts_min\x18\x05 \x01(\rR\vattemptsMin\x12\x16\n" +
 	"\x06reason\x18\x06 \x01(\tR\x06reason\x12#\n" +
 	"\rvalidate_only\x18\a \x01(\bR\fvalidateOnly\x12\x1f\n" +
-	"\bsequence\x18\x0f \x01(\x06H\x02R\bsequence\x88\x01\x01B\t\n" +
+	"\bsequence\x18\x0f \x01(\x06H\x02R\bsequence\x88\x01\x01\x12\x1b\n" +
+	"\theld_only\x18\x10 \x01(\bR\bheldOnly\x12!\n" +
+	"\fwhole_tenant\x18\x11 \x01(\bR\vwholeTenant\x12+\n" +
+	"\x11whole_destination\x18\x12 \x01(\bR\x10wholeDestinationB\t\n" +
 	"\a_tenantB\x06\n" +
 	"\x04_keyB\v\n" +
 	"\t_sequence\"Z\n" +
@@ -11061,12 +11208,14 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x11loaded_until_time\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x0floadedUntilTime\"Q\n" +
 	"\x06WayOut\x12+\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x17.spillway.v1.WayOutKindR\x04kind\x12\x1a\n" +
-	"\bmessages\x18\x02 \x01(\x04R\bmessages\"\xa4\x01\n" +
+	"\bmessages\x18\x02 \x01(\x04R\bmessages\"\xf4\x01\n" +
 	"\x14PurgeMessagesRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x1b\n" +
 	"\x06tenant\x18\x02 \x01(\tH\x00R\x06tenant\x88\x01\x01\x12\x15\n" +
 	"\x03key\x18\x03 \x01(\tH\x01R\x03key\x88\x01\x01\x12#\n" +
-	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnlyB\t\n" +
+	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\x12!\n" +
+	"\fwhole_tenant\x18\x05 \x01(\bR\vwholeTenant\x12+\n" +
+	"\x11whole_destination\x18\x06 \x01(\bR\x10wholeDestinationB\t\n" +
 	"\a_tenantB\x06\n" +
 	"\x04_key\"K\n" +
 	"\x15PurgeMessagesResponse\x12\x1a\n" +

@@ -179,7 +179,7 @@ type AdminServiceClient interface {
 	RetryStuckQueues(ctx context.Context, in *RetryStuckQueuesRequest, opts ...grpc.CallOption) (*RetryStuckQueuesResponse, error)
 	// Dead-letters the first message of each stuck queue, regardless of the policy. The following
 	// messages are then delivered, and their consumer is told about the gap. A token with only the
-	// resend scope must set `tenant`, `key` and `sequence`.
+	// resend scope must set `tenant`, and either `held_only`, or `key` and `sequence`.
 	DeadLetterStuckQueues(ctx context.Context, in *DeadLetterStuckQueuesRequest, opts ...grpc.CallOption) (*DeadLetterStuckQueuesResponse, error)
 	// Returns messages of one queue, oldest first, without leasing them. An empty queue has none.
 	// Returns NOT_FOUND if the destination does not exist.
@@ -1341,7 +1341,7 @@ type AdminServiceServer interface {
 	RetryStuckQueues(context.Context, *RetryStuckQueuesRequest) (*RetryStuckQueuesResponse, error)
 	// Dead-letters the first message of each stuck queue, regardless of the policy. The following
 	// messages are then delivered, and their consumer is told about the gap. A token with only the
-	// resend scope must set `tenant`, `key` and `sequence`.
+	// resend scope must set `tenant`, and either `held_only`, or `key` and `sequence`.
 	DeadLetterStuckQueues(context.Context, *DeadLetterStuckQueuesRequest) (*DeadLetterStuckQueuesResponse, error)
 	// Returns messages of one queue, oldest first, without leasing them. An empty queue has none.
 	// Returns NOT_FOUND if the destination does not exist.

@@ -705,7 +705,9 @@ type GetCallerResponse struct {
 	WriteKeyTenant string `protobuf:"bytes,10,opt,name=write_key_tenant,json=writeKeyTenant,proto3" json:"write_key_tenant,omitempty"`
 	// The customer, if the caller's portal link covers its sources. `link_tenant` is then the tenant
 	// of the chosen source. Since 0.8.0.
-	LinkCustomer  string `protobuf:"bytes,11,opt,name=link_customer,json=linkCustomer,proto3" json:"link_customer,omitempty"`
+	LinkCustomer string `protobuf:"bytes,11,opt,name=link_customer,json=linkCustomer,proto3" json:"link_customer,omitempty"`
+	// The cluster's feature level, which says which request fields all nodes know. Since 0.9.0.
+	FeatureLevel  uint32 `protobuf:"varint,12,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -803,6 +805,13 @@ func (x *GetCallerResponse) GetLinkCustomer() string {
 	return ""
 }
 
+func (x *GetCallerResponse) GetFeatureLevel() uint32 {
+	if x != nil {
+		return x.FeatureLevel
+	}
+	return 0
+}
+
 var File_spillway_v1_token_proto protoreflect.FileDescriptor
 
 const file_spillway_v1_token_proto_rawDesc = "" +
@@ -847,7 +856,7 @@ const file_spillway_v1_token_proto_rawDesc = "" +
 	"\x12RevokeTokenRequest\x12\x19\n" +
 	"\btoken_id\x18\x01 \x01(\tR\atokenId\"\x15\n" +
 	"\x13RevokeTokenResponse\"\x12\n" +
-	"\x10GetCallerRequest\"\xbb\x03\n" +
+	"\x10GetCallerRequest\"\xe0\x03\n" +
 	"\x11GetCallerResponse\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12/\n" +
 	"\x06scopes\x18\x02 \x03(\v2\x17.spillway.v1.TokenScopeR\x06scopes\x123\n" +
@@ -860,7 +869,8 @@ const file_spillway_v1_token_proto_rawDesc = "" +
 	"\x11unenforced_scopes\x18\t \x03(\v2\x17.spillway.v1.TokenScopeR\x10unenforcedScopes\x12(\n" +
 	"\x10write_key_tenant\x18\n" +
 	" \x01(\tR\x0ewriteKeyTenant\x12#\n" +
-	"\rlink_customer\x18\v \x01(\tR\flinkCustomerB\x16\n" +
+	"\rlink_customer\x18\v \x01(\tR\flinkCustomer\x12#\n" +
+	"\rfeature_level\x18\f \x01(\rR\ffeatureLevelB\x16\n" +
 	"\x14_messages_per_second*\xd6\x01\n" +
 	"\vTokenAction\x12\x1c\n" +
 	"\x18TOKEN_ACTION_UNSPECIFIED\x10\x00\x12\x18\n" +

@@ -75,10 +75,10 @@ func (destinations) remove(ctx context.Context, c *cluster, values object) error
 			return fmt.Errorf("%s. New messages keep arriving: stop its producers", refusal(err))
 		}
 		// Tenants go last. Without their settings, their messages would go to the destination's own URL.
-		if _, err := c.admin.PurgeMessages(ctx, &pb.PurgeMessagesRequest{Destination: name}); err != nil {
+		if _, err := c.admin.PurgeMessages(ctx, &pb.PurgeMessagesRequest{Destination: name, WholeDestination: true}); err != nil {
 			return err
 		}
-		if _, err := c.admin.PurgeDeadLetters(ctx, &pb.PurgeDeadLettersRequest{Destination: name}); err != nil {
+		if _, err := c.admin.PurgeDeadLetters(ctx, &pb.PurgeDeadLettersRequest{Destination: name, WholeDestination: true}); err != nil {
 			return err
 		}
 		if err := removeAllTenants(ctx, c, name); err != nil {

@@ -213,11 +213,15 @@ func (tenants) remove(ctx context.Context, c *cluster, values object) error {
 // ensureEmpty fails if a tenant has messages or dead letters, or purges them. Without its settings, they would go to the destination's
 // own URL. Nil stands for all tenants.
 func ensureEmpty(ctx context.Context, c *cluster, destination string, tenant *string, purge bool) error {
-	waiting, err := c.admin.PurgeMessages(ctx, &pb.PurgeMessagesRequest{Destination: destination, Tenant: tenant, ValidateOnly: !purge})
+	waiting, err := c.admin.PurgeMessages(ctx, &pb.PurgeMessagesRequest{
+		Destination: destination, Tenant: tenant, WholeTenant: tenant != nil, WholeDestination: tenant == nil, ValidateOnly: !purge,
+	})
 	if err != nil {
 		return err
 	}
-	dead, err := c.admin.PurgeDeadLetters(ctx, &pb.PurgeDeadLettersRequest{Destination: destination, Tenant: tenant, ValidateOnly: !purge})
+	dead, err := c.admin.PurgeDeadLetters(ctx, &pb.PurgeDeadLettersRequest{
+		Destination: destination, Tenant: tenant, WholeTenant: tenant != nil, WholeDestination: tenant == nil, ValidateOnly: !purge,
+	})
 	if err != nil || purge || waiting.GetMessages()+dead.GetDeadLetters() == 0 {
 		return err
 	}

@@ -123,7 +123,11 @@ class Proof:
 
     async def replay(self) -> None:
         """Runs a replay to its end."""
-        self.start(replay := self.program("replay", "replay", "tool", "--from", STORE, "--yes"))
+        self.start(
+            replay := self.program(
+                "replay", "replay", "tool", "--whole-destination", "--from", STORE, "--yes"
+            )
+        )
         await self.reached(15, "kill the replay, and run it again")
         self.restart(replay)
         await self.reached(30, "kill a node")

@@ -208,7 +208,7 @@ async def test_the_hub_of_the_example(
 
         # One apply takes a tool out of the route and destroys it, and switches another off for a
         # customer.
-        await admin.purge("warehouse")
+        await admin.purge("warehouse", whole_destination=True)
         hub.write_text(
             re.sub(
                 r'(?s)resource "spillway_destination" "warehouse".*?\n}\n|    \{ [^\n'

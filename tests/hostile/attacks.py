@@ -126,7 +126,9 @@ async def hostile_values(target: Target, rounds: int) -> int:
 async def not_a_peer(target: Target, rounds: int) -> int:
     """Makes calls between nodes without the metadata that says what they are for, or with garbage
     in it."""
-    request = PurgeMessagesRequest(destination="hostile").SerializeToString()
+    request = PurgeMessagesRequest(
+        destination="hostile", whole_destination=True
+    ).SerializeToString()
     values = (None, "", "1,", "-1", "99", "9" * 5000)
     async with target.channel("peers") as channel:
         for _ in range(rounds):

@@ -68,7 +68,17 @@ async def test_the_archive_of_a_release_is_replayed(previous: Release, tmp_path:
             await client.admin.create_destination(Destination("tool", http=http))
             await asyncio.to_thread(
                 subprocess.run,
-                [*SPILLWAY, "replay", "tool", "--from", store, "--yes", "-a", node.address],
+                [
+                    *SPILLWAY,
+                    "replay",
+                    "tool",
+                    "--whole-destination",
+                    "--from",
+                    store,
+                    "--yes",
+                    "-a",
+                    node.address,
+                ],
                 check=True,
             )
             await receiver.until(lambda: len(receiver.requests) >= len(TENANTS) * len(BODIES))

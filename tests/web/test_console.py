@@ -295,6 +295,19 @@ def test_trouble_is_told_once_and_goes_when_it_is_over(page):
         block_until(lambda: page.clock.run_for(3000) or not page.get_by_role("alert").count())
 
 
+def test_the_buttons_of_dead_letters_apply_to_the_chosen_reason(page, server):
+    server.call("CreateDestination", destination={"name": "reasons"})
+    for status in 400, 410, 422:
+        server.call("send/reasons", messages=[{"key": str(status), "text": "x"}])
+        server.take("reasons", 1, "reject", reason=f"HTTP {status}")
+    page.visit("dead-letters", destination="reasons")
+    for status, verb, did in (410, "Redrive", "Requeued 1"), (422, "Remove", "Removed 1"):
+        button(page, f"HTTP {status}").click()
+        change(page, f"{verb} all with this reason", "1 dead letter", did)
+    (left,) = server.call("ListDeadLetters", destination="reasons")["dead_letters"]
+    assert left["reason"] == "HTTP 400"
+
+
 def test_dead_letters_are_put_back_and_removed_singly_or_all(page, server):
     troubled(server, "letters")
     page.visit("dead-letters", destination="letters")
@@ -320,6 +333,7 @@ def test_dead_letters_are_put_back_and_removed_singly_or_all(page, server):
         "2",
         "3",
     ]
+    page.reload()
     change(page, "Remove all", "deletes 3 dead letters", "Removed 3")
     assert server.stats("letters")["dead_letters"] == "0"
 

@@ -196,7 +196,7 @@ def test_send_these_again(page, server):
         button(page, "Redrive all").click()
         assert (
             command_in(dialog, "queues 1 dead letter")
-            == "spillway dead-letter redrive analytics hooli --rate 1000"
+            == "spillway dead-letter redrive analytics hooli --whole-tenant --rate 1000"
         )
         button(dialog, "Redrive all").click()
         block_until(lambda: copies("analytics", "hooli") == 6)

@@ -4,17 +4,19 @@ nodes."""
 from __future__ import annotations
 
 import asyncio
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from types import SimpleNamespace
 
 import grpc
 import pytest
+from aiohttp.test_utils import make_mocked_request
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from spillway.client.net.connection import Channels
 from spillway.v1.message_pb2 import ERROR_CODE_UNAVAILABLE
 from spillway.v1.simple_service_pb2 import SendRequest, SendResponse
 from spillway.web import nodes
 from spillway.web.api import coalescing
+from spillway.web.api.admin import Administration
 from spillway.web.api.leaders import Leaders
 from spillway.web.errors import Refusal
 from spillway.web.guards.tokens import Tokens
@@ -173,3 +175,21 @@ async def test_a_cancellation_that_grpc_swallows_still_ends_the_task(fails):
     watching.cancel()
     await asyncio.wait([watching], timeout=SECONDS_MAX)
     assert watching.cancelled()
+
+
+@pytest.mark.parametrize(
+    ("name", "body"),
+    [
+        ("PurgeDeadLetters", b'{"reason": ""}'),
+        ("RedriveDeadLetters", b'{"reason": "HTTP 400"}'),
+        ("DeadLetterStuckQueues", b'{"held_only": true}'),
+    ],
+)
+async def test_a_selector_is_not_passed_to_nodes_that_would_ignore_it(name, body):
+    async def call(path, *_):
+        assert path == "AdminService/GetCaller"
+        return b""  # An older node tells no feature level.
+
+    request = make_mocked_request("POST", "/", match_info={"method": name})
+    with pytest.raises(Refusal, match="upgrade every node"):
+        await Administration(SimpleNamespace(call=call)).call(request, body, nullcontext())

@@ -34,12 +34,22 @@ URL = "https://sqs.eu-west-1.amazonaws.com/"
 # The key in every map, and so the destination that tenants subscribe to, and a part that `needs`
 # can name.
 ENTRY = "values.entry"
+EXTENTS = [{"whole_destination": True}, {"tenant": "t", "whole_tenant": True}]
 ERASURES = [{"keys": ["k"]}, {"whole_tenant": True}]
 # What needs one of several fields, and so requires none of them. Each choice must be enough.
 CHOICES = {
     "HttpTarget": [{"url": URL}, {"url_per_tenant": True}],
     # Or nothing in a patch, which has its own test.
     "OAuth2": [{"token_url": URL, "client_id": "c"}],
+    **dict.fromkeys(
+        (
+            "PurgeMessagesRequest",
+            "PurgeDeadLettersRequest",
+            "RedriveDeadLettersRequest",
+            "DeadLetterStuckQueuesRequest",
+        ),
+        EXTENTS,
+    ),
     "EraseRequest": ERASURES,
     "GetErasuresRequest": ERASURES,
     "LiftSuppressionsRequest": ERASURES,
@@ -246,7 +256,7 @@ def test_the_entries_of_lists_have_what_is_required(server):
         ("SummarizeDeadLetters", "groups", {}),
         ("ListTopTenants", "tenants", {}),
         ("Explain", "last_failure", {}),
-        ("RedriveDeadLetters", "done", {}),
+        ("RedriveDeadLetters", "done", {"whole_destination": True}),
     ):
         answer = server.call(call, destination="lists", **more)
         assert answer[entries], call

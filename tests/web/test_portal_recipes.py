@@ -555,7 +555,7 @@ def test_a_customer_connects_a_warehouse_and_follows_its_syncs(page, world):
     # The hub's dispatcher leaves the test event alone.
     (queue,) = server.call("ListQueues", **subject)["queues"]
     assert server.call("Explain", **subject)["cause"] == "STALL_CAUSE_NO_CONSUMER"
-    server.call("PurgeMessages", **subject)
+    server.call("PurgeMessages", **subject, whole_tenant=True)
     record("ACK", "connected", queue["key"], key=queue["key"])
     expect(dialog).to_contain_text("Connected")
     button(dialog, "Close").click()

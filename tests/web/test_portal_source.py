@@ -295,9 +295,10 @@ def test_a_customer_skips_a_held_event_and_a_corrected_plan_releases_the_other(p
     expect(page.locator(".plan tbody tr")).to_have_text(["propertiesNo", "properties.currencyYes"])
     in_its_words(page)
     inspect(page, "portal-held")
-    change(page, "Skip the event", "ada", "skipped", within=held.filter(has_text="Acme CRM"))
+    of_crm = page.locator(".held").filter(has_text="Acme CRM")
+    change(page, "Skip all held events", "marks 1 held event", "Skipped 1", within=of_crm)
     block_until(lambda: names_at("crm") == ["Signed Out"])
-    expect(held).to_have_text([re.compile("Webhooks")])
+    expect(page.locator(".held")).to_have_text([re.compile("Webhooks")])
     assert not names_at("hooks")
 
     add_customer(hub, "globex", on_violation="report")
@@ -338,7 +339,7 @@ def test_every_page_says_why_an_event_is_held(page, hub):
     expect(rows_of(page, "Failing queues and held queues")).to_contain_text(["held"])
     photograph(page, "held-destination")
     for name in TITLES:
-        hub.call("PurgeMessages", destination=name, tenant="wonka")
+        hub.call("PurgeMessages", destination=name, tenant="wonka", whole_tenant=True)
 
 
 def test_a_read_only_link_sees_no_content_and_a_hidden_page_does_not_poll(page, hub):
@@ -563,7 +564,7 @@ def test_a_warehouse_accounts_for_its_events_and_offers_to_reload_them(page, hub
     block_until(lambda: "2 not among" in str(hub.call("ListAttempts", **subject)))
     # Pages judge by the last 20 syncs, so empty ones must not displace these.
     hub.stop("loader")
-    hub.call("PurgeMessages", **subject)
+    hub.call("PurgeMessages", **subject, whole_tenant=True)
 
     enter(page, hub, "tyrell")
     open_tab(page, "Destinations")

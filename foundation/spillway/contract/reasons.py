@@ -40,6 +40,8 @@ _FOR_KEY = ", only its key waits"
 _STATUS = re.compile(rf"HTTP \d{{3}}(?:{_THROTTLED})?")
 _KIND = re.compile("|".join((_STATUS.pattern, *_OF_REQUESTS[1:])))
 _BEFORE_RESPONSE = re.compile(r"(?:HTTP \d{3}[^:]{0,40}|refused in a batch|mapping\.outcome)(?=: )")
+# Stands for all small groups in a summary of dead letters.
+REST = "(other reasons)"
 PATTERN_CHARACTERS_MAX = 120  # reasons are cut at different places if their ids differ in length
 # Matches what differs between similar reasons: dates, words with digits, and email addresses. Group
 # 1 is an HTTP status, which must stay.

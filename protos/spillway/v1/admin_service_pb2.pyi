@@ -2252,6 +2252,7 @@ class ListDeadLettersRequest(_message.Message):
     TENANT_FIELD_NUMBER: _builtins.int
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The destination's name."""
     tenant: _builtins.str
@@ -2260,6 +2261,11 @@ class ListDeadLettersRequest(_message.Message):
     """Page size; 0 means 100, at most 1000."""
     page_token: _builtins.str
     """`next_page_token` of the previous response; empty for the first page."""
+    reason: _builtins.str
+    """If set, selects only the dead letters of this group of SummarizeDeadLetters. Needs feature
+    level 9. An earlier node ignores the field and selects all, so check the level first, with
+    GetCaller. Since 0.9.0.
+    """
     def __init__(
         self,
         *,
@@ -2267,13 +2273,19 @@ class ListDeadLettersRequest(_message.Message):
         tenant: _builtins.str | None = ...,
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
+        reason: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_tenant", b"_tenant", "tenant", b"tenant"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_reason", b"_reason", "_tenant", b"_tenant", "reason", b"reason", "tenant", b"tenant"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tenant", b"_tenant", "destination", b"destination", "page_size", b"page_size", "page_token", b"page_token", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_reason", b"_reason", "_tenant", b"_tenant", "destination", b"destination", "page_size", b"page_size", "page_token", b"page_token", "reason", b"reason", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__reason: _TypeAlias = _typing.Literal["reason"]  # noqa: Y015
+    _WhichOneofArgType__reason: _TypeAlias = _typing.Literal["_reason", b"_reason"]  # noqa: Y015
     _WhichOneofReturnType__tenant: _TypeAlias = _typing.Literal["tenant"]  # noqa: Y015
     _WhichOneofArgType__tenant: _TypeAlias = _typing.Literal["_tenant", b"_tenant"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__reason) -> _WhichOneofReturnType__reason | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__tenant) -> _WhichOneofReturnType__tenant | None: ...
 
 Global___ListDeadLettersRequest: _TypeAlias = ListDeadLettersRequest  # noqa: Y015
@@ -2533,12 +2545,28 @@ class PurgeDeadLettersRequest(_message.Message):
     TENANT_FIELD_NUMBER: _builtins.int
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
     ONLY_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    WHOLE_TENANT_FIELD_NUMBER: _builtins.int
+    WHOLE_DESTINATION_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The destination's name."""
     tenant: _builtins.str
     """If set, limits the call to this tenant."""
     validate_only: _builtins.bool
     """Dry run: returns the count without changing anything."""
+    reason: _builtins.str
+    """If set, selects only the dead letters of this group of SummarizeDeadLetters. Needs feature
+    level 9. An earlier node ignores the field and selects all, so check the level first, with
+    GetCaller. Since 0.9.0.
+    """
+    whole_tenant: _builtins.bool
+    """Confirms that the call covers a whole tenant. Required with `tenant`, unless `only` or
+    `validate_only` is set. Since 0.9.0.
+    """
+    whole_destination: _builtins.bool
+    """Confirms that the call covers all tenants. Required without `tenant`, unless `only` or
+    `validate_only` is set. Since 0.9.0.
+    """
     @_builtins.property
     def only(self) -> Global___DeadLetterId:
         """If set, deletes only this dead letter. Nodes before 0.4.0 ignore the field, and delete all dead
@@ -2552,13 +2580,21 @@ class PurgeDeadLettersRequest(_message.Message):
         tenant: _builtins.str | None = ...,
         validate_only: _builtins.bool = ...,
         only: Global___DeadLetterId | None = ...,
+        reason: _builtins.str | None = ...,
+        whole_tenant: _builtins.bool = ...,
+        whole_destination: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_tenant", b"_tenant", "only", b"only", "tenant", b"tenant"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_reason", b"_reason", "_tenant", b"_tenant", "only", b"only", "reason", b"reason", "tenant", b"tenant"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tenant", b"_tenant", "destination", b"destination", "only", b"only", "tenant", b"tenant", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_reason", b"_reason", "_tenant", b"_tenant", "destination", b"destination", "only", b"only", "reason", b"reason", "tenant", b"tenant", "validate_only", b"validate_only", "whole_destination", b"whole_destination", "whole_tenant", b"whole_tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__reason: _TypeAlias = _typing.Literal["reason"]  # noqa: Y015
+    _WhichOneofArgType__reason: _TypeAlias = _typing.Literal["_reason", b"_reason"]  # noqa: Y015
     _WhichOneofReturnType__tenant: _TypeAlias = _typing.Literal["tenant"]  # noqa: Y015
     _WhichOneofArgType__tenant: _TypeAlias = _typing.Literal["_tenant", b"_tenant"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__reason) -> _WhichOneofReturnType__reason | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__tenant) -> _WhichOneofReturnType__tenant | None: ...
 
 Global___PurgeDeadLettersRequest: _TypeAlias = PurgeDeadLettersRequest  # noqa: Y015
@@ -2623,6 +2659,9 @@ class RedriveDeadLettersRequest(_message.Message):
     MESSAGES_PER_SECOND_FIELD_NUMBER: _builtins.int
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
     ONLY_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    WHOLE_TENANT_FIELD_NUMBER: _builtins.int
+    WHOLE_DESTINATION_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The destination's name."""
     tenant: _builtins.str
@@ -2633,6 +2672,19 @@ class RedriveDeadLettersRequest(_message.Message):
     """Maximum number of dead letters to put back per second; 0.1 to 100,000, default 100."""
     validate_only: _builtins.bool
     """Dry run: returns the count without changing anything."""
+    reason: _builtins.str
+    """If set, selects only the dead letters of this group of SummarizeDeadLetters. Needs feature
+    level 9. An earlier node ignores the field and selects all, so check the level first, with
+    GetCaller. Since 0.9.0.
+    """
+    whole_tenant: _builtins.bool
+    """Confirms that the call covers a whole tenant. Required with `tenant`, unless `key`, `only` or
+    `validate_only` is set. Since 0.9.0.
+    """
+    whole_destination: _builtins.bool
+    """Confirms that the call covers all tenants. Required without `tenant`, unless `only` or
+    `validate_only` is set. Since 0.9.0.
+    """
     @_builtins.property
     def only(self) -> Global___DeadLetterId:
         """If set, redrives only this dead letter. Nodes before 0.4.0 ignore the field, and redrive all
@@ -2648,17 +2700,24 @@ class RedriveDeadLettersRequest(_message.Message):
         messages_per_second: _builtins.float = ...,
         validate_only: _builtins.bool = ...,
         only: Global___DeadLetterId | None = ...,
+        reason: _builtins.str | None = ...,
+        whole_tenant: _builtins.bool = ...,
+        whole_destination: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_tenant", b"_tenant", "key", b"key", "only", b"only", "tenant", b"tenant"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_reason", b"_reason", "_tenant", b"_tenant", "key", b"key", "only", b"only", "reason", b"reason", "tenant", b"tenant"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_tenant", b"_tenant", "destination", b"destination", "key", b"key", "messages_per_second", b"messages_per_second", "only", b"only", "tenant", b"tenant", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_reason", b"_reason", "_tenant", b"_tenant", "destination", b"destination", "key", b"key", "messages_per_second", b"messages_per_second", "only", b"only", "reason", b"reason", "tenant", b"tenant", "validate_only", b"validate_only", "whole_destination", b"whole_destination", "whole_tenant", b"whole_tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__key: _TypeAlias = _typing.Literal["key"]  # noqa: Y015
     _WhichOneofArgType__key: _TypeAlias = _typing.Literal["_key", b"_key"]  # noqa: Y015
+    _WhichOneofReturnType__reason: _TypeAlias = _typing.Literal["reason"]  # noqa: Y015
+    _WhichOneofArgType__reason: _TypeAlias = _typing.Literal["_reason", b"_reason"]  # noqa: Y015
     _WhichOneofReturnType__tenant: _TypeAlias = _typing.Literal["tenant"]  # noqa: Y015
     _WhichOneofArgType__tenant: _TypeAlias = _typing.Literal["_tenant", b"_tenant"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__key) -> _WhichOneofReturnType__key | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__reason) -> _WhichOneofReturnType__reason | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__tenant) -> _WhichOneofReturnType__tenant | None: ...
 
@@ -2816,6 +2875,7 @@ class ListStuckQueuesRequest(_message.Message):
     TENANT_FIELD_NUMBER: _builtins.int
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    HELD_ONLY_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The destination's name."""
     tenant: _builtins.str
@@ -2824,6 +2884,10 @@ class ListStuckQueuesRequest(_message.Message):
     """Page size; 0 means 100, at most 1000."""
     page_token: _builtins.str
     """`next_page_token` of the previous response; empty for the first page."""
+    held_only: _builtins.bool
+    """Lists only queues whose first message is held. Below feature level 9, others may be listed,
+    too. Since 0.9.0.
+    """
     def __init__(
         self,
         *,
@@ -2831,10 +2895,11 @@ class ListStuckQueuesRequest(_message.Message):
         tenant: _builtins.str | None = ...,
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
+        held_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_tenant", b"_tenant", "tenant", b"tenant"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tenant", b"_tenant", "destination", b"destination", "page_size", b"page_size", "page_token", b"page_token", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tenant", b"_tenant", "destination", b"destination", "held_only", b"held_only", "page_size", b"page_size", "page_token", b"page_token", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__tenant: _TypeAlias = _typing.Literal["tenant"]  # noqa: Y015
     _WhichOneofArgType__tenant: _TypeAlias = _typing.Literal["_tenant", b"_tenant"]  # noqa: Y015
@@ -3023,6 +3088,9 @@ class DeadLetterStuckQueuesRequest(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
+    HELD_ONLY_FIELD_NUMBER: _builtins.int
+    WHOLE_TENANT_FIELD_NUMBER: _builtins.int
+    WHOLE_DESTINATION_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The destination's name."""
     tenant: _builtins.str
@@ -3041,6 +3109,18 @@ class DeadLetterStuckQueuesRequest(_message.Message):
     """Selects only the message with this `sequence`, from StuckQueue, so that a retried call cannot
     dead-letter the next message. Requires `key`. Since 0.6.0.
     """
+    held_only: _builtins.bool
+    """Selects only messages that are held because they violate the tracking plan. Needs feature level
+    9. An earlier node ignores the field, so check the level first, with GetCaller. Since 0.9.0.
+    """
+    whole_tenant: _builtins.bool
+    """Confirms that the call covers a whole tenant. Required with `tenant`, unless `key` or
+    `validate_only` is set. Since 0.9.0.
+    """
+    whole_destination: _builtins.bool
+    """Confirms that the call covers all tenants. Required without `tenant`, unless
+    `validate_only` is set. Since 0.9.0.
+    """
     @_builtins.property
     def stuck_min(self) -> _duration_pb2.Duration:
         """Selects only messages that first failed at least this long ago. If unset, all."""
@@ -3056,10 +3136,13 @@ class DeadLetterStuckQueuesRequest(_message.Message):
         reason: _builtins.str = ...,
         validate_only: _builtins.bool = ...,
         sequence: _builtins.int | None = ...,
+        held_only: _builtins.bool = ...,
+        whole_tenant: _builtins.bool = ...,
+        whole_destination: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_sequence", b"_sequence", "_tenant", b"_tenant", "key", b"key", "sequence", b"sequence", "stuck_min", b"stuck_min", "tenant", b"tenant"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_sequence", b"_sequence", "_tenant", b"_tenant", "attempts_min", b"attempts_min", "destination", b"destination", "key", b"key", "reason", b"reason", "sequence", b"sequence", "stuck_min", b"stuck_min", "tenant", b"tenant", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_sequence", b"_sequence", "_tenant", b"_tenant", "attempts_min", b"attempts_min", "destination", b"destination", "held_only", b"held_only", "key", b"key", "reason", b"reason", "sequence", b"sequence", "stuck_min", b"stuck_min", "tenant", b"tenant", "validate_only", b"validate_only", "whole_destination", b"whole_destination", "whole_tenant", b"whole_tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__key: _TypeAlias = _typing.Literal["key"]  # noqa: Y015
     _WhichOneofArgType__key: _TypeAlias = _typing.Literal["_key", b"_key"]  # noqa: Y015
@@ -3856,6 +3939,8 @@ class PurgeMessagesRequest(_message.Message):
     TENANT_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
+    WHOLE_TENANT_FIELD_NUMBER: _builtins.int
+    WHOLE_DESTINATION_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The destination's name."""
     tenant: _builtins.str
@@ -3864,6 +3949,14 @@ class PurgeMessagesRequest(_message.Message):
     """If set, limits the call to this ordering key. Requires `tenant`."""
     validate_only: _builtins.bool
     """Dry run: returns the count without changing anything."""
+    whole_tenant: _builtins.bool
+    """Confirms that the call covers a whole tenant. Required with `tenant`, unless `key` or
+    `validate_only` is set. Since 0.9.0.
+    """
+    whole_destination: _builtins.bool
+    """Confirms that the call covers all tenants. Required without `tenant`, unless
+    `validate_only` is set. Since 0.9.0.
+    """
     def __init__(
         self,
         *,
@@ -3871,10 +3964,12 @@ class PurgeMessagesRequest(_message.Message):
         tenant: _builtins.str | None = ...,
         key: _builtins.str | None = ...,
         validate_only: _builtins.bool = ...,
+        whole_tenant: _builtins.bool = ...,
+        whole_destination: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_tenant", b"_tenant", "key", b"key", "tenant", b"tenant"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_tenant", b"_tenant", "destination", b"destination", "key", b"key", "tenant", b"tenant", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_tenant", b"_tenant", "destination", b"destination", "key", b"key", "tenant", b"tenant", "validate_only", b"validate_only", "whole_destination", b"whole_destination", "whole_tenant", b"whole_tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__key: _TypeAlias = _typing.Literal["key"]  # noqa: Y015
     _WhichOneofArgType__key: _TypeAlias = _typing.Literal["_key", b"_key"]  # noqa: Y015

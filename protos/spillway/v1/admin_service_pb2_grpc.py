@@ -657,7 +657,7 @@ class AdminServiceServicer:
     def DeadLetterStuckQueues(self, request, context):
         """Dead-letters the first message of each stuck queue, regardless of the policy. The following
         messages are then delivered, and their consumer is told about the gap. A token with only the
-        resend scope must set `tenant`, `key` and `sequence`.
+        resend scope must set `tenant`, and either `held_only`, or `key` and `sequence`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

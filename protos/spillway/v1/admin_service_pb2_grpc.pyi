@@ -130,7 +130,7 @@ class AdminServiceStub:
     DeadLetterStuckQueues: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.DeadLetterStuckQueuesRequest, _admin_service_pb2.DeadLetterStuckQueuesResponse]
     """Dead-letters the first message of each stuck queue, regardless of the policy. The following
     messages are then delivered, and their consumer is told about the gap. A token with only the
-    resend scope must set `tenant`, `key` and `sequence`.
+    resend scope must set `tenant`, and either `held_only`, or `key` and `sequence`.
     """
     PeekMessages: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.PeekMessagesRequest, _admin_service_pb2.PeekMessagesResponse]
     """Returns messages of one queue, oldest first, without leasing them. An empty queue has none.
@@ -475,7 +475,7 @@ class AdminServiceAsyncStub(AdminServiceStub):
     DeadLetterStuckQueues: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.DeadLetterStuckQueuesRequest, _admin_service_pb2.DeadLetterStuckQueuesResponse]  # type: ignore[assignment]
     """Dead-letters the first message of each stuck queue, regardless of the policy. The following
     messages are then delivered, and their consumer is told about the gap. A token with only the
-    resend scope must set `tenant`, `key` and `sequence`.
+    resend scope must set `tenant`, and either `held_only`, or `key` and `sequence`.
     """
     PeekMessages: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.PeekMessagesRequest, _admin_service_pb2.PeekMessagesResponse]  # type: ignore[assignment]
     """Returns messages of one queue, oldest first, without leasing them. An empty queue has none.
@@ -943,7 +943,7 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_admin_service_pb2.DeadLetterStuckQueuesResponse, _abc.Awaitable[_admin_service_pb2.DeadLetterStuckQueuesResponse]]:
         """Dead-letters the first message of each stuck queue, regardless of the policy. The following
         messages are then delivered, and their consumer is told about the gap. A token with only the
-        resend scope must set `tenant`, `key` and `sequence`.
+        resend scope must set `tenant`, and either `held_only`, or `key` and `sequence`.
         """
 
     @_abc_1.abstractmethod

@@ -395,6 +395,7 @@ class GetCallerResponse(_message.Message):
     UNENFORCED_SCOPES_FIELD_NUMBER: _builtins.int
     WRITE_KEY_TENANT_FIELD_NUMBER: _builtins.int
     LINK_CUSTOMER_FIELD_NUMBER: _builtins.int
+    FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Who the caller is, as the audit log says."""
     messages_per_second: _builtins.int
@@ -411,6 +412,8 @@ class GetCallerResponse(_message.Message):
     """The customer, if the caller's portal link covers its sources. `link_tenant` is then the tenant
     of the chosen source. Since 0.8.0.
     """
+    feature_level: _builtins.int
+    """The cluster's feature level, which says which request fields all nodes know. Since 0.9.0."""
     @_builtins.property
     def scopes(self) -> _containers.RepeatedCompositeFieldContainer[Global___TokenScope]:
         """What it may do. Empty if the cluster has no authentication; the caller may then do everything."""
@@ -437,10 +440,11 @@ class GetCallerResponse(_message.Message):
         unenforced_scopes: _abc.Iterable[Global___TokenScope] | None = ...,
         write_key_tenant: _builtins.str = ...,
         link_customer: _builtins.str = ...,
+        feature_level: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_messages_per_second", b"_messages_per_second", "expire_time", b"expire_time", "messages_per_second", b"messages_per_second"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_messages_per_second", b"_messages_per_second", "expire_time", b"expire_time", "link_customer", b"link_customer", "link_tenant", b"link_tenant", "messages_per_second", b"messages_per_second", "name", b"name", "offered_only", b"offered_only", "scopes", b"scopes", "unenforced_scopes", b"unenforced_scopes", "write_key_tenant", b"write_key_tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_messages_per_second", b"_messages_per_second", "expire_time", b"expire_time", "feature_level", b"feature_level", "link_customer", b"link_customer", "link_tenant", b"link_tenant", "messages_per_second", b"messages_per_second", "name", b"name", "offered_only", b"offered_only", "scopes", b"scopes", "unenforced_scopes", b"unenforced_scopes", "write_key_tenant", b"write_key_tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__messages_per_second: _TypeAlias = _typing.Literal["messages_per_second"]  # noqa: Y015
     _WhichOneofArgType__messages_per_second: _TypeAlias = _typing.Literal["_messages_per_second", b"_messages_per_second"]  # noqa: Y015

@@ -50,7 +50,8 @@ func main() {
 		fmt.Println("got", *got.Message.Text, got.Attempt, len(settled.JSON200.Errors))
 	}
 
-	lines := must(client.RedriveDeadLettersWithResponse(ctx, api.RedriveDeadLettersRequest{Destination: "orders"}))
+	all := true
+	lines := must(client.RedriveDeadLettersWithResponse(ctx, api.RedriveDeadLettersRequest{Destination: "orders", WholeDestination: &all}))
 	var progress api.RedriveDeadLettersResult
 	for line := range strings.Lines(string(lines.Body)) {
 		must(0, json.Unmarshal([]byte(line), &progress))

@@ -194,9 +194,11 @@ async def test_the_commands_archive_replay_and_scrub_on_s3(scene, s3, address):
     with subprocess.Popen(command) as run:
         try:
             await until(lambda: open_store(store).list("events"))
-            assert (await spillway("replay", scene.tool, "--from", store, "--yes"))[
-                "messages"
-            ] == 30
+            assert (
+                await spillway(
+                    "replay", scene.tool, "--whole-destination", "--from", store, "--yes"
+                )
+            )["messages"] == 30
         finally:
             run.send_signal(signal.SIGTERM)
     assert run.returncode == 0
@@ -345,7 +347,7 @@ async def test_a_full_budget_makes_a_replay_wait_and_a_refused_event_is_named(sc
     replay = await scene.replay()
     task = asyncio.create_task(replay.run("replays/one"))
     await until(lambda: "storage quota" in replay.waiting)
-    await scene.admin.purge(scene.tool, "filler")
+    await scene.admin.purge(scene.tool, "filler", whole_tenant=True)
     await scene.apply(scene.tool, message_bytes_max=100)
     await scene.admin.resume(scene.tool)
     await task
@@ -534,7 +536,7 @@ async def test_an_event_without_room_for_the_mark_does_not_stop_a_replay(scene):
 
 
 async def test_a_finished_replay_begins_anew_and_tells_of_a_filter(scene, command):
-    words = scene.tool, scene.tenant, "--from", scene.archive.store.url
+    words = scene.tool, scene.tenant, "--whole-tenant", "--from", scene.archive.store.url
     await scene.history(2)
     code, said = await command(*words, "--yes")
     assert code == 0 and "2 events queued" in said and "skip" not in said
@@ -582,13 +584,15 @@ async def test_kept_messages_fill_a_further_endpoint_only_when_asked(scene, comm
     async with scene.client.consumer(scene.tool) as consumer:
         for _ in range(8):
             await (await consumer.next_message(LONG)).ack()
-    code, said = await command(scene.tool, "acme#2", "--yes")
+    code, said = await command(scene.tool, "acme#2", "--whole-tenant", "--yes")
     assert code == 1 and "--to-endpoint 2" in said
     await scene.admin.subscribe(
         scene.tenant, "acme", scene.tool + "#2", filter="tenant == 'acme' && key in ['2', '5']"
     )
     for flags, keys in (((), "25"), (("--no-filter",), "01234567")):
-        code, said = await command(scene.tool, "acme", "--to-endpoint", "2", "--yes", *flags)
+        code, said = await command(
+            scene.tool, "acme", "--whole-tenant", "--to-endpoint", "2", "--yes", *flags
+        )
         assert code == 0 and f"{len(keys)} messages queued" in said
         assert [(one.tenant, one.key) async for one in scene.admin.list_queues(scene.tool)] == [
             ("acme#2", key) for key in keys

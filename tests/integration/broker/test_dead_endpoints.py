@@ -106,7 +106,9 @@ def test_dead_endpoints_are_disabled_and_can_be_enabled(
 
         # repeated, as a shard that has not yet seen the change makes dead letters again.
         def redriven() -> bool:
-            code, _, err = command_line("dead-letter", "redrive", "hooks", names[0])
+            code, _, err = command_line(
+                "dead-letter", "redrive", "hooks", names[0], "--whole-tenant"
+            )
             assert code == 0 or "no such dead letter" in err, err
             return receiver.delivered == 4
 

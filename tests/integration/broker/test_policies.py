@@ -88,7 +88,10 @@ def test_dead_letters_of_all_nodes_are_redriven_and_purged(channels: list[grpc.C
     assert [(one.redriven, one.done) for one in counted] == [(KEYS, True)]
     done = list(
         admin.RedriveDeadLetters(
-            pb.RedriveDeadLettersRequest(destination="d", messages_per_second=1000), timeout=60
+            pb.RedriveDeadLettersRequest(
+                destination="d", messages_per_second=1000, whole_destination=True
+            ),
+            timeout=60,
         )
     )
     assert done[-1].done and done[-1].redriven == KEYS
@@ -97,7 +100,8 @@ def test_dead_letters_of_all_nodes_are_redriven_and_purged(channels: list[grpc.C
     reject(channels[0], runs)
     assert (
         admin.PurgeDeadLetters(
-            pb.PurgeDeadLettersRequest(destination="d"), timeout=CALL_SECONDS
+            pb.PurgeDeadLettersRequest(destination="d", whole_destination=True),
+            timeout=CALL_SECONDS,
         ).dead_letters
         == KEYS
     )
@@ -124,7 +128,7 @@ def test_peek_purge_and_top_tenants_of_all_nodes(channels: list[grpc.Channel]) -
     )
     assert (purged.messages, purged.queues) == (2, 1)
     purged = AdminServiceStub(channels[2]).PurgeMessages(
-        pb.PurgeMessagesRequest(destination="peeked"), timeout=CALL_SECONDS
+        pb.PurgeMessagesRequest(destination="peeked", whole_destination=True), timeout=CALL_SECONDS
     )
     assert (
         purged.messages == 2 * (KEYS - 1) and stats(channels[0], "peeked").purged_total == 2 * KEYS
@@ -152,7 +156,9 @@ def test_a_budget_counts_what_waits_on_all_nodes(channels: list[grpc.Channel]) -
     for one in tries:
         (error,) = block_until(one)
         assert error.code == ERROR_CODE_OVER_BUDGET and "destination 'full'" in error.description
-    admin.PurgeMessages(pb.PurgeMessagesRequest(destination="full"), timeout=CALL_SECONDS)
+    admin.PurgeMessages(
+        pb.PurgeMessagesRequest(destination="full", whole_destination=True), timeout=CALL_SECONDS
+    )
     for one in tries[:3]:
         block_until(lambda one=one: not one())
 

@@ -502,7 +502,9 @@ def test_support_can_look_and_resend_but_not_erase_or_reconfigure(node: Node) ->
     }
 
     # It may skip one blocking message, which can be redriven, but not all of a tenant's.
-    everything = admin.DeadLetterStuckQueuesRequest(destination="crm", tenant="acme")
+    everything = admin.DeadLetterStuckQueuesRequest(
+        destination="crm", tenant="acme", whole_tenant=True
+    )
     assert not node.call("DeadLetterStuckQueues", everything, support)[0]
     # A link that it makes for a customer can only read, so it gains nothing by opening one.
     for fields, wanted in [

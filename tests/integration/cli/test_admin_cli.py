@@ -198,7 +198,7 @@ def test_a_destination_of_a_typing_error_is_removed(run: Run) -> None:
     """A destination that was created by a typing error can be deleted once it is empty. Monitoring
     no longer mentions it, and the name can be used again."""
     assert run("produce", "bililng", "oops")[0] == 0
-    code, _, err = run("destination", "delete", "bililng", "--yes")
+    code, _, err = run("destination", "delete", "bililng", "--whole-destination", "--yes")
     assert code == 2 and golden(err, "has 1 messages.*")
     assert run("purge", "bililng", "--yes")[0] == 0
     assert run("destination", "delete", "bililng", stdin="n\n")[0] == 1
@@ -275,7 +275,7 @@ def test_messages_are_looked_at_and_purged(run: Run) -> None:
         (t["tenant"], t["messages"])
         for t in done(run("top", "d", "-n", "2", "-o", "json"))["tenants"]
     ] == [("acme", 4), ("", 2)]
-    assert run("purge", "d", "acme", stdin="n\n")[0] == 1
+    assert run("purge", "d", "acme", "--whole-tenant", stdin="n\n")[0] == 1
     assert done(run("purge", "d", "acme", "k", "-y", "-o", "json")) == {
         "messages": 3,
         "queues": 1,
@@ -286,7 +286,7 @@ def test_messages_are_looked_at_and_purged(run: Run) -> None:
         "queues": 1,
         "dry_run": True,
     }
-    assert done(run("purge", "d", "-y", "-o", "json")) == {
+    assert done(run("purge", "d", "--whole-destination", "-y", "-o", "json")) == {
         "messages": 4,
         "queues": 3,
         "dry_run": False,
@@ -484,7 +484,10 @@ def test_what_became_of_a_message(run: Run, node: str) -> None:
     assert fate(second)[0] == "dead_letter" and "(broken)" in fate(second, "d", "acme", "k")[1]
     assert fate(first)[0] == "gone"
     assert run("dead-letter", "redrive", "d", "acme", "k")[0] == 0 and fate(second)[0] == "waiting"
-    assert run("purge", "d", "-y")[0] == 0 and "1 purged by an operator" in fate(second)[1]
+    assert (
+        run("purge", "d", "--whole-destination", "-y")[0] == 0
+        and "1 purged by an operator" in fate(second)[1]
+    )
 
     assert fate("1/0")[0] == fate("1/1")[0] == "repetition"
     assert fate("9999/5")[0] == fate("1/999999999999999999")[0] == "never_stored"
@@ -502,15 +505,18 @@ def test_dead_letters_are_redriven_and_purged(run: Run, node: str) -> None:
     delivered in order."""
     for tenant in ("acme", "beta"):
         assert run("produce", "d", "--tenant", tenant, "--key", "k", stdin="1\n2\n3\n")[0] == 0
-    assert run("dead-letter", "redrive", "d")[0] == 3
+    assert run("dead-letter", "redrive", "d", "--whole-destination")[0] == 3
     reject(node, "d", 6)
     assert len(done(run("dead-letter", "list", "d", "acme", "-o", "json"))) == 3
     code, out, _ = run("dead-letter", "redrive", "d", "acme", "k", "--dry-run")
     assert code == 0 and "would be redriven: 3" in golden(out)
-    code, out, _ = run("dead-letter", "redrive", "d", "acme", "--rate", "1000")
+    code, out, _ = run("dead-letter", "redrive", "d", "acme", "--whole-tenant", "--rate", "1000")
     assert code == 0 and "redriven: 3" in golden(out)
     assert run("consume", "d", "-n", "3", "--idle", "10")[1] == "1\n2\n3\n"
-    assert run("dead-letter", "purge", "d", "-y")[:2] == (0, "removed: 3 dead letters of 'd'\n")
+    assert run("dead-letter", "purge", "d", "--whole-destination", "-y")[:2] == (
+        0,
+        "removed: 3 dead letters of 'd'\n",
+    )
 
 
 def test_a_route_is_made_used_and_deleted(run: Run) -> None:
@@ -570,7 +576,9 @@ def test_a_redrive_outlives_its_node(cluster: Make) -> None:
                 )
             await rejected(client, "d", keys * 5)
             last = None
-            async for step in client.admin.redrive_dead_letters("d", messages_per_second=100):
+            async for step in client.admin.redrive_dead_letters(
+                "d", messages_per_second=100, whole_destination=True
+            ):
                 if last is None:
                     next(iter(processes.nodes.values())).kill()
                 last = step

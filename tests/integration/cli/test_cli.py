@@ -582,7 +582,7 @@ def test_a_benchmark_ends_by_time_and_asks_about_what_is_not_its_own(run: Run, n
     assert 0 < made["messages"] < 100_000_000 and made["seconds"] >= 1
     assert time.monotonic() - begun < SECONDS_MAX
     assert run("bench", "produce", "--for", "2h")[0] == 2
-    assert run("purge", "new", "--yes")[0] == 0
+    assert run("purge", "new", "--whole-destination", "--yes")[0] == 0
 
 
 # Contexts and completion
@@ -802,10 +802,10 @@ def test_exit_codes_are_as_the_page_says(run: Run, node: str, tmp_path: Path) ->
     code, out, err = run("status")
     assert code == 0 and out and not err
     assert run("destination", "apply", "codes")[0] == 0
-    code, out, err = run("purge", "codes", stdin="")
+    code, out, err = run("purge", "codes", "--whole-destination", stdin="")
     assert code == 0  # there is nothing to ask about
     fill(node, "codes", {"acme": 1})
-    code, out, err = run("purge", "codes", stdin="n\n")
+    code, out, err = run("purge", "codes", "--whole-destination", stdin="n\n")
     assert code == 1 and not out and "not confirmed" in err
     for wrong in (
         ("nonsense",),

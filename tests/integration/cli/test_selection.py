@@ -40,7 +40,7 @@ def fill(run, destination, *keys):
 
 
 @pytest.mark.parametrize(
-    ("n", "words", "removed", "warning"),
+    ("n", "words", "removed", "missing"),
     [
         (n, *one)
         for n, one in enumerate(
@@ -50,17 +50,18 @@ def fill(run, destination, *keys):
                 (["acme", "--whole-tenant"], 2, ""),
                 (["--whole-destination"], 4, ""),
                 (["acme", "k"], 1, ""),
-                (["acme"], 2, "--whole-tenant"),
-                ([], 4, "--whole-destination"),
+                (["acme"], 0, "--whole-tenant"),
+                ([], 0, "--whole-destination"),
             ]
         )
     ],
 )
-def test_what_a_purge_removes(run, n, words, removed, warning):
+def test_what_a_purge_removes(run, n, words, removed, missing):
     fill(run, f"purged-{n}", "-y", "k")
-    code, out, err = run("purge", f"purged-{n}", *words, "--yes", "-o", "json")
-    assert (code, json.loads(out)["messages"]) == (0, removed)
-    assert warning in err if warning else not err
+    code, _, err = run("purge", f"purged-{n}", *words, "--yes")
+    assert (code == 2 and missing in err) if missing else (code, err) == (0, "")
+    left = json.loads(run("purge", f"purged-{n}", "--dry-run", "-o", "json")[1])
+    assert left["messages"] == 4 - removed
 
 
 @pytest.mark.parametrize(
@@ -74,6 +75,31 @@ def test_what_a_purge_removes(run, n, words, removed, warning):
 def test_options_that_disagree_with_the_arguments_are_refused(run, command, words, says):
     code, _, err = run(*command.split(), "d", *words)
     assert code == 2 and says in err
+
+
+@pytest.mark.parametrize("command", ["add", "purge", "redrive"])
+@pytest.mark.parametrize(
+    ("words", "says"), [([], "--whole-destination"), (["acme"], "--whole-tenant")]
+)
+def test_a_missing_argument_selects_no_dead_letters(run, command, words, says):
+    code, _, err = run("dead-letter", command, "d", *words, "--reason", "HTTP 400")
+    assert code == 2 and says in err
+
+
+def test_a_reason_selects_the_same_dead_letters_in_every_command(run, node):
+    fill(run, "reasons", "400", "410", "422")
+    with sync.Client(node) as client, client.consumer("reasons") as consumer:
+        for message in [consumer.next_message(30) for _ in range(6)]:
+            message.reject(f"HTTP {message.key}")
+
+    def listed(*words):
+        out = run("dead-letter", "list", "reasons", *words, "-o", "json")[1]
+        return sorted(letter["key"] for letter in json.loads(out))
+
+    assert listed("--reason", "HTTP 422") == ["422", "422"]
+    for words in ["purge", "--yes", "--reason=HTTP 422"], ["redrive", "--reason=HTTP 410"]:
+        assert run("dead-letter", *words, "reasons", "--whole-destination")[0] == 0
+    assert listed() == ["400", "400"]
 
 
 @pytest.mark.parametrize(
@@ -174,13 +200,14 @@ def test_an_empty_argument_never_selects_everything(run, node, words):
 
         before = state()
         assert run(*words.split(), "")[0] != 0
-        assert run(*words.split(), name, "")[0] != 2
+        is_bulk = words.startswith(("replay", "purge", "dead-letter"))
+        assert run(*words.split(), name, "", *["--whole-tenant"] * is_bulk)[0] != 2
         run(*words.split(), name, "acme", "")
         assert state() == before
 
 
 @pytest.mark.parametrize(
-    ("words", "warning"),
+    ("words", "missing"),
     [
         ("replay --yes", "--whole-destination"),
         ("replay acme --yes", "--whole-tenant"),
@@ -194,8 +221,8 @@ def test_an_empty_argument_never_selects_everything(run, node, words):
         ("secret rotate acme", ""),
     ],
 )
-def test_replays_and_rotations_warn_if_only_a_missing_argument_selects_all(
-    run, node, words, warning
+def test_replays_and_rotations_fail_if_only_a_missing_argument_selects_all(
+    run, node, words, missing
 ):
     with sync.Client(node) as client:
         client.admin.update_destination(
@@ -205,7 +232,7 @@ def test_replays_and_rotations_warn_if_only_a_missing_argument_selects_all(
             create=True,
         )
     code, _, err = run(*re.sub("^replay|^secret rotate", r"\g<0> warned", words).split())
-    assert code == 0 and (warning in err if warning else "warning" not in err)
+    assert (code == 2 and missing in err) if missing else (code == 0 and "warning" not in err)
 
 
 @pytest.mark.parametrize(
@@ -216,9 +243,9 @@ def test_replays_and_rotations_warn_if_only_a_missing_argument_selects_all(
         "erase acme --file _ --yes",
         "unsuppress acme _",
         "replay intact --id _ --yes",
-        "replay intact --since _ --yes",
-        "replay intact --until _ --yes",
-        "replay intact --from _ --yes",
+        "replay intact --whole-destination --since _ --yes",
+        "replay intact --whole-destination --until _ --yes",
+        "replay intact --whole-destination --from _ --yes",
         "dead-letter purge intact --receipt _ --yes",
         "dead-letter redrive intact --receipt _",
         "destination delete _ --yes",

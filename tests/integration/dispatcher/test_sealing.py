@@ -376,7 +376,10 @@ async def test_both_secrets_sign_during_the_overlap_and_then_only_the_new_one(
     async with Client(site.nodes.addresses) as client:
         await configure(client, receiver.url)
         with site.dispatcher(site.keys):
-            for tenant, named, old in (("acme", ["acme"], OWN), ("other", [], SHARED)):
+            for tenant, named, old in (
+                ("acme", ["acme"], OWN),
+                ("other", ["--whole-destination"], SHARED),
+            ):
                 made = json.loads(
                     (await site.run("secret", "rotate", "hooks", *named, "-o", "json"))[0]
                 )

@@ -249,7 +249,7 @@ def test_events_are_delivered_and_archived_also_by_the_dispatcher_that_explain_s
     # What root writes into the archive must stay readable for the archiver.
     before = set(archive.rglob("*"))
     hub.run("destination", "apply", "history", "--unordered")
-    hub.run("replay", "history", "acme", "--from", str(archive), "--yes")
+    hub.run("replay", "history", "acme", "--whole-tenant", "--from", str(archive), "--yes")
     hub.take("history", 2)
     assert {path.stat().st_uid for path in set(archive.rglob("*")) - before} == {
         archive.stat().st_uid

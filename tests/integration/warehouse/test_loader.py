@@ -450,6 +450,6 @@ async def test_a_sync_and_explain_say_what_the_archive_lacks(hub):
     await hub.send(track(1), delay=3600)
     await hub.connect()
     await hub.answered(lambda answer: NOTE_DELAYED in answer)
-    await hub.admin.purge(hub.source, hub.name)
+    await hub.admin.purge(hub.source, hub.name, whole_tenant=True)
     await hub.answered(lambda answer: NOTE_LOST in answer)
     assert NOTE_LOST in (await hub.admin.explain(hub.name, hub.name)).sentence

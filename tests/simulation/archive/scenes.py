@@ -202,7 +202,10 @@ async def _redriven_head(stage: ArchiveStage) -> None:
     await asyncio.sleep(1.0)
     asked = Asked(None, None, since_ms, int(wall(stage) * 1000), stage.loop.now)
     await asyncio.sleep(1.0)
-    assert await call("RedriveDeadLetters", admin.RedriveDeadLettersRequest(destination=ARCHIVED))
+    assert await call(
+        "RedriveDeadLetters",
+        admin.RedriveDeadLettersRequest(destination=ARCHIVED, whole_destination=True),
+    )
     for replay in stage.replays:  # the checkers do not know the new times of redriven events
         replay.asked = asked
     await asyncio.sleep(5.0)

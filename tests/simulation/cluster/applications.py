@@ -660,12 +660,14 @@ class OperatingApplication(_Application, clients.Operator):
                     raise Violation("bug", f"{name!r} was resumed, and is paused")
             case "redrive":
                 done = False
-                async for progress in admin.redrive_dead_letters(name, messages_per_second=1000):
+                async for progress in admin.redrive_dead_letters(
+                    name, messages_per_second=1000, whole_destination=True
+                ):
                     done = progress.done
                 if not done:
                     raise Violation("bug", "a redrive ended before it was done")
             case "purge":
-                await admin.purge(name)
+                await admin.purge(name, whole_destination=True)
             case "unpark":
                 await admin.unpark(name)
             case "stats":

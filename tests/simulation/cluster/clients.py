@@ -580,10 +580,15 @@ class Operator(Client):
             case "redrive":
                 await self._call(
                     "RedriveDeadLetters",
-                    admin.RedriveDeadLettersRequest(destination=name, messages_per_second=1000),
+                    admin.RedriveDeadLettersRequest(
+                        destination=name, messages_per_second=1000, whole_destination=True
+                    ),
                 )
             case "purge":
-                await self._call("PurgeMessages", admin.PurgeMessagesRequest(destination=name))
+                await self._call(
+                    "PurgeMessages",
+                    admin.PurgeMessagesRequest(destination=name, whole_destination=True),
+                )
             case "unpark":
                 await self._call("UnparkDelivery", admin.UnparkDeliveryRequest(destination=name))
             case "stats":

@@ -112,7 +112,9 @@ class _Planner(Operator):
         elif what == "retry":
             await self._call("RetryStuckQueues", admin.RetryStuckQueuesRequest(destination=name))
         elif what == "skip":
-            request = admin.DeadLetterStuckQueuesRequest(destination=name, tenant=tenant)
+            request = admin.DeadLetterStuckQueuesRequest(
+                destination=name, tenant=tenant, whole_tenant=True
+            )
             await self._call("DeadLetterStuckQueues", request)
         else:
             await super()._act(what, name)

@@ -282,7 +282,7 @@ async def _stale_acknowledgement(stage: ClusterStage) -> None:
     await stage.until(lambda: len(stage.given) == 2)
     stage.purged.add("a")
     async with _client() as client:
-        await client.admin.purge("a")
+        await client.admin.purge("a", whole_destination=True)
     await stage.until(lambda: stage.counts["settlements of ended leases"])
 
 
@@ -447,7 +447,7 @@ async def _purge(stage: ClusterStage) -> None:
     await stage.send("a", 3)
     stage.purged.add("a")
     async with _client() as client:
-        await client.admin.purge("a")
+        await client.admin.purge("a", whole_destination=True)
 
 
 SCENES = {

@@ -187,12 +187,13 @@ def test_stuck_queues_are_listed_retried_and_given_up(run: Run, state: AdminStat
     assert code == 4 and "HTTP 500" in out and "shards 4 did not respond" in err
     code, out, _ = run("retry", "d", "acme", "a")
     assert code == 0 and "retrying now: 3 queues" in golden(out)
-    assert run("dead-letter", "add", "d", stdin="n\n")[0] == 1
+    assert run("dead-letter", "add", "d", "--whole-destination", stdin="n\n")[0] == 1
     assert [one.validate_only for one in asked(state, pb.DeadLetterStuckQueuesRequest)] == [True]
     code, out, err = run(
         "dead-letter",
         "add",
         "d",
+        "--whole-destination",
         "--stuck-for",
         "1h",
         "--attempts",
@@ -418,20 +419,20 @@ def test_purge_counts_and_asks_first(run: Run, state: AdminState) -> None:
     def purges() -> list[bool]:
         return [not c.validate_only for c in asked(state, pb.PurgeMessagesRequest)]
 
-    code, out, err = run("purge", "d", "t", stdin="n\n")
+    code, out, err = run("purge", "d", "t", "--whole-tenant", stdin="n\n")
     assert code == 1 and not out and "remove 3 messages" in golden(err) and not any(purges())
-    assert run("purge", "d")[0] == 1 and not any(purges())  # nobody to ask
+    assert run("purge", "d", "--whole-destination")[0] == 1 and not any(purges())  # nobody to ask
     code, out, _ = run("purge", "d", "--dry-run")
     assert code == 0 and "would be removed: 3 messages" in golden(out) and not any(purges())
     code, out, _ = run("purge", "d", "t", "k", stdin="y\n")
     assert code == 0 and "removed: 3 messages" in golden(out) and sum(purges()) == 1
-    assert json.loads(run("purge", "d", "--yes", "-o", "json")[1]) == {
+    assert json.loads(run("purge", "d", "--whole-destination", "--yes", "-o", "json")[1]) == {
         "messages": 3,
         "queues": 2,
         "dry_run": False,
     }
     state.purged = pb.PurgeMessagesResponse()
-    code, out, _ = run("purge", "d")
+    code, out, _ = run("purge", "d", "--whole-destination")
     assert code == 0 and "removed: 0 messages" in golden(out) and sum(purges()) == 2
 
 
@@ -456,11 +457,17 @@ def test_dead_letters_are_listed_and_purged(run: Run, state: AdminState) -> None
         for one in json.loads(run("dead-letter", "list", "d", "-n", "0", "-o", "json")[1])
     ] == list("01234")
     assert json.loads(run("dead-letter", "list", "d", "other", "-o", "json")[1]) == []
-    assert run("dead-letter", "purge", "d", stdin="n\n")[0] == 1 and len(state.dead_letters) == 5
+    assert (
+        run("dead-letter", "purge", "d", "--whole-destination", stdin="n\n")[0] == 1
+        and len(state.dead_letters) == 5
+    )
     assert "would be removed: 5" in golden(run("dead-letter", "purge", "d", "--dry-run")[1])
-    code, out, _ = run("dead-letter", "purge", "d", "t", "-y")
+    code, out, _ = run("dead-letter", "purge", "d", "t", "--whole-tenant", "-y")
     assert code == 0 and "removed: 5 dead letters" in golden(out)
-    assert run("dead-letter", "purge", "d")[1] == "removed: 0 dead letters of 'd'\n"
+    assert (
+        run("dead-letter", "purge", "d", "--whole-destination")[1]
+        == "removed: 0 dead letters of 'd'\n"
+    )
 
 
 def test_redrive_says_how_many_are_back(run: Run, state: AdminState) -> None:
@@ -484,11 +491,11 @@ def test_redrive_says_how_many_are_back(run: Run, state: AdminState) -> None:
         "dry_run": True,
     }
     state.redrives = [([answer(3)], None), ([answer(2, False)], grpc.StatusCode.PERMISSION_DENIED)]
-    code, out, err = run("dead-letter", "redrive", "d")
+    code, out, err = run("dead-letter", "redrive", "d", "--whole-destination")
     assert (code, out) == (5, "") and "2 of 3 dead letters redriven" in err
     state.redrives = [([], grpc.StatusCode.NOT_FOUND)]
-    assert run("dead-letter", "redrive", "d")[0] == 3
-    code, _, err = run("dead-letter", "redrive", "d", "--rate", "0")
+    assert run("dead-letter", "redrive", "d", "--whole-destination")[0] == 3
+    code, _, err = run("dead-letter", "redrive", "d", "--whole-destination", "--rate", "0")
     assert code == 2 and "messages_per_second" in err
 
 

@@ -7,12 +7,19 @@ commands make the admin calls and print the results.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from spillway.cli.commands.find import receipt_of
 from spillway.cli.frame.running import admin_of, command, confirm_or_exit
-from spillway.cli.frame.selection import KeyOption, WholeDestination, WholeTenant, selected_key
+from spillway.cli.frame.selection import (
+    Held,
+    KeyOption,
+    WholeDestination,
+    WholeTenant,
+    selected_key,
+)
 from spillway.cli.options.shared import (
     CONNECTION_OPTIONS,
     Connection,
@@ -48,6 +55,14 @@ Only = Annotated[
         help="Select only the dead letter with this receipt.",
     ),
 ]
+ByReason = Annotated[
+    str | None,
+    typer.Option(
+        "--reason",
+        metavar="REASON",
+        help="Select only the dead letters with this reason, as `dead-letter reasons` shows it.",
+    ),
+]
 
 
 @command(
@@ -63,6 +78,7 @@ async def list_some(
     admin: Admin,
     destination: DestinationName,
     tenant: TenantName = None,
+    reason: ByReason = None,
     limit: Annotated[
         int, typer.Option("--limit", "-n", min=0, help="List at most this many; 0 lists all.")
     ] = 100,
@@ -71,7 +87,9 @@ async def list_some(
     """Lists dead letters. The oldest of each shard come first.
 
     Exit code 4 if some shards did not respond."""
-    found, left_out = await listed(admin.list_dead_letters(destination, tenant=tenant), limit)
+    found, left_out = await listed(
+        admin.list_dead_letters(destination, tenant=tenant, reason=reason), limit
+    )
     rows = (
         (
             str(letter.shard),
@@ -90,7 +108,7 @@ async def list_some(
         output,
         ("shard", "sequence", "tenant", "key", "attempts", "dead since", "reason", "payload"),
         rows,
-        f"{subject(destination, tenant)} has no dead letters",
+        f"{subject(destination, tenant)} has no dead letters{_with(reason)}",
     )
     return left_out.report()
 
@@ -157,6 +175,7 @@ async def add(
     key_option: KeyOption = None,
     whole_tenant: WholeTenant = False,
     whole_destination: WholeDestination = False,
+    held: Held = False,
     stuck_for: Annotated[
         float | None,
         typer.Option(
@@ -174,7 +193,7 @@ async def add(
             min=0,
             help=(
                 "Only the message with this sequence, as shown by `stuck -o json`. Needs an "
-                "ordering key. Required if your token has only the resend scope."
+                "ordering key. A token with only the resend scope needs this or --held."
             ),
         ),
     ] = None,
@@ -188,7 +207,9 @@ async def add(
 
     Each queue then continues with its next message. Use `spillway stuck` to list stuck queues, and
     `dead-letter redrive` to queue the messages again."""
-    key = selected_key(tenant, key, key_option, whole_tenant, whole_destination, warns=yes)
+    key = selected_key(
+        tenant, key, key_option, whole_tenant, whole_destination, required=not dry_run
+    )
 
     async with admin_of(connection) as admin:
 
@@ -201,6 +222,9 @@ async def add(
                 attempts=attempts,
                 reason=reason,
                 sequence=sequence,
+                held_only=held,
+                whole_tenant=whole_tenant,
+                whole_destination=whole_destination,
                 dry_run=dry_run,
             )
 
@@ -233,6 +257,7 @@ async def add(
     "purge",
     examples=(
         "spillway dead-letter purge billing acme --dry-run",
+        "spillway dead-letter purge billing acme --whole-tenant --reason 'HTTP 422' --yes",
         "spillway dead-letter purge billing --whole-destination --yes",
     ),
 )
@@ -240,6 +265,7 @@ async def purge(
     destination: DestinationName,
     tenant: TenantName = None,
     only: Only = None,
+    reason: ByReason = None,
     whole_tenant: WholeTenant = False,
     whole_destination: WholeDestination = False,
     yes: Yes = False,
@@ -248,20 +274,31 @@ async def purge(
     connection: Connection = CONNECTION_OPTIONS,
 ) -> None:
     """Removes the dead letters of a destination or tenant. This cannot be undone."""
-    selected_key(tenant, None, None, whole_tenant, whole_destination, warns=yes and only is None)
+    selected_key(
+        tenant, None, None, whole_tenant, whole_destination, required=not dry_run and only is None
+    )
 
     async with admin_of(connection) as admin:
-        count = await admin.purge_dead_letters(destination, tenant, only=only, dry_run=True)
+        count = await admin.purge_dead_letters(
+            destination, tenant, only=only, reason=reason, dry_run=True
+        )
         if not dry_run and count:
             confirm_or_exit(
-                f"remove {plural(count, 'dead letter')} of {subject(destination, tenant)} "
-                "permanently?",
+                f"remove {plural(count, 'dead letter')} of {subject(destination, tenant)}"
+                f"{_with(reason)} permanently?",
                 yes,
             )
-            count = await admin.purge_dead_letters(destination, tenant, only=only)
+            count = await admin.purge_dead_letters(
+                destination,
+                tenant,
+                only=only,
+                reason=reason,
+                whole_tenant=whole_tenant,
+                whole_destination=whole_destination,
+            )
         print_done(
             f"{'would be removed' if dry_run else 'removed'}: {plural(count, 'dead letter')} of "
-            f"{subject(destination, tenant)}",
+            f"{subject(destination, tenant)}{_with(reason)}",
             output,
             dead_letters=count,
             dry_run=dry_run,
@@ -273,7 +310,7 @@ async def purge(
     "redrive",
     examples=(
         "spillway dead-letter redrive billing --dry-run",
-        "spillway dlq redrive billing acme --rate 100",
+        "spillway dlq redrive billing acme --whole-tenant --rate 100",
     ),
 )
 async def redrive(
@@ -287,27 +324,42 @@ async def redrive(
         float, typer.Option(help="Redrive at most this many messages per second; 0.1 to 100,000.")
     ] = 100.0,
     only: Only = None,
+    reason: ByReason = None,
     dry_run: DryRun = False,
     output: Format = Output.TABLE,
     connection: Connection = CONNECTION_OPTIONS,
 ) -> None:
     """Moves dead letters back to the head of their queues. They keep their order. If the command is
     interrupted, run it again to redrive the rest."""
-    key = selected_key(tenant, key, key_option, whole_tenant, whole_destination)
+    key = selected_key(
+        tenant,
+        key,
+        key_option,
+        whole_tenant,
+        whole_destination,
+        required=not dry_run and only is None,
+    )
 
     async with admin_of(connection) as admin:
+        steps = partial(
+            admin.redrive_dead_letters,
+            destination,
+            tenant,
+            key,
+            messages_per_second=rate,
+            only=only,
+            reason=reason,
+            whole_tenant=whole_tenant,
+            whole_destination=whole_destination,
+        )
         total = count = 0
-        async for step in admin.redrive_dead_letters(
-            destination, tenant, key, messages_per_second=rate, only=only, dry_run=True
-        ):
+        async for step in steps(dry_run=True):
             total = count = step.redriven
         if not dry_run:
             count = 0
             try:
                 with Bar("redriving", total) as bar:
-                    async for step in admin.redrive_dead_letters(
-                        destination, tenant, key, messages_per_second=rate, only=only
-                    ):
+                    async for step in steps():
                         count = step.redriven
                         bar.show(count)
             finally:
@@ -315,8 +367,12 @@ async def redrive(
                     remark(f"{count} of {plural(total, 'dead letter')} redriven")
         print_done(
             f"{'would be redriven' if dry_run else 'redriven'}: {plural(count, 'dead letter')} of "
-            f"{subject(destination, tenant, key)}",
+            f"{subject(destination, tenant, key)}{_with(reason)}",
             output,
             redriven=count,
             dry_run=dry_run,
         )
+
+
+def _with(reason: str | None) -> str:
+    return "" if reason is None else f" with the reason {reason!r}"

@@ -147,7 +147,7 @@ async def delete(
     admin: Admin, name: DestinationName, yes: Yes = False, output: Format = Output.TABLE
 ) -> None:
     """Deletes an empty destination and its policy. To empty it first, use `spillway purge` and
-    `spillway dead-letter purge`."""
+    `spillway dead-letter purge`, each with --whole-destination."""
     await admin.get_destination(name)  # raises before the question if it does not exist
     confirm_or_exit(f"delete destination {name!r} and its policy?", yes)
     await admin.delete_destination(name)

@@ -235,7 +235,9 @@ async def purge(
 ) -> None:
     """Deletes the backlog of a destination, tenant or queue. This cannot be undone. Dead letters
     are not deleted."""
-    key = selected_key(tenant, key, key_option, whole_tenant, whole_destination, warns=yes)
+    key = selected_key(
+        tenant, key, key_option, whole_tenant, whole_destination, required=not dry_run
+    )
 
     def describe(found: Purged) -> str:
         return (
@@ -247,7 +249,13 @@ async def purge(
         found = await admin.purge(destination, tenant, key, dry_run=True)
         if not dry_run and found.messages:
             confirm_or_exit(f"remove {describe(found)} permanently?", yes)
-            found = await admin.purge(destination, tenant, key)
+            found = await admin.purge(
+                destination,
+                tenant,
+                key,
+                whole_tenant=whole_tenant,
+                whole_destination=whole_destination,
+            )
         print_done(
             f"{'would be removed' if dry_run else 'removed'}: {describe(found)}",
             output,

@@ -488,7 +488,7 @@ async def replay(
         key_option,
         whole_tenant,
         whole_destination,
-        warns=yes and not dry_run and message_id is None,
+        required=not dry_run and message_id is None,
     )
     target = f"{tenant}#{to_endpoint}" if to_endpoint else tenant
     if store is not None:

@@ -10,7 +10,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 from spillway.cli.frame.running import admin_of, command
-from spillway.cli.frame.selection import KeyOption, WholeDestination, WholeTenant, selected_key
+from spillway.cli.frame.selection import (
+    Held,
+    KeyOption,
+    WholeDestination,
+    WholeTenant,
+    selected_key,
+)
 from spillway.cli.options.shared import (
     CONNECTION_OPTIONS,
     Connection,
@@ -35,6 +41,7 @@ async def stuck(
     admin: Admin,
     destination: DestinationName,
     tenant: TenantName = None,
+    held: Held = False,
     limit: Annotated[
         int, typer.Option("--limit", "-n", min=0, help="List at most this many; 0 lists all.")
     ] = 100,
@@ -44,7 +51,9 @@ async def stuck(
     longest comes first.
 
     Exit code 4 if some shards did not respond."""
-    found, left_out = await listed(admin.list_stuck_queues(destination, tenant), limit)
+    found, left_out = await listed(
+        admin.list_stuck_queues(destination, tenant, held_only=held), limit
+    )
     rows = (
         (
             queue.tenant or "''",
@@ -80,7 +89,7 @@ async def retry(
 ) -> None:
     """Retries stuck queues without waiting for their backoff. Also resets circuit breakers that
     failures have tripped. It does not undo an operator's `pause`."""
-    key = selected_key(tenant, key, key_option, whole_tenant, whole_destination)
+    key = selected_key(tenant, key, key_option, whole_tenant, whole_destination, required=False)
 
     async with admin_of(connection) as admin:
         done = await admin.retry_stuck_queues(destination, tenant, key)

@@ -1,8 +1,8 @@
 """Defines the options `--key`, `--whole-tenant` and `--whole-destination`, which state what a
 command such as `purge` applies to.
 
-Without them, an omitted argument selects more: if `$ID` is unset, `purge crm acme $ID` purges the
-whole tenant. With them, a missing argument is an error.
+An omitted argument must not select more. Otherwise `purge crm acme $ID` would purge the whole
+tenant if `$ID` is unset.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from __future__ import annotations
 from typing import Annotated
 
 import typer
-from spillway.cli.output.printing import remark
 
 KeyOption = Annotated[
     str | None,
@@ -29,6 +28,9 @@ WholeTenant = Annotated[
 WholeDestination = Annotated[
     bool, typer.Option("--whole-destination", help="Select all tenants of the destination.")
 ]
+Held = Annotated[
+    bool, typer.Option("--held", help="Select only messages that a tracking plan holds.")
+]
 
 
 def selected_key(
@@ -38,10 +40,10 @@ def selected_key(
     whole_tenant: bool,
     whole_destination: bool,
     *,
-    warns: bool = False,
+    required: bool,
 ) -> str | None:
-    """Returns the key that is selected, or None for all. With `warns`, it warns if only a missing
-    argument selects them all. Raises BadParameter if the arguments and options disagree."""
+    """Returns the key that is selected, or None for all. Raises BadParameter if the arguments
+    and options disagree, or if a selection is `required` and only a missing argument makes it."""
     given = [
         name
         for name, is_given in (
@@ -62,14 +64,15 @@ def selected_key(
             else "needs TENANT; is an environment variable not set?",
             param_hint=given[0],
         )
-    if warns and not given:
-        remark(
-            "spillway: warning: no tenant was given, so this applies to all tenants; make that "
-            "explicit with --whole-destination"
-            if tenant is None
-            else (
-                "spillway: warning: no ordering key was given, so this applies to the whole "
-                f"tenant {tenant!r}; make that explicit with --whole-tenant"
+    if required and not given:
+        if tenant is None:
+            raise typer.BadParameter(
+                "is missing; name a tenant, or select all tenants with --whole-destination",
+                param_hint="TENANT",
             )
+        raise typer.BadParameter(
+            f"is missing, but the command would apply to the whole tenant {tenant!r}; add it, or "
+            "select less",
+            param_hint="--whole-tenant",
         )
     return key if key_option is None else key_option

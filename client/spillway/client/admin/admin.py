@@ -95,6 +95,7 @@ from spillway.v1 import token_pb2
 PURGE_TIMEOUT_SECONDS = 120.0
 PURGE_ATTEMPT_SECONDS_MAX = 60.0  # a million queues take their time
 REDRIVE_TIMEOUT_SECONDS = 60.0
+SELECTORS_LEVEL = 9  # the feature level from which calls know `reason` and `held_only`
 SINGLE_LETTERS_LEVEL = 4  # the feature level from which a call can select one dead letter
 FIND_TIMEOUT_SECONDS = 30.0
 FIND_ATTEMPT_SECONDS_MAX = 20.0  # the broker may look through very many queues
@@ -364,16 +365,23 @@ class Admin(
         tenant: str | None = None,
         key: str | None = None,
         *,
+        whole_tenant: bool = False,
+        whole_destination: bool = False,
         dry_run: bool = False,
         timeout: float = PURGE_TIMEOUT_SECONDS,
     ) -> Purged:
         """Deletes all messages permanently, and ends their leases. Dead letters stay. Returns how
         many messages there were, in how many queues; `dry_run` only counts them. If the response to
-        an attempt is lost, what it removed is not counted. Raises DestinationNotFound."""
+        an attempt is lost, what it removed is not counted.
+
+        Without a `key`, confirm what is deleted with `whole_tenant` or `whole_destination`. Raises
+        InvalidArgument otherwise, and DestinationNotFound."""
         request = pb.PurgeMessagesRequest(
             destination=destination,
             tenant=tenant,
             key=_checked_key(tenant, key),
+            whole_tenant=whole_tenant,
+            whole_destination=whole_destination,
             validate_only=dry_run,
         )
         response = await self._call(request, timeout, PURGE_ATTEMPT_SECONDS_MAX)
@@ -421,13 +429,21 @@ class Admin(
     # Stuck queues
 
     async def list_stuck_queues(
-        self, destination: str, tenant: str | None = None, *, timeout: float = TIMEOUT_SECONDS
+        self,
+        destination: str,
+        tenant: str | None = None,
+        *,
+        held_only: bool = False,
+        timeout: float = TIMEOUT_SECONDS,
     ) -> AsyncIterator[StuckQueue]:
         """Yields the queues that are stuck because their first message fails, in pages of 100.
         Those that are stuck longest come first. Raises DestinationNotFound. If shards do not
-        respond, raises Unavailable after the queues of the others."""
+        respond, raises Unavailable after the queues of the others. `held_only` selects the queues
+        that a tracking plan holds."""
+        if held_only:
+            await self._require_selectors("held_only")
         request = pb.ListStuckQueuesRequest(
-            destination=destination, tenant=tenant, page_size=PAGE_SIZE
+            destination=destination, tenant=tenant, held_only=held_only, page_size=PAGE_SIZE
         )
         async for queue in self._queues(request, timeout):
             yield from_pb(StuckQueue, queue)
@@ -459,6 +475,9 @@ class Admin(
         attempts: int | None = None,
         reason: str = "",
         sequence: int | None = None,
+        held_only: bool = False,
+        whole_tenant: bool = False,
+        whole_destination: bool = False,
         dry_run: bool = False,
         timeout: float = PURGE_TIMEOUT_SECONDS,
     ) -> GivenUp:
@@ -469,15 +488,21 @@ class Admin(
         or whose message has failed at least that often. `reason` is free text of up to 1024 bytes.
         `dry_run` only counts. Raises DestinationNotFound.
 
-        With a key, `sequence` selects the exact message that `list_stuck_queues` returned. A token
-        with only the resend scope must set it. Nodes before 0.6.0 ignore it.
+        With a key, `sequence` selects the exact message that `list_stuck_queues` returned.
+        `held_only` selects the messages that a tracking plan holds. A token with only the resend
+        scope must set one of the two. Without a key, set `whole_tenant` or `whole_destination`.
         """
+        if held_only:
+            await self._require_selectors("held_only")
         request = pb.DeadLetterStuckQueuesRequest(
             destination=destination,
             tenant=tenant,
             key=_checked_key(tenant, key),
             reason=reason,
             attempts_min=count("attempts", attempts),
+            held_only=held_only,
+            whole_tenant=whole_tenant,
+            whole_destination=whole_destination,
             validate_only=dry_run,
         )
         if sequence is not None:
@@ -490,12 +515,21 @@ class Admin(
     # Dead letters
 
     async def list_dead_letters(
-        self, destination: str, *, tenant: str | None = None, timeout: float = TIMEOUT_SECONDS
+        self,
+        destination: str,
+        *,
+        tenant: str | None = None,
+        reason: str | None = None,
+        timeout: float = TIMEOUT_SECONDS,
     ) -> AsyncIterator[DeadLetter]:
         """Yields the dead letters of a destination, or of one of its tenants, in pages of 100.
-        Those of a shard come oldest first. Raises DestinationNotFound."""
+        Those of a shard come oldest first. `reason` selects one group of
+        `summarize_dead_letters`. Raises DestinationNotFound."""
         request = pb.ListDeadLettersRequest(
-            destination=destination, tenant=tenant, page_size=PAGE_SIZE
+            destination=destination,
+            tenant=tenant,
+            reason=await self._selected_reason(reason),
+            page_size=PAGE_SIZE,
         )
         async for page in self._pages(request, timeout):
             for letter in page.dead_letters:
@@ -507,20 +541,42 @@ class Admin(
         tenant: str | None = None,
         *,
         only: Receipt | None = None,
+        reason: str | None = None,
+        whole_tenant: bool = False,
+        whole_destination: bool = False,
         dry_run: bool = False,
         timeout: float = PURGE_TIMEOUT_SECONDS,
     ) -> int:
         """Permanently deletes dead letters, or `only` the one with this shard and sequence. Returns
         their number; `dry_run` only counts them. If the response to an attempt is lost, what it
-        removed is not counted. Raises DestinationNotFound."""
+        removed is not counted.
+
+        `reason` selects one group of `summarize_dead_letters`. Without `only`, confirm what is
+        deleted with `whole_tenant` or `whole_destination`. Raises InvalidArgument otherwise, and
+        DestinationNotFound."""
         request = pb.PurgeDeadLettersRequest(
             destination=destination,
             tenant=tenant,
             only=await self._dead_letter_id(only),
+            reason=await self._selected_reason(reason),
+            whole_tenant=whole_tenant,
+            whole_destination=whole_destination,
             validate_only=dry_run,
         )
         response = await self._call(request, timeout, PURGE_ATTEMPT_SECONDS_MAX)
         return int(response.dead_letters)
+
+    async def _selected_reason(self, reason: str | None) -> str | None:
+        if reason is not None:
+            await self._require_selectors("reason")
+        return reason
+
+    async def _require_selectors(self, field: str) -> None:
+        if await Cluster(self._router, self._channels).feature_level() < SELECTORS_LEVEL:
+            raise InvalidArgument(
+                field,
+                "needs every node at 0.9.0 or later, because an older node would select everything",
+            )
 
     async def _dead_letter_id(self, only: Receipt | None) -> pb.DeadLetterId | None:
         if only is None:
@@ -545,11 +601,16 @@ class Admin(
         *,
         messages_per_second: float = 100.0,
         only: Receipt | None = None,
+        reason: str | None = None,
+        whole_tenant: bool = False,
+        whole_destination: bool = False,
         dry_run: bool = False,
         timeout: float = REDRIVE_TIMEOUT_SECONDS,
     ) -> AsyncIterator[RedriveProgress]:
         """Moves dead letters back to the head of their queues, in order, and yields the progress.
-        `only` selects one dead letter by shard and sequence. `dry_run` only counts.
+        `only` selects one dead letter by shard and sequence, and `reason` one group of
+        `summarize_dead_letters`. Without `key` or `only`, set `whole_tenant` or
+        `whole_destination`. `dry_run` only counts.
 
         The redrive runs while you iterate, and stops when the iterator is closed. A later call
         moves the rest. If the node fails, another node continues. `messages_per_second` is 0.1 to
@@ -567,6 +628,9 @@ class Admin(
             key=_checked_key(tenant, key),
             messages_per_second=messages_per_second,
             only=await self._dead_letter_id(only),
+            reason=await self._selected_reason(reason),
+            whole_tenant=whole_tenant,
+            whole_destination=whole_destination,
             validate_only=dry_run,
         )
         loop = asyncio.get_running_loop()

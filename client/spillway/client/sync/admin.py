@@ -265,14 +265,27 @@ class Admin:
         tenant: str | None = None,
         key: str | None = None,
         *,
+        whole_tenant: bool = False,
+        whole_destination: bool = False,
         dry_run: bool = False,
         timeout: float = PURGE_TIMEOUT_SECONDS,
     ) -> Purged:
         """Deletes all messages permanently, and ends their leases. Dead letters stay. Returns how
         many messages there were, in how many queues; `dry_run` only counts them. If the response to
-        an attempt is lost, what it removed is not counted. Raises DestinationNotFound."""
+        an attempt is lost, what it removed is not counted.
+
+        Without a `key`, confirm what is deleted with `whole_tenant` or `whole_destination`. Raises
+        InvalidArgument otherwise, and DestinationNotFound."""
         return self._loop.run(
-            self._admin.purge(destination, tenant, key, dry_run=dry_run, timeout=timeout)
+            self._admin.purge(
+                destination,
+                tenant,
+                key,
+                whole_tenant=whole_tenant,
+                whole_destination=whole_destination,
+                dry_run=dry_run,
+                timeout=timeout,
+            )
         )
 
     def list_queues(
@@ -293,13 +306,19 @@ class Admin:
         )
 
     def list_stuck_queues(
-        self, destination: str, tenant: str | None = None, *, timeout: float = TIMEOUT_SECONDS
+        self,
+        destination: str,
+        tenant: str | None = None,
+        *,
+        held_only: bool = False,
+        timeout: float = TIMEOUT_SECONDS,
     ) -> list[StuckQueue]:
         """Returns the queues that are stuck because their first message fails, in pages of 100.
         Those that are stuck longest come first. Raises DestinationNotFound. If shards do not
-        respond, raises Unavailable after the queues of the others."""
+        respond, raises Unavailable after the queues of the others. `held_only` selects the queues
+        that a tracking plan holds."""
         return self._loop.collect(
-            self._admin.list_stuck_queues(destination, tenant, timeout=timeout)
+            self._admin.list_stuck_queues(destination, tenant, held_only=held_only, timeout=timeout)
         )
 
     def retry_stuck_queues(
@@ -327,6 +346,9 @@ class Admin:
         attempts: int | None = None,
         reason: str = "",
         sequence: int | None = None,
+        held_only: bool = False,
+        whole_tenant: bool = False,
+        whole_destination: bool = False,
         dry_run: bool = False,
         timeout: float = PURGE_TIMEOUT_SECONDS,
     ) -> GivenUp:
@@ -337,8 +359,9 @@ class Admin:
         or whose message has failed at least that often. `reason` is free text of up to 1024 bytes.
         `dry_run` only counts. Raises DestinationNotFound.
 
-        With a key, `sequence` selects the exact message that `list_stuck_queues` returned. A token
-        with only the resend scope must set it. Nodes before 0.6.0 ignore it."""
+        With a key, `sequence` selects the exact message that `list_stuck_queues` returned.
+        `held_only` selects the messages that a tracking plan holds. A token with only the resend
+        scope must set one of the two. Without a key, set `whole_tenant` or `whole_destination`."""
         return self._loop.run(
             self._admin.dead_letter_stuck_queues(
                 destination,
@@ -348,18 +371,29 @@ class Admin:
                 attempts=attempts,
                 reason=reason,
                 sequence=sequence,
+                held_only=held_only,
+                whole_tenant=whole_tenant,
+                whole_destination=whole_destination,
                 dry_run=dry_run,
                 timeout=timeout,
             )
         )
 
     def list_dead_letters(
-        self, destination: str, *, tenant: str | None = None, timeout: float = TIMEOUT_SECONDS
+        self,
+        destination: str,
+        *,
+        tenant: str | None = None,
+        reason: str | None = None,
+        timeout: float = TIMEOUT_SECONDS,
     ) -> list[DeadLetter]:
         """Returns the dead letters of a destination, or of one of its tenants, in pages of 100.
-        Those of a shard come oldest first. Raises DestinationNotFound."""
+        Those of a shard come oldest first. `reason` selects one group of `summarize_dead_letters`.
+        Raises DestinationNotFound."""
         return self._loop.collect(
-            self._admin.list_dead_letters(destination, tenant=tenant, timeout=timeout)
+            self._admin.list_dead_letters(
+                destination, tenant=tenant, reason=reason, timeout=timeout
+            )
         )
 
     def purge_dead_letters(
@@ -368,15 +402,29 @@ class Admin:
         tenant: str | None = None,
         *,
         only: Receipt | None = None,
+        reason: str | None = None,
+        whole_tenant: bool = False,
+        whole_destination: bool = False,
         dry_run: bool = False,
         timeout: float = PURGE_TIMEOUT_SECONDS,
     ) -> int:
         """Permanently deletes dead letters, or `only` the one with this shard and sequence. Returns
         their number; `dry_run` only counts them. If the response to an attempt is lost, what it
-        removed is not counted. Raises DestinationNotFound."""
+        removed is not counted.
+
+        `reason` selects one group of `summarize_dead_letters`. Without `only`, confirm what is
+        deleted with `whole_tenant` or `whole_destination`. Raises InvalidArgument otherwise, and
+        DestinationNotFound."""
         return self._loop.run(
             self._admin.purge_dead_letters(
-                destination, tenant, only=only, dry_run=dry_run, timeout=timeout
+                destination,
+                tenant,
+                only=only,
+                reason=reason,
+                whole_tenant=whole_tenant,
+                whole_destination=whole_destination,
+                dry_run=dry_run,
+                timeout=timeout,
             )
         )
 
@@ -388,11 +436,16 @@ class Admin:
         *,
         messages_per_second: float = 100.0,
         only: Receipt | None = None,
+        reason: str | None = None,
+        whole_tenant: bool = False,
+        whole_destination: bool = False,
         dry_run: bool = False,
         timeout: float = REDRIVE_TIMEOUT_SECONDS,
     ) -> Iterator[RedriveProgress]:
         """Moves dead letters back to the head of their queues, in order, and yields the progress.
-        `only` selects one dead letter by shard and sequence. `dry_run` only counts.
+        `only` selects one dead letter by shard and sequence, and `reason` one group of
+        `summarize_dead_letters`. Without `key` or `only`, set `whole_tenant` or
+        `whole_destination`. `dry_run` only counts.
 
         The redrive runs while you iterate, and stops when the iterator is closed. A later call
         moves the rest. If the node fails, another node continues. `messages_per_second` is 0.1 to
@@ -405,6 +458,9 @@ class Admin:
                 key,
                 messages_per_second=messages_per_second,
                 only=only,
+                reason=reason,
+                whole_tenant=whole_tenant,
+                whole_destination=whole_destination,
                 dry_run=dry_run,
                 timeout=timeout,
             )

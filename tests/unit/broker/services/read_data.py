@@ -127,7 +127,10 @@ async def grow(world, time, numbers):
     await send("log", of_tenants, "shared", q.OUTCOME_ACK)
     await send("log", of_keys, "repeated", q.OUTCOME_ACK)
     await send("purged", [*of_keys, ("last", "k")])
-    await world.ask("PurgeMessages", pb.PurgeMessagesRequest(destination="purged", tenant="acme"))
+    await world.ask(
+        "PurgeMessages",
+        pb.PurgeMessagesRequest(destination="purged", tenant="acme", whole_tenant=True),
+    )
 
     for name in names[::3]:
         await world.ask("SetPlan", SetPlanRequest(tenant=f"planned-{name}", document="{}"))

@@ -20,6 +20,7 @@ from difflib import get_close_matches
 import msgspec
 from aiohttp import web
 from google.protobuf.descriptor import MethodDescriptor
+from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 from spillway.v1 import admin_service_pb2, cluster_service_pb2
 from spillway.v1.token_pb2 import GetCallerResponse
@@ -72,6 +73,14 @@ CACHED_SECONDS_MAX = {
 }
 # The timeout of calls that change something. To purge or replay millions of messages takes minutes.
 CHANGE_SECONDS = 1800.0
+# Fields that narrow what a call changes. A node below this feature level would ignore them, and
+# act on everything.
+_SELECTORS = {
+    "PurgeDeadLetters": "reason",
+    "RedriveDeadLetters": "reason",
+    "DeadLetterStuckQueues": "held_only",
+}
+_SELECTORS_LEVEL = 9
 _READ_PREFIXES = ("Get", "List", "Explain", "Peek", "Find", "Search", "Describe", "Summarize")
 
 
@@ -84,11 +93,24 @@ class Administration:
 
     async def _seconds_left(self, token: str) -> float:
         """Asks a node for how long a token is still valid. Raises Refusal if it is not."""
-        return seconds_left(
-            GetCallerResponse.FromString(
-                await self._nodes.call("AdminService/GetCaller", b"", token)
-            )
+        return seconds_left(await self._caller(token))
+
+    async def _caller(self, token: str) -> GetCallerResponse:
+        return GetCallerResponse.FromString(
+            await self._nodes.call("AdminService/GetCaller", b"", token)
         )
+
+    async def _check_selector(self, name: str, message: Message, token: str) -> None:
+        """Raises Refusal if a request has a selector that some node may not know."""
+        selector = _SELECTORS.get(name)
+        if (
+            any(field.name == selector for field, _ in message.ListFields())
+            and (await self._caller(token)).feature_level < _SELECTORS_LEVEL
+        ):
+            raise Refusal(
+                "UNAVAILABLE",
+                f"{selector}: this needs feature level {_SELECTORS_LEVEL}: upgrade every node",
+            )
 
     async def call(
         self, request: web.Request, body: bytes, charge: CpuCharge
@@ -104,6 +126,7 @@ class Administration:
             )
         with charge:
             parse(body, message := GetMessageClass(method.input_type)())
+        await self._check_selector(name, message, token)
         path = f"{method.containing_service.name}/{name}"
         data = message.SerializeToString()
         is_read = name.startswith(_READ_PREFIXES)

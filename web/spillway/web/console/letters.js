@@ -1,6 +1,7 @@
 // Shows dead letters by their reasons, the newest first.
 import { viewer } from "./access.js";
 import { call, filling, tooOld } from "./api.js";
+import { withReason } from "./changes/deliveries.js";
 import { Message, Paged, eventLink, link, table } from "./parts.js";
 import { idOf } from "./requests.js";
 import { html, useState } from "./ui.js";
@@ -22,7 +23,7 @@ async function summary(method, request, options) {
   }
 }
 
-/** `words` has the `noun` for one, a function for the text of a `reason`, and one for the `actions` on a letter. */
+/** `words` has the `noun` for one, a function for the text of a `reason`, and one for the `actions` on a selection. */
 export function Letters({ subject, words }) {
   const [reason, setReason] = useState();
   const [thorough, setThorough] = useState(false);
@@ -31,7 +32,7 @@ export function Letters({ subject, words }) {
       onClick=${() => setReason(group.reason === reason ? undefined : group.reason)}>
       ${words.reason(group.reason)}
     </button>`;
-  const none = `There are no ${words.noun}s${reason ? " with this reason" : ""}.`;
+  const none = `There are no ${words.noun}s${withReason({ reason })}.`;
   const event = (one) => html`
     ${eventLink(idOf({ ...one, message_id: one.message?.id }), one)}
     ${(one.message?.text || one.message?.payload) && html`<${Message} message=${one.message} />`}`;
@@ -61,6 +62,12 @@ export function Letters({ subject, words }) {
         "Count#": (one) => number(one.dead_letters),
       })}</div>`
     }
+    ${
+      // The group of the remaining reasons changes with every dead letter, so it selects nothing for a change.
+      newest.length > 0 &&
+      !groups.some((group) => group.rest && group.reason === reason) &&
+      html`<div class="row">${words.actions(subject, { reason })}</div>`
+    }
     <div class="letters">${table(newest, (one) => `${one.shard}-${one.sequence}`, none, {
       "Failed at": (one) => html`<time>${time(one.dead_time)}</time>`,
       Event: event,
@@ -70,7 +77,7 @@ export function Letters({ subject, words }) {
       Reason: (one) => words.reason(one.reason),
       ...(viewer.access.may("resend", subject) && {
         Action: ({ destination, tenant, shard, sequence }) => html`
-        <div class="row">${words.actions({ destination, tenant }, { shard, sequence })}</div>`,
+        <div class="row">${words.actions({ destination, tenant }, { only: { shard, sequence } })}</div>`,
       }),
     })}</div>`;
   return html`

@@ -13,7 +13,8 @@ left out.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 import grpc
@@ -26,7 +27,7 @@ from spillway.broker.core.queue_names import (
     plain_queue_of,
 )
 from spillway.broker.core.rows import DEAD, DeadRow, numbered_key, sequence_of
-from spillway.broker.errors import NotFound, TooMuch, Unavailable
+from spillway.broker.errors import NotFound, RequestError, TooMuch, Unavailable
 from spillway.broker.runtime.cpu.spare_time import SCAN_PAGE
 from spillway.broker.runtime.limits.storage_quotas import StorageQuotas
 from spillway.broker.runtime.peers.all_leaders import (
@@ -39,7 +40,7 @@ from spillway.broker.runtime.process.context import Context
 from spillway.broker.runtime.replica.leader import Leader
 from spillway.broker.services.admin.redrive import Redrive
 from spillway.broker.services.auth.audit import note
-from spillway.broker.services.rpc.failures import dead_letter_proto
+from spillway.broker.services.rpc.failures import dead_letter_proto, requested_pattern
 from spillway.broker.services.rpc.fields import number
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
@@ -51,8 +52,9 @@ from spillway.broker.services.rpc.pages import (
 )
 from spillway.broker.services.rpc.shard_leaders import LONG_CALL_SECONDS, ShardLeaders, copy_with
 from spillway.broker.services.rpc.status import tolerating
-from spillway.broker.services.rpc.subjects import subject_of_request
+from spillway.broker.services.rpc.subjects import check_extent, subject_of_request
 from spillway.broker.services.rpc.visible_tenants import VisibleTenants, visible_tenants_in
+from spillway.contract.reasons import REST, pattern_of
 from spillway.v1 import admin_service_pb2 as pb
 
 # A purge or a redrive takes this many dead letters at a time. A dry run, which only counts them,
@@ -60,6 +62,10 @@ from spillway.v1 import admin_service_pb2 as pb
 PAGE = 256
 # A list reads this many rows before it lets other work run.
 LIST_ROWS = 16
+# A leader ends a page after this many dead letters with other reasons, so that it responds in time.
+PASSED_MAX = 2048
+# Finding a pattern costs more than reading a row, so a call caches those of this many reasons.
+PATTERNS_MAX = 1024
 # Each dead letter may be as large as a message, so every read is also bounded in bytes.
 READ_BYTES_MAX = 512 << 10
 # The default rate of a redrive in the whole cluster, and the range that a request may ask for.
@@ -95,6 +101,7 @@ class DeadLetterHandlers:
         """See admin_service.proto. A page has the dead letters of one shard, so it may be short
         though others follow."""
         await self._meta_leader.check_subject(*subject_of_request(request))
+        self._check_reason(request)
         # This goes through the shards one after another. The list shows payloads, which takes the
         # permission to resend, and not just that to read.
         return await self._shards.list_in_turn(
@@ -120,8 +127,10 @@ class DeadLetterHandlers:
             next_page_token=shard_token(shard + 1) if shard < self._shards.count else ""
         )
         bytes_left = PAGE_BYTES_MAX
+        is_selected = _reason_filter(request)
+        passed = 0
         # `start` also moves over rows that the caller may not see. `after` goes into the page
-        # token, so it names only rows that were listed.
+        # token, so it names only rows that the caller may see.
         start: bytes | None = after
         while start is not None:
             found = await self._read(
@@ -131,6 +140,13 @@ class DeadLetterHandlers:
                 # `list_in_turn` does not filter the page again, so only this keeps other tenants'
                 # payloads from the caller.
                 if not visible_tenants.has(row.queue):
+                    continue
+                if not is_selected(row.reason):
+                    after = row_key
+                    passed += 1
+                    if passed == PASSED_MAX:
+                        response.next_page_token = shard_token(shard, after)
+                        return response
                     continue
                 letter = dead_letter_proto(shard, row_key, row)
                 bytes_left -= letter.ByteSize()
@@ -242,6 +258,16 @@ class DeadLetterHandlers:
         # An older leader would ignore this field, and take all dead letters.
         if request.HasField("only"):
             self._meta_leader.meta.require(features.SINGLE_LETTERS)
+        self._check_reason(request)
+        check_extent(request, single=request.HasField("only"))
+
+    def _check_reason(self, request: Any) -> None:
+        pattern = requested_pattern(request)
+        # Which reasons belong to the rest changes with every new dead letter.
+        if pattern == REST:
+            raise RequestError("reason", f"{REST} stands for many reasons; name one of them")
+        if pattern is not None:
+            self._meta_leader.meta.require(features.SELECTORS, "reason: ")
 
     async def _count_by_leader(self, request: pb.RedriveDeadLettersRequest) -> list[_LeaderShare]:
         """Returns the leaders that have dead letters which match a request, each with their
@@ -345,6 +371,7 @@ class DeadLetterHandlers:
             None if ordering_key is None else encode_queue(destination, tenant or "", ordering_key)
         )
         only = request.only if request.HasField("only") else None
+        is_selected = _reason_filter(request)
         after = b""
         size = SCAN_PAGE if request.validate_only else PAGE
         # `only` names a single dead letter. The condition never changes: it just skips the other
@@ -365,6 +392,7 @@ class DeadLetterHandlers:
                 for row_key, row in page
                 if (wanted_queue is None or plain_queue_of(row.queue) == wanted_queue)
                 and (only is None or sequence_of(row_key) == only.sequence)
+                and is_selected(row.reason)
             ]
             if found:
                 yield found
@@ -389,6 +417,14 @@ class DeadLetterHandlers:
                 size,
                 READ_BYTES_MAX,
             )
+
+
+def _reason_filter(request: Any) -> Callable[[str], bool]:
+    """Returns a test of whether a request selects the dead letters that have some reason."""
+    pattern = requested_pattern(request)
+    if pattern is None:
+        return lambda reason: True
+    return lru_cache(PATTERNS_MAX)(lambda reason: pattern_of(reason) == pattern)
 
 
 def _rate(request: pb.RedriveDeadLettersRequest) -> float:

@@ -21,7 +21,12 @@ from spillway.broker.services.rpc.fields import count
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import LONG_CALL_SECONDS, ShardLeaders
-from spillway.broker.services.rpc.subjects import parts_of, prefixes_of, subject_of_request
+from spillway.broker.services.rpc.subjects import (
+    check_extent,
+    parts_of,
+    prefixes_of,
+    subject_of_request,
+)
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.message_pb2 import Message
 
@@ -80,6 +85,7 @@ class MessageHandlers:
         # This also refuses a key without a tenant, which `prefixes_of` would take for the whole
         # destination.
         await self._meta_leader.check_subject(*subject_of_request(request))
+        check_extent(request)
         parts, _ = await self._shards.ask_all(
             self.PurgeMessagesHere, request, RequiredShards.INSIST, LONG_CALL_SECONDS
         )

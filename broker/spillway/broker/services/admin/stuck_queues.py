@@ -39,7 +39,12 @@ from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import FirstKeys, Pager, page_size, place_token, token_place
 from spillway.broker.services.rpc.principal import current
 from spillway.broker.services.rpc.shard_leaders import LONG_CALL_SECONDS, ShardLeaders, copy_with
-from spillway.broker.services.rpc.subjects import prefixes_of, requested_subject, subject_of_request
+from spillway.broker.services.rpc.subjects import (
+    check_extent,
+    prefixes_of,
+    requested_subject,
+    subject_of_request,
+)
 from spillway.broker.services.rpc.visible_tenants import VisibleTenants, visible_tenants_in
 from spillway.contract.limits import REASON_BYTES_MAX
 from spillway.contract.reasons import is_for_key, without_answer
@@ -178,16 +183,19 @@ class StuckQueueHandlers:
             ADMIN, destination, ANY if tenant is None else tenant
         )
         # `auth.rules` admits this call with the scope to resend, so only this keeps a customer from
-        # dead-lettering many heads at once.
-        if customer and (tenant is None or key is None or not request.HasField("sequence")):
+        # dead-lettering many failing messages at once.
+        names_one = key is not None and request.HasField("sequence")
+        if customer and (tenant is None or not (names_one or request.held_only)):
             raise PermissionDenied(
                 f"{current().name} has no admin scope here, so it can skip only one message at a "
-                "time; name its tenant, key and sequence, as ListStuckQueues shows them"
+                "time, or the held messages of one tenant; name the tenant, and set held_only or "
+                "the key and sequence that ListStuckQueues shows"
             )
         # This also refuses a key without a tenant, which `prefixes_of` would take for the whole
         # destination.
         await self._meta_leader.check_subject(destination, tenant, key)
         self._checked_stuck_ms(request)
+        check_extent(request)
         # A customer's reason gets a prefix, or its words could pass for an operator's.
         if customer:
             request = copy_with(
@@ -214,6 +222,8 @@ class StuckQueueHandlers:
             async for page in self._stuck_pages(
                 leader, request, max(1, request.attempts_min), stuck_ms
             ):
+                if request.held_only:
+                    page = [queue for queue in page if queue.quarantine is not None]
                 if request.HasField("sequence"):
                     page = [
                         queue
@@ -238,6 +248,8 @@ class StuckQueueHandlers:
         )
         # Replicas below this feature level cannot read an entry with actions on heads.
         self._levels.require(features.HEADS, "operators can dead-letter stuck messages")
+        if request.held_only:
+            self._meta_leader.meta.require(features.SELECTORS, "held_only: ")
         if request.HasField("sequence"):
             if not request.HasField("key"):
                 raise RequestError("sequence", "needs a tenant and a key")
@@ -334,7 +346,8 @@ def _list(
         first: FirstKeys[tuple[Place, QueueName, int]] = FirstKeys(wanted)
         for number, leader in led.items():
             listed = leader.quarantined.of(destination)
-            listed.update(leader.stuck.of(destination))
+            if not request.held_only:
+                listed.update(leader.stuck.of(destination))
             for chunk in chunks(listed.items()):
                 for name, since in chunk:
                     if (
@@ -354,6 +367,7 @@ def _list(
             if (
                 led[number].leading
                 and (stuck := _described(led[number], name, after.since_ms)) is not None
+                and (stuck.held or not request.held_only)
             ):
                 found.append(stuck)
             yield

@@ -116,7 +116,10 @@ class TenantDeletion:
         if request.purge:
             for name in sorted(names.intersection(waiting)):
                 purge = pb.PurgeMessagesRequest(
-                    destination=place.name, tenant=name, validate_only=request.validate_only
+                    destination=place.name,
+                    tenant=name,
+                    whole_tenant=True,
+                    validate_only=request.validate_only,
                 )
                 out.purged_messages += (await self._purge(purge, None)).messages
                 del waiting[name]

@@ -220,6 +220,7 @@ class TokenHandlers:
             link_customer=link.customer if isinstance(link, LinkV3) else "",
             write_key_tenant=caller.write_key_tenant,
             offered_only=permissions is not None and permissions.offer is not None,
+            feature_level=self._meta.directory.level,
         )
         if (
             permissions is None

@@ -183,7 +183,7 @@ _SERVICES = {
         "PeekMessages": Rule(_tenant, RESEND, scans=True),
         "PurgeMessages": Rule(_tenant),
         "RetryStuckQueues": Rule(_tenant, RESEND),
-        # The handler lets only an admin take more than one message.
+        # The handler lets only an admin take more than one message, unless they are held.
         "DeadLetterStuckQueues": Rule(_tenant, RESEND),
         "ReplayMessages": Rule(_tenant, RESEND, lasts=True),
         "SendTestEvent": Rule(_tenant, RESEND),

@@ -16,18 +16,16 @@ from typing import Any
 
 from spillway.broker.core import features, rows
 from spillway.broker.core.queue_names import encode_destination
-from spillway.broker.errors import RequestError
 from spillway.broker.runtime.cpu.spare_time import SpareTime
 from spillway.broker.runtime.peers.all_leaders import RequiredShards
 from spillway.broker.runtime.replica.leader import Leader
 from spillway.broker.services.diagnosis.tenant_search import ROW_BYTES, STEP_BYTES, count_rows
-from spillway.broker.services.rpc.failures import dead_letter_proto
+from spillway.broker.services.rpc.failures import dead_letter_proto, requested_pattern
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import Pager, no_token, page_size, place_token, token_place
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
-from spillway.contract.limits import REASON_BYTES_MAX
-from spillway.contract.reasons import pattern_of
+from spillway.contract.reasons import REST, pattern_of
 from spillway.primitives.bounded_map import BoundedMap
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.message_pb2 import Message
@@ -39,7 +37,6 @@ GROUPS_SHOWN = 20
 GROUPS_MAX = 500
 # Finding a pattern costs more than reading a row, so a scan caches those of this many reasons.
 PATTERNS_MAX = 4096
-REST = "(other reasons)"
 # Work is measured in bytes, as in `count_rows`. A limit on it, unlike one on time, gives the same
 # sample for each page. This is the work of finding the pattern of a new reason.
 PATTERN_BYTES = 3 * ROW_BYTES
@@ -261,10 +258,7 @@ class DeadLetterSummary:
         self, request: pb.SummarizeDeadLettersRequest, local: LocalShards
     ) -> pb.SummarizeDeadLettersResponse:
         """Returns all groups of this node's shards, and one dead letter more than a page has."""
-        # A stored reason may have the policy's words before the consumer's, hence twice the limit.
-        if len(request.reason.encode()) > 2 * REASON_BYTES_MAX:
-            raise RequestError("reason", "is too long; use a reason from the dead-letter summary")
-        only_pattern = pattern_of(request.reason) if request.HasField("reason") else None
+        only_pattern = requested_pattern(request)
         shown = local.metadata.get(SHOWN, b"")
 
         def wanted(pattern: str) -> bool:

@@ -4,6 +4,7 @@ calls."""
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Any
 
 from spillway.broker.core import entry as operations
 from spillway.broker.core.bounds import TIME_MS_MAX
@@ -13,8 +14,11 @@ from spillway.broker.core.queue import Queue
 from spillway.broker.core.queue_names import Subject, decode_queue, tenant_of
 from spillway.broker.core.rows import DeadRow, sequence_of
 from spillway.broker.core.shard import Shard
+from spillway.broker.errors import RequestError
 from spillway.broker.runtime.replica.leader import Leader
+from spillway.contract.limits import REASON_BYTES_MAX
 from spillway.contract.plans.results import VIOLATES
+from spillway.contract.reasons import pattern_of
 from spillway.contract.text import printable
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.history_pb2 import Attempt
@@ -105,3 +109,12 @@ def dead_letter_proto(shard: int, key: bytes, row: DeadRow) -> pb.DeadLetter:
     letter.enqueue_time.FromMilliseconds(row.enqueue_ms)
     letter.dead_time.FromMilliseconds(row.dead_ms)
     return letter
+
+
+def requested_pattern(request: Any) -> str | None:
+    """Returns the pattern of the reason by which a request selects dead letters, or None if it
+    selects all. Lists and bulk actions share this, so that they select the same."""
+    # A stored reason may have the policy's words before the consumer's, hence twice the limit.
+    if len(request.reason.encode()) > 2 * REASON_BYTES_MAX:
+        raise RequestError("reason", "is too long; use a reason from the dead-letter summary")
+    return pattern_of(request.reason) if request.HasField("reason") else None

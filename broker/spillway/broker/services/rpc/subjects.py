@@ -20,6 +20,7 @@ from spillway.broker.core.queue_names import (
     prefix_of,
 )
 from spillway.broker.core.shard.heads import QueueSummary
+from spillway.broker.errors import RequestError
 from spillway.broker.runtime.cpu.spare_time import SCAN_PAGE
 from spillway.broker.runtime.replica.leader import Leader
 
@@ -50,6 +51,32 @@ def subject_of_request(request: Any) -> RequestedNames:
         else None
     )
     return RequestedNames(request.destination, tenant, key)
+
+
+def check_extent(request: Any, *, single: bool = False) -> None:
+    """Raises RequestError unless a bulk action says how much it covers. A tenant or a key that is
+    missing by mistake would otherwise select everything.
+
+    `single` says that the request names one message. That needs no confirmation, nor does a dry
+    run.
+    """
+    _, tenant, key = subject_of_request(request)
+    if request.whole_destination and tenant is not None:
+        raise RequestError("whole_destination", "cannot be combined with a tenant")
+    if request.whole_tenant and (tenant is None or key is not None):
+        raise RequestError("whole_tenant", "needs a tenant, and cannot be combined with a key")
+    if single or request.validate_only or key is not None:
+        return
+    if tenant is None and not request.whole_destination:
+        raise RequestError(
+            "tenant", "is missing; name a tenant, or set whole_destination to select all tenants"
+        )
+    if tenant is not None and not request.whole_tenant:
+        raise RequestError(
+            "whole_tenant",
+            f"is not set, but the request would cover the whole tenant {tenant!r}; set it, or "
+            "select less",
+        )
 
 
 def requested_subject(request: Any) -> Subject:

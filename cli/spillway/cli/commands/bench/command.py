@@ -276,7 +276,7 @@ async def _run(
         await client.wait_ready(CONNECT_SECONDS)
         await _prepare(client, destination, yes)
         if empty:
-            await client.admin.purge(destination)
+            await client.admin.purge(destination, whole_destination=True)
 
         begun = now()
         with Bar(mode, total=1.0) as bar:
@@ -284,7 +284,7 @@ async def _run(
                 client, destination, progress=lambda share: bar.show(min(share, 1.0)), **settings
             )
         if empty:
-            await client.admin.purge(destination)
+            await client.admin.purge(destination, whole_destination=True)
         result = {
             "mode": mode,
             "destination": destination,
@@ -306,7 +306,8 @@ async def _run(
     if mode == "produce" and found["messages"] and output is Output.TABLE:
         remark(
             f"the messages remain in {destination!r}; receive them with {program()} bench "
-            f"consume, or remove them: {program()} purge {arguments(destination)}"
+            f"consume, or remove them: {program()} purge "
+            f"{arguments(destination, whole_destination=True)}"
         )
     return EXIT_FAILED if found.get("failed") or found.get("lost") else 0
 

@@ -61,7 +61,7 @@ async def _of_events(backup: Backup) -> str:
     return (
         f"events that the hub accepted are missing from its queues, but the archive has {count}. "
         "Warehouses load those; for other destinations, run `spillway replay DESTINATION TENANT "
-        f"--from {url} --since {begun:%Y-%m-%dT%H:%M:%SZ}`"
+        f"--whole-tenant --from {url} --since {begun:%Y-%m-%dT%H:%M:%SZ}`"
     )
 
 

@@ -54,9 +54,7 @@ async def rotate(
     destination: DestinationName,
     tenant: Annotated[
         str | None,
-        typer.Argument(
-            help="The tenant. Omit it to rotate the destination's own secret.", metavar="TENANT"
-        ),
+        typer.Argument(help="The tenant whose secret is rotated.", metavar="TENANT"),
     ] = None,
     whole_destination: Annotated[
         bool,
@@ -85,7 +83,7 @@ async def rotate(
     then expire automatically.
 
     Only the secret goes to standard output. If the nodes seal secrets, it cannot be shown again."""
-    selected_key(tenant, None, None, False, whole_destination, warns=tenant is None)
+    selected_key(tenant, None, None, False, whole_destination, required=tenant is None)
 
     async with admin_of(connection) as admin:
         rotation = await admin.rotate_signing_secret(destination, tenant, overlap=overlap)

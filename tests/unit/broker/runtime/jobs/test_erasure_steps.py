@@ -286,7 +286,9 @@ async def test_a_deleted_destination_loses_its_subscribers_and_circuit_breakers(
         await throttle(world, "t", name=name)
     with pytest.raises(RequestError, match="name", check=golden):
         await take(world, [], pb.STEP_FORGET, name="d")
-    await world.admin("PurgeMessages", admin.PurgeMessagesRequest(destination="d"))
+    await world.admin(
+        "PurgeMessages", admin.PurgeMessagesRequest(destination="d", whole_destination=True)
+    )
 
     async def settings():
         stored = [

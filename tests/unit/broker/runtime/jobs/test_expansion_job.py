@@ -302,7 +302,7 @@ async def test_find_releases_them_only_if_the_message_is_nowhere_else(hub, recei
         assert (found.fate, hub.totals("a").held) == (pb.MESSAGE_FATE_WAITING, held)
 
 
-@pytest.mark.parametrize(("where", "count"), [({}, 4), (QUEUE, 3)])
+@pytest.mark.parametrize(("where", "count"), [({"whole_destination": True}, 4), (QUEUE, 3)])
 async def test_a_purge_takes_them_from_one_target(hub, receipts, where, count):
     assert (
         await hub.ask("PurgeMessages", pb.PurgeMessagesRequest(destination="a", **where))

@@ -287,6 +287,8 @@ async def test_long_queues_with_shared_bodies_are_purged_in_steps(hub):
     await hub.put("s", *[BODY] * 2000)
     assert len(stored(hub, rows.BODY)) == 2000
     for name in "ab":
-        purged = await hub.ask("PurgeMessages", pb.PurgeMessagesRequest(destination=name))
+        purged = await hub.ask(
+            "PurgeMessages", pb.PurgeMessagesRequest(destination=name, whole_destination=True)
+        )
         assert (purged.messages, purged.queues, hub.totals(name).messages) == (2000, 1, 0)
     assert not stored(hub, rows.BODY) + stored(hub, rows.MESSAGE)

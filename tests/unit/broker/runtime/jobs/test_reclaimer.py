@@ -81,7 +81,9 @@ async def test_a_purge_of_a_few_large_messages_frees_their_files_and_keeps_the_o
 
     running = asyncio.create_task(node.reclaimer.run())
     await until(lambda: node.reclaimer._sizes)
-    await leader.admin("PurgeMessages", PurgeMessagesRequest(destination="d", tenant="flood"))
+    await leader.admin(
+        "PurgeMessages", PurgeMessagesRequest(destination="d", tenant="flood", whole_tenant=True)
+    )
     await node.checkpoints.save_all(node.shards.values)
     await until(lambda: 100_000 < store.file_bytes < 200_000)
     running.cancel()

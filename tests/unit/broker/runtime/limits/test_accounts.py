@@ -93,13 +93,17 @@ async def test_dead_letters_fill_only_their_tenants_account_and_can_leave_it(wor
         await world.put("d", bytes(10_000))
     assert await send(world, 1, 10_000, "quiet") == 1
     if remedy == "purge":
-        await world.admin("PurgeDeadLetters", pb.PurgeDeadLettersRequest(destination="d"))
+        await world.admin(
+            "PurgeDeadLetters", pb.PurgeDeadLettersRequest(destination="d", whole_destination=True)
+        )
     else:
         world.clock_runs = True
         running = asyncio.ensure_future(
             world.admin(
                 "RedriveDeadLetters",
-                pb.RedriveDeadLettersRequest(destination="d", messages_per_second=1e5),
+                pb.RedriveDeadLettersRequest(
+                    destination="d", messages_per_second=1e5, whole_destination=True
+                ),
             )
         )
         consumer = world.consumer(100)
@@ -117,7 +121,10 @@ async def test_a_shared_budget_refuses_only_who_fills_it(world, lowered):
     world.know("d", policy=Policy(retention=BUDGET))
     for _ in range(30):
         assert (await send(world, 1, 1000), await send(world, 10, 1000, "quiet")) == (0, 10)
-        await world.admin("PurgeMessages", pb.PurgeMessagesRequest(destination="d", tenant="quiet"))
+        await world.admin(
+            "PurgeMessages",
+            pb.PurgeMessagesRequest(destination="d", tenant="quiet", whole_tenant=True),
+        )
 
 
 @pytest.mark.parametrize("policy", [Policy(), Policy(retention=BUDGET)])
@@ -128,7 +135,10 @@ async def test_a_neighbour_of_the_filler_can_redrive(world, policy):
     await leave(world, 100_000)
     assert world.totals("d").dead == 2
     await world.admin(
-        "RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination="d", messages_per_second=1e5)
+        "RedriveDeadLetters",
+        pb.RedriveDeadLettersRequest(
+            destination="d", messages_per_second=1e5, whole_destination=True
+        ),
     )
     assert world.totals("d").dead == 0
 
@@ -222,7 +232,9 @@ async def test_dedup_ids_take_their_tenants_share_of_the_disk_until_they_expire(
     world.know("d", policy=Policy(retention=Retention(1 << 30)))
     world.route("hub", "d")
     await send(world, 4000, 0, to=to, ids="a")
-    await world.admin("PurgeMessages", pb.PurgeMessagesRequest(destination="d", tenant="t"))
+    await world.admin(
+        "PurgeMessages", pb.PurgeMessagesRequest(destination="d", tenant="t", whole_tenant=True)
+    )
     await leave(world, 20_000)
     assert (
         await send(world, 1, 0, to=to, ids="b"),

@@ -60,7 +60,9 @@ async def test_something_is_left_for_the_others(world: World) -> None:
     assert [await fill(world, name) for name in ("dead", "too")] == [50, 25]
     assert await look(world) > 20 << 20
     await world.put("quiet", MESSAGE)
-    await world.admin("PurgeMessages", pb.PurgeMessagesRequest(destination="dead", tenant="t"))
+    await world.admin(
+        "PurgeMessages", pb.PurgeMessagesRequest(destination="dead", tenant="t", whole_tenant=True)
+    )
     await look(world)
     await world.put("dead", MESSAGE)
 

@@ -65,11 +65,15 @@ async def test_what_became_of_messages_is_counted(world: World) -> None:
         1,
     )
     world.clock_runs = True
-    await world.admin("RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination="d"))
+    await world.admin(
+        "RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination="d", whole_destination=True)
+    )
     world.clock_runs = False
     assert (await stats(world)).redriven_total == 1
     before = (await stats(world)).messages
-    await world.admin("PurgeMessages", pb.PurgeMessagesRequest(destination="d"))
+    await world.admin(
+        "PurgeMessages", pb.PurgeMessagesRequest(destination="d", whole_destination=True)
+    )
     now = await stats(world)
     assert (now.messages, now.message_bytes, now.purged_total) == (0, 0, before)
     world.know("gone", policy=Policy(discard=True, ttl_ms=1000))

@@ -189,7 +189,7 @@ async def test_a_time_to_live_counts_only_if_it_leaves_no_dead_letter(hub, time)
 
 async def test_purges_erasures_and_suppressions_are_counted(hub, time):
     await send(hub, time, event(), event())
-    await hub.ask("PurgeMessages", pb.PurgeMessagesRequest(destination="a"))
+    await hub.ask("PurgeMessages", pb.PurgeMessagesRequest(destination="a", whole_destination=True))
     running = asyncio.create_task(hub.node.erasures.run())
     await hub.ask("Erase", EraseRequest(tenant="t", keys=["k"], suppress=True))
     await time.run(2)
@@ -228,7 +228,7 @@ async def test_counts_outlast_a_restart_and_take_no_row_for_each_event(hub, time
 async def test_a_deleted_destination_leaves_no_counts_to_its_successor(hub, time):
     await policy(hub, "c")
     await send(hub, time, event(), destination="c")
-    await hub.ask("PurgeMessages", pb.PurgeMessagesRequest(destination="c"))
+    await hub.ask("PurgeMessages", pb.PurgeMessagesRequest(destination="c", whole_destination=True))
     await hub.ask("DeleteDestination", pb.DeleteDestinationRequest(name="c"))
     await policy(hub, "c")
     assert await dropped(hub, "c") == {}

@@ -187,7 +187,9 @@ async def test_a_user_is_erased_everywhere_and_nobody_else(world, saved):
         await world.admin("ReplayMessages", history.ReplayMessagesRequest(destination=name))
         await world.admin(
             "RedriveDeadLetters",
-            admin.RedriveDeadLettersRequest(destination=name, messages_per_second=100_000),
+            admin.RedriveDeadLettersRequest(
+                destination=name, messages_per_second=100_000, whole_destination=True
+            ),
         )
     assert await deliver(world) == sorted(
         [b"t/bob", f"other/{ADA}".encode()] * 10 + [f"t#2/{ADA}".encode()] * 5
@@ -427,7 +429,8 @@ async def test_a_dead_letter_does_not_inherit_the_answer_to_a_batch(world):
     await world.put("d", b"x", key="bob")
     await fail_all(world, OUTCOME_RETRY, f"HTTP 429, only its key waits: too many for {ADA}")
     await world.admin(
-        "DeadLetterStuckQueues", admin.DeadLetterStuckQueuesRequest(destination="d", tenant="t")
+        "DeadLetterStuckQueues",
+        admin.DeadLetterStuckQueuesRequest(destination="d", tenant="t", whole_tenant=True),
     )
     assert (
         world.totals("d").dead == 1

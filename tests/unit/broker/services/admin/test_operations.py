@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 from google.protobuf.duration_pb2 import Duration
+from spillway.broker.core import features
 from spillway.broker.core.directory import OperatorStop
 from spillway.broker.core.directory.items import HttpTarget
 from spillway.broker.core.policy import Policy, Retention
@@ -127,7 +128,10 @@ async def test_purge_removes_what_it_names_and_nothing_else(
         "PurgeMessages", pb.PurgeMessagesRequest(destination="d", validate_only=True, **subject)
     )
     assert counted.messages == 60 - left and world.totals("d").messages == 60
-    done = await world.admin("PurgeMessages", pb.PurgeMessagesRequest(destination="d", **subject))
+    extent = {"whole_destination": not subject, "whole_tenant": subject.keys() == {"tenant"}}
+    done = await world.admin(
+        "PurgeMessages", pb.PurgeMessagesRequest(destination="d", **subject, **extent)
+    )
     assert (done.messages, done.queues) == (60 - left, (60 - left) // 2)
     totals = world.totals("d")
     assert (totals.messages, totals.purged, totals.queues) == (left, 60 - left, left // 2)
@@ -141,7 +145,9 @@ async def test_purge_of_more_queues_than_an_entry_holds(world: World) -> None:
     for first in range(0, 1000, 250):
         for i in range(first, first + 250):
             await world.put("d", b"x", key=str(i))
-    done = await world.admin("PurgeMessages", pb.PurgeMessagesRequest(destination="d"))
+    done = await world.admin(
+        "PurgeMessages", pb.PurgeMessagesRequest(destination="d", whole_destination=True)
+    )
     assert done.messages == 1000 > maintenance.PURGES_PER_ENTRY_MAX
 
 
@@ -149,13 +155,25 @@ async def test_what_does_not_exist_is_not_found(world: World) -> None:
     """If a destination or tenant does not exist, the error is NOT_FOUND and names the field."""
     for method, request in (
         ("PeekMessages", pb.PeekMessagesRequest(destination="nope")),
-        ("PurgeMessages", pb.PurgeMessagesRequest(destination="nope")),
-        ("PurgeDeadLetters", pb.PurgeDeadLettersRequest(destination="nope")),
-        ("RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination="nope")),
+        ("PurgeMessages", pb.PurgeMessagesRequest(destination="nope", whole_destination=True)),
+        (
+            "PurgeDeadLetters",
+            pb.PurgeDeadLettersRequest(destination="nope", whole_destination=True),
+        ),
+        (
+            "RedriveDeadLetters",
+            pb.RedriveDeadLettersRequest(destination="nope", whole_destination=True),
+        ),
         ("Explain", pb.ExplainRequest(destination="nope")),
         ("ListTopTenants", pb.ListTopTenantsRequest(destination="nope")),
-        ("RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination="d")),
-        ("RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination="d", tenant="t")),
+        (
+            "RedriveDeadLetters",
+            pb.RedriveDeadLettersRequest(destination="d", whole_destination=True),
+        ),
+        (
+            "RedriveDeadLetters",
+            pb.RedriveDeadLettersRequest(destination="d", tenant="t", whole_tenant=True),
+        ),
     ):
         with pytest.raises(Refused) as refused:
             await world.admin(method, request)
@@ -171,15 +189,23 @@ async def test_what_does_not_exist_is_not_found(world: World) -> None:
         ("PeekMessages", pb.PeekMessagesRequest(destination="d", limit=101), "limit"),
         ("PeekMessages", pb.PeekMessagesRequest(destination="d", key="a\tb"), "key"),
         ("PurgeMessages", pb.PurgeMessagesRequest(destination="d", key="k"), "tenant"),
-        ("PurgeMessages", pb.PurgeMessagesRequest(destination="d*"), "destination"),
+        (
+            "PurgeMessages",
+            pb.PurgeMessagesRequest(destination="d*", whole_destination=True),
+            "destination",
+        ),
         (
             "RedriveDeadLetters",
-            pb.RedriveDeadLettersRequest(destination="d", messages_per_second=0.01),
+            pb.RedriveDeadLettersRequest(
+                destination="d", messages_per_second=0.01, whole_destination=True
+            ),
             "messages_per_second",
         ),
         (
             "RedriveDeadLetters",
-            pb.RedriveDeadLettersRequest(destination="d", messages_per_second=float("nan")),
+            pb.RedriveDeadLettersRequest(
+                destination="d", messages_per_second=float("nan"), whole_destination=True
+            ),
             "messages_per_second",
         ),
         ("Explain", pb.ExplainRequest(destination="d", key="k"), "tenant"),
@@ -206,7 +232,10 @@ async def test_redrive_puts_dead_letters_ahead_of_later_messages(world: World) -
     await kill(world, "d", b"0", b"1", b"2")
     await world.put("d", b"3", b"4")
     answers = await world.admin(
-        "RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination="d", messages_per_second=1e5)
+        "RedriveDeadLetters",
+        pb.RedriveDeadLettersRequest(
+            destination="d", messages_per_second=1e5, whole_destination=True
+        ),
     )
     assert answers[-1].done and answers[-1].redriven == 3
     (run,) = await world.take(world.consumer(10))
@@ -231,7 +260,9 @@ async def test_a_redriven_message_tells_dispatchers_so_and_does_not_grow(
     for _ in range(2):
         await world.admin(
             "RedriveDeadLetters",
-            pb.RedriveDeadLettersRequest(destination="d", messages_per_second=1e5),
+            pb.RedriveDeadLettersRequest(
+                destination="d", messages_per_second=1e5, whole_destination=True
+            ),
         )
         sizes.add(world.totals("d").size)
         (run,) = await world.take(consumer := world.consumer(10))
@@ -303,7 +334,9 @@ async def test_a_redrive_leaves_room_for_the_neighbours(
     with pytest.raises(Refused, match=r"RESOURCE_EXHAUSTED.*the redrive is incomplete"):
         await world.admin(
             "RedriveDeadLetters",
-            pb.RedriveDeadLettersRequest(destination="d", messages_per_second=1e5),
+            pb.RedriveDeadLettersRequest(
+                destination="d", messages_per_second=1e5, whole_destination=True
+            ),
         )
     await world.put("d", bytes(1500), tenant="neighbour")
     assert set(payloads(await world.drain(world.consumer(100)))) == {bytes(900), b"b", bytes(1500)}
@@ -317,7 +350,9 @@ async def test_a_redrive_goes_on_as_deliveries_make_room(world: World) -> None:
     running = asyncio.ensure_future(
         world.admin(
             "RedriveDeadLetters",
-            pb.RedriveDeadLettersRequest(destination="d", messages_per_second=1e5),
+            pb.RedriveDeadLettersRequest(
+                destination="d", messages_per_second=1e5, whole_destination=True
+            ),
         )
     )
     consumer, runs = world.consumer(100), []
@@ -339,7 +374,9 @@ async def test_redrive_waits_for_a_leased_queue_and_keeps_its_order(world: World
     redriving = asyncio.ensure_future(
         world.admin(
             "RedriveDeadLetters",
-            pb.RedriveDeadLettersRequest(destination="d", messages_per_second=1e5),
+            pb.RedriveDeadLettersRequest(
+                destination="d", messages_per_second=1e5, whole_destination=True
+            ),
         )
     )
     await time.run(1)
@@ -367,7 +404,9 @@ async def test_redrive_keeps_the_order_of_a_queue_that_was_leased_for_a_moment(
     redriving = asyncio.ensure_future(
         world.admin(
             "RedriveDeadLetters",
-            pb.RedriveDeadLettersRequest(destination="d", messages_per_second=20),
+            pb.RedriveDeadLettersRequest(
+                destination="d", messages_per_second=20, whole_destination=True
+            ),
         )
     )
     await time.run(0.02)
@@ -392,7 +431,9 @@ async def test_redrive_keeps_its_rate(world: World, monkeypatch: pytest.MonkeyPa
     redriving = asyncio.ensure_future(
         world.admin(
             "RedriveDeadLetters",
-            pb.RedriveDeadLettersRequest(destination="d", messages_per_second=10),
+            pb.RedriveDeadLettersRequest(
+                destination="d", messages_per_second=10, whole_destination=True
+            ),
         )
     )
     await time.run(0.3)
@@ -416,7 +457,8 @@ async def test_purge_of_dead_letters(world: World) -> None:
     )
     assert (counted.dead_letters, world.totals("d").dead) == (31, 31)
     done = await world.admin(
-        "PurgeDeadLetters", pb.PurgeDeadLettersRequest(destination="d", tenant="a")
+        "PurgeDeadLetters",
+        pb.PurgeDeadLettersRequest(destination="d", tenant="a", whole_tenant=True),
     )
     assert (done.dead_letters, world.totals("d").dead) == (30, 1)
 
@@ -516,3 +558,25 @@ async def test_top_tenants_over_all_shards(world: World) -> None:
         ("big", 15, 150),
         ("middle", 10, 100),
     ]
+
+
+@pytest.mark.parametrize(
+    "method", ["PurgeMessages", "PurgeDeadLetters", "RedriveDeadLetters", "DeadLetterStuckQueues"]
+)
+@pytest.mark.parametrize(
+    ("fields", "says"),
+    [
+        ({}, "set whole_destination"),
+        ({"tenant": "t"}, "whole_tenant: is not set"),
+        ({"whole_tenant": True}, "needs a tenant"),
+        ({"tenant": "t", "whole_destination": True}, "cannot be combined"),
+    ],
+)
+async def test_a_missing_name_never_selects_everything(
+    world: World, method: str, fields: dict[str, object], says: str
+) -> None:
+    world.node.meta.directory.level = features.LEVEL_MAX
+    await world.put("d", b"x")
+    with pytest.raises(Refused, match=says):
+        await world.admin(method, getattr(pb, f"{method}Request")(destination="d", **fields))
+    assert world.totals("d").messages == 1

@@ -98,7 +98,9 @@ async def test_an_unordered_queue_waits_since_its_oldest_message(world: World) -
     first. A replay relies on this time."""
     world.know("d", policy=Policy(ordered=False))
     await world.put("d", b"x")
-    await world.admin("PurgeMessages", pb.PurgeMessagesRequest(destination="d"))
+    await world.admin(
+        "PurgeMessages", pb.PurgeMessagesRequest(destination="d", whole_destination=True)
+    )
     first, names = world.now + 1000, []
     for _ in range(16):
         world.now += 1000

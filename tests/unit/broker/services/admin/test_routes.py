@@ -110,7 +110,9 @@ async def test_a_destination_is_deleted_once_it_is_empty(world: World) -> None:
     ):
         with pytest.raises(Refused, match=re.escape(why), check=golden):
             await world.admin("DeleteDestination", pb.DeleteDestinationRequest(name=name))
-    await world.admin("PurgeMessages", pb.PurgeMessagesRequest(destination="a"))
+    await world.admin(
+        "PurgeMessages", pb.PurgeMessagesRequest(destination="a", whole_destination=True)
+    )
     await world.admin("DeleteDestination", pb.DeleteDestinationRequest(name="a"))
     assert set(world.node.meta.directory.destinations) == {"b", "c"}
     world.node.meta.directory.level = features.DELETION - 1

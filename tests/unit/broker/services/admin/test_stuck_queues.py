@@ -18,7 +18,12 @@ from spillway.broker.services.admin import stuck_queues
 from spillway.broker.services.rpc.principal import Principal, enter
 from spillway.contract.reasons import for_key
 from spillway.v1 import admin_service_pb2 as pb
-from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, OUTCOME_RETRY, OUTCOME_THROTTLED
+from spillway.v1.queue_service_pb2 import (
+    OUTCOME_DOWN,
+    OUTCOME_HOLD,
+    OUTCOME_RETRY,
+    OUTCOME_THROTTLED,
+)
 
 from tests.golden import golden
 from tests.unit.broker.node_world import Context, Refused, World, payloads
@@ -196,6 +201,8 @@ async def test_heads_go_to_the_dead_letters(
     world.now += 5000
     await fail(world, "b")
     request = pb.DeadLetterStuckQueuesRequest(destination="d", reason="poison", **fields)
+    request.whole_destination = "tenant" not in fields
+    request.whole_tenant = "tenant" in fields and "key" not in fields
     count = 2 - len(left)
     counted = await world.admin(
         "DeadLetterStuckQueues",
@@ -223,12 +230,16 @@ async def test_a_head_that_is_being_delivered_is_waited_for(
     world.tick(60_000)
     (run,) = await world.take(world.consumer(10))
     done = await world.admin(
-        "DeadLetterStuckQueues", pb.DeadLetterStuckQueuesRequest(destination="d")
+        "DeadLetterStuckQueues",
+        pb.DeadLetterStuckQueuesRequest(destination="d", whole_destination=True),
     )
     assert (done.dead_letters, done.leased) == (0, 1)
     world.settle(run, OUTCOME_RETRY, 0, delay=Duration(seconds=1))
     assert (
-        await world.admin("DeadLetterStuckQueues", pb.DeadLetterStuckQueuesRequest(destination="d"))
+        await world.admin(
+            "DeadLetterStuckQueues",
+            pb.DeadLetterStuckQueuesRequest(destination="d", whole_destination=True),
+        )
     ).dead_letters == 1
 
 
@@ -265,7 +276,10 @@ async def test_older_nodes_get_no_entry_that_they_cannot_read(world: World) -> N
     world.host.hello_of = lambda node_id: None  # type: ignore[attr-defined]
     for method, request in (
         ("RetryStuckQueues", pb.RetryStuckQueuesRequest(destination="d")),
-        ("DeadLetterStuckQueues", pb.DeadLetterStuckQueuesRequest(destination="d")),
+        (
+            "DeadLetterStuckQueues",
+            pb.DeadLetterStuckQueuesRequest(destination="d", whole_destination=True),
+        ),
     ):
         with pytest.raises(Refused, match=f"feature level {features.HEADS - 1},", check=golden):
             await world.admin(method, request)
@@ -356,3 +370,28 @@ async def test_a_customer_skips_only_the_message_that_it_names(world: World) -> 
     world.node.meta.directory.level = features.NAMES - 1
     with pytest.raises(Refused, match=r"sequence: .* feature level"):
         await skip(key="ada", sequence=stuck.sequence)
+
+
+async def test_a_customer_skips_all_its_held_messages_and_no_others(world: World) -> None:
+    """The list of held queues has the same selector, in pages."""
+    await fail(world, "failing")
+    for tenant, key in ("t", "ada"), ("t", "bob"), ("u", "eve"):
+        await world.put("d", b"unplanned", tenant=tenant, key=key)
+    for run in await world.take(world.consumer(10)):
+        world.settle(run, OUTCOME_HOLD, reason="violates the tracking plan")
+    held = await listed(world, tenant="t", held_only=True, page_size=1)
+    assert sorted(one.key for one in held) == ["ada", "bob"]
+
+    async def skip(**fields: Any) -> int:
+        request = pb.DeadLetterStuckQueuesRequest(destination="d", held_only=True, **fields)
+        return int((await world.admin("DeadLetterStuckQueues", request)).dead_letters)
+
+    enter(Principal("link", Permissions([Scope(RESEND, "d", "t")])))
+    with pytest.raises(Refused, match="PERMISSION_DENIED"):
+        await skip(whole_destination=True)
+    assert (await skip(tenant="t", validate_only=True), world.totals("d").dead) == (2, 0)
+    assert (await skip(tenant="t", whole_tenant=True), world.totals("d").dead) == (2, 2)
+    assert [one.key for one in await listed(world, tenant="t")] == ["failing"]
+    world.node.meta.directory.level = features.SELECTORS - 1
+    with pytest.raises(Refused, match=r"held_only: .* feature level"):
+        await skip(tenant="t", whole_tenant=True)

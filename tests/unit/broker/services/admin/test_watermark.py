@@ -69,7 +69,9 @@ async def test_a_redriven_letter_hides_no_older_message(
     await world.put("d", b"waits", tenant="t", key="k")
     world.tick(5000)
     world.clock_runs = True
-    await world.admin("RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination="d"))
+    await world.admin(
+        "RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination="d", whole_destination=True)
+    )
     assert world.totals("d").redriven == 1
     assert await watermark_ms(world) == sent_ms
     monkeypatch.setattr(watermark, "REDRIVEN_MESSAGES_MAX", 1)
@@ -94,7 +96,10 @@ async def test_dead_letters_and_losses_are_reported_for_their_tenant(world: Worl
     await world.put("d", b"x", tenant="purged")
     world.tick(5000)
     world.clock_runs = True
-    await world.admin("PurgeMessages", pb.PurgeMessagesRequest(destination="d", tenant="purged"))
+    await world.admin(
+        "PurgeMessages",
+        pb.PurgeMessagesRequest(destination="d", tenant="purged", whole_tenant=True),
+    )
     found = (await watermarks(world, "dead", "purged", "well")).values()
     assert [one.tenant for one in found if one.has_dead_letters] == ["dead"]
     assert [one.tenant for one in found if one.HasField("last_loss_time")] == ["purged"]

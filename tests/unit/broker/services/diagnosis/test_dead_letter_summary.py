@@ -8,9 +8,11 @@ from typing import Any
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
+from spillway.broker.core import features
+from spillway.broker.services.admin import dead_letters
 from spillway.broker.services.diagnosis import dead_letter_summary
 from spillway.broker.serving import admin_service
-from spillway.contract.reasons import pattern_of
+from spillway.contract.reasons import REST, pattern_of
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.queue_service_pb2 import OUTCOME_REJECT, ProduceRecord
 
@@ -218,3 +220,48 @@ async def test_one_letter_of_a_tenant_needs_no_scan(
         await leader.admin("RedriveDeadLetters", pb.RedriveDeadLettersRequest(tenant="t", **other))
     )[-1].redriven == 1
     assert counted(await summary(leader)) == [("a", 1)]
+
+
+@pytest.mark.parametrize("action", ["PurgeDeadLetters", "RedriveDeadLetters"])
+@pytest.mark.parametrize(("reason", "count"), [("HTTP 422: no user 1", 2), ("", 1), ("HTTP", 0)])
+async def test_an_action_takes_the_dead_letters_that_its_reason_lists(
+    leader: World, monkeypatch: pytest.MonkeyPatch, action: str, reason: str, count: int
+) -> None:
+    monkeypatch.setattr(dead_letters, "PASSED_MAX", 2)
+    await reject(leader, "t", [*["HTTP 400"] * 5, "HTTP 422: no user 1", "HTTP 422: no user 2", ""])
+    leader.clock_runs = True
+    listing = pb.ListDeadLettersRequest(destination="d", reason=reason)
+    listed = []
+    while True:
+        page = await leader.admin("ListDeadLetters", listing)
+        listed += page.dead_letters
+        if not page.next_page_token:
+            break
+        listing.page_token = page.next_page_token
+    assert len(listed) == len((await summary(leader, reason=reason)).newest) == count
+
+    request = getattr(pb, f"{action}Request")(
+        destination="d", reason=reason, whole_destination=True
+    )
+    if count or action == "PurgeDeadLetters":
+        await leader.admin(action, request)
+    else:
+        with pytest.raises(Refused, match="no such dead letter"):
+            await leader.admin(action, request)
+    assert (
+        leader.totals("d").dead == 8 - count and not (await summary(leader, reason=reason)).newest
+    )
+
+
+@pytest.mark.parametrize(
+    ("reason", "level", "says"),
+    [(REST, features.SELECTORS, "many reasons"), ("a", features.SELECTORS - 1, "feature level")],
+)
+async def test_a_reason_that_could_select_more_is_refused(
+    leader: World, reason: str, level: int, says: str
+) -> None:
+    await reject(leader, "t", ["a"])
+    leader.node.meta.directory.level = level
+    request = pb.PurgeDeadLettersRequest(destination="d", reason=reason, whole_destination=True)
+    with pytest.raises(Refused, match=says):
+        await leader.admin("PurgeDeadLetters", request)

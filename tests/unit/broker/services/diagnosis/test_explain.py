@@ -207,13 +207,19 @@ async def test_a_head_that_is_gone_is_neither_stuck_nor_delayed(leader, how):
     await fill(leader, "stays", 1)
     before = await stats(leader)
     if how == "purge":
-        await leader.admin("PurgeMessages", pb.PurgeMessagesRequest(destination="d", tenant="t"))
+        await leader.admin(
+            "PurgeMessages", pb.PurgeMessagesRequest(destination="d", tenant="t", whole_tenant=True)
+        )
     elif how == "give up":
         await leader.admin(
-            "DeadLetterStuckQueues", pb.DeadLetterStuckQueuesRequest(destination="d")
+            "DeadLetterStuckQueues",
+            pb.DeadLetterStuckQueuesRequest(destination="d", whole_destination=True),
         )
     elif how == "redrive":
-        await leader.admin("RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination="d"))
+        await leader.admin(
+            "RedriveDeadLetters",
+            pb.RedriveDeadLettersRequest(destination="d", whole_destination=True),
+        )
     else:
         await leader.change(policy={"ttl": Duration(seconds=60)})
         leader.tick(61_000)
@@ -227,7 +233,9 @@ async def test_a_tenant_without_messages_is_not_listed_as_parked_and_is_forgotte
     breakers = leader.node.breakers
     for tenant in ("gone", "stays"):
         await deliver(leader, tenant, 1, OUTCOME_THROTTLED, delay=HOUR)
-    await leader.admin("PurgeMessages", pb.PurgeMessagesRequest(destination="d", tenant="gone"))
+    await leader.admin(
+        "PurgeMessages", pb.PurgeMessagesRequest(destination="d", tenant="gone", whole_tenant=True)
+    )
     listed = await leader.admin("ListGates", pb.ListGatesRequest(destination="d"))
     assert [gate.tenant for gate in listed.gates] == ["stays"] and (
         await stats(leader)

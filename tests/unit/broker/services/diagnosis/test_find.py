@@ -166,7 +166,9 @@ async def test_a_dead_letter(world: World) -> None:
     ) == ("t", "k", "HTTP 404")
     assert found.attempts == 1 and f"{home()}/{sequence} " in golden(found.sentence)
     assert found.remedy.endswith("spillway dead-letter redrive d t k")
-    await world.admin("RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination="d"))
+    await world.admin(
+        "RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination="d", whole_destination=True)
+    )
     assert (await find(world, sequence)).fate == pb.MESSAGE_FATE_WAITING
 
 
@@ -206,7 +208,9 @@ async def test_a_message_that_is_gone_somehow(world: World) -> None:
     """If messages have left the destination in several ways, the answer lists these ways with their
     numbers."""
     sequence, *_ = await world.put("d", b"x", b"x")
-    await world.admin("PurgeMessages", pb.PurgeMessagesRequest(destination="d"))
+    await world.admin(
+        "PurgeMessages", pb.PurgeMessagesRequest(destination="d", whole_destination=True)
+    )
     for again in range(2):
         await world.put("d", b"x", dedup_id="1")
         assert bool(again) == bool(world.totals("d").deduplicated)
@@ -345,7 +349,9 @@ async def test_what_a_token_does_not_cover(world: World) -> None:
     (delivered,) = await world.put("d", b"x")
     world.settle(await lease(world))
     await world.put("d", b"x", b"x", tenant="rival", key="k")
-    await world.admin("PurgeMessages", pb.PurgeMessagesRequest(destination="d"))
+    await world.admin(
+        "PurgeMessages", pb.PurgeMessagesRequest(destination="d", whole_destination=True)
+    )
     (leased,) = await world.put("d", b"x")
     await lease(world)
     enter(Principal("token", Permissions((Scope(ADMIN, "d", "t"),))))

@@ -107,8 +107,12 @@ async def test_a_purged_copy_is_gone_with_its_last_failure(world, outcome):
     await put(world, "e/t/k")
     await settle(world, outcome, status=400)
     world.clock_runs = True
-    await world.admin("PurgeMessages", pb.PurgeMessagesRequest(destination="e"))
-    await world.admin("PurgeDeadLetters", pb.PurgeDeadLettersRequest(destination="e"))
+    await world.admin(
+        "PurgeMessages", pb.PurgeMessagesRequest(destination="e", whole_destination=True)
+    )
+    await world.admin(
+        "PurgeDeadLetters", pb.PurgeDeadLettersRequest(destination="e", whole_destination=True)
+    )
     (found,) = (await copies(world)).values()
     assert found.fate == pb.MESSAGE_FATE_GONE and "(HTTP 400)" in found.sentence
 

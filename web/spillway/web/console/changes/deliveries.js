@@ -17,6 +17,19 @@ const change = (action, subject, label, method, words) => ({
   command: () => command(words, wordsOf(subject)),
 });
 
+/** Returns the fields that confirm that a bulk action covers all of its subject. */
+const extent = ({ tenant, key }) =>
+  key !== undefined
+    ? {}
+    : tenant === undefined
+      ? { whole_destination: true }
+      : { whole_tenant: true };
+
+function extentFlags(subject) {
+  const { whole_destination: destination, whole_tenant: tenant } = extent(subject);
+  return { "--whole-destination": destination, "--whole-tenant": tenant };
+}
+
 /** Returns the parts of a change whose dry run counts in `field` what it affects. */
 export const counting = (field, nothing, says) => ({
   check(form, options) {
@@ -82,9 +95,12 @@ export const giveUp = (subject) => ({
       `This moves ${plural(count, "failing message")} of ${subjectName(subject)} to the dead-letter queue. Later messages can then be delivered.`,
   ),
   fields: () => REASON,
-  request: ({ values }) => ({ ...subject, ...values }),
+  request: ({ values }) => ({ ...subject, ...extent(subject), ...values }),
   command: ({ values }) =>
-    command("dead-letter add", wordsOf(subject), { "--reason": values.reason || undefined }),
+    command("dead-letter add", wordsOf(subject), {
+      ...extentFlags(subject),
+      "--reason": values.reason || undefined,
+    }),
   did: (answer) => `Moved ${plural(answer.dead_letters, "message")} to the dead-letter queue.`,
 });
 
@@ -105,8 +121,25 @@ export const skipEvent = (subject, { key, sequence }) => ({
         : "The event no longer blocks this user.",
 });
 
+/** Dead-letters every event that the tracking plan holds for a tenant in a destination. */
+export const skipHeld = (subject) => ({
+  ...change("resend", subject, "Skip all held events", "DeadLetterStuckQueues"),
+  ...counting(
+    "dead_letters",
+    "No event is held.",
+    (count) =>
+      `This marks ${plural(count, "held event")} as failed. The later events of the same users are then checked, and may be held in turn.`,
+  ),
+  request: () => ({ ...subject, ...extent(subject), held_only: true }),
+  command: () =>
+    command("dead-letter add", wordsOf(subject), { ...extentFlags(subject), "--held": true }),
+  did: (answer) => `Skipped ${plural(answer.dead_letters, "event")}.`,
+});
+
 export const purge = (subject) => ({
-  ...change("admin", subject, "Delete messages", "PurgeMessages", "purge"),
+  ...change("admin", subject, "Delete messages", "PurgeMessages"),
+  request: () => ({ ...subject, ...extent(subject) }),
+  command: () => command("purge", wordsOf(subject), extentFlags(subject)),
   ...counting(
     "messages",
     "No message is waiting.",
@@ -117,38 +150,47 @@ export const purge = (subject) => ({
   did: (answer) => `Deleted ${plural(answer.messages, "message")}.`,
 });
 
-const receipt = (only) => ({ "--receipt": only && `${only.shard}/${only.sequence}` });
-const noLetters = (only) => (only ? "This dead letter is gone." : "There are no dead letters.");
+// A selection of dead letters has the receipt of `only` one, or else the `reason` that its list shows, if any.
+const selected = (subject, { only, reason }) =>
+  only ? { ...subject, only } : { ...subject, ...extent(subject), reason };
+const selectedFlags = (subject, { only, reason }) =>
+  only
+    ? { "--receipt": `${only.shard}/${only.sequence}` }
+    : { ...extentFlags(subject), "--reason": reason };
+const noLetters = ({ only, reason }) =>
+  only ? "This dead letter is gone." : `There are no dead letters${withReason({ reason })}.`;
+export const withReason = ({ reason }) => (reason === undefined ? "" : " with this reason");
+const labelOf = (verb, selection) =>
+  selection.only ? verb : `${verb} all${withReason(selection)}`;
 
-export const putBack = (subject, only) => ({
-  ...change("resend", subject, only ? "Redrive" : "Redrive all", "RedriveDeadLetters"),
+export const putBack = (subject, selection) => ({
+  ...change("resend", subject, labelOf("Redrive", selection), "RedriveDeadLetters"),
   ...counting(
     "redriven",
-    noLetters(only),
+    noLetters(selection),
     (count) =>
-      `This queues ${plural(count, "dead letter")} of ${subjectName(subject)} again, ahead of the messages that came later.`,
+      `This queues ${plural(count, "dead letter")} of ${subjectName(subject)}${withReason(selection)} again, ahead of the messages that came later.`,
   ),
-  request: () => ({ ...subject, only, messages_per_second: REDRIVE_PER_SECOND }),
+  request: () => ({ ...selected(subject, selection), messages_per_second: REDRIVE_PER_SECOND }),
   command: () =>
-    command(
-      "dead-letter redrive",
-      wordsOf(subject),
-      only ? receipt(only) : { "--rate": REDRIVE_PER_SECOND },
-    ),
+    command("dead-letter redrive", wordsOf(subject), {
+      ...selectedFlags(subject, selection),
+      "--rate": !selection.only && REDRIVE_PER_SECOND,
+    }),
   did: (answer) => `Requeued ${plural(answer.redriven, "dead letter")}.`,
 });
 
-export const remove = (subject, only) => ({
-  ...change("admin", subject, only ? "Remove" : "Remove all", "PurgeDeadLetters"),
+export const remove = (subject, selection) => ({
+  ...change("admin", subject, labelOf("Remove", selection), "PurgeDeadLetters"),
   ...counting(
     "dead_letters",
-    noLetters(only),
+    noLetters(selection),
     (count) =>
-      `This deletes ${plural(count, "dead letter")} of ${subjectName(subject)}. It cannot be undone.`,
+      `This deletes ${plural(count, "dead letter")} of ${subjectName(subject)}${withReason(selection)}. It cannot be undone.`,
   ),
   final: true,
-  request: () => ({ ...subject, only }),
-  command: () => command("dead-letter purge", wordsOf(subject), receipt(only)),
+  request: () => selected(subject, selection),
+  command: () => command("dead-letter purge", wordsOf(subject), selectedFlags(subject, selection)),
   did: (answer) => `Removed ${plural(answer.dead_letters, "dead letter")}.`,
 });
 
@@ -199,6 +241,7 @@ export const replay = (subject) => ({
   request: ({ values }) => ({ ...subject, ...span(values) }),
   command: ({ values }) =>
     command("replay", wordsOf(subject), {
+      ...extentFlags(subject),
       "--since": span(values).start_time,
       "--until": span(values).end_time,
     }),

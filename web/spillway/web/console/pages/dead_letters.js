@@ -6,8 +6,8 @@ import { Heading, link } from "../parts.js";
 import { html } from "../ui.js";
 import { visible } from "../words.js";
 
-const actions = (subject, only) =>
-  [putBack, remove].map((change) => changeButton(change(subject, only)));
+const actions = (subject, selection) =>
+  [putBack, remove].map((change) => changeButton(change(subject, selection)));
 const WORDS = {
   noun: "dead letter",
   reason: (text) => visible(text) || "No reason was given",
@@ -18,6 +18,6 @@ export function DeadLetters({ subject }) {
   const above =
     subject.tenant === undefined ? [subject] : [{ destination: subject.destination }, subject];
   return html`
-    <${Heading} title="Dead letters" above=${above.map(link)}>${actions(subject)}<//>
+    <${Heading} title="Dead letters" above=${above.map(link)} />
     <section><${Letters} subject=${subject} words=${WORDS} /></section>`;
 }

@@ -78,7 +78,7 @@ function Copy({ id, copy, access }) {
   const title = destination + tenant.slice(ownerOf(tenant).length);
   const actions =
     fate === "dead_letter"
-      ? [putBack, remove].map((change) => change(owner, { shard, sequence }))
+      ? [putBack, remove].map((change) => change(owner, { only: { shard, sequence } }))
       : fate === "waiting"
         ? [retry({ ...owner, key })]
         : copy.kept

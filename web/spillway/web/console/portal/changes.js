@@ -153,13 +153,14 @@ export const retry = (subject) => ({
   did: () => "The events are being retried.",
 });
 
-export const putBack = (subject, only) => ({
-  ...deliveries.putBack(subject, only),
-  label: only ? "Send again" : "Send all again",
+export const putBack = (subject, selection) => ({
+  ...deliveries.putBack(subject, selection),
+  label: selection.only ? "Send again" : `Send all${deliveries.withReason(selection)} again`,
   ...deliveries.counting(
     "redriven",
     "There is no such failed event.",
-    (count) => `This sends ${plural(count, "failed event")} again.`,
+    (count) =>
+      `This sends ${plural(count, "failed event")}${deliveries.withReason(selection)} again.`,
   ),
   did: (answer) => SENT_AGAIN(answer.redriven),
 });

@@ -30,7 +30,7 @@ import { stateOf, titleOf, untold, untoldHold } from "./words.js";
 
 const WORDS = {
   noun: "failed event",
-  actions: (subject, only) => changeButton(changes.putBack(subject, only)),
+  actions: (subject, selection) => changeButton(changes.putBack(subject, selection)),
 };
 const FAILURES = 200; // in which the events that hold up users are looked for
 
@@ -178,7 +178,7 @@ function Details({ customer, subject, use }) {
       use.dead_letters > 0 &&
       html`
       <section>
-        <div class="heading"><h2>Failed events</h2>${changeButton(changes.putBack(subject))}</div>
+        <h2>Failed events</h2>
         <${Letters} subject=${subject} words=${{ ...WORDS, reason: (text) => reasonOf(text, use) }} />
       </section>`
     }

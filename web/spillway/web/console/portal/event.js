@@ -46,7 +46,7 @@ function Copy({ customer, id, copy, tool }) {
     <section>
       <div class="heading">
         <h2>${title} ${fateBadge(copy)} ${copy.replayed && badge("", "sent again")}</h2>
-        ${changeButton(fate === "dead_letter" ? putBack(owner, { shard, sequence }) : copy.kept && sendAgain({ ...owner, key }, id))}
+        ${changeButton(fate === "dead_letter" ? putBack(owner, { only: { shard, sequence } }) : copy.kept && sendAgain({ ...owner, key }, id))}
       </div>
       ${facts({
         Reason: copy.explanation
