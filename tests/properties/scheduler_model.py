@@ -137,7 +137,7 @@ class Modelled:
         self.ready: Counter[bytes] = Counter()
         self.breakers: dict[bytes, int] = {}
         self.probes: dict[bytes, Pick] = {}  # subject -> its present probe
-        # All present probes, also of gates that changed since.
+        # All present probes, also of breakers that were reset since.
         self.begun: list[tuple[bytes, Pick]] = []
         self.holds: dict[bytes, int] = {}
         self.out: list[Pick] = []
@@ -180,7 +180,8 @@ class Modelled:
 
     def state(self, subject: bytes) -> int:
         """Returns the state of a gate."""
-        return PROBING if subject in self.probes else self.breakers.get(subject, PASSING)
+        state = self.breakers.get(subject, PASSING)
+        return PROBING if state == HALF_OPEN and subject in self.probes else state
 
     def is_shut(self, subject: bytes) -> bool:
         """Returns whether a gate, an operator's hold or a number of leases stops a subject. The
@@ -237,7 +238,8 @@ class Modelled:
                 state = (PASSING, PASSING, TRIPPED, HALF_OPEN)[b % 4]
                 scheduler.set_breaker(subject, state)
                 self.breakers[subject] = state
-                self.probes.pop(subject, None)
+                if state == PASSING:
+                    self.probes.pop(subject, None)
             case 12:
                 if consumer.group is None:
                     scheduler.subscribe(consumer, PATTERNS[b % len(PATTERNS)])

@@ -280,29 +280,55 @@ def test_half_open_lets_one_probe_through(subject: bytes) -> None:
     assert len(rest) == 5 and not any(p.probe for p in rest)
 
 
-def test_an_old_probe_does_not_end_a_new_one() -> None:
-    """If a gate closes and half-opens again while a probe is still out, no second probe is let
-    through."""
-    scheduler = Scheduler()
-    consumer = Consumer("c")
+def with_a_probe_out(subject: bytes) -> tuple[Scheduler, Consumer, Pick]:
+    """Returns a scheduler whose breaker has let a probe through, and has more queues behind it."""
+    scheduler, consumer = Scheduler(), Consumer("c")
     scheduler.subscribe(consumer, ["*"])
     scheduler.credit(consumer, 100, 1 << 30)
-    subscription = next(iter(scheduler.groups.values()))
+    scheduler.set_breaker(subject, HALF_OPEN)
     for key in range(5):
         scheduler.add(b"d\0t\0%d" % key)
-    probes = []
-    for _ in range(2):
-        scheduler.set_breaker(b"d", TRIPPED)
-        scheduler.set_breaker(b"d", HALF_OPEN)
-        probe = scheduler.pick(subscription, 0)
-        assert probe is not None
-        scheduler.charge(probe, 1, 1, 0)
-        probes.append(probe)
-    scheduler.settled(probes[0], 5)
-    assert scheduler.breaker(b"d") == PROBING
-    assert scheduler.pick(subscription, 0) is None
-    scheduler.settled(probes[1], 5)
-    assert scheduler.pick(subscription, 0) is not None
+    (probe,) = lease_as_a_node(scheduler, consumer)
+    return scheduler, consumer, probe
+
+
+@pytest.mark.parametrize("subject", [b"d", b"d\0t"])
+def test_late_failures_let_no_second_probe_out(subject: bytes) -> None:
+    """Requests that were out before the probe time out one after the other, and each trips the
+    breaker for a moment. The next probe still waits for the end of the first."""
+    scheduler, consumer, probe = with_a_probe_out(subject)
+    for _ in range(3):
+        scheduler.set_breaker(subject, TRIPPED)
+        scheduler.check()
+        scheduler.set_breaker(subject, HALF_OPEN)
+        assert lease_as_a_node(scheduler, consumer) == []
+    scheduler.settled(probe, 5)
+    assert len(lease_as_a_node(scheduler, consumer)) == 1
+
+
+@pytest.mark.parametrize("subject", [b"d", b"d\0t"])
+def test_the_end_of_a_probe_does_not_shorten_a_backoff(subject: bytes) -> None:
+    """A breaker that another request has tripped meanwhile stays tripped until it is due."""
+    scheduler, consumer, probe = with_a_probe_out(subject)
+    scheduler.set_breaker(subject, TRIPPED)
+    scheduler.settled(probe, 5)
+    assert lease_as_a_node(scheduler, consumer) == []
+    scheduler.set_breaker(subject, HALF_OPEN)
+    assert len(lease_as_a_node(scheduler, consumer)) == 1
+
+
+@pytest.mark.parametrize("subject", [b"d", b"d\0t"])
+def test_a_probe_from_before_a_reset_does_not_end_a_new_one(subject: bytes) -> None:
+    """After a reset, the next outage has its own probe, and only the end of that lets another
+    out."""
+    scheduler, consumer, old = with_a_probe_out(subject)
+    for state in (PASSING, TRIPPED, HALF_OPEN):
+        scheduler.set_breaker(subject, state)
+    (new,) = lease_as_a_node(scheduler, consumer)
+    scheduler.settled(old, 5)
+    assert lease_as_a_node(scheduler, consumer) == []
+    scheduler.settled(new, 5)
+    assert len(lease_as_a_node(scheduler, consumer)) == 1
 
 
 def lease_as_a_node(scheduler: Scheduler, consumer: Consumer) -> list[Pick]:
@@ -543,7 +569,8 @@ class Checked:
 
     def state(self, subject: bytes) -> int:
         """Returns the state of a gate."""
-        return PROBING if subject in self.probes else self.gates.get(subject, PASSING)
+        state = self.gates.get(subject, PASSING)
+        return PROBING if state == HALF_OPEN and subject in self.probes else state
 
     def pickable(self, patterns: frozenset[str]) -> set[bytes]:
         """Returns the queues that some consumer of these patterns may get now."""
@@ -588,7 +615,8 @@ class Checked:
                 subject, state = SUBJECTS[a % len(SUBJECTS)], (PASSING, TRIPPED, HALF_OPEN)[b % 3]
                 scheduler.set_breaker(subject, state)
                 self.gates[subject] = state
-                self.probes.pop(subject, None)
+                if state == PASSING:
+                    self.probes.pop(subject, None)
             case 8:
                 if consumer not in self.wanted:
                     self.wanted[consumer] = PATTERNS[b % len(PATTERNS)]

@@ -2,7 +2,8 @@
 
 The breaker of a destination or a tenant trips when a delivery finds that the receiver is down or
 throttles, and that stops deliveries. After a while it is half open: one lease goes out as a probe.
-The breaker resets when a message of the probe is acknowledged.
+The breaker resets when a message of the probe is acknowledged. If another lease trips it meanwhile,
+the next probe waits both for that backoff and for the end of the probe that is out.
 """
 
 from __future__ import annotations

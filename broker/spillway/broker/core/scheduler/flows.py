@@ -130,7 +130,7 @@ class Tenant(FlowAccount):
     - If it has ready queues and a passable breaker, it is `queued` or `blocked`. Otherwise nothing
       would ever lease them. The converse is not true, as a tenant that can get no lease stays in
       the heap until a pick finds it at the top.
-    - It has a `prober` only while its breaker is PROBING.
+    - It has a `prober` only while its breaker is PROBING or TRIPPED.
     """
 
     __slots__ = (
@@ -181,7 +181,7 @@ class Tenant(FlowAccount):
         self.duration_ms = destination.usual_ms
         self.queued = False  # is in destination.heap
         self.breaker = PASSING
-        self.prober: Pick | None = None  # the probe that is out while the breaker is PROBING
+        self.prober: Pick | None = None  # the breaker's probe, while it is out
         # The end of its stop (ms), FOR_EVER for a pause, or 0 without a stop.
         self.stopped_until = stopped_until
         # Whether a limit, a stop or a lack of funds keeps it out of the heap until it is woken.
@@ -318,7 +318,7 @@ class Destination:
     - Its ready queues, its leases and `weights` are the sums of those of its tenants.
     - The leases of failing tenants are among its leases.
     - `heap` has only tenants that are in `tenants`.
-    - It has a `prober` only while its breaker is PROBING.
+    - It has a `prober` only while its breaker is PROBING or TRIPPED.
     """
 
     __slots__ = (

@@ -31,6 +31,8 @@ from spillway.broker.core.breaker_states import (
     PASSING,
     PROBING,
     TRIPPED,
+    Trigger,
+    after,
 )
 from spillway.broker.core.policy import ENDPOINT_SUFFIXES, Policy, owner_subject
 from spillway.broker.core.queue_names import (
@@ -744,19 +746,20 @@ class FlowIndex:
     # Breakers
 
     def set_breaker(self, subject: Subject, state: int) -> None:
-        """Sets the state of a subject's circuit breaker. A probe that is still out is disowned, so
-        that its end does not change the new state."""
-        name = destination_of(subject)
-        destination = self._destination(name)
-        if is_tenant(subject):
-            tenant = self._tenant(destination, tenant_of(subject))
-            tenant.breaker = state
-            tenant.prober = None
-            self._wake_tenant(tenant)
-            return
-        destination.breaker = state
-        destination.prober = None
-        self._wake(destination)
+        """Sets the state of a subject's circuit breaker. It becomes PROBING instead of HALF_OPEN if
+        its probe is still out."""
+        destination = self._destination(destination_of(subject))
+        flow = self._tenant(destination, tenant_of(subject)) if is_tenant(subject) else destination
+        # Only a reset disowns the probe. Requests that were out before it may time out one after
+        # the other, and each trips the breaker again. If each made room for another probe, whose
+        # failure did the same, a receiver that hangs would keep getting many requests at a time.
+        if state == PASSING:
+            flow.prober = None
+        flow.breaker = state if flow.prober is None else after(state, Trigger.PROBE_SENT)
+        if isinstance(flow, Tenant):
+            self._wake_tenant(flow)
+        else:
+            self._wake(flow)
 
     def _wake_tenant(self, tenant: Tenant) -> None:
         """Puts a tenant and its destination back into their heaps, if they can get a lease."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from math import isclose
 
-from spillway.broker.core.breaker_states import PASSABLE, PROBING
+from spillway.broker.core.breaker_states import PASSABLE
 from spillway.broker.core.scheduler.flows import ConsumerGroup, Destination, FlowAccount, Tenant
 from spillway.broker.core.scheduler.index import FlowIndex
 
@@ -43,7 +43,7 @@ def _check_tenant(tenant: Tenant) -> None:
     _check_account(tenant)
     if tenant.ready and tenant.breaker in PASSABLE:
         assert tenant.queued or tenant.blocked, f"{tenant} would never be served"
-    assert tenant.prober is None or tenant.breaker == PROBING, f"{tenant} has a stray probe"
+    assert tenant.prober is None or tenant.breaker not in PASSABLE, f"{tenant} has a stray probe"
 
 
 def _check_destination(destination: Destination) -> None:
@@ -61,7 +61,7 @@ def _check_destination(destination: Destination) -> None:
     in_heap = Counter(tenant for _, _, tenant in destination.heap)
     queued = Counter(tenant for tenant in tenants if tenant.queued)
     assert in_heap == queued, f"{destination} has the wrong tenants in its heap"
-    assert destination.prober is None or destination.breaker == PROBING, (
+    assert destination.prober is None or destination.breaker not in PASSABLE, (
         f"{destination} has a stray probe"
     )
 

@@ -752,7 +752,7 @@ class Scheduler(Demands):
                 room -= 1
 
     def _end_probe(self, pick: Pick) -> None:
-        """Lets the next probe follow, unless the breaker has changed since.
+        """Lets the next probe follow, unless the breaker is tripped or was reset since.
 
         A breaker only goes back to HALF_OPEN here, and `Breakers` resets or trips it. After a probe
         that was released or has expired, it would otherwise stay PROBING and let nothing pass.
