@@ -125,7 +125,7 @@ WEB_CASES: dict[str, Values] = {
         },
     },
 }
-NEW_CASES: dict[str, Values] = {  # values that the last release does not know
+NEW_CASES: dict[str, Values] = {  # values that some released chart does not know
     **WEB_CASES,
     "all in one step": {
         **SECURE,

@@ -30,9 +30,11 @@ FIRST = {
 }
 # Earlier releases have those of 0.3.0.
 PROGRAMS = {"0.3.0": FIRST, "0.4.0": FIRST | {"customer_data.py", "pools.py", "app.py"}}
-PROGRAMS["0.5.0"] = PROGRAMS["0.6.0"] = PROGRAMS["0.7.0"] = PROGRAMS["0.8.0"] = PROGRAMS["0.4.0"]
+PROGRAMS["0.5.0"] = PROGRAMS["0.6.0"] = PROGRAMS["0.7.0"] = PROGRAMS["0.4.0"]
+PROGRAMS["0.8.0"] = PROGRAMS["0.4.0"] - {"bridge.py"} | {"forwarder.py"}
 ARGUMENTS = {"customer_data.py": ["--imported", "5000"]}
-ENDLESS = ("receiver.py", "relay.py")  # they use nothing of Spillway
+# Examples that use nothing of Spillway: they are receivers, or read the API of another service.
+STANDALONE = ("receiver.py", "relay.py", "export_segment.py", "export_svix.py")
 # Parts of the programs that no page or example named, and that were rewritten.
 INTERNAL = {
     f"spillway.client.{name}"
@@ -58,7 +60,7 @@ def released(release: Known, tmp_path: Path) -> Path:
         write_source(release.commit, tmp_path, "examples", "docs")
     except LookupError as error:
         pytest.skip(f"OLD PROGRAMS ARE NOT TESTED: {error}")
-    for name in ENDLESS:
+    for name in STANDALONE:
         (tmp_path / "examples" / name).unlink(missing_ok=True)
     (tmp_path / "programs").mkdir()
     for page in (tmp_path / "docs").rglob("*.md"):

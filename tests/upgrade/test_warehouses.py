@@ -251,7 +251,7 @@ async def test_the_tables_of_a_release_are_continued_and_erased_from(
                 await visit(web, key, 4, "ada", "bob")
                 await warehouses.have({"ada": [1, 2, 3, 4], "bob": [1, 2, 3, 4]})
                 for kind in KINDS:
-                    check_tables(warehouses, kind, before[kind])
+                    check_tables(warehouses, kind, before[kind], previous)
                 await reload(web, warehouses)
                 await client.admin.erase_users("acme", ["ada"])
                 await warehouses.have({"bob": [1, 2, 3, 4]})
@@ -330,12 +330,13 @@ def test_a_release_continues_parquet_files_that_were_merged_or_have_grown(
     assert folder.select("id", "회원_가입") == [("m1",)]
 
 
-def check_tables(warehouses: Warehouses, kind: str, old_rows: Rows) -> None:
+def check_tables(warehouses: Warehouses, kind: str, old_rows: Rows, previous: Release) -> None:
     rows = warehouses.rows(kind, "paid")
     assert [row for row in filled(rows, "ada", "bob") if row["total"] == 1] == old_rows, kind
     check_hidden(filled(rows, "bob"))
     # Queries read the column by the name that the release gave it.
-    assert all(row["gr_e"] == row["total"] and "größe" not in row for row in rows), kind
+    given, other = ("gr_e", "größe") if previous.version == "0.7.0" else ("größe", "gr_e")
+    assert all(row[given] == row["total"] and other not in row for row in rows), kind
     for user in warehouses.rows(kind, "users"):
         assert user["last"] == 4, kind
         assert all(user[f"visit{n}"] for n in (1, 2, 3, 4)), kind
