@@ -460,6 +460,11 @@ def form_schemas() -> dict[str, Any]:
             fields=said(
                 TEXTS, f"{KEYS} An empty text removes a field. Fields that are not named stay."
             ),
+            remove=said(
+                LINES,
+                "The keys of protections that the change may remove. Not needed for fields that "
+                "you empty, or change with an etag.",
+            ),
             etag=said(TEXT, "Fail if the destination has changed since it had this etag."),
             create=said(SWITCH, "Fail if the destination exists."),
             validate_only=said(

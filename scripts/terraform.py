@@ -364,6 +364,14 @@ def resources() -> dict[str, Attribute]:
             default=False,
         )
 
+    def remove(example: str) -> Attribute:
+        return attribute(
+            "remove",
+            kinds.TEXTS,
+            f"The protections that an apply may remove, such as `{example}`. A refused plan names "
+            "them. Take them out again after the apply",
+        )
+
     destination = from_protocol(
         pb.Destination.DESCRIPTOR,
         {
@@ -497,6 +505,7 @@ def resources() -> dict[str, Attribute]:
                     *destination,
                     *recipe,
                     *secrets,
+                    remove("http.drop_fields"),
                     force_destroy("its messages, its dead letters and the settings of its tenants"),
                 ],
             ),
@@ -505,7 +514,11 @@ def resources() -> dict[str, Attribute]:
                 OBJECT,
                 "A route, which copies messages from its source to its targets. Import it by its "
                 "source",
-                attributes=[*route, force_destroy("the subscriptions of its tenants")],
+                attributes=[
+                    *route,
+                    remove("targets.crm"),
+                    force_destroy("the subscriptions of its tenants"),
+                ],
             ),
             attribute(
                 "tenant",

@@ -1988,13 +1988,14 @@ type UpdateDestinationRequest struct {
 	Destination *Destination `protobuf:"bytes,1,opt,name=destination,proto3" json:"destination,omitempty"`
 	// Creates the destination if it does not exist.
 	AllowMissing bool `protobuf:"varint,2,opt,name=allow_missing,json=allowMissing,proto3" json:"allow_missing,omitempty"`
-	// Says that the caller knows field rules, so that `destination` lacks them only on purpose. That
-	// is assumed, unless the request has both `allow_missing` and an etag, and neither rules nor a
-	// `hash_key`. The command line of 0.6.0 sends such requests, so they keep the stored rules. Since
-	// 0.8.0.
+	// Ignored. Without it, nodes of 0.8.0 may keep field rules that `destination` lacks.
 	KnowsFieldRules bool `protobuf:"varint,3,opt,name=knows_field_rules,json=knowsFieldRules,proto3" json:"knows_field_rules,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The protections that this update is meant to remove, by their keys in a policy file, such as
+	// "http.drop_fields". "http" stands for all keys under it. An update that would remove any other
+	// fails with INVALID_ARGUMENT, which names it; see docs/reference/policies.md. Since 0.9.0.
+	Remove        []string `protobuf:"bytes,4,rep,name=remove,proto3" json:"remove,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *UpdateDestinationRequest) Reset() {
@@ -2046,6 +2047,13 @@ func (x *UpdateDestinationRequest) GetKnowsFieldRules() bool {
 		return x.KnowsFieldRules
 	}
 	return false
+}
+
+func (x *UpdateDestinationRequest) GetRemove() []string {
+	if x != nil {
+		return x.Remove
+	}
+	return nil
 }
 
 // Response of UpdateDestination.
@@ -9908,7 +9916,11 @@ type UpdateRouteRequest struct {
 	// The new targets. An `etag`, if set, must be the current one.
 	Route *Route `protobuf:"bytes,1,opt,name=route,proto3" json:"route,omitempty"`
 	// Creates the route if it does not exist.
-	AllowMissing  bool `protobuf:"varint,2,opt,name=allow_missing,json=allowMissing,proto3" json:"allow_missing,omitempty"`
+	AllowMissing bool `protobuf:"varint,2,opt,name=allow_missing,json=allowMissing,proto3" json:"allow_missing,omitempty"`
+	// What this update is meant to remove: "targets.NAME" for a target that has subscribers,
+	// "targets.NAME.filter" or "targets.NAME.by_subscription". An update that would remove any other
+	// of these fails with INVALID_ARGUMENT, which names it. Since 0.9.0.
+	Remove        []string `protobuf:"bytes,3,rep,name=remove,proto3" json:"remove,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -9955,6 +9967,13 @@ func (x *UpdateRouteRequest) GetAllowMissing() bool {
 		return x.AllowMissing
 	}
 	return false
+}
+
+func (x *UpdateRouteRequest) GetRemove() []string {
+	if x != nil {
+		return x.Remove
+	}
+	return nil
 }
 
 // Response of UpdateRoute.
@@ -10009,7 +10028,9 @@ type ValidateDefinitionsRequest struct {
 	// Up to 10,000 destinations. Etags are ignored.
 	Destinations []*Destination `protobuf:"bytes,1,rep,name=destinations,proto3" json:"destinations,omitempty"`
 	// Up to 10,000 routes. Each may lead to the destinations, and to the routes before it.
-	Routes        []*Route `protobuf:"bytes,2,rep,name=routes,proto3" json:"routes,omitempty"`
+	Routes []*Route `protobuf:"bytes,2,rep,name=routes,proto3" json:"routes,omitempty"`
+	// The `remove` of each update, by the destination's name or the route's source. Since 0.9.0.
+	Remove        map[string]*RemovedPaths `protobuf:"bytes,3,rep,name=remove,proto3" json:"remove,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -10058,6 +10079,59 @@ func (x *ValidateDefinitionsRequest) GetRoutes() []*Route {
 	return nil
 }
 
+func (x *ValidateDefinitionsRequest) GetRemove() map[string]*RemovedPaths {
+	if x != nil {
+		return x.Remove
+	}
+	return nil
+}
+
+// What an update of one destination or route is meant to remove.
+type RemovedPaths struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// As `remove` in UpdateDestinationRequest or UpdateRouteRequest.
+	Paths         []string `protobuf:"bytes,1,rep,name=paths,proto3" json:"paths,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RemovedPaths) Reset() {
+	*x = RemovedPaths{}
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[110]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RemovedPaths) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RemovedPaths) ProtoMessage() {}
+
+func (x *RemovedPaths) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[110]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RemovedPaths.ProtoReflect.Descriptor instead.
+func (*RemovedPaths) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{110}
+}
+
+func (x *RemovedPaths) GetPaths() []string {
+	if x != nil {
+		return x.Paths
+	}
+	return nil
+}
+
 // Response of ValidateDefinitions.
 type ValidateDefinitionsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -10069,7 +10143,7 @@ type ValidateDefinitionsResponse struct {
 
 func (x *ValidateDefinitionsResponse) Reset() {
 	*x = ValidateDefinitionsResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[110]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[111]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10081,7 +10155,7 @@ func (x *ValidateDefinitionsResponse) String() string {
 func (*ValidateDefinitionsResponse) ProtoMessage() {}
 
 func (x *ValidateDefinitionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[110]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[111]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10094,7 +10168,7 @@ func (x *ValidateDefinitionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ValidateDefinitionsResponse.ProtoReflect.Descriptor instead.
 func (*ValidateDefinitionsResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{110}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{111}
 }
 
 func (x *ValidateDefinitionsResponse) GetVerdicts() []*DefinitionVerdict {
@@ -10125,7 +10199,7 @@ type DefinitionVerdict struct {
 
 func (x *DefinitionVerdict) Reset() {
 	*x = DefinitionVerdict{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[111]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[112]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10137,7 +10211,7 @@ func (x *DefinitionVerdict) String() string {
 func (*DefinitionVerdict) ProtoMessage() {}
 
 func (x *DefinitionVerdict) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[111]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[112]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10150,7 +10224,7 @@ func (x *DefinitionVerdict) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DefinitionVerdict.ProtoReflect.Descriptor instead.
 func (*DefinitionVerdict) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{111}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{112}
 }
 
 func (x *DefinitionVerdict) GetCode() int32 {
@@ -10199,7 +10273,7 @@ type GetRouteRequest struct {
 
 func (x *GetRouteRequest) Reset() {
 	*x = GetRouteRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[112]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[113]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10211,7 +10285,7 @@ func (x *GetRouteRequest) String() string {
 func (*GetRouteRequest) ProtoMessage() {}
 
 func (x *GetRouteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[112]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[113]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10224,7 +10298,7 @@ func (x *GetRouteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRouteRequest.ProtoReflect.Descriptor instead.
 func (*GetRouteRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{112}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{113}
 }
 
 func (x *GetRouteRequest) GetSource() string {
@@ -10245,7 +10319,7 @@ type GetRouteResponse struct {
 
 func (x *GetRouteResponse) Reset() {
 	*x = GetRouteResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[113]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[114]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10257,7 +10331,7 @@ func (x *GetRouteResponse) String() string {
 func (*GetRouteResponse) ProtoMessage() {}
 
 func (x *GetRouteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[113]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[114]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10270,7 +10344,7 @@ func (x *GetRouteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRouteResponse.ProtoReflect.Descriptor instead.
 func (*GetRouteResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{113}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{114}
 }
 
 func (x *GetRouteResponse) GetRoute() *Route {
@@ -10293,7 +10367,7 @@ type ListRoutesRequest struct {
 
 func (x *ListRoutesRequest) Reset() {
 	*x = ListRoutesRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[114]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[115]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10305,7 +10379,7 @@ func (x *ListRoutesRequest) String() string {
 func (*ListRoutesRequest) ProtoMessage() {}
 
 func (x *ListRoutesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[114]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[115]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10318,7 +10392,7 @@ func (x *ListRoutesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRoutesRequest.ProtoReflect.Descriptor instead.
 func (*ListRoutesRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{114}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{115}
 }
 
 func (x *ListRoutesRequest) GetPageSize() int32 {
@@ -10348,7 +10422,7 @@ type ListRoutesResponse struct {
 
 func (x *ListRoutesResponse) Reset() {
 	*x = ListRoutesResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[115]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[116]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10360,7 +10434,7 @@ func (x *ListRoutesResponse) String() string {
 func (*ListRoutesResponse) ProtoMessage() {}
 
 func (x *ListRoutesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[115]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[116]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10373,7 +10447,7 @@ func (x *ListRoutesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRoutesResponse.ProtoReflect.Descriptor instead.
 func (*ListRoutesResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{115}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{116}
 }
 
 func (x *ListRoutesResponse) GetRoutes() []*Route {
@@ -10403,7 +10477,7 @@ type DeleteRouteRequest struct {
 
 func (x *DeleteRouteRequest) Reset() {
 	*x = DeleteRouteRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[116]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[117]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10415,7 +10489,7 @@ func (x *DeleteRouteRequest) String() string {
 func (*DeleteRouteRequest) ProtoMessage() {}
 
 func (x *DeleteRouteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[116]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[117]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10428,7 +10502,7 @@ func (x *DeleteRouteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRouteRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRouteRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{116}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{117}
 }
 
 func (x *DeleteRouteRequest) GetSource() string {
@@ -10454,7 +10528,7 @@ type DeleteRouteResponse struct {
 
 func (x *DeleteRouteResponse) Reset() {
 	*x = DeleteRouteResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[117]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[118]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10466,7 +10540,7 @@ func (x *DeleteRouteResponse) String() string {
 func (*DeleteRouteResponse) ProtoMessage() {}
 
 func (x *DeleteRouteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[117]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[118]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10479,7 +10553,7 @@ func (x *DeleteRouteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRouteResponse.ProtoReflect.Descriptor instead.
 func (*DeleteRouteResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{117}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{118}
 }
 
 // Request of ColocateRoute.
@@ -10500,7 +10574,7 @@ type ColocateRouteRequest struct {
 
 func (x *ColocateRouteRequest) Reset() {
 	*x = ColocateRouteRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[118]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[119]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10512,7 +10586,7 @@ func (x *ColocateRouteRequest) String() string {
 func (*ColocateRouteRequest) ProtoMessage() {}
 
 func (x *ColocateRouteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[118]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[119]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10525,7 +10599,7 @@ func (x *ColocateRouteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ColocateRouteRequest.ProtoReflect.Descriptor instead.
 func (*ColocateRouteRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{118}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{119}
 }
 
 func (x *ColocateRouteRequest) GetSource() string {
@@ -10567,7 +10641,7 @@ type ColocateRouteResponse struct {
 
 func (x *ColocateRouteResponse) Reset() {
 	*x = ColocateRouteResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[119]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[120]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10579,7 +10653,7 @@ func (x *ColocateRouteResponse) String() string {
 func (*ColocateRouteResponse) ProtoMessage() {}
 
 func (x *ColocateRouteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[119]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[120]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10592,7 +10666,7 @@ func (x *ColocateRouteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ColocateRouteResponse.ProtoReflect.Descriptor instead.
 func (*ColocateRouteResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{119}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{120}
 }
 
 func (x *ColocateRouteResponse) GetColocations() []*Colocation {
@@ -10617,7 +10691,7 @@ type Colocation struct {
 
 func (x *Colocation) Reset() {
 	*x = Colocation{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[120]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[121]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10629,7 +10703,7 @@ func (x *Colocation) String() string {
 func (*Colocation) ProtoMessage() {}
 
 func (x *Colocation) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[120]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[121]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10642,7 +10716,7 @@ func (x *Colocation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Colocation.ProtoReflect.Descriptor instead.
 func (*Colocation) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{120}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{121}
 }
 
 func (x *Colocation) GetDestination() string {
@@ -10803,11 +10877,12 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\vdestination\x18\x01 \x01(\v2\x18.spillway.v1.DestinationR\vdestination\"s\n" +
 	"\x19CreateDestinationResponse\x12:\n" +
 	"\vdestination\x18\x01 \x01(\v2\x18.spillway.v1.DestinationR\vdestination\x12\x1a\n" +
-	"\bwarnings\x18\x02 \x03(\tR\bwarnings\"\xa7\x01\n" +
+	"\bwarnings\x18\x02 \x03(\tR\bwarnings\"\xbf\x01\n" +
 	"\x18UpdateDestinationRequest\x12:\n" +
 	"\vdestination\x18\x01 \x01(\v2\x18.spillway.v1.DestinationR\vdestination\x12#\n" +
 	"\rallow_missing\x18\x02 \x01(\bR\fallowMissing\x12*\n" +
-	"\x11knows_field_rules\x18\x03 \x01(\bR\x0fknowsFieldRules\"s\n" +
+	"\x11knows_field_rules\x18\x03 \x01(\bR\x0fknowsFieldRules\x12\x16\n" +
+	"\x06remove\x18\x04 \x03(\tR\x06remove\"s\n" +
 	"\x19UpdateDestinationResponse\x12:\n" +
 	"\vdestination\x18\x01 \x01(\v2\x18.spillway.v1.DestinationR\vdestination\x12\x1a\n" +
 	"\bwarnings\x18\x02 \x03(\tR\bwarnings\"^\n" +
@@ -11461,15 +11536,22 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x12CreateRouteRequest\x12(\n" +
 	"\x05route\x18\x01 \x01(\v2\x12.spillway.v1.RouteR\x05route\"?\n" +
 	"\x13CreateRouteResponse\x12(\n" +
-	"\x05route\x18\x01 \x01(\v2\x12.spillway.v1.RouteR\x05route\"c\n" +
+	"\x05route\x18\x01 \x01(\v2\x12.spillway.v1.RouteR\x05route\"{\n" +
 	"\x12UpdateRouteRequest\x12(\n" +
 	"\x05route\x18\x01 \x01(\v2\x12.spillway.v1.RouteR\x05route\x12#\n" +
-	"\rallow_missing\x18\x02 \x01(\bR\fallowMissing\"?\n" +
+	"\rallow_missing\x18\x02 \x01(\bR\fallowMissing\x12\x16\n" +
+	"\x06remove\x18\x03 \x03(\tR\x06remove\"?\n" +
 	"\x13UpdateRouteResponse\x12(\n" +
-	"\x05route\x18\x01 \x01(\v2\x12.spillway.v1.RouteR\x05route\"\x86\x01\n" +
+	"\x05route\x18\x01 \x01(\v2\x12.spillway.v1.RouteR\x05route\"\xa9\x02\n" +
 	"\x1aValidateDefinitionsRequest\x12<\n" +
 	"\fdestinations\x18\x01 \x03(\v2\x18.spillway.v1.DestinationR\fdestinations\x12*\n" +
-	"\x06routes\x18\x02 \x03(\v2\x12.spillway.v1.RouteR\x06routes\"Y\n" +
+	"\x06routes\x18\x02 \x03(\v2\x12.spillway.v1.RouteR\x06routes\x12K\n" +
+	"\x06remove\x18\x03 \x03(\v23.spillway.v1.ValidateDefinitionsRequest.RemoveEntryR\x06remove\x1aT\n" +
+	"\vRemoveEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12/\n" +
+	"\x05value\x18\x02 \x01(\v2\x19.spillway.v1.RemovedPathsR\x05value:\x028\x01\"$\n" +
+	"\fRemovedPaths\x12\x14\n" +
+	"\x05paths\x18\x01 \x03(\tR\x05paths\"Y\n" +
 	"\x1bValidateDefinitionsResponse\x12:\n" +
 	"\bverdicts\x18\x01 \x03(\v2\x1e.spillway.v1.DefinitionVerdictR\bverdicts\"\xc8\x01\n" +
 	"\x11DefinitionVerdict\x12\x12\n" +
@@ -11695,7 +11777,7 @@ func file_spillway_v1_admin_service_proto_rawDescGZIP() []byte {
 }
 
 var file_spillway_v1_admin_service_proto_enumTypes = make([]protoimpl.EnumInfo, 10)
-var file_spillway_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 131)
+var file_spillway_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 133)
 var file_spillway_v1_admin_service_proto_goTypes = []any{
 	(Ordering)(0),                         // 0: spillway.v1.Ordering
 	(DeadLetterPolicy)(0),                 // 1: spillway.v1.DeadLetterPolicy
@@ -11817,176 +11899,178 @@ var file_spillway_v1_admin_service_proto_goTypes = []any{
 	(*UpdateRouteRequest)(nil),            // 117: spillway.v1.UpdateRouteRequest
 	(*UpdateRouteResponse)(nil),           // 118: spillway.v1.UpdateRouteResponse
 	(*ValidateDefinitionsRequest)(nil),    // 119: spillway.v1.ValidateDefinitionsRequest
-	(*ValidateDefinitionsResponse)(nil),   // 120: spillway.v1.ValidateDefinitionsResponse
-	(*DefinitionVerdict)(nil),             // 121: spillway.v1.DefinitionVerdict
-	(*GetRouteRequest)(nil),               // 122: spillway.v1.GetRouteRequest
-	(*GetRouteResponse)(nil),              // 123: spillway.v1.GetRouteResponse
-	(*ListRoutesRequest)(nil),             // 124: spillway.v1.ListRoutesRequest
-	(*ListRoutesResponse)(nil),            // 125: spillway.v1.ListRoutesResponse
-	(*DeleteRouteRequest)(nil),            // 126: spillway.v1.DeleteRouteRequest
-	(*DeleteRouteResponse)(nil),           // 127: spillway.v1.DeleteRouteResponse
-	(*ColocateRouteRequest)(nil),          // 128: spillway.v1.ColocateRouteRequest
-	(*ColocateRouteResponse)(nil),         // 129: spillway.v1.ColocateRouteResponse
-	(*Colocation)(nil),                    // 130: spillway.v1.Colocation
-	nil,                                   // 131: spillway.v1.DeliveryPolicy.TenantsEntry
-	nil,                                   // 132: spillway.v1.DeliveryPolicy.NeedsEntry
-	nil,                                   // 133: spillway.v1.HttpTarget.HeadersEntry
-	nil,                                   // 134: spillway.v1.HttpTarget.StatusesEntry
-	nil,                                   // 135: spillway.v1.HttpTarget.SecretsEntry
-	nil,                                   // 136: spillway.v1.HttpTarget.SigningSecretEndsEntry
-	nil,                                   // 137: spillway.v1.HttpTarget.ValuesEntry
-	nil,                                   // 138: spillway.v1.Tenant.SubscriptionsEntry
-	nil,                                   // 139: spillway.v1.TenantPlace.RefusedEntry
-	nil,                                   // 140: spillway.v1.TenantChange.SigningSecretsEntry
-	(*durationpb.Duration)(nil),           // 141: google.protobuf.Duration
-	(*OAuth2)(nil),                        // 142: spillway.v1.OAuth2
-	(*Certificates)(nil),                  // 143: spillway.v1.Certificates
-	(*Batch)(nil),                         // 144: spillway.v1.Batch
-	(*HttpMapping)(nil),                   // 145: spillway.v1.HttpMapping
-	(*AwsLogin)(nil),                      // 146: spillway.v1.AwsLogin
-	(*Signature)(nil),                     // 147: spillway.v1.Signature
-	(*timestamppb.Timestamp)(nil),         // 148: google.protobuf.Timestamp
-	(Outcome)(0),                          // 149: spillway.v1.Outcome
-	(*Message)(nil),                       // 150: spillway.v1.Message
-	(DropReason)(0),                       // 151: spillway.v1.DropReason
-	(WarehouseProgress)(0),                // 152: spillway.v1.WarehouseProgress
-	(*Attempt)(nil),                       // 153: spillway.v1.Attempt
-	(*Delivery)(nil),                      // 154: spillway.v1.Delivery
-	(*Problem)(nil),                       // 155: spillway.v1.Problem
-	(*Setup)(nil),                         // 156: spillway.v1.Setup
-	(LoginStatus)(0),                      // 157: spillway.v1.LoginStatus
-	(*LoginGrant)(nil),                    // 158: spillway.v1.LoginGrant
-	(*Endpoint)(nil),                      // 159: spillway.v1.Endpoint
-	(*SettingWarning)(nil),                // 160: spillway.v1.SettingWarning
-	(*Need)(nil),                          // 161: spillway.v1.Need
-	(*SetPlanRequest)(nil),                // 162: spillway.v1.SetPlanRequest
-	(*GetPlanRequest)(nil),                // 163: spillway.v1.GetPlanRequest
-	(*DeletePlanRequest)(nil),             // 164: spillway.v1.DeletePlanRequest
-	(*ListPlansRequest)(nil),              // 165: spillway.v1.ListPlansRequest
-	(*SearchTenantsRequest)(nil),          // 166: spillway.v1.SearchTenantsRequest
-	(*ListEventNamesRequest)(nil),         // 167: spillway.v1.ListEventNamesRequest
-	(*ListLiveEventsRequest)(nil),         // 168: spillway.v1.ListLiveEventsRequest
-	(*ListSettingWarningsRequest)(nil),    // 169: spillway.v1.ListSettingWarningsRequest
-	(*RecordAttemptsRequest)(nil),         // 170: spillway.v1.RecordAttemptsRequest
-	(*RecordSyncRequest)(nil),             // 171: spillway.v1.RecordSyncRequest
-	(*ListLastSyncsRequest)(nil),          // 172: spillway.v1.ListLastSyncsRequest
-	(*RecordTablesRequest)(nil),           // 173: spillway.v1.RecordTablesRequest
-	(*ListWarehouseTablesRequest)(nil),    // 174: spillway.v1.ListWarehouseTablesRequest
-	(*ForgetTablesRequest)(nil),           // 175: spillway.v1.ForgetTablesRequest
-	(*SwapLoginStateRequest)(nil),         // 176: spillway.v1.SwapLoginStateRequest
-	(*BeginLoginRequest)(nil),             // 177: spillway.v1.BeginLoginRequest
-	(*FinishLoginRequest)(nil),            // 178: spillway.v1.FinishLoginRequest
-	(*ExchangeLoginCodesRequest)(nil),     // 179: spillway.v1.ExchangeLoginCodesRequest
-	(*ListAttemptsRequest)(nil),           // 180: spillway.v1.ListAttemptsRequest
-	(*ListViolationsRequest)(nil),         // 181: spillway.v1.ListViolationsRequest
-	(*ListDeliveriesRequest)(nil),         // 182: spillway.v1.ListDeliveriesRequest
-	(*ListDeliveryCountsRequest)(nil),     // 183: spillway.v1.ListDeliveryCountsRequest
-	(*GetHistoryRequest)(nil),             // 184: spillway.v1.GetHistoryRequest
-	(*GetUsageRequest)(nil),               // 185: spillway.v1.GetUsageRequest
-	(*ReplayMessagesRequest)(nil),         // 186: spillway.v1.ReplayMessagesRequest
-	(*SendTestEventRequest)(nil),          // 187: spillway.v1.SendTestEventRequest
-	(*EraseRequest)(nil),                  // 188: spillway.v1.EraseRequest
-	(*GetErasuresRequest)(nil),            // 189: spillway.v1.GetErasuresRequest
-	(*ListErasuresRequest)(nil),           // 190: spillway.v1.ListErasuresRequest
-	(*LiftSuppressionsRequest)(nil),       // 191: spillway.v1.LiftSuppressionsRequest
-	(*RotateSigningSecretRequest)(nil),    // 192: spillway.v1.RotateSigningSecretRequest
-	(*CreateTokenRequest)(nil),            // 193: spillway.v1.CreateTokenRequest
-	(*CreatePortalLinkRequest)(nil),       // 194: spillway.v1.CreatePortalLinkRequest
-	(*AddSourcesRequest)(nil),             // 195: spillway.v1.AddSourcesRequest
-	(*ListSourcesRequest)(nil),            // 196: spillway.v1.ListSourcesRequest
-	(*RemoveSourceRequest)(nil),           // 197: spillway.v1.RemoveSourceRequest
-	(*ListWriteKeysRequest)(nil),          // 198: spillway.v1.ListWriteKeysRequest
-	(*CreateWriteKeyRequest)(nil),         // 199: spillway.v1.CreateWriteKeyRequest
-	(*ImportWriteKeyRequest)(nil),         // 200: spillway.v1.ImportWriteKeyRequest
-	(*UpdateWriteKeyRequest)(nil),         // 201: spillway.v1.UpdateWriteKeyRequest
-	(*RevokeWriteKeyRequest)(nil),         // 202: spillway.v1.RevokeWriteKeyRequest
-	(*ListTokensRequest)(nil),             // 203: spillway.v1.ListTokensRequest
-	(*RevokeTokenRequest)(nil),            // 204: spillway.v1.RevokeTokenRequest
-	(*GetCallerRequest)(nil),              // 205: spillway.v1.GetCallerRequest
-	(*SetPlanResponse)(nil),               // 206: spillway.v1.SetPlanResponse
-	(*GetPlanResponse)(nil),               // 207: spillway.v1.GetPlanResponse
-	(*DeletePlanResponse)(nil),            // 208: spillway.v1.DeletePlanResponse
-	(*ListPlansResponse)(nil),             // 209: spillway.v1.ListPlansResponse
-	(*SearchTenantsResponse)(nil),         // 210: spillway.v1.SearchTenantsResponse
-	(*ListEventNamesResponse)(nil),        // 211: spillway.v1.ListEventNamesResponse
-	(*ListLiveEventsResponse)(nil),        // 212: spillway.v1.ListLiveEventsResponse
-	(*ListSettingWarningsResponse)(nil),   // 213: spillway.v1.ListSettingWarningsResponse
-	(*RecordAttemptsResponse)(nil),        // 214: spillway.v1.RecordAttemptsResponse
-	(*RecordSyncResponse)(nil),            // 215: spillway.v1.RecordSyncResponse
-	(*ListLastSyncsResponse)(nil),         // 216: spillway.v1.ListLastSyncsResponse
-	(*RecordTablesResponse)(nil),          // 217: spillway.v1.RecordTablesResponse
-	(*ListWarehouseTablesResponse)(nil),   // 218: spillway.v1.ListWarehouseTablesResponse
-	(*ForgetTablesResponse)(nil),          // 219: spillway.v1.ForgetTablesResponse
-	(*SwapLoginStateResponse)(nil),        // 220: spillway.v1.SwapLoginStateResponse
-	(*BeginLoginResponse)(nil),            // 221: spillway.v1.BeginLoginResponse
-	(*FinishLoginResponse)(nil),           // 222: spillway.v1.FinishLoginResponse
-	(*ExchangeLoginCodesResponse)(nil),    // 223: spillway.v1.ExchangeLoginCodesResponse
-	(*ListAttemptsResponse)(nil),          // 224: spillway.v1.ListAttemptsResponse
-	(*ListViolationsResponse)(nil),        // 225: spillway.v1.ListViolationsResponse
-	(*ListDeliveriesResponse)(nil),        // 226: spillway.v1.ListDeliveriesResponse
-	(*ListDeliveryCountsResponse)(nil),    // 227: spillway.v1.ListDeliveryCountsResponse
-	(*GetHistoryResponse)(nil),            // 228: spillway.v1.GetHistoryResponse
-	(*GetUsageResponse)(nil),              // 229: spillway.v1.GetUsageResponse
-	(*ReplayMessagesResponse)(nil),        // 230: spillway.v1.ReplayMessagesResponse
-	(*SendTestEventResponse)(nil),         // 231: spillway.v1.SendTestEventResponse
-	(*EraseResponse)(nil),                 // 232: spillway.v1.EraseResponse
-	(*GetErasuresResponse)(nil),           // 233: spillway.v1.GetErasuresResponse
-	(*ListErasuresResponse)(nil),          // 234: spillway.v1.ListErasuresResponse
-	(*LiftSuppressionsResponse)(nil),      // 235: spillway.v1.LiftSuppressionsResponse
-	(*RotateSigningSecretResponse)(nil),   // 236: spillway.v1.RotateSigningSecretResponse
-	(*CreateTokenResponse)(nil),           // 237: spillway.v1.CreateTokenResponse
-	(*CreatePortalLinkResponse)(nil),      // 238: spillway.v1.CreatePortalLinkResponse
-	(*AddSourcesResponse)(nil),            // 239: spillway.v1.AddSourcesResponse
-	(*ListSourcesResponse)(nil),           // 240: spillway.v1.ListSourcesResponse
-	(*RemoveSourceResponse)(nil),          // 241: spillway.v1.RemoveSourceResponse
-	(*ListWriteKeysResponse)(nil),         // 242: spillway.v1.ListWriteKeysResponse
-	(*CreateWriteKeyResponse)(nil),        // 243: spillway.v1.CreateWriteKeyResponse
-	(*ImportWriteKeyResponse)(nil),        // 244: spillway.v1.ImportWriteKeyResponse
-	(*UpdateWriteKeyResponse)(nil),        // 245: spillway.v1.UpdateWriteKeyResponse
-	(*RevokeWriteKeyResponse)(nil),        // 246: spillway.v1.RevokeWriteKeyResponse
-	(*ListTokensResponse)(nil),            // 247: spillway.v1.ListTokensResponse
-	(*RevokeTokenResponse)(nil),           // 248: spillway.v1.RevokeTokenResponse
-	(*GetCallerResponse)(nil),             // 249: spillway.v1.GetCallerResponse
+	(*RemovedPaths)(nil),                  // 120: spillway.v1.RemovedPaths
+	(*ValidateDefinitionsResponse)(nil),   // 121: spillway.v1.ValidateDefinitionsResponse
+	(*DefinitionVerdict)(nil),             // 122: spillway.v1.DefinitionVerdict
+	(*GetRouteRequest)(nil),               // 123: spillway.v1.GetRouteRequest
+	(*GetRouteResponse)(nil),              // 124: spillway.v1.GetRouteResponse
+	(*ListRoutesRequest)(nil),             // 125: spillway.v1.ListRoutesRequest
+	(*ListRoutesResponse)(nil),            // 126: spillway.v1.ListRoutesResponse
+	(*DeleteRouteRequest)(nil),            // 127: spillway.v1.DeleteRouteRequest
+	(*DeleteRouteResponse)(nil),           // 128: spillway.v1.DeleteRouteResponse
+	(*ColocateRouteRequest)(nil),          // 129: spillway.v1.ColocateRouteRequest
+	(*ColocateRouteResponse)(nil),         // 130: spillway.v1.ColocateRouteResponse
+	(*Colocation)(nil),                    // 131: spillway.v1.Colocation
+	nil,                                   // 132: spillway.v1.DeliveryPolicy.TenantsEntry
+	nil,                                   // 133: spillway.v1.DeliveryPolicy.NeedsEntry
+	nil,                                   // 134: spillway.v1.HttpTarget.HeadersEntry
+	nil,                                   // 135: spillway.v1.HttpTarget.StatusesEntry
+	nil,                                   // 136: spillway.v1.HttpTarget.SecretsEntry
+	nil,                                   // 137: spillway.v1.HttpTarget.SigningSecretEndsEntry
+	nil,                                   // 138: spillway.v1.HttpTarget.ValuesEntry
+	nil,                                   // 139: spillway.v1.Tenant.SubscriptionsEntry
+	nil,                                   // 140: spillway.v1.TenantPlace.RefusedEntry
+	nil,                                   // 141: spillway.v1.TenantChange.SigningSecretsEntry
+	nil,                                   // 142: spillway.v1.ValidateDefinitionsRequest.RemoveEntry
+	(*durationpb.Duration)(nil),           // 143: google.protobuf.Duration
+	(*OAuth2)(nil),                        // 144: spillway.v1.OAuth2
+	(*Certificates)(nil),                  // 145: spillway.v1.Certificates
+	(*Batch)(nil),                         // 146: spillway.v1.Batch
+	(*HttpMapping)(nil),                   // 147: spillway.v1.HttpMapping
+	(*AwsLogin)(nil),                      // 148: spillway.v1.AwsLogin
+	(*Signature)(nil),                     // 149: spillway.v1.Signature
+	(*timestamppb.Timestamp)(nil),         // 150: google.protobuf.Timestamp
+	(Outcome)(0),                          // 151: spillway.v1.Outcome
+	(*Message)(nil),                       // 152: spillway.v1.Message
+	(DropReason)(0),                       // 153: spillway.v1.DropReason
+	(WarehouseProgress)(0),                // 154: spillway.v1.WarehouseProgress
+	(*Attempt)(nil),                       // 155: spillway.v1.Attempt
+	(*Delivery)(nil),                      // 156: spillway.v1.Delivery
+	(*Problem)(nil),                       // 157: spillway.v1.Problem
+	(*Setup)(nil),                         // 158: spillway.v1.Setup
+	(LoginStatus)(0),                      // 159: spillway.v1.LoginStatus
+	(*LoginGrant)(nil),                    // 160: spillway.v1.LoginGrant
+	(*Endpoint)(nil),                      // 161: spillway.v1.Endpoint
+	(*SettingWarning)(nil),                // 162: spillway.v1.SettingWarning
+	(*Need)(nil),                          // 163: spillway.v1.Need
+	(*SetPlanRequest)(nil),                // 164: spillway.v1.SetPlanRequest
+	(*GetPlanRequest)(nil),                // 165: spillway.v1.GetPlanRequest
+	(*DeletePlanRequest)(nil),             // 166: spillway.v1.DeletePlanRequest
+	(*ListPlansRequest)(nil),              // 167: spillway.v1.ListPlansRequest
+	(*SearchTenantsRequest)(nil),          // 168: spillway.v1.SearchTenantsRequest
+	(*ListEventNamesRequest)(nil),         // 169: spillway.v1.ListEventNamesRequest
+	(*ListLiveEventsRequest)(nil),         // 170: spillway.v1.ListLiveEventsRequest
+	(*ListSettingWarningsRequest)(nil),    // 171: spillway.v1.ListSettingWarningsRequest
+	(*RecordAttemptsRequest)(nil),         // 172: spillway.v1.RecordAttemptsRequest
+	(*RecordSyncRequest)(nil),             // 173: spillway.v1.RecordSyncRequest
+	(*ListLastSyncsRequest)(nil),          // 174: spillway.v1.ListLastSyncsRequest
+	(*RecordTablesRequest)(nil),           // 175: spillway.v1.RecordTablesRequest
+	(*ListWarehouseTablesRequest)(nil),    // 176: spillway.v1.ListWarehouseTablesRequest
+	(*ForgetTablesRequest)(nil),           // 177: spillway.v1.ForgetTablesRequest
+	(*SwapLoginStateRequest)(nil),         // 178: spillway.v1.SwapLoginStateRequest
+	(*BeginLoginRequest)(nil),             // 179: spillway.v1.BeginLoginRequest
+	(*FinishLoginRequest)(nil),            // 180: spillway.v1.FinishLoginRequest
+	(*ExchangeLoginCodesRequest)(nil),     // 181: spillway.v1.ExchangeLoginCodesRequest
+	(*ListAttemptsRequest)(nil),           // 182: spillway.v1.ListAttemptsRequest
+	(*ListViolationsRequest)(nil),         // 183: spillway.v1.ListViolationsRequest
+	(*ListDeliveriesRequest)(nil),         // 184: spillway.v1.ListDeliveriesRequest
+	(*ListDeliveryCountsRequest)(nil),     // 185: spillway.v1.ListDeliveryCountsRequest
+	(*GetHistoryRequest)(nil),             // 186: spillway.v1.GetHistoryRequest
+	(*GetUsageRequest)(nil),               // 187: spillway.v1.GetUsageRequest
+	(*ReplayMessagesRequest)(nil),         // 188: spillway.v1.ReplayMessagesRequest
+	(*SendTestEventRequest)(nil),          // 189: spillway.v1.SendTestEventRequest
+	(*EraseRequest)(nil),                  // 190: spillway.v1.EraseRequest
+	(*GetErasuresRequest)(nil),            // 191: spillway.v1.GetErasuresRequest
+	(*ListErasuresRequest)(nil),           // 192: spillway.v1.ListErasuresRequest
+	(*LiftSuppressionsRequest)(nil),       // 193: spillway.v1.LiftSuppressionsRequest
+	(*RotateSigningSecretRequest)(nil),    // 194: spillway.v1.RotateSigningSecretRequest
+	(*CreateTokenRequest)(nil),            // 195: spillway.v1.CreateTokenRequest
+	(*CreatePortalLinkRequest)(nil),       // 196: spillway.v1.CreatePortalLinkRequest
+	(*AddSourcesRequest)(nil),             // 197: spillway.v1.AddSourcesRequest
+	(*ListSourcesRequest)(nil),            // 198: spillway.v1.ListSourcesRequest
+	(*RemoveSourceRequest)(nil),           // 199: spillway.v1.RemoveSourceRequest
+	(*ListWriteKeysRequest)(nil),          // 200: spillway.v1.ListWriteKeysRequest
+	(*CreateWriteKeyRequest)(nil),         // 201: spillway.v1.CreateWriteKeyRequest
+	(*ImportWriteKeyRequest)(nil),         // 202: spillway.v1.ImportWriteKeyRequest
+	(*UpdateWriteKeyRequest)(nil),         // 203: spillway.v1.UpdateWriteKeyRequest
+	(*RevokeWriteKeyRequest)(nil),         // 204: spillway.v1.RevokeWriteKeyRequest
+	(*ListTokensRequest)(nil),             // 205: spillway.v1.ListTokensRequest
+	(*RevokeTokenRequest)(nil),            // 206: spillway.v1.RevokeTokenRequest
+	(*GetCallerRequest)(nil),              // 207: spillway.v1.GetCallerRequest
+	(*SetPlanResponse)(nil),               // 208: spillway.v1.SetPlanResponse
+	(*GetPlanResponse)(nil),               // 209: spillway.v1.GetPlanResponse
+	(*DeletePlanResponse)(nil),            // 210: spillway.v1.DeletePlanResponse
+	(*ListPlansResponse)(nil),             // 211: spillway.v1.ListPlansResponse
+	(*SearchTenantsResponse)(nil),         // 212: spillway.v1.SearchTenantsResponse
+	(*ListEventNamesResponse)(nil),        // 213: spillway.v1.ListEventNamesResponse
+	(*ListLiveEventsResponse)(nil),        // 214: spillway.v1.ListLiveEventsResponse
+	(*ListSettingWarningsResponse)(nil),   // 215: spillway.v1.ListSettingWarningsResponse
+	(*RecordAttemptsResponse)(nil),        // 216: spillway.v1.RecordAttemptsResponse
+	(*RecordSyncResponse)(nil),            // 217: spillway.v1.RecordSyncResponse
+	(*ListLastSyncsResponse)(nil),         // 218: spillway.v1.ListLastSyncsResponse
+	(*RecordTablesResponse)(nil),          // 219: spillway.v1.RecordTablesResponse
+	(*ListWarehouseTablesResponse)(nil),   // 220: spillway.v1.ListWarehouseTablesResponse
+	(*ForgetTablesResponse)(nil),          // 221: spillway.v1.ForgetTablesResponse
+	(*SwapLoginStateResponse)(nil),        // 222: spillway.v1.SwapLoginStateResponse
+	(*BeginLoginResponse)(nil),            // 223: spillway.v1.BeginLoginResponse
+	(*FinishLoginResponse)(nil),           // 224: spillway.v1.FinishLoginResponse
+	(*ExchangeLoginCodesResponse)(nil),    // 225: spillway.v1.ExchangeLoginCodesResponse
+	(*ListAttemptsResponse)(nil),          // 226: spillway.v1.ListAttemptsResponse
+	(*ListViolationsResponse)(nil),        // 227: spillway.v1.ListViolationsResponse
+	(*ListDeliveriesResponse)(nil),        // 228: spillway.v1.ListDeliveriesResponse
+	(*ListDeliveryCountsResponse)(nil),    // 229: spillway.v1.ListDeliveryCountsResponse
+	(*GetHistoryResponse)(nil),            // 230: spillway.v1.GetHistoryResponse
+	(*GetUsageResponse)(nil),              // 231: spillway.v1.GetUsageResponse
+	(*ReplayMessagesResponse)(nil),        // 232: spillway.v1.ReplayMessagesResponse
+	(*SendTestEventResponse)(nil),         // 233: spillway.v1.SendTestEventResponse
+	(*EraseResponse)(nil),                 // 234: spillway.v1.EraseResponse
+	(*GetErasuresResponse)(nil),           // 235: spillway.v1.GetErasuresResponse
+	(*ListErasuresResponse)(nil),          // 236: spillway.v1.ListErasuresResponse
+	(*LiftSuppressionsResponse)(nil),      // 237: spillway.v1.LiftSuppressionsResponse
+	(*RotateSigningSecretResponse)(nil),   // 238: spillway.v1.RotateSigningSecretResponse
+	(*CreateTokenResponse)(nil),           // 239: spillway.v1.CreateTokenResponse
+	(*CreatePortalLinkResponse)(nil),      // 240: spillway.v1.CreatePortalLinkResponse
+	(*AddSourcesResponse)(nil),            // 241: spillway.v1.AddSourcesResponse
+	(*ListSourcesResponse)(nil),           // 242: spillway.v1.ListSourcesResponse
+	(*RemoveSourceResponse)(nil),          // 243: spillway.v1.RemoveSourceResponse
+	(*ListWriteKeysResponse)(nil),         // 244: spillway.v1.ListWriteKeysResponse
+	(*CreateWriteKeyResponse)(nil),        // 245: spillway.v1.CreateWriteKeyResponse
+	(*ImportWriteKeyResponse)(nil),        // 246: spillway.v1.ImportWriteKeyResponse
+	(*UpdateWriteKeyResponse)(nil),        // 247: spillway.v1.UpdateWriteKeyResponse
+	(*RevokeWriteKeyResponse)(nil),        // 248: spillway.v1.RevokeWriteKeyResponse
+	(*ListTokensResponse)(nil),            // 249: spillway.v1.ListTokensResponse
+	(*RevokeTokenResponse)(nil),           // 250: spillway.v1.RevokeTokenResponse
+	(*GetCallerResponse)(nil),             // 251: spillway.v1.GetCallerResponse
 }
 var file_spillway_v1_admin_service_proto_depIdxs = []int32{
 	11,  // 0: spillway.v1.Destination.policy:type_name -> spillway.v1.DeliveryPolicy
 	17,  // 1: spillway.v1.Destination.http:type_name -> spillway.v1.HttpTarget
-	141, // 2: spillway.v1.DeliveryPolicy.lease_duration:type_name -> google.protobuf.Duration
+	143, // 2: spillway.v1.DeliveryPolicy.lease_duration:type_name -> google.protobuf.Duration
 	16,  // 3: spillway.v1.DeliveryPolicy.backoff:type_name -> spillway.v1.Backoff
 	2,   // 4: spillway.v1.DeliveryPolicy.nack_policy:type_name -> spillway.v1.NackPolicy
-	141, // 5: spillway.v1.DeliveryPolicy.age_max:type_name -> google.protobuf.Duration
+	143, // 5: spillway.v1.DeliveryPolicy.age_max:type_name -> google.protobuf.Duration
 	0,   // 6: spillway.v1.DeliveryPolicy.ordering:type_name -> spillway.v1.Ordering
-	141, // 7: spillway.v1.DeliveryPolicy.lease_duration_max:type_name -> google.protobuf.Duration
+	143, // 7: spillway.v1.DeliveryPolicy.lease_duration_max:type_name -> google.protobuf.Duration
 	1,   // 8: spillway.v1.DeliveryPolicy.dead_letter_policy:type_name -> spillway.v1.DeadLetterPolicy
-	141, // 9: spillway.v1.DeliveryPolicy.ttl:type_name -> google.protobuf.Duration
+	143, // 9: spillway.v1.DeliveryPolicy.ttl:type_name -> google.protobuf.Duration
 	12,  // 10: spillway.v1.DeliveryPolicy.limit:type_name -> spillway.v1.Limit
 	12,  // 11: spillway.v1.DeliveryPolicy.tenant_limit:type_name -> spillway.v1.Limit
 	13,  // 12: spillway.v1.DeliveryPolicy.retention:type_name -> spillway.v1.Retention
 	13,  // 13: spillway.v1.DeliveryPolicy.tenant_retention:type_name -> spillway.v1.Retention
-	131, // 14: spillway.v1.DeliveryPolicy.tenants:type_name -> spillway.v1.DeliveryPolicy.TenantsEntry
+	132, // 14: spillway.v1.DeliveryPolicy.tenants:type_name -> spillway.v1.DeliveryPolicy.TenantsEntry
 	15,  // 15: spillway.v1.DeliveryPolicy.adaptive_limit:type_name -> spillway.v1.AdaptiveLimit
-	141, // 16: spillway.v1.DeliveryPolicy.dedup_window:type_name -> google.protobuf.Duration
-	141, // 17: spillway.v1.DeliveryPolicy.keep_delivered:type_name -> google.protobuf.Duration
-	141, // 18: spillway.v1.DeliveryPolicy.disable_after:type_name -> google.protobuf.Duration
-	141, // 19: spillway.v1.DeliveryPolicy.delivery_log_age:type_name -> google.protobuf.Duration
-	132, // 20: spillway.v1.DeliveryPolicy.needs:type_name -> spillway.v1.DeliveryPolicy.NeedsEntry
-	141, // 21: spillway.v1.Retention.age_max:type_name -> google.protobuf.Duration
+	143, // 16: spillway.v1.DeliveryPolicy.dedup_window:type_name -> google.protobuf.Duration
+	143, // 17: spillway.v1.DeliveryPolicy.keep_delivered:type_name -> google.protobuf.Duration
+	143, // 18: spillway.v1.DeliveryPolicy.disable_after:type_name -> google.protobuf.Duration
+	143, // 19: spillway.v1.DeliveryPolicy.delivery_log_age:type_name -> google.protobuf.Duration
+	133, // 20: spillway.v1.DeliveryPolicy.needs:type_name -> spillway.v1.DeliveryPolicy.NeedsEntry
+	143, // 21: spillway.v1.Retention.age_max:type_name -> google.protobuf.Duration
 	12,  // 22: spillway.v1.TenantPolicy.limit:type_name -> spillway.v1.Limit
 	13,  // 23: spillway.v1.TenantPolicy.retention:type_name -> spillway.v1.Retention
-	141, // 24: spillway.v1.Backoff.base:type_name -> google.protobuf.Duration
-	141, // 25: spillway.v1.Backoff.cap:type_name -> google.protobuf.Duration
-	141, // 26: spillway.v1.HttpTarget.timeout:type_name -> google.protobuf.Duration
-	133, // 27: spillway.v1.HttpTarget.headers:type_name -> spillway.v1.HttpTarget.HeadersEntry
-	134, // 28: spillway.v1.HttpTarget.statuses:type_name -> spillway.v1.HttpTarget.StatusesEntry
-	142, // 29: spillway.v1.HttpTarget.oauth2:type_name -> spillway.v1.OAuth2
-	143, // 30: spillway.v1.HttpTarget.tls:type_name -> spillway.v1.Certificates
-	135, // 31: spillway.v1.HttpTarget.secrets:type_name -> spillway.v1.HttpTarget.SecretsEntry
-	144, // 32: spillway.v1.HttpTarget.batch:type_name -> spillway.v1.Batch
-	136, // 33: spillway.v1.HttpTarget.signing_secret_ends:type_name -> spillway.v1.HttpTarget.SigningSecretEndsEntry
-	145, // 34: spillway.v1.HttpTarget.mapping:type_name -> spillway.v1.HttpMapping
-	137, // 35: spillway.v1.HttpTarget.values:type_name -> spillway.v1.HttpTarget.ValuesEntry
-	146, // 36: spillway.v1.HttpTarget.aws:type_name -> spillway.v1.AwsLogin
-	147, // 37: spillway.v1.HttpTarget.signature:type_name -> spillway.v1.Signature
+	143, // 24: spillway.v1.Backoff.base:type_name -> google.protobuf.Duration
+	143, // 25: spillway.v1.Backoff.cap:type_name -> google.protobuf.Duration
+	143, // 26: spillway.v1.HttpTarget.timeout:type_name -> google.protobuf.Duration
+	134, // 27: spillway.v1.HttpTarget.headers:type_name -> spillway.v1.HttpTarget.HeadersEntry
+	135, // 28: spillway.v1.HttpTarget.statuses:type_name -> spillway.v1.HttpTarget.StatusesEntry
+	144, // 29: spillway.v1.HttpTarget.oauth2:type_name -> spillway.v1.OAuth2
+	145, // 30: spillway.v1.HttpTarget.tls:type_name -> spillway.v1.Certificates
+	136, // 31: spillway.v1.HttpTarget.secrets:type_name -> spillway.v1.HttpTarget.SecretsEntry
+	146, // 32: spillway.v1.HttpTarget.batch:type_name -> spillway.v1.Batch
+	137, // 33: spillway.v1.HttpTarget.signing_secret_ends:type_name -> spillway.v1.HttpTarget.SigningSecretEndsEntry
+	147, // 34: spillway.v1.HttpTarget.mapping:type_name -> spillway.v1.HttpMapping
+	138, // 35: spillway.v1.HttpTarget.values:type_name -> spillway.v1.HttpTarget.ValuesEntry
+	148, // 36: spillway.v1.HttpTarget.aws:type_name -> spillway.v1.AwsLogin
+	149, // 37: spillway.v1.HttpTarget.signature:type_name -> spillway.v1.Signature
 	10,  // 38: spillway.v1.CreateDestinationRequest.destination:type_name -> spillway.v1.Destination
 	10,  // 39: spillway.v1.CreateDestinationResponse.destination:type_name -> spillway.v1.Destination
 	10,  // 40: spillway.v1.UpdateDestinationRequest.destination:type_name -> spillway.v1.Destination
@@ -11998,104 +12082,104 @@ var file_spillway_v1_admin_service_proto_depIdxs = []int32{
 	10,  // 46: spillway.v1.GetDestinationResponse.others:type_name -> spillway.v1.Destination
 	10,  // 47: spillway.v1.ListDestinationsResponse.destinations:type_name -> spillway.v1.Destination
 	33,  // 48: spillway.v1.GetWatermarkResponse.watermarks:type_name -> spillway.v1.Watermark
-	148, // 49: spillway.v1.Watermark.watermark_time:type_name -> google.protobuf.Timestamp
-	148, // 50: spillway.v1.Watermark.last_loss_time:type_name -> google.protobuf.Timestamp
+	150, // 49: spillway.v1.Watermark.watermark_time:type_name -> google.protobuf.Timestamp
+	150, // 50: spillway.v1.Watermark.last_loss_time:type_name -> google.protobuf.Timestamp
 	36,  // 51: spillway.v1.GetDestinationStatsResponse.stats:type_name -> spillway.v1.DestinationStats
-	148, // 52: spillway.v1.DestinationStats.oldest_enqueue_time:type_name -> google.protobuf.Timestamp
-	148, // 53: spillway.v1.DestinationStats.parked_until_time:type_name -> google.protobuf.Timestamp
+	150, // 52: spillway.v1.DestinationStats.oldest_enqueue_time:type_name -> google.protobuf.Timestamp
+	150, // 53: spillway.v1.DestinationStats.parked_until_time:type_name -> google.protobuf.Timestamp
 	37,  // 54: spillway.v1.DestinationStats.last_failure:type_name -> spillway.v1.Failure
-	148, // 55: spillway.v1.DestinationStats.stuck_since_time:type_name -> google.protobuf.Timestamp
-	148, // 56: spillway.v1.DestinationStats.enqueue_floor_time:type_name -> google.protobuf.Timestamp
-	148, // 57: spillway.v1.DestinationStats.last_overflow_time:type_name -> google.protobuf.Timestamp
+	150, // 55: spillway.v1.DestinationStats.stuck_since_time:type_name -> google.protobuf.Timestamp
+	150, // 56: spillway.v1.DestinationStats.enqueue_floor_time:type_name -> google.protobuf.Timestamp
+	150, // 57: spillway.v1.DestinationStats.last_overflow_time:type_name -> google.protobuf.Timestamp
 	37,  // 58: spillway.v1.DestinationStats.hold:type_name -> spillway.v1.Failure
-	148, // 59: spillway.v1.Failure.fail_time:type_name -> google.protobuf.Timestamp
-	149, // 60: spillway.v1.Failure.outcome:type_name -> spillway.v1.Outcome
+	150, // 59: spillway.v1.Failure.fail_time:type_name -> google.protobuf.Timestamp
+	151, // 60: spillway.v1.Failure.outcome:type_name -> spillway.v1.Outcome
 	4,   // 61: spillway.v1.ListDestinationStatsRequest.order:type_name -> spillway.v1.DestinationOrder
 	40,  // 62: spillway.v1.ListDestinationStatsResponse.destinations:type_name -> spillway.v1.DestinationReport
 	41,  // 63: spillway.v1.ListDestinationStatsResponse.totals:type_name -> spillway.v1.DestinationTotals
 	36,  // 64: spillway.v1.DestinationReport.stats:type_name -> spillway.v1.DestinationStats
 	44,  // 65: spillway.v1.ListDeadLettersResponse.dead_letters:type_name -> spillway.v1.DeadLetter
-	148, // 66: spillway.v1.DeadLetter.enqueue_time:type_name -> google.protobuf.Timestamp
-	148, // 67: spillway.v1.DeadLetter.dead_time:type_name -> google.protobuf.Timestamp
-	150, // 68: spillway.v1.DeadLetter.message:type_name -> spillway.v1.Message
+	150, // 66: spillway.v1.DeadLetter.enqueue_time:type_name -> google.protobuf.Timestamp
+	150, // 67: spillway.v1.DeadLetter.dead_time:type_name -> google.protobuf.Timestamp
+	152, // 68: spillway.v1.DeadLetter.message:type_name -> spillway.v1.Message
 	47,  // 69: spillway.v1.SummarizeDeadLettersResponse.groups:type_name -> spillway.v1.DeadLetterGroup
 	44,  // 70: spillway.v1.SummarizeDeadLettersResponse.newest:type_name -> spillway.v1.DeadLetter
-	148, // 71: spillway.v1.DeadLetterGroup.first_time:type_name -> google.protobuf.Timestamp
-	148, // 72: spillway.v1.DeadLetterGroup.last_time:type_name -> google.protobuf.Timestamp
+	150, // 71: spillway.v1.DeadLetterGroup.first_time:type_name -> google.protobuf.Timestamp
+	150, // 72: spillway.v1.DeadLetterGroup.last_time:type_name -> google.protobuf.Timestamp
 	49,  // 73: spillway.v1.PurgeDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
 	49,  // 74: spillway.v1.RedriveDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
 	55,  // 75: spillway.v1.ListQueuesResponse.queues:type_name -> spillway.v1.WaitingQueue
-	148, // 76: spillway.v1.WaitingQueue.enqueue_time:type_name -> google.protobuf.Timestamp
+	150, // 76: spillway.v1.WaitingQueue.enqueue_time:type_name -> google.protobuf.Timestamp
 	58,  // 77: spillway.v1.ListStuckQueuesResponse.queues:type_name -> spillway.v1.StuckQueue
-	148, // 78: spillway.v1.StuckQueue.since_time:type_name -> google.protobuf.Timestamp
-	148, // 79: spillway.v1.StuckQueue.retry_time:type_name -> google.protobuf.Timestamp
+	150, // 78: spillway.v1.StuckQueue.since_time:type_name -> google.protobuf.Timestamp
+	150, // 79: spillway.v1.StuckQueue.retry_time:type_name -> google.protobuf.Timestamp
 	37,  // 80: spillway.v1.StuckQueue.last_failure:type_name -> spillway.v1.Failure
-	141, // 81: spillway.v1.DeadLetterStuckQueuesRequest.stuck_min:type_name -> google.protobuf.Duration
+	143, // 81: spillway.v1.DeadLetterStuckQueuesRequest.stuck_min:type_name -> google.protobuf.Duration
 	65,  // 82: spillway.v1.PeekMessagesResponse.messages:type_name -> spillway.v1.PeekedMessage
-	148, // 83: spillway.v1.PeekedMessage.enqueue_time:type_name -> google.protobuf.Timestamp
-	148, // 84: spillway.v1.PeekedMessage.deliver_time:type_name -> google.protobuf.Timestamp
-	148, // 85: spillway.v1.PeekedMessage.expire_time:type_name -> google.protobuf.Timestamp
-	150, // 86: spillway.v1.PeekedMessage.message:type_name -> spillway.v1.Message
+	150, // 83: spillway.v1.PeekedMessage.enqueue_time:type_name -> google.protobuf.Timestamp
+	150, // 84: spillway.v1.PeekedMessage.deliver_time:type_name -> google.protobuf.Timestamp
+	150, // 85: spillway.v1.PeekedMessage.expire_time:type_name -> google.protobuf.Timestamp
+	152, // 86: spillway.v1.PeekedMessage.message:type_name -> spillway.v1.Message
 	37,  // 87: spillway.v1.PeekedMessage.last_failure:type_name -> spillway.v1.Failure
 	5,   // 88: spillway.v1.FindMessageResponse.fate:type_name -> spillway.v1.MessageFate
-	148, // 89: spillway.v1.FindMessageResponse.enqueue_time:type_name -> google.protobuf.Timestamp
+	150, // 89: spillway.v1.FindMessageResponse.enqueue_time:type_name -> google.protobuf.Timestamp
 	90,  // 90: spillway.v1.FindMessageResponse.explanation:type_name -> spillway.v1.ExplainResponse
-	148, // 91: spillway.v1.FindMessageResponse.lease_end_time:type_name -> google.protobuf.Timestamp
-	148, // 92: spillway.v1.FindMessageResponse.dead_time:type_name -> google.protobuf.Timestamp
+	150, // 91: spillway.v1.FindMessageResponse.lease_end_time:type_name -> google.protobuf.Timestamp
+	150, // 92: spillway.v1.FindMessageResponse.dead_time:type_name -> google.protobuf.Timestamp
 	75,  // 93: spillway.v1.FindMessageResponse.ways_out:type_name -> spillway.v1.WayOut
-	148, // 94: spillway.v1.FindMessageResponse.deliver_time:type_name -> google.protobuf.Timestamp
+	150, // 94: spillway.v1.FindMessageResponse.deliver_time:type_name -> google.protobuf.Timestamp
 	71,  // 95: spillway.v1.SearchMessagesResponse.messages:type_name -> spillway.v1.FoundMessage
 	70,  // 96: spillway.v1.SearchMessagesResponse.missed:type_name -> spillway.v1.MissedTarget
-	151, // 97: spillway.v1.MissedTarget.reason:type_name -> spillway.v1.DropReason
-	152, // 98: spillway.v1.MissedTarget.warehouse_progress:type_name -> spillway.v1.WarehouseProgress
+	153, // 97: spillway.v1.MissedTarget.reason:type_name -> spillway.v1.DropReason
+	154, // 98: spillway.v1.MissedTarget.warehouse_progress:type_name -> spillway.v1.WarehouseProgress
 	5,   // 99: spillway.v1.FoundMessage.fate:type_name -> spillway.v1.MessageFate
 	90,  // 100: spillway.v1.FoundMessage.explanation:type_name -> spillway.v1.ExplainResponse
-	148, // 101: spillway.v1.FoundMessage.enqueue_time:type_name -> google.protobuf.Timestamp
-	148, // 102: spillway.v1.FoundMessage.dead_time:type_name -> google.protobuf.Timestamp
-	150, // 103: spillway.v1.FoundMessage.message:type_name -> spillway.v1.Message
-	153, // 104: spillway.v1.FoundMessage.attempts:type_name -> spillway.v1.Attempt
-	154, // 105: spillway.v1.FoundMessage.delivery:type_name -> spillway.v1.Delivery
+	150, // 101: spillway.v1.FoundMessage.enqueue_time:type_name -> google.protobuf.Timestamp
+	150, // 102: spillway.v1.FoundMessage.dead_time:type_name -> google.protobuf.Timestamp
+	152, // 103: spillway.v1.FoundMessage.message:type_name -> spillway.v1.Message
+	155, // 104: spillway.v1.FoundMessage.attempts:type_name -> spillway.v1.Attempt
+	156, // 105: spillway.v1.FoundMessage.delivery:type_name -> spillway.v1.Delivery
 	71,  // 106: spillway.v1.SearchUserResponse.messages:type_name -> spillway.v1.FoundMessage
 	74,  // 107: spillway.v1.SearchUserResponse.warehouses:type_name -> spillway.v1.LoadedWarehouse
-	148, // 108: spillway.v1.LoadedWarehouse.loaded_until_time:type_name -> google.protobuf.Timestamp
+	150, // 108: spillway.v1.LoadedWarehouse.loaded_until_time:type_name -> google.protobuf.Timestamp
 	6,   // 109: spillway.v1.WayOut.kind:type_name -> spillway.v1.WayOutKind
-	141, // 110: spillway.v1.ParkDeliveryRequest.duration:type_name -> google.protobuf.Duration
+	143, // 110: spillway.v1.ParkDeliveryRequest.duration:type_name -> google.protobuf.Duration
 	88,  // 111: spillway.v1.ListGatesResponse.gates:type_name -> spillway.v1.Gate
 	7,   // 112: spillway.v1.Gate.cause:type_name -> spillway.v1.GateCause
-	148, // 113: spillway.v1.Gate.until_time:type_name -> google.protobuf.Timestamp
+	150, // 113: spillway.v1.Gate.until_time:type_name -> google.protobuf.Timestamp
 	37,  // 114: spillway.v1.Gate.last_failure:type_name -> spillway.v1.Failure
 	8,   // 115: spillway.v1.ExplainResponse.cause:type_name -> spillway.v1.StallCause
-	148, // 116: spillway.v1.ExplainResponse.until_time:type_name -> google.protobuf.Timestamp
-	148, // 117: spillway.v1.ExplainResponse.drain_time:type_name -> google.protobuf.Timestamp
+	150, // 116: spillway.v1.ExplainResponse.until_time:type_name -> google.protobuf.Timestamp
+	150, // 117: spillway.v1.ExplainResponse.drain_time:type_name -> google.protobuf.Timestamp
 	37,  // 118: spillway.v1.ExplainResponse.last_failure:type_name -> spillway.v1.Failure
-	155, // 119: spillway.v1.ExplainResponse.problems:type_name -> spillway.v1.Problem
+	157, // 119: spillway.v1.ExplainResponse.problems:type_name -> spillway.v1.Problem
 	37,  // 120: spillway.v1.ExplainResponse.hold:type_name -> spillway.v1.Failure
 	93,  // 121: spillway.v1.DescribeTenantResponse.destinations:type_name -> spillway.v1.TenantDestination
 	90,  // 122: spillway.v1.TenantDestination.explanation:type_name -> spillway.v1.ExplainResponse
-	153, // 123: spillway.v1.TenantDestination.last_attempt:type_name -> spillway.v1.Attempt
-	156, // 124: spillway.v1.TenantDestination.setup:type_name -> spillway.v1.Setup
-	157, // 125: spillway.v1.TenantDestination.login:type_name -> spillway.v1.LoginStatus
-	158, // 126: spillway.v1.TenantDestination.grant:type_name -> spillway.v1.LoginGrant
+	155, // 123: spillway.v1.TenantDestination.last_attempt:type_name -> spillway.v1.Attempt
+	158, // 124: spillway.v1.TenantDestination.setup:type_name -> spillway.v1.Setup
+	159, // 125: spillway.v1.TenantDestination.login:type_name -> spillway.v1.LoginStatus
+	160, // 126: spillway.v1.TenantDestination.grant:type_name -> spillway.v1.LoginGrant
 	96,  // 127: spillway.v1.ListTopTenantsResponse.tenants:type_name -> spillway.v1.TenantStats
-	159, // 128: spillway.v1.Tenant.http:type_name -> spillway.v1.Endpoint
+	161, // 128: spillway.v1.Tenant.http:type_name -> spillway.v1.Endpoint
 	14,  // 129: spillway.v1.Tenant.policy:type_name -> spillway.v1.TenantPolicy
-	138, // 130: spillway.v1.Tenant.subscriptions:type_name -> spillway.v1.Tenant.SubscriptionsEntry
-	148, // 131: spillway.v1.Tenant.disabled_time:type_name -> google.protobuf.Timestamp
-	159, // 132: spillway.v1.Subscription.http:type_name -> spillway.v1.Endpoint
+	139, // 130: spillway.v1.Tenant.subscriptions:type_name -> spillway.v1.Tenant.SubscriptionsEntry
+	150, // 131: spillway.v1.Tenant.disabled_time:type_name -> google.protobuf.Timestamp
+	161, // 132: spillway.v1.Subscription.http:type_name -> spillway.v1.Endpoint
 	97,  // 133: spillway.v1.PatchTenantsRequest.tenants:type_name -> spillway.v1.Tenant
 	100, // 134: spillway.v1.PatchTenantsRequest.places:type_name -> spillway.v1.TenantPlace
-	139, // 135: spillway.v1.TenantPlace.refused:type_name -> spillway.v1.TenantPlace.RefusedEntry
+	140, // 135: spillway.v1.TenantPlace.refused:type_name -> spillway.v1.TenantPlace.RefusedEntry
 	104, // 136: spillway.v1.PatchTenantsResponse.changes:type_name -> spillway.v1.TenantChange
 	97,  // 137: spillway.v1.UpdateTenantsRequest.tenants:type_name -> spillway.v1.Tenant
 	104, // 138: spillway.v1.UpdateTenantsResponse.changes:type_name -> spillway.v1.TenantChange
-	140, // 139: spillway.v1.TenantChange.signing_secrets:type_name -> spillway.v1.TenantChange.SigningSecretsEntry
+	141, // 139: spillway.v1.TenantChange.signing_secrets:type_name -> spillway.v1.TenantChange.SigningSecretsEntry
 	105, // 140: spillway.v1.TenantChange.backlog:type_name -> spillway.v1.BacklogChange
-	160, // 141: spillway.v1.TenantChange.setting_warnings:type_name -> spillway.v1.SettingWarning
+	162, // 141: spillway.v1.TenantChange.setting_warnings:type_name -> spillway.v1.SettingWarning
 	108, // 142: spillway.v1.DeleteTenantsResponse.backlogs:type_name -> spillway.v1.ExposedBacklog
 	97,  // 143: spillway.v1.GetTenantResponse.tenant:type_name -> spillway.v1.Tenant
 	97,  // 144: spillway.v1.ListTenantsResponse.tenants:type_name -> spillway.v1.Tenant
 	114, // 145: spillway.v1.Route.targets:type_name -> spillway.v1.RouteTarget
-	141, // 146: spillway.v1.Route.dedup_window:type_name -> google.protobuf.Duration
+	143, // 146: spillway.v1.Route.dedup_window:type_name -> google.protobuf.Duration
 	9,   // 147: spillway.v1.RouteTarget.over_budget:type_name -> spillway.v1.OverBudget
 	113, // 148: spillway.v1.CreateRouteRequest.route:type_name -> spillway.v1.Route
 	113, // 149: spillway.v1.CreateRouteResponse.route:type_name -> spillway.v1.Route
@@ -12103,193 +12187,195 @@ var file_spillway_v1_admin_service_proto_depIdxs = []int32{
 	113, // 151: spillway.v1.UpdateRouteResponse.route:type_name -> spillway.v1.Route
 	10,  // 152: spillway.v1.ValidateDefinitionsRequest.destinations:type_name -> spillway.v1.Destination
 	113, // 153: spillway.v1.ValidateDefinitionsRequest.routes:type_name -> spillway.v1.Route
-	121, // 154: spillway.v1.ValidateDefinitionsResponse.verdicts:type_name -> spillway.v1.DefinitionVerdict
-	17,  // 155: spillway.v1.DefinitionVerdict.http:type_name -> spillway.v1.HttpTarget
-	141, // 156: spillway.v1.DefinitionVerdict.dedup_window:type_name -> google.protobuf.Duration
-	113, // 157: spillway.v1.GetRouteResponse.route:type_name -> spillway.v1.Route
-	113, // 158: spillway.v1.ListRoutesResponse.routes:type_name -> spillway.v1.Route
-	130, // 159: spillway.v1.ColocateRouteResponse.colocations:type_name -> spillway.v1.Colocation
-	14,  // 160: spillway.v1.DeliveryPolicy.TenantsEntry.value:type_name -> spillway.v1.TenantPolicy
-	161, // 161: spillway.v1.DeliveryPolicy.NeedsEntry.value:type_name -> spillway.v1.Need
-	3,   // 162: spillway.v1.HttpTarget.StatusesEntry.value:type_name -> spillway.v1.StatusOutcome
-	98,  // 163: spillway.v1.Tenant.SubscriptionsEntry.value:type_name -> spillway.v1.Subscription
-	18,  // 164: spillway.v1.AdminService.CreateDestination:input_type -> spillway.v1.CreateDestinationRequest
-	20,  // 165: spillway.v1.AdminService.UpdateDestination:input_type -> spillway.v1.UpdateDestinationRequest
-	22,  // 166: spillway.v1.AdminService.UpdateDestinations:input_type -> spillway.v1.UpdateDestinationsRequest
-	25,  // 167: spillway.v1.AdminService.DeleteDestination:input_type -> spillway.v1.DeleteDestinationRequest
-	27,  // 168: spillway.v1.AdminService.GetDestination:input_type -> spillway.v1.GetDestinationRequest
-	29,  // 169: spillway.v1.AdminService.ListDestinations:input_type -> spillway.v1.ListDestinationsRequest
-	34,  // 170: spillway.v1.AdminService.GetDestinationStats:input_type -> spillway.v1.GetDestinationStatsRequest
-	31,  // 171: spillway.v1.AdminService.GetWatermark:input_type -> spillway.v1.GetWatermarkRequest
-	162, // 172: spillway.v1.AdminService.SetPlan:input_type -> spillway.v1.SetPlanRequest
-	163, // 173: spillway.v1.AdminService.GetPlan:input_type -> spillway.v1.GetPlanRequest
-	164, // 174: spillway.v1.AdminService.DeletePlan:input_type -> spillway.v1.DeletePlanRequest
-	165, // 175: spillway.v1.AdminService.ListPlans:input_type -> spillway.v1.ListPlansRequest
-	38,  // 176: spillway.v1.AdminService.ListDestinationStats:input_type -> spillway.v1.ListDestinationStatsRequest
-	42,  // 177: spillway.v1.AdminService.ListDeadLetters:input_type -> spillway.v1.ListDeadLettersRequest
-	45,  // 178: spillway.v1.AdminService.SummarizeDeadLetters:input_type -> spillway.v1.SummarizeDeadLettersRequest
-	48,  // 179: spillway.v1.AdminService.PurgeDeadLetters:input_type -> spillway.v1.PurgeDeadLettersRequest
-	51,  // 180: spillway.v1.AdminService.RedriveDeadLetters:input_type -> spillway.v1.RedriveDeadLettersRequest
-	53,  // 181: spillway.v1.AdminService.ListQueues:input_type -> spillway.v1.ListQueuesRequest
-	56,  // 182: spillway.v1.AdminService.ListStuckQueues:input_type -> spillway.v1.ListStuckQueuesRequest
-	59,  // 183: spillway.v1.AdminService.RetryStuckQueues:input_type -> spillway.v1.RetryStuckQueuesRequest
-	61,  // 184: spillway.v1.AdminService.DeadLetterStuckQueues:input_type -> spillway.v1.DeadLetterStuckQueuesRequest
-	63,  // 185: spillway.v1.AdminService.PeekMessages:input_type -> spillway.v1.PeekMessagesRequest
-	66,  // 186: spillway.v1.AdminService.FindMessage:input_type -> spillway.v1.FindMessageRequest
-	68,  // 187: spillway.v1.AdminService.SearchMessages:input_type -> spillway.v1.SearchMessagesRequest
-	72,  // 188: spillway.v1.AdminService.SearchUser:input_type -> spillway.v1.SearchUserRequest
-	76,  // 189: spillway.v1.AdminService.PurgeMessages:input_type -> spillway.v1.PurgeMessagesRequest
-	78,  // 190: spillway.v1.AdminService.PauseDelivery:input_type -> spillway.v1.PauseDeliveryRequest
-	80,  // 191: spillway.v1.AdminService.ResumeDelivery:input_type -> spillway.v1.ResumeDeliveryRequest
-	82,  // 192: spillway.v1.AdminService.ParkDelivery:input_type -> spillway.v1.ParkDeliveryRequest
-	84,  // 193: spillway.v1.AdminService.UnparkDelivery:input_type -> spillway.v1.UnparkDeliveryRequest
-	86,  // 194: spillway.v1.AdminService.ListGates:input_type -> spillway.v1.ListGatesRequest
-	89,  // 195: spillway.v1.AdminService.Explain:input_type -> spillway.v1.ExplainRequest
-	94,  // 196: spillway.v1.AdminService.ListTopTenants:input_type -> spillway.v1.ListTopTenantsRequest
-	91,  // 197: spillway.v1.AdminService.DescribeTenant:input_type -> spillway.v1.DescribeTenantRequest
-	166, // 198: spillway.v1.AdminService.SearchTenants:input_type -> spillway.v1.SearchTenantsRequest
-	167, // 199: spillway.v1.AdminService.ListEventNames:input_type -> spillway.v1.ListEventNamesRequest
-	168, // 200: spillway.v1.AdminService.ListLiveEvents:input_type -> spillway.v1.ListLiveEventsRequest
-	169, // 201: spillway.v1.AdminService.ListSettingWarnings:input_type -> spillway.v1.ListSettingWarningsRequest
-	99,  // 202: spillway.v1.AdminService.PatchTenants:input_type -> spillway.v1.PatchTenantsRequest
-	102, // 203: spillway.v1.AdminService.UpdateTenants:input_type -> spillway.v1.UpdateTenantsRequest
-	106, // 204: spillway.v1.AdminService.DeleteTenants:input_type -> spillway.v1.DeleteTenantsRequest
-	109, // 205: spillway.v1.AdminService.GetTenant:input_type -> spillway.v1.GetTenantRequest
-	111, // 206: spillway.v1.AdminService.ListTenants:input_type -> spillway.v1.ListTenantsRequest
-	170, // 207: spillway.v1.AdminService.RecordAttempts:input_type -> spillway.v1.RecordAttemptsRequest
-	171, // 208: spillway.v1.AdminService.RecordSync:input_type -> spillway.v1.RecordSyncRequest
-	172, // 209: spillway.v1.AdminService.ListLastSyncs:input_type -> spillway.v1.ListLastSyncsRequest
-	173, // 210: spillway.v1.AdminService.RecordTables:input_type -> spillway.v1.RecordTablesRequest
-	174, // 211: spillway.v1.AdminService.ListWarehouseTables:input_type -> spillway.v1.ListWarehouseTablesRequest
-	175, // 212: spillway.v1.AdminService.ForgetTables:input_type -> spillway.v1.ForgetTablesRequest
-	176, // 213: spillway.v1.AdminService.SwapLoginState:input_type -> spillway.v1.SwapLoginStateRequest
-	177, // 214: spillway.v1.AdminService.BeginLogin:input_type -> spillway.v1.BeginLoginRequest
-	178, // 215: spillway.v1.AdminService.FinishLogin:input_type -> spillway.v1.FinishLoginRequest
-	179, // 216: spillway.v1.AdminService.ExchangeLoginCodes:input_type -> spillway.v1.ExchangeLoginCodesRequest
-	180, // 217: spillway.v1.AdminService.ListAttempts:input_type -> spillway.v1.ListAttemptsRequest
-	181, // 218: spillway.v1.AdminService.ListViolations:input_type -> spillway.v1.ListViolationsRequest
-	182, // 219: spillway.v1.AdminService.ListDeliveries:input_type -> spillway.v1.ListDeliveriesRequest
-	183, // 220: spillway.v1.AdminService.ListDeliveryCounts:input_type -> spillway.v1.ListDeliveryCountsRequest
-	184, // 221: spillway.v1.AdminService.GetHistory:input_type -> spillway.v1.GetHistoryRequest
-	185, // 222: spillway.v1.AdminService.GetUsage:input_type -> spillway.v1.GetUsageRequest
-	186, // 223: spillway.v1.AdminService.ReplayMessages:input_type -> spillway.v1.ReplayMessagesRequest
-	187, // 224: spillway.v1.AdminService.SendTestEvent:input_type -> spillway.v1.SendTestEventRequest
-	188, // 225: spillway.v1.AdminService.Erase:input_type -> spillway.v1.EraseRequest
-	189, // 226: spillway.v1.AdminService.GetErasures:input_type -> spillway.v1.GetErasuresRequest
-	190, // 227: spillway.v1.AdminService.ListErasures:input_type -> spillway.v1.ListErasuresRequest
-	191, // 228: spillway.v1.AdminService.LiftSuppressions:input_type -> spillway.v1.LiftSuppressionsRequest
-	115, // 229: spillway.v1.AdminService.CreateRoute:input_type -> spillway.v1.CreateRouteRequest
-	117, // 230: spillway.v1.AdminService.UpdateRoute:input_type -> spillway.v1.UpdateRouteRequest
-	122, // 231: spillway.v1.AdminService.GetRoute:input_type -> spillway.v1.GetRouteRequest
-	124, // 232: spillway.v1.AdminService.ListRoutes:input_type -> spillway.v1.ListRoutesRequest
-	126, // 233: spillway.v1.AdminService.DeleteRoute:input_type -> spillway.v1.DeleteRouteRequest
-	128, // 234: spillway.v1.AdminService.ColocateRoute:input_type -> spillway.v1.ColocateRouteRequest
-	119, // 235: spillway.v1.AdminService.ValidateDefinitions:input_type -> spillway.v1.ValidateDefinitionsRequest
-	192, // 236: spillway.v1.AdminService.RotateSigningSecret:input_type -> spillway.v1.RotateSigningSecretRequest
-	193, // 237: spillway.v1.AdminService.CreateToken:input_type -> spillway.v1.CreateTokenRequest
-	194, // 238: spillway.v1.AdminService.CreatePortalLink:input_type -> spillway.v1.CreatePortalLinkRequest
-	195, // 239: spillway.v1.AdminService.AddSources:input_type -> spillway.v1.AddSourcesRequest
-	196, // 240: spillway.v1.AdminService.ListSources:input_type -> spillway.v1.ListSourcesRequest
-	197, // 241: spillway.v1.AdminService.RemoveSource:input_type -> spillway.v1.RemoveSourceRequest
-	198, // 242: spillway.v1.AdminService.ListWriteKeys:input_type -> spillway.v1.ListWriteKeysRequest
-	199, // 243: spillway.v1.AdminService.CreateWriteKey:input_type -> spillway.v1.CreateWriteKeyRequest
-	200, // 244: spillway.v1.AdminService.ImportWriteKey:input_type -> spillway.v1.ImportWriteKeyRequest
-	201, // 245: spillway.v1.AdminService.UpdateWriteKey:input_type -> spillway.v1.UpdateWriteKeyRequest
-	202, // 246: spillway.v1.AdminService.RevokeWriteKey:input_type -> spillway.v1.RevokeWriteKeyRequest
-	203, // 247: spillway.v1.AdminService.ListTokens:input_type -> spillway.v1.ListTokensRequest
-	204, // 248: spillway.v1.AdminService.RevokeToken:input_type -> spillway.v1.RevokeTokenRequest
-	205, // 249: spillway.v1.AdminService.GetCaller:input_type -> spillway.v1.GetCallerRequest
-	19,  // 250: spillway.v1.AdminService.CreateDestination:output_type -> spillway.v1.CreateDestinationResponse
-	21,  // 251: spillway.v1.AdminService.UpdateDestination:output_type -> spillway.v1.UpdateDestinationResponse
-	23,  // 252: spillway.v1.AdminService.UpdateDestinations:output_type -> spillway.v1.UpdateDestinationsResponse
-	26,  // 253: spillway.v1.AdminService.DeleteDestination:output_type -> spillway.v1.DeleteDestinationResponse
-	28,  // 254: spillway.v1.AdminService.GetDestination:output_type -> spillway.v1.GetDestinationResponse
-	30,  // 255: spillway.v1.AdminService.ListDestinations:output_type -> spillway.v1.ListDestinationsResponse
-	35,  // 256: spillway.v1.AdminService.GetDestinationStats:output_type -> spillway.v1.GetDestinationStatsResponse
-	32,  // 257: spillway.v1.AdminService.GetWatermark:output_type -> spillway.v1.GetWatermarkResponse
-	206, // 258: spillway.v1.AdminService.SetPlan:output_type -> spillway.v1.SetPlanResponse
-	207, // 259: spillway.v1.AdminService.GetPlan:output_type -> spillway.v1.GetPlanResponse
-	208, // 260: spillway.v1.AdminService.DeletePlan:output_type -> spillway.v1.DeletePlanResponse
-	209, // 261: spillway.v1.AdminService.ListPlans:output_type -> spillway.v1.ListPlansResponse
-	39,  // 262: spillway.v1.AdminService.ListDestinationStats:output_type -> spillway.v1.ListDestinationStatsResponse
-	43,  // 263: spillway.v1.AdminService.ListDeadLetters:output_type -> spillway.v1.ListDeadLettersResponse
-	46,  // 264: spillway.v1.AdminService.SummarizeDeadLetters:output_type -> spillway.v1.SummarizeDeadLettersResponse
-	50,  // 265: spillway.v1.AdminService.PurgeDeadLetters:output_type -> spillway.v1.PurgeDeadLettersResponse
-	52,  // 266: spillway.v1.AdminService.RedriveDeadLetters:output_type -> spillway.v1.RedriveDeadLettersResponse
-	54,  // 267: spillway.v1.AdminService.ListQueues:output_type -> spillway.v1.ListQueuesResponse
-	57,  // 268: spillway.v1.AdminService.ListStuckQueues:output_type -> spillway.v1.ListStuckQueuesResponse
-	60,  // 269: spillway.v1.AdminService.RetryStuckQueues:output_type -> spillway.v1.RetryStuckQueuesResponse
-	62,  // 270: spillway.v1.AdminService.DeadLetterStuckQueues:output_type -> spillway.v1.DeadLetterStuckQueuesResponse
-	64,  // 271: spillway.v1.AdminService.PeekMessages:output_type -> spillway.v1.PeekMessagesResponse
-	67,  // 272: spillway.v1.AdminService.FindMessage:output_type -> spillway.v1.FindMessageResponse
-	69,  // 273: spillway.v1.AdminService.SearchMessages:output_type -> spillway.v1.SearchMessagesResponse
-	73,  // 274: spillway.v1.AdminService.SearchUser:output_type -> spillway.v1.SearchUserResponse
-	77,  // 275: spillway.v1.AdminService.PurgeMessages:output_type -> spillway.v1.PurgeMessagesResponse
-	79,  // 276: spillway.v1.AdminService.PauseDelivery:output_type -> spillway.v1.PauseDeliveryResponse
-	81,  // 277: spillway.v1.AdminService.ResumeDelivery:output_type -> spillway.v1.ResumeDeliveryResponse
-	83,  // 278: spillway.v1.AdminService.ParkDelivery:output_type -> spillway.v1.ParkDeliveryResponse
-	85,  // 279: spillway.v1.AdminService.UnparkDelivery:output_type -> spillway.v1.UnparkDeliveryResponse
-	87,  // 280: spillway.v1.AdminService.ListGates:output_type -> spillway.v1.ListGatesResponse
-	90,  // 281: spillway.v1.AdminService.Explain:output_type -> spillway.v1.ExplainResponse
-	95,  // 282: spillway.v1.AdminService.ListTopTenants:output_type -> spillway.v1.ListTopTenantsResponse
-	92,  // 283: spillway.v1.AdminService.DescribeTenant:output_type -> spillway.v1.DescribeTenantResponse
-	210, // 284: spillway.v1.AdminService.SearchTenants:output_type -> spillway.v1.SearchTenantsResponse
-	211, // 285: spillway.v1.AdminService.ListEventNames:output_type -> spillway.v1.ListEventNamesResponse
-	212, // 286: spillway.v1.AdminService.ListLiveEvents:output_type -> spillway.v1.ListLiveEventsResponse
-	213, // 287: spillway.v1.AdminService.ListSettingWarnings:output_type -> spillway.v1.ListSettingWarningsResponse
-	101, // 288: spillway.v1.AdminService.PatchTenants:output_type -> spillway.v1.PatchTenantsResponse
-	103, // 289: spillway.v1.AdminService.UpdateTenants:output_type -> spillway.v1.UpdateTenantsResponse
-	107, // 290: spillway.v1.AdminService.DeleteTenants:output_type -> spillway.v1.DeleteTenantsResponse
-	110, // 291: spillway.v1.AdminService.GetTenant:output_type -> spillway.v1.GetTenantResponse
-	112, // 292: spillway.v1.AdminService.ListTenants:output_type -> spillway.v1.ListTenantsResponse
-	214, // 293: spillway.v1.AdminService.RecordAttempts:output_type -> spillway.v1.RecordAttemptsResponse
-	215, // 294: spillway.v1.AdminService.RecordSync:output_type -> spillway.v1.RecordSyncResponse
-	216, // 295: spillway.v1.AdminService.ListLastSyncs:output_type -> spillway.v1.ListLastSyncsResponse
-	217, // 296: spillway.v1.AdminService.RecordTables:output_type -> spillway.v1.RecordTablesResponse
-	218, // 297: spillway.v1.AdminService.ListWarehouseTables:output_type -> spillway.v1.ListWarehouseTablesResponse
-	219, // 298: spillway.v1.AdminService.ForgetTables:output_type -> spillway.v1.ForgetTablesResponse
-	220, // 299: spillway.v1.AdminService.SwapLoginState:output_type -> spillway.v1.SwapLoginStateResponse
-	221, // 300: spillway.v1.AdminService.BeginLogin:output_type -> spillway.v1.BeginLoginResponse
-	222, // 301: spillway.v1.AdminService.FinishLogin:output_type -> spillway.v1.FinishLoginResponse
-	223, // 302: spillway.v1.AdminService.ExchangeLoginCodes:output_type -> spillway.v1.ExchangeLoginCodesResponse
-	224, // 303: spillway.v1.AdminService.ListAttempts:output_type -> spillway.v1.ListAttemptsResponse
-	225, // 304: spillway.v1.AdminService.ListViolations:output_type -> spillway.v1.ListViolationsResponse
-	226, // 305: spillway.v1.AdminService.ListDeliveries:output_type -> spillway.v1.ListDeliveriesResponse
-	227, // 306: spillway.v1.AdminService.ListDeliveryCounts:output_type -> spillway.v1.ListDeliveryCountsResponse
-	228, // 307: spillway.v1.AdminService.GetHistory:output_type -> spillway.v1.GetHistoryResponse
-	229, // 308: spillway.v1.AdminService.GetUsage:output_type -> spillway.v1.GetUsageResponse
-	230, // 309: spillway.v1.AdminService.ReplayMessages:output_type -> spillway.v1.ReplayMessagesResponse
-	231, // 310: spillway.v1.AdminService.SendTestEvent:output_type -> spillway.v1.SendTestEventResponse
-	232, // 311: spillway.v1.AdminService.Erase:output_type -> spillway.v1.EraseResponse
-	233, // 312: spillway.v1.AdminService.GetErasures:output_type -> spillway.v1.GetErasuresResponse
-	234, // 313: spillway.v1.AdminService.ListErasures:output_type -> spillway.v1.ListErasuresResponse
-	235, // 314: spillway.v1.AdminService.LiftSuppressions:output_type -> spillway.v1.LiftSuppressionsResponse
-	116, // 315: spillway.v1.AdminService.CreateRoute:output_type -> spillway.v1.CreateRouteResponse
-	118, // 316: spillway.v1.AdminService.UpdateRoute:output_type -> spillway.v1.UpdateRouteResponse
-	123, // 317: spillway.v1.AdminService.GetRoute:output_type -> spillway.v1.GetRouteResponse
-	125, // 318: spillway.v1.AdminService.ListRoutes:output_type -> spillway.v1.ListRoutesResponse
-	127, // 319: spillway.v1.AdminService.DeleteRoute:output_type -> spillway.v1.DeleteRouteResponse
-	129, // 320: spillway.v1.AdminService.ColocateRoute:output_type -> spillway.v1.ColocateRouteResponse
-	120, // 321: spillway.v1.AdminService.ValidateDefinitions:output_type -> spillway.v1.ValidateDefinitionsResponse
-	236, // 322: spillway.v1.AdminService.RotateSigningSecret:output_type -> spillway.v1.RotateSigningSecretResponse
-	237, // 323: spillway.v1.AdminService.CreateToken:output_type -> spillway.v1.CreateTokenResponse
-	238, // 324: spillway.v1.AdminService.CreatePortalLink:output_type -> spillway.v1.CreatePortalLinkResponse
-	239, // 325: spillway.v1.AdminService.AddSources:output_type -> spillway.v1.AddSourcesResponse
-	240, // 326: spillway.v1.AdminService.ListSources:output_type -> spillway.v1.ListSourcesResponse
-	241, // 327: spillway.v1.AdminService.RemoveSource:output_type -> spillway.v1.RemoveSourceResponse
-	242, // 328: spillway.v1.AdminService.ListWriteKeys:output_type -> spillway.v1.ListWriteKeysResponse
-	243, // 329: spillway.v1.AdminService.CreateWriteKey:output_type -> spillway.v1.CreateWriteKeyResponse
-	244, // 330: spillway.v1.AdminService.ImportWriteKey:output_type -> spillway.v1.ImportWriteKeyResponse
-	245, // 331: spillway.v1.AdminService.UpdateWriteKey:output_type -> spillway.v1.UpdateWriteKeyResponse
-	246, // 332: spillway.v1.AdminService.RevokeWriteKey:output_type -> spillway.v1.RevokeWriteKeyResponse
-	247, // 333: spillway.v1.AdminService.ListTokens:output_type -> spillway.v1.ListTokensResponse
-	248, // 334: spillway.v1.AdminService.RevokeToken:output_type -> spillway.v1.RevokeTokenResponse
-	249, // 335: spillway.v1.AdminService.GetCaller:output_type -> spillway.v1.GetCallerResponse
-	250, // [250:336] is the sub-list for method output_type
-	164, // [164:250] is the sub-list for method input_type
-	164, // [164:164] is the sub-list for extension type_name
-	164, // [164:164] is the sub-list for extension extendee
-	0,   // [0:164] is the sub-list for field type_name
+	142, // 154: spillway.v1.ValidateDefinitionsRequest.remove:type_name -> spillway.v1.ValidateDefinitionsRequest.RemoveEntry
+	122, // 155: spillway.v1.ValidateDefinitionsResponse.verdicts:type_name -> spillway.v1.DefinitionVerdict
+	17,  // 156: spillway.v1.DefinitionVerdict.http:type_name -> spillway.v1.HttpTarget
+	143, // 157: spillway.v1.DefinitionVerdict.dedup_window:type_name -> google.protobuf.Duration
+	113, // 158: spillway.v1.GetRouteResponse.route:type_name -> spillway.v1.Route
+	113, // 159: spillway.v1.ListRoutesResponse.routes:type_name -> spillway.v1.Route
+	131, // 160: spillway.v1.ColocateRouteResponse.colocations:type_name -> spillway.v1.Colocation
+	14,  // 161: spillway.v1.DeliveryPolicy.TenantsEntry.value:type_name -> spillway.v1.TenantPolicy
+	163, // 162: spillway.v1.DeliveryPolicy.NeedsEntry.value:type_name -> spillway.v1.Need
+	3,   // 163: spillway.v1.HttpTarget.StatusesEntry.value:type_name -> spillway.v1.StatusOutcome
+	98,  // 164: spillway.v1.Tenant.SubscriptionsEntry.value:type_name -> spillway.v1.Subscription
+	120, // 165: spillway.v1.ValidateDefinitionsRequest.RemoveEntry.value:type_name -> spillway.v1.RemovedPaths
+	18,  // 166: spillway.v1.AdminService.CreateDestination:input_type -> spillway.v1.CreateDestinationRequest
+	20,  // 167: spillway.v1.AdminService.UpdateDestination:input_type -> spillway.v1.UpdateDestinationRequest
+	22,  // 168: spillway.v1.AdminService.UpdateDestinations:input_type -> spillway.v1.UpdateDestinationsRequest
+	25,  // 169: spillway.v1.AdminService.DeleteDestination:input_type -> spillway.v1.DeleteDestinationRequest
+	27,  // 170: spillway.v1.AdminService.GetDestination:input_type -> spillway.v1.GetDestinationRequest
+	29,  // 171: spillway.v1.AdminService.ListDestinations:input_type -> spillway.v1.ListDestinationsRequest
+	34,  // 172: spillway.v1.AdminService.GetDestinationStats:input_type -> spillway.v1.GetDestinationStatsRequest
+	31,  // 173: spillway.v1.AdminService.GetWatermark:input_type -> spillway.v1.GetWatermarkRequest
+	164, // 174: spillway.v1.AdminService.SetPlan:input_type -> spillway.v1.SetPlanRequest
+	165, // 175: spillway.v1.AdminService.GetPlan:input_type -> spillway.v1.GetPlanRequest
+	166, // 176: spillway.v1.AdminService.DeletePlan:input_type -> spillway.v1.DeletePlanRequest
+	167, // 177: spillway.v1.AdminService.ListPlans:input_type -> spillway.v1.ListPlansRequest
+	38,  // 178: spillway.v1.AdminService.ListDestinationStats:input_type -> spillway.v1.ListDestinationStatsRequest
+	42,  // 179: spillway.v1.AdminService.ListDeadLetters:input_type -> spillway.v1.ListDeadLettersRequest
+	45,  // 180: spillway.v1.AdminService.SummarizeDeadLetters:input_type -> spillway.v1.SummarizeDeadLettersRequest
+	48,  // 181: spillway.v1.AdminService.PurgeDeadLetters:input_type -> spillway.v1.PurgeDeadLettersRequest
+	51,  // 182: spillway.v1.AdminService.RedriveDeadLetters:input_type -> spillway.v1.RedriveDeadLettersRequest
+	53,  // 183: spillway.v1.AdminService.ListQueues:input_type -> spillway.v1.ListQueuesRequest
+	56,  // 184: spillway.v1.AdminService.ListStuckQueues:input_type -> spillway.v1.ListStuckQueuesRequest
+	59,  // 185: spillway.v1.AdminService.RetryStuckQueues:input_type -> spillway.v1.RetryStuckQueuesRequest
+	61,  // 186: spillway.v1.AdminService.DeadLetterStuckQueues:input_type -> spillway.v1.DeadLetterStuckQueuesRequest
+	63,  // 187: spillway.v1.AdminService.PeekMessages:input_type -> spillway.v1.PeekMessagesRequest
+	66,  // 188: spillway.v1.AdminService.FindMessage:input_type -> spillway.v1.FindMessageRequest
+	68,  // 189: spillway.v1.AdminService.SearchMessages:input_type -> spillway.v1.SearchMessagesRequest
+	72,  // 190: spillway.v1.AdminService.SearchUser:input_type -> spillway.v1.SearchUserRequest
+	76,  // 191: spillway.v1.AdminService.PurgeMessages:input_type -> spillway.v1.PurgeMessagesRequest
+	78,  // 192: spillway.v1.AdminService.PauseDelivery:input_type -> spillway.v1.PauseDeliveryRequest
+	80,  // 193: spillway.v1.AdminService.ResumeDelivery:input_type -> spillway.v1.ResumeDeliveryRequest
+	82,  // 194: spillway.v1.AdminService.ParkDelivery:input_type -> spillway.v1.ParkDeliveryRequest
+	84,  // 195: spillway.v1.AdminService.UnparkDelivery:input_type -> spillway.v1.UnparkDeliveryRequest
+	86,  // 196: spillway.v1.AdminService.ListGates:input_type -> spillway.v1.ListGatesRequest
+	89,  // 197: spillway.v1.AdminService.Explain:input_type -> spillway.v1.ExplainRequest
+	94,  // 198: spillway.v1.AdminService.ListTopTenants:input_type -> spillway.v1.ListTopTenantsRequest
+	91,  // 199: spillway.v1.AdminService.DescribeTenant:input_type -> spillway.v1.DescribeTenantRequest
+	168, // 200: spillway.v1.AdminService.SearchTenants:input_type -> spillway.v1.SearchTenantsRequest
+	169, // 201: spillway.v1.AdminService.ListEventNames:input_type -> spillway.v1.ListEventNamesRequest
+	170, // 202: spillway.v1.AdminService.ListLiveEvents:input_type -> spillway.v1.ListLiveEventsRequest
+	171, // 203: spillway.v1.AdminService.ListSettingWarnings:input_type -> spillway.v1.ListSettingWarningsRequest
+	99,  // 204: spillway.v1.AdminService.PatchTenants:input_type -> spillway.v1.PatchTenantsRequest
+	102, // 205: spillway.v1.AdminService.UpdateTenants:input_type -> spillway.v1.UpdateTenantsRequest
+	106, // 206: spillway.v1.AdminService.DeleteTenants:input_type -> spillway.v1.DeleteTenantsRequest
+	109, // 207: spillway.v1.AdminService.GetTenant:input_type -> spillway.v1.GetTenantRequest
+	111, // 208: spillway.v1.AdminService.ListTenants:input_type -> spillway.v1.ListTenantsRequest
+	172, // 209: spillway.v1.AdminService.RecordAttempts:input_type -> spillway.v1.RecordAttemptsRequest
+	173, // 210: spillway.v1.AdminService.RecordSync:input_type -> spillway.v1.RecordSyncRequest
+	174, // 211: spillway.v1.AdminService.ListLastSyncs:input_type -> spillway.v1.ListLastSyncsRequest
+	175, // 212: spillway.v1.AdminService.RecordTables:input_type -> spillway.v1.RecordTablesRequest
+	176, // 213: spillway.v1.AdminService.ListWarehouseTables:input_type -> spillway.v1.ListWarehouseTablesRequest
+	177, // 214: spillway.v1.AdminService.ForgetTables:input_type -> spillway.v1.ForgetTablesRequest
+	178, // 215: spillway.v1.AdminService.SwapLoginState:input_type -> spillway.v1.SwapLoginStateRequest
+	179, // 216: spillway.v1.AdminService.BeginLogin:input_type -> spillway.v1.BeginLoginRequest
+	180, // 217: spillway.v1.AdminService.FinishLogin:input_type -> spillway.v1.FinishLoginRequest
+	181, // 218: spillway.v1.AdminService.ExchangeLoginCodes:input_type -> spillway.v1.ExchangeLoginCodesRequest
+	182, // 219: spillway.v1.AdminService.ListAttempts:input_type -> spillway.v1.ListAttemptsRequest
+	183, // 220: spillway.v1.AdminService.ListViolations:input_type -> spillway.v1.ListViolationsRequest
+	184, // 221: spillway.v1.AdminService.ListDeliveries:input_type -> spillway.v1.ListDeliveriesRequest
+	185, // 222: spillway.v1.AdminService.ListDeliveryCounts:input_type -> spillway.v1.ListDeliveryCountsRequest
+	186, // 223: spillway.v1.AdminService.GetHistory:input_type -> spillway.v1.GetHistoryRequest
+	187, // 224: spillway.v1.AdminService.GetUsage:input_type -> spillway.v1.GetUsageRequest
+	188, // 225: spillway.v1.AdminService.ReplayMessages:input_type -> spillway.v1.ReplayMessagesRequest
+	189, // 226: spillway.v1.AdminService.SendTestEvent:input_type -> spillway.v1.SendTestEventRequest
+	190, // 227: spillway.v1.AdminService.Erase:input_type -> spillway.v1.EraseRequest
+	191, // 228: spillway.v1.AdminService.GetErasures:input_type -> spillway.v1.GetErasuresRequest
+	192, // 229: spillway.v1.AdminService.ListErasures:input_type -> spillway.v1.ListErasuresRequest
+	193, // 230: spillway.v1.AdminService.LiftSuppressions:input_type -> spillway.v1.LiftSuppressionsRequest
+	115, // 231: spillway.v1.AdminService.CreateRoute:input_type -> spillway.v1.CreateRouteRequest
+	117, // 232: spillway.v1.AdminService.UpdateRoute:input_type -> spillway.v1.UpdateRouteRequest
+	123, // 233: spillway.v1.AdminService.GetRoute:input_type -> spillway.v1.GetRouteRequest
+	125, // 234: spillway.v1.AdminService.ListRoutes:input_type -> spillway.v1.ListRoutesRequest
+	127, // 235: spillway.v1.AdminService.DeleteRoute:input_type -> spillway.v1.DeleteRouteRequest
+	129, // 236: spillway.v1.AdminService.ColocateRoute:input_type -> spillway.v1.ColocateRouteRequest
+	119, // 237: spillway.v1.AdminService.ValidateDefinitions:input_type -> spillway.v1.ValidateDefinitionsRequest
+	194, // 238: spillway.v1.AdminService.RotateSigningSecret:input_type -> spillway.v1.RotateSigningSecretRequest
+	195, // 239: spillway.v1.AdminService.CreateToken:input_type -> spillway.v1.CreateTokenRequest
+	196, // 240: spillway.v1.AdminService.CreatePortalLink:input_type -> spillway.v1.CreatePortalLinkRequest
+	197, // 241: spillway.v1.AdminService.AddSources:input_type -> spillway.v1.AddSourcesRequest
+	198, // 242: spillway.v1.AdminService.ListSources:input_type -> spillway.v1.ListSourcesRequest
+	199, // 243: spillway.v1.AdminService.RemoveSource:input_type -> spillway.v1.RemoveSourceRequest
+	200, // 244: spillway.v1.AdminService.ListWriteKeys:input_type -> spillway.v1.ListWriteKeysRequest
+	201, // 245: spillway.v1.AdminService.CreateWriteKey:input_type -> spillway.v1.CreateWriteKeyRequest
+	202, // 246: spillway.v1.AdminService.ImportWriteKey:input_type -> spillway.v1.ImportWriteKeyRequest
+	203, // 247: spillway.v1.AdminService.UpdateWriteKey:input_type -> spillway.v1.UpdateWriteKeyRequest
+	204, // 248: spillway.v1.AdminService.RevokeWriteKey:input_type -> spillway.v1.RevokeWriteKeyRequest
+	205, // 249: spillway.v1.AdminService.ListTokens:input_type -> spillway.v1.ListTokensRequest
+	206, // 250: spillway.v1.AdminService.RevokeToken:input_type -> spillway.v1.RevokeTokenRequest
+	207, // 251: spillway.v1.AdminService.GetCaller:input_type -> spillway.v1.GetCallerRequest
+	19,  // 252: spillway.v1.AdminService.CreateDestination:output_type -> spillway.v1.CreateDestinationResponse
+	21,  // 253: spillway.v1.AdminService.UpdateDestination:output_type -> spillway.v1.UpdateDestinationResponse
+	23,  // 254: spillway.v1.AdminService.UpdateDestinations:output_type -> spillway.v1.UpdateDestinationsResponse
+	26,  // 255: spillway.v1.AdminService.DeleteDestination:output_type -> spillway.v1.DeleteDestinationResponse
+	28,  // 256: spillway.v1.AdminService.GetDestination:output_type -> spillway.v1.GetDestinationResponse
+	30,  // 257: spillway.v1.AdminService.ListDestinations:output_type -> spillway.v1.ListDestinationsResponse
+	35,  // 258: spillway.v1.AdminService.GetDestinationStats:output_type -> spillway.v1.GetDestinationStatsResponse
+	32,  // 259: spillway.v1.AdminService.GetWatermark:output_type -> spillway.v1.GetWatermarkResponse
+	208, // 260: spillway.v1.AdminService.SetPlan:output_type -> spillway.v1.SetPlanResponse
+	209, // 261: spillway.v1.AdminService.GetPlan:output_type -> spillway.v1.GetPlanResponse
+	210, // 262: spillway.v1.AdminService.DeletePlan:output_type -> spillway.v1.DeletePlanResponse
+	211, // 263: spillway.v1.AdminService.ListPlans:output_type -> spillway.v1.ListPlansResponse
+	39,  // 264: spillway.v1.AdminService.ListDestinationStats:output_type -> spillway.v1.ListDestinationStatsResponse
+	43,  // 265: spillway.v1.AdminService.ListDeadLetters:output_type -> spillway.v1.ListDeadLettersResponse
+	46,  // 266: spillway.v1.AdminService.SummarizeDeadLetters:output_type -> spillway.v1.SummarizeDeadLettersResponse
+	50,  // 267: spillway.v1.AdminService.PurgeDeadLetters:output_type -> spillway.v1.PurgeDeadLettersResponse
+	52,  // 268: spillway.v1.AdminService.RedriveDeadLetters:output_type -> spillway.v1.RedriveDeadLettersResponse
+	54,  // 269: spillway.v1.AdminService.ListQueues:output_type -> spillway.v1.ListQueuesResponse
+	57,  // 270: spillway.v1.AdminService.ListStuckQueues:output_type -> spillway.v1.ListStuckQueuesResponse
+	60,  // 271: spillway.v1.AdminService.RetryStuckQueues:output_type -> spillway.v1.RetryStuckQueuesResponse
+	62,  // 272: spillway.v1.AdminService.DeadLetterStuckQueues:output_type -> spillway.v1.DeadLetterStuckQueuesResponse
+	64,  // 273: spillway.v1.AdminService.PeekMessages:output_type -> spillway.v1.PeekMessagesResponse
+	67,  // 274: spillway.v1.AdminService.FindMessage:output_type -> spillway.v1.FindMessageResponse
+	69,  // 275: spillway.v1.AdminService.SearchMessages:output_type -> spillway.v1.SearchMessagesResponse
+	73,  // 276: spillway.v1.AdminService.SearchUser:output_type -> spillway.v1.SearchUserResponse
+	77,  // 277: spillway.v1.AdminService.PurgeMessages:output_type -> spillway.v1.PurgeMessagesResponse
+	79,  // 278: spillway.v1.AdminService.PauseDelivery:output_type -> spillway.v1.PauseDeliveryResponse
+	81,  // 279: spillway.v1.AdminService.ResumeDelivery:output_type -> spillway.v1.ResumeDeliveryResponse
+	83,  // 280: spillway.v1.AdminService.ParkDelivery:output_type -> spillway.v1.ParkDeliveryResponse
+	85,  // 281: spillway.v1.AdminService.UnparkDelivery:output_type -> spillway.v1.UnparkDeliveryResponse
+	87,  // 282: spillway.v1.AdminService.ListGates:output_type -> spillway.v1.ListGatesResponse
+	90,  // 283: spillway.v1.AdminService.Explain:output_type -> spillway.v1.ExplainResponse
+	95,  // 284: spillway.v1.AdminService.ListTopTenants:output_type -> spillway.v1.ListTopTenantsResponse
+	92,  // 285: spillway.v1.AdminService.DescribeTenant:output_type -> spillway.v1.DescribeTenantResponse
+	212, // 286: spillway.v1.AdminService.SearchTenants:output_type -> spillway.v1.SearchTenantsResponse
+	213, // 287: spillway.v1.AdminService.ListEventNames:output_type -> spillway.v1.ListEventNamesResponse
+	214, // 288: spillway.v1.AdminService.ListLiveEvents:output_type -> spillway.v1.ListLiveEventsResponse
+	215, // 289: spillway.v1.AdminService.ListSettingWarnings:output_type -> spillway.v1.ListSettingWarningsResponse
+	101, // 290: spillway.v1.AdminService.PatchTenants:output_type -> spillway.v1.PatchTenantsResponse
+	103, // 291: spillway.v1.AdminService.UpdateTenants:output_type -> spillway.v1.UpdateTenantsResponse
+	107, // 292: spillway.v1.AdminService.DeleteTenants:output_type -> spillway.v1.DeleteTenantsResponse
+	110, // 293: spillway.v1.AdminService.GetTenant:output_type -> spillway.v1.GetTenantResponse
+	112, // 294: spillway.v1.AdminService.ListTenants:output_type -> spillway.v1.ListTenantsResponse
+	216, // 295: spillway.v1.AdminService.RecordAttempts:output_type -> spillway.v1.RecordAttemptsResponse
+	217, // 296: spillway.v1.AdminService.RecordSync:output_type -> spillway.v1.RecordSyncResponse
+	218, // 297: spillway.v1.AdminService.ListLastSyncs:output_type -> spillway.v1.ListLastSyncsResponse
+	219, // 298: spillway.v1.AdminService.RecordTables:output_type -> spillway.v1.RecordTablesResponse
+	220, // 299: spillway.v1.AdminService.ListWarehouseTables:output_type -> spillway.v1.ListWarehouseTablesResponse
+	221, // 300: spillway.v1.AdminService.ForgetTables:output_type -> spillway.v1.ForgetTablesResponse
+	222, // 301: spillway.v1.AdminService.SwapLoginState:output_type -> spillway.v1.SwapLoginStateResponse
+	223, // 302: spillway.v1.AdminService.BeginLogin:output_type -> spillway.v1.BeginLoginResponse
+	224, // 303: spillway.v1.AdminService.FinishLogin:output_type -> spillway.v1.FinishLoginResponse
+	225, // 304: spillway.v1.AdminService.ExchangeLoginCodes:output_type -> spillway.v1.ExchangeLoginCodesResponse
+	226, // 305: spillway.v1.AdminService.ListAttempts:output_type -> spillway.v1.ListAttemptsResponse
+	227, // 306: spillway.v1.AdminService.ListViolations:output_type -> spillway.v1.ListViolationsResponse
+	228, // 307: spillway.v1.AdminService.ListDeliveries:output_type -> spillway.v1.ListDeliveriesResponse
+	229, // 308: spillway.v1.AdminService.ListDeliveryCounts:output_type -> spillway.v1.ListDeliveryCountsResponse
+	230, // 309: spillway.v1.AdminService.GetHistory:output_type -> spillway.v1.GetHistoryResponse
+	231, // 310: spillway.v1.AdminService.GetUsage:output_type -> spillway.v1.GetUsageResponse
+	232, // 311: spillway.v1.AdminService.ReplayMessages:output_type -> spillway.v1.ReplayMessagesResponse
+	233, // 312: spillway.v1.AdminService.SendTestEvent:output_type -> spillway.v1.SendTestEventResponse
+	234, // 313: spillway.v1.AdminService.Erase:output_type -> spillway.v1.EraseResponse
+	235, // 314: spillway.v1.AdminService.GetErasures:output_type -> spillway.v1.GetErasuresResponse
+	236, // 315: spillway.v1.AdminService.ListErasures:output_type -> spillway.v1.ListErasuresResponse
+	237, // 316: spillway.v1.AdminService.LiftSuppressions:output_type -> spillway.v1.LiftSuppressionsResponse
+	116, // 317: spillway.v1.AdminService.CreateRoute:output_type -> spillway.v1.CreateRouteResponse
+	118, // 318: spillway.v1.AdminService.UpdateRoute:output_type -> spillway.v1.UpdateRouteResponse
+	124, // 319: spillway.v1.AdminService.GetRoute:output_type -> spillway.v1.GetRouteResponse
+	126, // 320: spillway.v1.AdminService.ListRoutes:output_type -> spillway.v1.ListRoutesResponse
+	128, // 321: spillway.v1.AdminService.DeleteRoute:output_type -> spillway.v1.DeleteRouteResponse
+	130, // 322: spillway.v1.AdminService.ColocateRoute:output_type -> spillway.v1.ColocateRouteResponse
+	121, // 323: spillway.v1.AdminService.ValidateDefinitions:output_type -> spillway.v1.ValidateDefinitionsResponse
+	238, // 324: spillway.v1.AdminService.RotateSigningSecret:output_type -> spillway.v1.RotateSigningSecretResponse
+	239, // 325: spillway.v1.AdminService.CreateToken:output_type -> spillway.v1.CreateTokenResponse
+	240, // 326: spillway.v1.AdminService.CreatePortalLink:output_type -> spillway.v1.CreatePortalLinkResponse
+	241, // 327: spillway.v1.AdminService.AddSources:output_type -> spillway.v1.AddSourcesResponse
+	242, // 328: spillway.v1.AdminService.ListSources:output_type -> spillway.v1.ListSourcesResponse
+	243, // 329: spillway.v1.AdminService.RemoveSource:output_type -> spillway.v1.RemoveSourceResponse
+	244, // 330: spillway.v1.AdminService.ListWriteKeys:output_type -> spillway.v1.ListWriteKeysResponse
+	245, // 331: spillway.v1.AdminService.CreateWriteKey:output_type -> spillway.v1.CreateWriteKeyResponse
+	246, // 332: spillway.v1.AdminService.ImportWriteKey:output_type -> spillway.v1.ImportWriteKeyResponse
+	247, // 333: spillway.v1.AdminService.UpdateWriteKey:output_type -> spillway.v1.UpdateWriteKeyResponse
+	248, // 334: spillway.v1.AdminService.RevokeWriteKey:output_type -> spillway.v1.RevokeWriteKeyResponse
+	249, // 335: spillway.v1.AdminService.ListTokens:output_type -> spillway.v1.ListTokensResponse
+	250, // 336: spillway.v1.AdminService.RevokeToken:output_type -> spillway.v1.RevokeTokenResponse
+	251, // 337: spillway.v1.AdminService.GetCaller:output_type -> spillway.v1.GetCallerResponse
+	252, // [252:338] is the sub-list for method output_type
+	166, // [166:252] is the sub-list for method input_type
+	166, // [166:166] is the sub-list for extension type_name
+	166, // [166:166] is the sub-list for extension extendee
+	0,   // [0:166] is the sub-list for field type_name
 }
 
 func init() { file_spillway_v1_admin_service_proto_init() }
@@ -12346,7 +12432,7 @@ func file_spillway_v1_admin_service_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_spillway_v1_admin_service_proto_rawDesc), len(file_spillway_v1_admin_service_proto_rawDesc)),
 			NumEnums:      10,
-			NumMessages:   131,
+			NumMessages:   133,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -37,8 +37,10 @@ func (destinations) create(ctx context.Context, c *cluster, _ object, message pr
 	return &stored{message: response.GetDestination(), warnings: response.GetWarnings()}, err
 }
 
-func (destinations) update(ctx context.Context, c *cluster, _ object, message proto.Message) (*stored, error) {
-	response, err := c.admin.UpdateDestination(ctx, &pb.UpdateDestinationRequest{Destination: message.(*pb.Destination)})
+func (destinations) update(ctx context.Context, c *cluster, values object, message proto.Message) (*stored, error) {
+	response, err := c.admin.UpdateDestination(ctx, &pb.UpdateDestinationRequest{
+		Destination: message.(*pb.Destination), Remove: removedPaths(values),
+	})
 	return &stored{message: response.GetDestination(), warnings: response.GetWarnings()}, err
 }
 
@@ -50,7 +52,10 @@ func (destinations) unchanged(ctx context.Context, c *cluster, _ object, present
 }
 
 func (destinations) try(ctx context.Context, c *cluster, t trial) error {
-	_, err := c.judged(ctx, &pb.ValidateDefinitionsRequest{Destinations: []*pb.Destination{t.message.(*pb.Destination)}})
+	_, err := c.judged(ctx, &pb.ValidateDefinitionsRequest{
+		Destinations: []*pb.Destination{t.message.(*pb.Destination)},
+		Remove:       map[string]*pb.RemovedPaths{textOf(t.values["name"]): {Paths: removedPaths(t.values)}},
+	})
 	return err
 }
 

@@ -276,7 +276,7 @@ func (r *managed) replace(ctx context.Context, config, prior, plan object) (*sto
 	if err != nil {
 		return nil, err
 	}
-	return r.api.update(ctx, r.cluster, plan, message)
+	return r.api.update(ctx, r.cluster, r.schema.withRemovals(config, prior, plan), message)
 }
 
 // applied returns the state after a change: the plan, with the outputs that the node gave.

@@ -28,14 +28,15 @@ func (routes) create(ctx context.Context, c *cluster, _ object, message proto.Me
 	return &stored{message: response.GetRoute()}, err
 }
 
-func (routes) update(ctx context.Context, c *cluster, _ object, message proto.Message) (*stored, error) {
-	response, err := c.admin.UpdateRoute(ctx, &pb.UpdateRouteRequest{Route: message.(*pb.Route)})
+func (routes) update(ctx context.Context, c *cluster, values object, message proto.Message) (*stored, error) {
+	response, err := c.admin.UpdateRoute(ctx, &pb.UpdateRouteRequest{Route: message.(*pb.Route), Remove: removedPaths(values)})
 	return &stored{message: response.GetRoute()}, err
 }
 
 // try sends the route after those that it leads to and that the plan changes. Empty destinations stand for what does not exist yet.
 func (routes) try(ctx context.Context, c *cluster, t trial) error {
 	route, request := t.message.(*pb.Route), &pb.ValidateDefinitionsRequest{}
+	request.Remove = map[string]*pb.RemovedPaths{route.GetSource(): {Paths: removedPaths(t.values)}}
 	seen := map[string]bool{route.GetSource(): true}
 	var add func(*pb.Route)
 	add = func(one *pb.Route) {
@@ -45,6 +46,7 @@ func (routes) try(ctx context.Context, c *cluster, t trial) error {
 				continue
 			}
 			if seen[name] = true; c.outlook.routes[name] != nil {
+				request.Remove[name] = &pb.RemovedPaths{Paths: []string{"targets"}} // its own plan has checked that
 				add(c.outlook.routes[name])
 			} else if c.outlook.changes[subject{name: name}] {
 				request.Destinations = append(request.Destinations, &pb.Destination{Name: name})

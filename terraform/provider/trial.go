@@ -96,7 +96,7 @@ func (r *managed) try(ctx context.Context, config, prior object, diags *diag.Dia
 		if t.fresh, err = r.schema.request(r.api.message(), guess, nil, r.schema.plan(guess, nil, new(diag.Diagnostics))); err != nil {
 			return err
 		}
-		t.message = t.fresh
+		t.message, t.values = t.fresh, r.schema.withRemovals(guess, prior, t.values)
 		found, err := r.api.get(ctx, c, t.values)
 		switch code := status.Code(err); {
 		case code == codes.OK && prior == nil:

@@ -256,6 +256,9 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         erasures.GetErasures,
         now_ms,
     )
+    routes = RouteHandlers(
+        meta_leader, tenants.exist, tenants.ListTenants, node.mover, node.context.spare_time
+    )
     return AdminService(
         shards,
         SigningSecrets(meta_leader, shards, store, sealer, now_ms),
@@ -269,6 +272,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
             node.mapping_checks,
             node.context.spare_time,
             warnings,
+            now_ms,
             defaults,
         ),
         TenantDeletion(meta_leader, shards, store, tenants, trials, messages.PurgeMessages),
@@ -289,7 +293,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         counts,
         UsageHandler(meta_leader, shards, node.context),
         BreakerHandlers(meta_leader, shards, breakers, now_ms),
-        RouteHandlers(meta_leader, tenants.exist, node.mover, node.context.spare_time),
+        routes,
         LiveEvents(node.context, node.meta, shards, node.settings),
         WriteKeyHandlers(meta_leader, now_ms),
         TokenHandlers(meta_leader, now_ms, node.context.spare_time),
@@ -329,6 +333,8 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
             node.context.config.payload_bytes_max,
             node.mapping_checks,
             warnings,
+            routes,
+            now_ms,
             defaults,
         ),
     )

@@ -1379,17 +1379,21 @@ class UpdateDestinationRequest(_message.Message):
     DESTINATION_FIELD_NUMBER: _builtins.int
     ALLOW_MISSING_FIELD_NUMBER: _builtins.int
     KNOWS_FIELD_RULES_FIELD_NUMBER: _builtins.int
+    REMOVE_FIELD_NUMBER: _builtins.int
     allow_missing: _builtins.bool
     """Creates the destination if it does not exist."""
     knows_field_rules: _builtins.bool
-    """Says that the caller knows field rules, so that `destination` lacks them only on purpose. That
-    is assumed, unless the request has both `allow_missing` and an etag, and neither rules nor a
-    `hash_key`. The command line of 0.6.0 sends such requests, so they keep the stored rules. Since
-    0.8.0.
-    """
+    """Ignored. Without it, nodes of 0.8.0 may keep field rules that `destination` lacks."""
     @_builtins.property
     def destination(self) -> Global___Destination:
         """The new policy and target. An `etag`, if set, must be the current one."""
+
+    @_builtins.property
+    def remove(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The protections that this update is meant to remove, by their keys in a policy file, such as
+        "http.drop_fields". "http" stands for all keys under it. An update that would remove any other
+        fails with INVALID_ARGUMENT, which names it; see docs/reference/policies.md. Since 0.9.0.
+        """
 
     def __init__(
         self,
@@ -1397,10 +1401,11 @@ class UpdateDestinationRequest(_message.Message):
         destination: Global___Destination | None = ...,
         allow_missing: _builtins.bool = ...,
         knows_field_rules: _builtins.bool = ...,
+        remove: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_missing", b"allow_missing", "destination", b"destination", "knows_field_rules", b"knows_field_rules"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_missing", b"allow_missing", "destination", b"destination", "knows_field_rules", b"knows_field_rules", "remove", b"remove"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -5668,21 +5673,30 @@ class UpdateRouteRequest(_message.Message):
 
     ROUTE_FIELD_NUMBER: _builtins.int
     ALLOW_MISSING_FIELD_NUMBER: _builtins.int
+    REMOVE_FIELD_NUMBER: _builtins.int
     allow_missing: _builtins.bool
     """Creates the route if it does not exist."""
     @_builtins.property
     def route(self) -> Global___Route:
         """The new targets. An `etag`, if set, must be the current one."""
 
+    @_builtins.property
+    def remove(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What this update is meant to remove: "targets.NAME" for a target that has subscribers,
+        "targets.NAME.filter" or "targets.NAME.by_subscription". An update that would remove any other
+        of these fails with INVALID_ARGUMENT, which names it. Since 0.9.0.
+        """
+
     def __init__(
         self,
         *,
         route: Global___Route | None = ...,
         allow_missing: _builtins.bool = ...,
+        remove: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["route", b"route"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_missing", b"allow_missing", "route", b"route"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_missing", b"allow_missing", "remove", b"remove", "route", b"route"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -5718,8 +5732,30 @@ class ValidateDefinitionsRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class RemoveEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___RemovedPaths: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___RemovedPaths | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     DESTINATIONS_FIELD_NUMBER: _builtins.int
     ROUTES_FIELD_NUMBER: _builtins.int
+    REMOVE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def destinations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Destination]:
         """Up to 10,000 destinations. Etags are ignored."""
@@ -5728,19 +5764,48 @@ class ValidateDefinitionsRequest(_message.Message):
     def routes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Route]:
         """Up to 10,000 routes. Each may lead to the destinations, and to the routes before it."""
 
+    @_builtins.property
+    def remove(self) -> _containers.MessageMap[_builtins.str, Global___RemovedPaths]:
+        """The `remove` of each update, by the destination's name or the route's source. Since 0.9.0."""
+
     def __init__(
         self,
         *,
         destinations: _abc.Iterable[Global___Destination] | None = ...,
         routes: _abc.Iterable[Global___Route] | None = ...,
+        remove: _abc.Mapping[_builtins.str, Global___RemovedPaths] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["destinations", b"destinations", "routes", b"routes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destinations", b"destinations", "remove", b"remove", "routes", b"routes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ValidateDefinitionsRequest: _TypeAlias = ValidateDefinitionsRequest  # noqa: Y015
+
+@_typing.final
+class RemovedPaths(_message.Message):
+    """What an update of one destination or route is meant to remove."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PATHS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """As `remove` in UpdateDestinationRequest or UpdateRouteRequest."""
+
+    def __init__(
+        self,
+        *,
+        paths: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["paths", b"paths"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RemovedPaths: _TypeAlias = RemovedPaths  # noqa: Y015
 
 @_typing.final
 class ValidateDefinitionsResponse(_message.Message):

@@ -32,6 +32,7 @@ from spillway.cli.options.shared import (
     Fields,
     Format,
     Output,
+    Remove,
     Yes,
     seconds,
 )
@@ -349,6 +350,7 @@ async def apply(
     ] = False,
     fields: Fields = None,
     field_files: FieldFiles = None,
+    remove: Remove = None,
     create: Annotated[
         bool, typer.Option("--create", help="Fail if the destination exists.")
     ] = False,
@@ -362,7 +364,10 @@ async def apply(
     current values, and `destination show` lists them all.
 
     With --file, each destination in the file is replaced entirely, so omitted keys revert to their
-    defaults.
+    defaults. If any destination is rejected, nothing is changed.
+
+    A change that would remove a protection, such as a field rule or a signing secret, is rejected
+    unless you give that setting an empty value, or name it with --remove.
 
     If you apply a recipe again, your own changes are kept, and so are the values of placeholders
     that you omit."""
@@ -372,6 +377,7 @@ async def apply(
         raise typer.BadParameter("must be NAME=VALUE", param_hint="--set")
     placeholders = dict(pair.split("=", 1) for pair in fill or ())
     texts_by_path = field_texts(fields, field_files)
+    removed = [*(remove or ()), *_emptied(policy, http, texts_by_path)]
 
     def changed(old: Destination) -> Destination:
         from spillway.client.files.field_texts import with_texts
@@ -385,7 +391,7 @@ async def apply(
             )
         if create:
             raise typer.BadParameter("needs a name or --recipe", param_hint="--create")
-        await apply_file(file, placeholders, dry_run, output, connection)
+        await apply_file(file, placeholders, removed, dry_run, output, connection)
     elif recipe is not None:
         found = _recipe(recipe)
         # A recipe needs a value for each placeholder, and --url or --url-per-tenant already says
@@ -401,6 +407,7 @@ async def apply(
                 found,
                 placeholders,
                 changed,
+                remove=removed,
                 reset=reset,
                 only_new=create,
                 dry_run=dry_run,
@@ -411,7 +418,7 @@ async def apply(
     elif name is None:
         raise typer.BadParameter("give a name, --recipe or --file", param_hint="DESTINATION")
     else:
-        await _apply_options(name, changed, create, dry_run, output, connection)
+        await _apply_options(name, changed, removed, create, dry_run, output, connection)
 
 
 @command(
@@ -463,6 +470,7 @@ def _recipe(name: str) -> Recipe:
 async def _apply_options(
     name: str,
     changed: Callable[[Destination], Destination],
+    remove: list[str],
     only_new: bool,
     dry_run: bool,
     output: Output,
@@ -482,11 +490,11 @@ async def _apply_options(
             raise already_exists(name)
         new = changed(old)
         done = await (
-            Validator(admin).check(new)
+            Validator(admin).check(new, remove)
             if dry_run
             else admin.create_destination(new)
             if only_new
-            else admin.update_destination(new, create=True)
+            else admin.update_destination(new, create=True, remove=remove)
         )
 
         if output is Output.JSON:
@@ -496,6 +504,16 @@ async def _apply_options(
             say("\n".join(change_lines(name, result, changes, dry_run)))
         for warning in done.warnings:
             remark(f"spillway: warning: {warning}")
+
+
+def _emptied(policy: FieldValues, http: FieldValues, texts: dict[str, str]) -> list[str]:
+    """Returns the keys to which the options give empty values."""
+    from spillway.client.files.explicit_removals import emptied, emptied_texts
+
+    paths = [*emptied(policy), *emptied(http, "http."), *emptied_texts(texts)]
+    if http.get("url") == "" and not (http.get("url_per_tenant") or http.get("warehouse")):
+        paths.append("http")
+    return paths
 
 
 def _changed(old: Destination, policy: FieldValues, http: FieldValues) -> Destination:

@@ -3,7 +3,8 @@
 It takes the file's destinations in batches, with a few batches in flight. For each batch, it reads
 the stored destinations, and writes only those that differ. Each write carries the etag that was
 read, so it fails if somebody else has changed the destination meanwhile. A dry run has the cluster
-validate the changes instead.
+validate the changes instead, and so does a first pass over a file with several destinations, so
+that none is stored if one would be refused.
 """
 
 from __future__ import annotations
@@ -34,10 +35,16 @@ BATCHES_IN_FLIGHT = 3  # batches under way while earlier ones are reported
 
 
 async def apply_file(
-    path: Path, blanks: Mapping[str, str], dry_run: bool, output: Output, connection: Connection
+    path: Path,
+    blanks: Mapping[str, str],
+    remove: Sequence[str],
+    dry_run: bool,
+    output: Output,
+    connection: Connection,
 ) -> None:
     """Applies a file, and reports each batch of destinations as soon as it is done. Stops after the
-    first batch that has an error."""
+    first batch that has an error. `remove` applies to each destination."""
+    from spillway.client.files.explicit_removals import emptied_in_file
     from spillway.client.files.policy_file import load_destinations, only_other_tables, other_tables
     from spillway.client.files.recipes import read_filled
 
@@ -47,12 +54,18 @@ async def apply_file(
             wanted = (
                 {} if only_other_tables("destination", tables) else load_destinations(path, tables)
             )
+            emptied = emptied_in_file(path, "destination", tables) if wanted else {}
+        removals = {one.name: [*remove, *emptied.get(one.name, ())] for one in wanted.values()}
+        file = _File(path, wanted, removals)
 
         done: list[dict[str, Any]] = []
         refusal: SpillwayError | None = None
         try:
+            if len(wanted) > 1 and not dry_run:
+                await _check_all(admin, file)
+            validator = Validator(admin) if dry_run else None
             with Bar("destinations", len(wanted)) as bar:
-                async for batch in _in_batches(admin, path, wanted, dry_run, output is Output.JSON):
+                async for batch in _in_batches(admin, file, validator, output is Output.JSON):
                     for applied in batch:
                         if applied.refusal is not None:
                             refusal = refusal or applied.refusal
@@ -79,6 +92,28 @@ async def apply_file(
             )
 
 
+class _File(NamedTuple):
+    """Holds what a file asks for."""
+
+    path: Path
+    wanted: Mapping[str, Destination]  # by their places in the file
+    remove: Mapping[str, Sequence[str]]  # by the destination's name
+
+
+async def _check_all(admin: Admin, file: _File) -> None:
+    """Raises the first error with which the cluster would refuse a destination."""
+    with Bar(f"checking {file.path}"):
+        validator = Validator(admin, dry_run=False)
+        refusals = [
+            applied.refusal
+            async for batch in _in_batches(admin, file, validator, for_programs=False)
+            for applied in batch
+            if applied.refusal is not None
+        ]
+    if refusals:
+        raise refusals[0]
+
+
 class _Applied(NamedTuple):
     """Says what became of one destination."""
 
@@ -90,14 +125,13 @@ class _Applied(NamedTuple):
 
 
 async def _in_batches(
-    admin: Admin, path: Path, wanted: Mapping[str, Destination], dry_run: bool, for_programs: bool
+    admin: Admin, file: _File, validator: Validator | None, for_programs: bool
 ) -> AsyncIterator[list[_Applied]]:
     """Applies destinations in batches, several at a time, and yields the results in order. Starts
     none after a refusal."""
     import asyncio
 
-    places = iter(wanted.items())  # each destination, after its place in the file
-    validator = Validator(admin) if dry_run else None
+    places = iter(file.wanted.items())  # each destination, after its place in the file
     under_way: deque[asyncio.Task[list[_Applied]]] = deque()
     refused = False
     try:
@@ -108,7 +142,7 @@ async def _in_batches(
                 and (chunk := list(islice(places, BATCH_DESTINATIONS)))
             ):
                 under_way.append(
-                    asyncio.create_task(_apply(admin, path, chunk, validator, for_programs))
+                    asyncio.create_task(_apply(admin, file, chunk, validator, for_programs))
                 )
             if not under_way:
                 return
@@ -122,7 +156,7 @@ async def _in_batches(
 
 async def _apply(
     admin: Admin,
-    path: Path,
+    file: _File,
     chunk: list[tuple[str, Destination]],
     validator: Validator | None,
     for_programs: bool,
@@ -133,6 +167,7 @@ async def _apply(
     from spillway.client.files.policy_changes import compared
     from spillway.client.files.policy_file import in_file
 
+    path = file.path
     known = await _read(admin, path, chunk)
 
     def differs(destination: Destination) -> bool:
@@ -148,9 +183,9 @@ async def _apply(
     ]
     results: Sequence[Destination | SpillwayError]
     if validator is not None:
-        results = await _validated(validator, changed)
+        results = await _validated(validator, changed, file.remove)
     else:
-        results = await admin.update_destinations(changed, create=True)
+        results = await admin.update_destinations(changed, create=True, remove=file.remove)
     stored = dict(zip([destination.name for destination in changed], results, strict=True))
 
     found = []
@@ -175,15 +210,16 @@ async def _apply(
 
 
 async def _validated(
-    validator: Validator, destinations: list[Destination]
+    validator: Validator, destinations: list[Destination], remove: Mapping[str, Sequence[str]]
 ) -> list[Destination | SpillwayError]:
     """Returns what `update_destinations` would, without the defaults. A validation stops at the
     first error and that call does not, so the rest is validated again after each error."""
     results: list[Destination | SpillwayError] = []
     while rest := destinations[len(results) :]:
+        verdicts = await validator.validate(rest, remove=remove)
         results += [
             verdict if isinstance(verdict, Exception) else as_validated(destination, verdict)
-            for destination, verdict in zip(rest, await validator.validate(rest), strict=False)
+            for destination, verdict in zip(rest, verdicts, strict=False)
         ]
     return results
 

@@ -8,7 +8,7 @@ were kept.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from spillway.cli.commands.destinations_apply import already_exists, as_json, change_lines
@@ -28,6 +28,7 @@ async def apply_recipe(
     blanks: Mapping[str, str],
     adjusted: Callable[[Destination], Destination],
     *,
+    remove: Sequence[str],
     reset: bool,
     only_new: bool,
     dry_run: bool,
@@ -48,11 +49,11 @@ async def apply_recipe(
     new = adjusted(merged.destination)
     try:
         if dry_run:
-            new = await Validator(admin).check(new)
+            new = await Validator(admin).check(new, remove)
         elif only_new:
             new = await admin.create_destination(new)
         elif compared(old, new, created)[1]:
-            new = await admin.update_destination(new, create=True)
+            new = await admin.update_destination(new, create=True, remove=remove)
     except InvalidArgument as error:
         raise in_file(found.path, "", error) from None
 

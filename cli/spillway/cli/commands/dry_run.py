@@ -6,7 +6,7 @@ several things also validates them all first, so that it does not fail halfway.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -25,12 +25,17 @@ class Validator:
         self._warns = dry_run
 
     async def validate(
-        self, destinations: Sequence[Destination], routes: Sequence[Route] = ()
+        self,
+        destinations: Sequence[Destination],
+        routes: Sequence[Route] = (),
+        remove: Mapping[str, Sequence[str]] | None = None,
     ) -> list[Verdict | SpillwayError]:
         """Returns a verdict or an error for each change; see `Admin.validate`."""
         from spillway.client import Verdict
 
-        found = await self._admin.validate(destinations, routes) if destinations or routes else []
+        if not (destinations or routes):
+            return []
+        found = await self._admin.validate(destinations, routes, remove=remove)
         if found is not None:
             return found
         if self._warns:
@@ -41,9 +46,9 @@ class Validator:
             )
         return [Verdict()] * (len(destinations) + len(routes))
 
-    async def check(self, destination: Destination) -> Destination:
+    async def check(self, destination: Destination, remove: Sequence[str] = ()) -> Destination:
         """Returns one destination as it would be stored. Raises the error that would refuse it."""
-        (verdict,) = await self.validate([destination])
+        (verdict,) = await self.validate([destination], remove={destination.name: remove})
         if isinstance(verdict, Exception):
             raise verdict
         return as_validated(destination, verdict)

@@ -9,7 +9,7 @@ tenants and erasures, are inherited from the other modules of this folder.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import Any, TypeVar, cast
 
 import grpc
@@ -151,14 +151,14 @@ class Admin(
         destination: Destination | str,
         *,
         create: bool = False,
+        remove: Sequence[str] = (),
         timeout: float = TIMEOUT_SECONDS,
     ) -> Destination:
         """Replaces the policy and the HTTP target of a destination; a name alone sets the defaults.
         Creates the destination if there is none and `create` is set. Returns it as stored. Raises
-        DestinationNotFound, and Conflict if its etag is set and outdated."""
-        request = pb.UpdateDestinationRequest(
-            destination=destination_to_pb(destination), allow_missing=create, knows_field_rules=True
-        )
+        DestinationNotFound, and Conflict if its etag is set and outdated. Raises InvalidArgument
+        if it would remove a protection that `remove` does not name, such as "http.drop_fields"."""
+        request = chunked.update_request(destination, create, remove)
         response = await self._call(request, timeout)
         return destination_from_pb(
             response.destination,
@@ -193,12 +193,13 @@ class Admin(
         destinations: Sequence[Destination],
         *,
         create: bool = False,
+        remove: Mapping[str, Sequence[str]] | None = None,
         timeout: float = TIMEOUT_SECONDS,
     ) -> list[Destination | SpillwayError]:
         """Works like `update_destination` for many different destinations. Returns the stored
         destination or an error for each. Each request updates up to 100, and `timeout` applies per
-        request."""
-        return await chunked.update(self, destinations, create, timeout)
+        request. `remove` has the paths by the destination's name."""
+        return await chunked.update(self, destinations, create, remove or {}, timeout)
 
     async def update(
         self, request: pb.UpdateDestinationsRequest, timeout: float
@@ -753,12 +754,21 @@ class Admin(
         return route_from_pb(response.route)
 
     async def update_route(
-        self, route: Route, *, create: bool = False, timeout: float = TIMEOUT_SECONDS
+        self,
+        route: Route,
+        *,
+        create: bool = False,
+        remove: Sequence[str] = (),
+        timeout: float = TIMEOUT_SECONDS,
     ) -> Route:
         """Replaces a route's targets. Creates the route if there is none and `create` is set.
         Returns it as stored. Raises RouteNotFound, Conflict if its etag is set and outdated, and
-        InvalidArgument as `create_route` does."""
-        request = pb.UpdateRouteRequest(route=route_to_pb(route), allow_missing=create)
+        InvalidArgument as `create_route` does. `remove` must name a target with subscribers that
+        goes, as "targets.crm", and likewise "targets.crm.filter" and
+        "targets.crm.by_subscription"."""
+        request = pb.UpdateRouteRequest(
+            route=route_to_pb(route), allow_missing=create, remove=remove
+        )
         await self._check_subscriptions_known(route, timeout)
         response = await self._call_about(RouteNotFound, request, timeout)
         return route_from_pb(response.route)
@@ -768,15 +778,20 @@ class Admin(
         destinations: Sequence[Destination] = (),
         routes: Sequence[Route] = (),
         *,
+        remove: Mapping[str, Sequence[str]] | None = None,
         timeout: float = FIND_TIMEOUT_SECONDS,
     ) -> list[Verdict | SpillwayError] | None:
         """Checks destinations and then routes as if they were created or replaced, but changes
         nothing. Returns a verdict for each, and ends with an error at the first that would be
         rejected. Returns None if validation is not possible: the nodes are older than 0.5, or the
-        request exceeds 10,000 destinations, 10,000 routes or 4 MiB."""
+        request exceeds 10,000 destinations, 10,000 routes or 4 MiB. `remove` has the paths that
+        each update may remove, by name or source."""
         request = pb.ValidateDefinitionsRequest(
             destinations=map(destination_to_pb, destinations), routes=map(route_to_pb, routes)
         )
+        for name in [*(one.name for one in destinations), *(one.source for one in routes)]:
+            if remove and remove.get(name):
+                request.remove[name].paths.extend(remove[name])
         if (
             max(len(destinations), len(routes)) > DEFINITIONS_PER_REQUEST_MAX
             or request.ByteSize() > FRAME_BYTES_MAX

@@ -6,7 +6,7 @@ functions fall back to one call for each destination.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol
 
 from spillway.client.admin.calls import IgnoreIfUnsupported, in_python
@@ -23,6 +23,7 @@ from spillway.contract.limits import FRAME_BYTES_SOFT_MAX, OTHER_DESTINATIONS_MA
 from spillway.v1 import admin_service_pb2 as pb
 
 Result = Destination | SpillwayError
+Removals = Mapping[str, Sequence[str]]  # destination -> the paths that its update may remove
 
 
 class Calls(Protocol):
@@ -39,7 +40,7 @@ class Calls(Protocol):
         """Replaces up to a hundred destinations."""
 
     async def update_destination(
-        self, destination: Destination, *, create: bool, timeout: float
+        self, destination: Destination, *, create: bool, remove: Sequence[str], timeout: float
     ) -> Destination:
         """Replaces one destination. Raises SpillwayError if it is refused."""
 
@@ -70,17 +71,21 @@ async def read(
 
 
 async def update(
-    calls: Calls, destinations: Sequence[Destination], create: bool, timeout: float
+    calls: Calls,
+    destinations: Sequence[Destination],
+    create: bool,
+    remove: Removals,
+    timeout: float,
 ) -> list[Result]:
     """Returns each destination as it is stored now, or the error that refused it."""
     results: list[Result] = []
-    for requests in _requests(destinations, create):
+    for requests in _requests(destinations, create, remove):
         response = None
         with IgnoreIfUnsupported():
             response = await calls.update(pb.UpdateDestinationsRequest(requests=requests), timeout)
         if response is None:
             for destination in destinations[len(results) :]:  # the cluster is of an older version
-                results.append(await _update_one(calls, destination, create, timeout))
+                results.append(await _update_one(calls, destination, create, remove, timeout))
             return results
 
         if len(response.responses) != len(requests):
@@ -103,7 +108,7 @@ async def update(
             elif isinstance(refusal, Unavailable):
                 # A call for this one alone tries again for as long as `timeout` allows.
                 results.append(
-                    await _update_one(calls, destinations[len(results)], create, timeout)
+                    await _update_one(calls, destinations[len(results)], create, remove, timeout)
                 )
             else:
                 results.append(refusal)
@@ -111,24 +116,24 @@ async def update(
 
 
 async def _update_one(
-    calls: Calls, destination: Destination, create: bool, timeout: float
+    calls: Calls, destination: Destination, create: bool, remove: Removals, timeout: float
 ) -> Result:
     try:
-        return await calls.update_destination(destination, create=create, timeout=timeout)
+        return await calls.update_destination(
+            destination, create=create, remove=remove.get(destination.name, ()), timeout=timeout
+        )
     except SpillwayError as refusal:
         return refusal
 
 
 def _requests(
-    destinations: Sequence[Destination], create: bool
+    destinations: Sequence[Destination], create: bool, remove: Removals
 ) -> Iterator[list[pb.UpdateDestinationRequest]]:
     """Splits the destinations into calls that keep to the limits of size and number."""
     chunk: list[pb.UpdateDestinationRequest] = []
     size = 0
     for destination in destinations:
-        request = pb.UpdateDestinationRequest(
-            destination=destination_to_pb(destination), allow_missing=create, knows_field_rules=True
-        )
+        request = update_request(destination, create, remove.get(destination.name, ()))
         size += request.ByteSize()
         if chunk and (len(chunk) == OTHER_DESTINATIONS_MAX or size > FRAME_BYTES_SOFT_MAX):
             yield chunk
@@ -136,3 +141,15 @@ def _requests(
         chunk.append(request)
     if chunk:
         yield chunk
+
+
+def update_request(
+    destination: Destination | str, create: bool, remove: Sequence[str]
+) -> pb.UpdateDestinationRequest:
+    """Returns the request that replaces one destination."""
+    return pb.UpdateDestinationRequest(
+        destination=destination_to_pb(destination),
+        allow_missing=create,
+        remove=remove,
+        knows_field_rules=True,  # During an upgrade, the leader may still read this.
+    )

@@ -474,6 +474,11 @@ def _parsed(kind: str, where: str, table: Mapping[str, Any]) -> Any:
     return found
 
 
+def is_output(table: Mapping[str, Any]) -> bool:
+    """Returns whether a program has written a table, as `show -o json` and the API do."""
+    return isinstance(table, JsonObject) and "etag" in table
+
+
 def _without_output(table: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in table.items() if name not in OUTPUT_ONLY}
 
@@ -520,7 +525,7 @@ def in_file(path: Path, where: str, error: InvalidArgument) -> InvalidArgument:
     return InvalidArgument(f"{path}: {place}" if place else str(path), error.description)
 
 
-def _tables(path: Path, kind: str, found: Any = None) -> dict[str, Mapping[str, Any]]:
+def tables_of_kind(path: Path, kind: str, found: Any = None) -> dict[str, Mapping[str, Any]]:
     """Returns the tables of one kind by their paths; the path is "" if the whole file is one."""
     found = found or read_tables(path)
     if not found:
@@ -543,7 +548,7 @@ def _tables(path: Path, kind: str, found: Any = None) -> dict[str, Mapping[str, 
 def _load(path: Path, kind: str, key: str, tables: Any) -> dict[str, Any]:
     """Returns the destinations or routes of a file by the paths of their tables. No two may have
     the same value of `key`."""
-    of_kind = _tables(path, kind, tables)
+    of_kind = tables_of_kind(path, kind, tables)
     try:
         found = {where: _parsed(kind, where, table) for where, table in of_kind.items()}
     except InvalidArgument as error:

@@ -4,7 +4,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
 
@@ -119,13 +119,17 @@ class Admin:
         destination: Destination | str,
         *,
         create: bool = False,
+        remove: Sequence[str] = (),
         timeout: float = TIMEOUT_SECONDS,
     ) -> Destination:
         """Replaces the policy and the HTTP target of a destination; a name alone sets the defaults.
         Creates the destination if there is none and `create` is set. Returns it as stored. Raises
-        DestinationNotFound, and Conflict if its etag is set and outdated."""
+        DestinationNotFound, and Conflict if its etag is set and outdated. Raises InvalidArgument if
+        it would remove a protection that `remove` does not name, such as "http.drop_fields"."""
         return self._loop.run(
-            self._admin.update_destination(destination, create=create, timeout=timeout)
+            self._admin.update_destination(
+                destination, create=create, remove=remove, timeout=timeout
+            )
         )
 
     def delete_destination(
@@ -155,13 +159,16 @@ class Admin:
         destinations: Sequence[Destination],
         *,
         create: bool = False,
+        remove: Mapping[str, Sequence[str]] | None = None,
         timeout: float = TIMEOUT_SECONDS,
     ) -> list[Destination | SpillwayError]:
         """Works like `update_destination` for many different destinations. Returns the stored
         destination or an error for each. Each request updates up to 100, and `timeout` applies per
-        request."""
+        request. `remove` has the paths by the destination's name."""
         return self._loop.run(
-            self._admin.update_destinations(destinations, create=create, timeout=timeout)
+            self._admin.update_destinations(
+                destinations, create=create, remove=remove, timeout=timeout
+            )
         )
 
     def list_destinations(self, *, timeout: float = TIMEOUT_SECONDS) -> list[Destination]:
@@ -519,25 +526,38 @@ class Admin:
         return self._loop.run(self._admin.create_route(route, timeout=timeout))
 
     def update_route(
-        self, route: Route, *, create: bool = False, timeout: float = TIMEOUT_SECONDS
+        self,
+        route: Route,
+        *,
+        create: bool = False,
+        remove: Sequence[str] = (),
+        timeout: float = TIMEOUT_SECONDS,
     ) -> Route:
         """Replaces a route's targets. Creates the route if there is none and `create` is set.
         Returns it as stored. Raises RouteNotFound, Conflict if its etag is set and outdated, and
-        InvalidArgument as `create_route` does."""
-        return self._loop.run(self._admin.update_route(route, create=create, timeout=timeout))
+        InvalidArgument as `create_route` does. `remove` must name a target with subscribers that
+        goes, as "targets.crm", and likewise "targets.crm.filter" and
+        "targets.crm.by_subscription"."""
+        return self._loop.run(
+            self._admin.update_route(route, create=create, remove=remove, timeout=timeout)
+        )
 
     def validate(
         self,
         destinations: Sequence[Destination] = (),
         routes: Sequence[Route] = (),
         *,
+        remove: Mapping[str, Sequence[str]] | None = None,
         timeout: float = FIND_TIMEOUT_SECONDS,
     ) -> list[Verdict | SpillwayError] | None:
         """Checks destinations and then routes as if they were created or replaced, but changes
         nothing. Returns a verdict for each, and ends with an error at the first that would be
         rejected. Returns None if validation is not possible: the nodes are older than 0.5, or the
-        request exceeds 10,000 destinations, 10,000 routes or 4 MiB."""
-        return self._loop.run(self._admin.validate(destinations, routes, timeout=timeout))
+        request exceeds 10,000 destinations, 10,000 routes or 4 MiB. `remove` has the paths that
+        each update may remove, by name or source."""
+        return self._loop.run(
+            self._admin.validate(destinations, routes, remove=remove, timeout=timeout)
+        )
 
     def get_route(self, source: str, *, timeout: float = TIMEOUT_SECONDS) -> Route:
         """Returns a route. Raises RouteNotFound."""

@@ -13,7 +13,7 @@ A form identifies each input by a text key, so errors are rewritten to name that
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Annotated, TypeVar
@@ -28,6 +28,7 @@ from spillway.client.admin.convert import (
     verdict_from_pb,
 )
 from spillway.client.errors import InvalidArgument
+from spillway.client.files.explicit_removals import emptied_texts
 from spillway.client.files.field_texts import key_of, texts_of, with_texts
 from spillway.client.files.policy_changes import compared, worded
 from spillway.client.files.recipes import blanks_at, recipe
@@ -69,6 +70,7 @@ class ApplyRequest(msgspec.Struct, forbid_unknown_fields=True):
     set: Texts | None = None
     reset: bool | None = None
     fields: Texts | None = None
+    remove: Annotated[list[str], msgspec.Meta(max_length=KEYS_MAX)] | None = None
     etag: str | None = None
     create: bool | None = None
     validate_only: bool | None = None
@@ -149,10 +151,13 @@ class Forms:
             merged = _with_recipe(form, old)
             new = with_texts(merged.destination, form.fields or {})
             proposed = destination_to_pb(new)
+            # An etag shows that the caller has seen the values that its fields replace.
+            texts = form.fields or {}
+            remove = [*(form.remove or ()), *(texts if form.etag else emptied_texts(texts))]
 
         if form.validate_only:
             try:
-                verdict = verdict_from_pb(await self._validate(proposed, token))
+                verdict = verdict_from_pb(await self._validate(proposed, remove, token))
                 new = replace(new, http=verdict.http or new.http, warnings=verdict.warnings)
             except Refusal as refusal:
                 if refusal.code != "UNIMPLEMENTED":
@@ -165,7 +170,7 @@ class Forms:
                     ),
                 )
         else:
-            saved = await self._store(proposed, is_new=stored is None, token=token)
+            saved = await self._store(proposed, remove, is_new=stored is None, token=token)
             with charge:
                 new = destination_from_pb(
                     saved.destination, [*saved.warnings, *ignored(proposed, saved.destination)]
@@ -217,7 +222,7 @@ class Forms:
         """Returns the destination with the form's unsaved changes, and the tenant's settings."""
         # Only those who administer all of a destination may try it. Others get it without
         # expressions, so the preview would be wrong. This call is made only to check that right.
-        await self._verdict(pb.Destination(name=form.destination), token)
+        await self._verdict(pb.Destination(name=form.destination), (), token)
         destination = await self._get_destination(form.destination, token, needed=True)
         assert destination is not None
         if form.fields:
@@ -225,7 +230,7 @@ class Forms:
                 destination = destination_to_pb(
                     with_texts(destination_from_pb(destination), form.fields)
                 )
-            await self._validate(destination, token)
+            await self._validate(destination, list(form.fields), token)
         tenant = pb.Tenant(name=form.tenant or "")
         if form.tenant:
             tenant.MergeFrom(await self._get_tenant(form.destination, form.tenant, token))
@@ -254,14 +259,20 @@ class Forms:
             return None
         return pb.GetDestinationResponse.FromString(response).destination
 
-    async def _verdict(self, proposed: pb.Destination, token: str) -> pb.DefinitionVerdict:
-        request = pb.ValidateDefinitionsRequest(destinations=[proposed]).SerializeToString()
+    async def _verdict(
+        self, proposed: pb.Destination, remove: Sequence[str], token: str
+    ) -> pb.DefinitionVerdict:
+        request = pb.ValidateDefinitionsRequest(
+            destinations=[proposed], remove={proposed.name: pb.RemovedPaths(paths=remove)}
+        ).SerializeToString()
         response = await self._nodes.call("AdminService/ValidateDefinitions", request, token)
         return pb.ValidateDefinitionsResponse.FromString(response).verdicts[0]
 
-    async def _validate(self, proposed: pb.Destination, token: str) -> pb.DefinitionVerdict:
+    async def _validate(
+        self, proposed: pb.Destination, remove: Sequence[str], token: str
+    ) -> pb.DefinitionVerdict:
         """Has a node validate a destination without storing it. Raises Refusal if it is invalid."""
-        if (verdict := await self._verdict(proposed, token)).code:
+        if (verdict := await self._verdict(proposed, remove, token)).code:
             prefix = _FIELD_PREFIX.match(verdict.message)
             raise Refusal(
                 Code.Name(verdict.code),
@@ -271,7 +282,7 @@ class Forms:
         return verdict
 
     async def _store(
-        self, proposed: pb.Destination, is_new: bool, token: str
+        self, proposed: pb.Destination, remove: Sequence[str], is_new: bool, token: str
     ) -> pb.CreateDestinationResponse | pb.UpdateDestinationResponse:
         """Creates or updates a destination. Both fail if somebody else has done so since it was
         read."""
@@ -287,7 +298,9 @@ class Forms:
             return pb.UpdateDestinationResponse.FromString(
                 await self._nodes.call(
                     "AdminService/UpdateDestination",
-                    pb.UpdateDestinationRequest(destination=proposed).SerializeToString(),
+                    pb.UpdateDestinationRequest(
+                        destination=proposed, remove=remove
+                    ).SerializeToString(),
                     token,
                 )
             )

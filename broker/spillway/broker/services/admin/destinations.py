@@ -27,15 +27,13 @@ from spillway.broker.services.admin.convert.destination import (
     check_replacement,
     destination_proto,
     parse_destination,
-    removed_descriptions,
-    removed_needs,
-    removed_opt_outs,
 )
 from spillway.broker.services.admin.convert.differences import differences
-from spillway.broker.services.admin.convert.field_rules import with_kept_rules
 from spillway.broker.services.admin.convert.http_target import warnings
 from spillway.broker.services.admin.convert.node_defaults import NO_DEFAULTS, NodeDefaults
-from spillway.broker.services.admin.convert.sealing import Sealer, builds_on_stored
+from spillway.broker.services.admin.convert.protections import destination_removals
+from spillway.broker.services.admin.convert.removals import check_removals
+from spillway.broker.services.admin.convert.sealing import Sealer
 from spillway.broker.services.admin.warnings.setting_warnings import (
     DestinationChange,
     SettingWarnings,
@@ -43,7 +41,6 @@ from spillway.broker.services.admin.warnings.setting_warnings import (
 from spillway.broker.services.auth.access import visible
 from spillway.broker.services.auth.audit import is_noting, note, note_one
 from spillway.broker.services.auth.hidden_secrets import hide_in_destination
-from spillway.broker.services.diagnosis.rule_warnings import target_of
 from spillway.broker.services.rpc.fields import check_destination, check_size, parse_etag
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
@@ -79,6 +76,7 @@ class DestinationHandlers:
         mappings: MappingChecks,
         spare_time: SpareTime,
         setting_warnings: SettingWarnings,
+        now_ms: Callable[[], int],
         defaults: NodeDefaults = NO_DEFAULTS,
     ) -> None:
         """`report` adds all counts of some destinations to a response; see `destination_list`.
@@ -93,6 +91,7 @@ class DestinationHandlers:
         self._mappings = mappings
         self._spare_time = spare_time
         self._setting_warnings = setting_warnings
+        self._now_ms = now_ms
         self._defaults = defaults
 
     async def CreateDestination(
@@ -149,19 +148,23 @@ class DestinationHandlers:
         await self._examine([DestinationChange(before, request.destination, response.warnings)])
         return response
 
-    async def _replace(self, wanted: d.Destination, create: bool, etag: int) -> d.Destination:
-        """Stores a destination. Sealed secrets and the expiry times of signing secrets come from
-        the version that it replaces, so if it has any, that version must still be the present one.
-        An `etag` of 0 accepts any version."""
+    async def _replace(
+        self, wanted: d.Destination, create: bool, etag: int, remove: Sequence[str]
+    ) -> d.Destination:
+        """Stores a destination in the place of the version that it was checked against, from which
+        its sealed secrets and the expiry times of signing secrets come. An `etag` of 0 accepts any
+        version."""
         while True:
             before = self._meta.get(wanted.name)
             # This refuses to unset `tenant_endpoints_max`, after which erasures would miss
             # additional endpoints.
             check_replacement(before, wanted)
+            # With an outdated etag, the caller should read again rather than confirm a removal.
+            if before is not None and etag in (0, before.revision):
+                removals = destination_removals(before, wanted, self._now_ms() / 1000)
+                check_removals("destination", removals, remove)
             sealed = self._sealer.destination(wanted, before)
-            # `sealed` counts, too, or two concurrent changes could each store a first hash key.
-            builds = builds_on_stored(sealed.http) or (before and builds_on_stored(before.http))
-            basis = before.revision if before is not None and builds else 0
+            basis = 0 if before is None else before.revision
             try:
                 return await self._meta.put(sealed, create=create, replace=True, etag=etag or basis)
             except EtagMismatch:
@@ -238,19 +241,12 @@ class DestinationHandlers:
         self, request: pb.UpdateDestinationRequest, several: bool
     ) -> pb.UpdateDestinationResponse:
         """Makes a change as the meta group's leader."""
-        given, kept = request.destination, list[str]()
-        # Rules are kept only with an etag, so `_replace` fails if they change meanwhile. Removing
-        # all of `http` by an option of the command line, and so in a single call, is on purpose.
-        if (present := self._meta.get(given.name)) and (several or given.HasField("http")):
-            given, kept = with_kept_rules(request, target_of(present))
-        wanted, etag = self._replacement(given)
+        wanted, etag = self._replacement(request.destination)
         # Only this compiles the mapping; see CreateDestination.
         await self._mappings.check_destination(request.destination.http)
         before = self._meta.get(wanted.name)
-        stored = await self._replace(wanted, request.allow_missing, etag)
-        response = _updated(before, wanted, stored, self._sealer.roles, several)
-        response.warnings.extend(kept)
-        return response
+        stored = await self._replace(wanted, request.allow_missing, etag, request.remove)
+        return _updated(before, wanted, stored, self._sealer.roles, several)
 
     async def DeleteDestination(
         self, request: pb.DeleteDestinationRequest, context: Any
@@ -426,9 +422,7 @@ def _updated(
         before.http if before is not None else None,
         wanted.http,
     )
-    removed = removed_opt_outs(before, stored) + removed_needs(before, stored)
-    removed += removed_descriptions(before, stored)
-    return pb.UpdateDestinationResponse(destination=message, warnings=[*warning_texts, *removed])
+    return pb.UpdateDestinationResponse(destination=message, warnings=warning_texts)
 
 
 def _note_change(

@@ -8,18 +8,21 @@ stores the first. Each definition sees those before it, and the verdicts end wit
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from spillway.broker.core import directory as d
-from spillway.broker.errors import BrokerError, Unavailable
+from spillway.broker.errors import BrokerError, RequestError, Unavailable
 from spillway.broker.runtime.process.meta_group import stored_destination, stored_route
 from spillway.broker.runtime.validation.mapping_checks import MappingChecks
 from spillway.broker.services.admin.convert.destination import check_replacement, parse_destination
 from spillway.broker.services.admin.convert.field_rules import has_rules
 from spillway.broker.services.admin.convert.http_target import http_proto, warnings
 from spillway.broker.services.admin.convert.node_defaults import NO_DEFAULTS, NodeDefaults
+from spillway.broker.services.admin.convert.protections import destination_removals
+from spillway.broker.services.admin.convert.removals import check_removals
 from spillway.broker.services.admin.convert.sealing import Sealer, builds_on_stored
-from spillway.broker.services.admin.routes import check_copies, parse_route
+from spillway.broker.services.admin.routes import RouteHandlers, check_copies, parse_route
 from spillway.broker.services.admin.warnings.setting_warnings import (
     DestinationChange,
     SettingWarnings,
@@ -49,6 +52,8 @@ class DryRun:
         payload_bytes_max: int,
         mappings: MappingChecks,
         setting_warnings: SettingWarnings,
+        routes: RouteHandlers,
+        now_ms: Callable[[], int],
         defaults: NodeDefaults = NO_DEFAULTS,
     ) -> None:
         self._meta_leader = meta_leader
@@ -56,6 +61,8 @@ class DryRun:
         self._payload_bytes_max = payload_bytes_max
         self._mappings = mappings
         self._setting_warnings = setting_warnings
+        self._routes = routes
+        self._now_ms = now_ms
         self._defaults = defaults
 
     async def ValidateDefinitions(
@@ -64,6 +71,7 @@ class DryRun:
         """See admin_service.proto. The meta group's leader responds, as it would make the
         changes."""
         response = await self.ValidateDefinitionsHere(request)
+        await self._refuse_route_removals(request, response)
         # Only the last verdict can be a refusal. Its text may have parts that this caller may not
         # read. `rpc.redaction` treats only errors by itself, so a verdict would reveal the names of
         # others' routes.
@@ -80,6 +88,21 @@ class DryRun:
             if not verdict.code and has_rules(given.http) and not self._meta_leader.peer
         )
         return response
+
+    async def _refuse_route_removals(
+        self, request: pb.ValidateDefinitionsRequest, response: pb.ValidateDefinitionsResponse
+    ) -> None:
+        """Ends the verdicts at the first route that removes what the request does not name."""
+        accepted = sum(not verdict.code for verdict in response.verdicts)
+        positions = range(len(request.destinations), accepted)
+        for position, route in zip(positions, request.routes, strict=False):
+            try:
+                await self._routes.check_removals(route, _remove(request, route.source))
+            except RequestError as error:
+                status = status_of(error)
+                del response.verdicts[position:]
+                response.verdicts.add(code=status.code, message=status.message)
+                return
 
     async def ValidateDefinitionsHere(
         self, request: pb.ValidateDefinitionsRequest, local: LocalShards | None = None
@@ -102,7 +125,8 @@ class DryRun:
         response = pb.ValidateDefinitionsResponse()
         try:
             for destination in request.destinations:
-                response.verdicts.append(await self._try_destination(copy, destination))
+                remove = _remove(request, destination.name)
+                response.verdicts.append(await self._try_destination(copy, destination, remove))
                 if len(response.verdicts) % AT_ONCE == 0:
                     await asyncio.sleep(0)
             for route in request.routes:
@@ -119,7 +143,7 @@ class DryRun:
         return response
 
     async def _try_destination(
-        self, copy: d.Directory, given: pb.Destination
+        self, copy: d.Directory, given: pb.Destination, remove: Sequence[str]
     ) -> pb.DefinitionVerdict:
         filled = self._defaults.applied(given)
         wanted = parse_destination(filled, self._payload_bytes_max)
@@ -129,6 +153,8 @@ class DryRun:
         await self._mappings.check_destination(given.http)
         before = copy.destinations.get(wanted.name)
         check_replacement(before, wanted)
+        removals = destination_removals(before, wanted, self._now_ms() / 1000)
+        check_removals("destination", removals, remove)
         wanted = self._sealer.destination(wanted, before)
         stored = stored_destination(
             _applied(copy, d.PutDestination("", 0, wanted, create=True, replace=True, etag=0)),
@@ -163,6 +189,10 @@ class DryRun:
         stored_route(
             _applied(copy, d.PutRoute("", 0, wanted, create=True, replace=True, etag=0)), wanted, 0
         )
+
+
+def _remove(request: pb.ValidateDefinitionsRequest, name: str) -> Sequence[str]:
+    return request.remove[name].paths if name in request.remove else ()
 
 
 def _applied(copy: d.Directory, command: d.Command) -> d.Change:

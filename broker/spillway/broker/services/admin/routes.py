@@ -12,7 +12,7 @@ client can read its own change there.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, cast
 
 from google.protobuf.duration_pb2 import Duration
@@ -31,6 +31,7 @@ from spillway.broker.runtime.destinations.warehouses import warehouse_of
 from spillway.broker.runtime.jobs.moves.driver import Mover
 from spillway.broker.services.admin.convert.differences import differences
 from spillway.broker.services.admin.convert.tenant import checked_filter
+from spillway.broker.services.admin.route_removals import ListTenants, check_route_removals
 from spillway.broker.services.auth.access import visible
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.rpc.fields import check_destination, check_some, duration, parse_etag
@@ -58,6 +59,7 @@ class RouteHandlers:
         self,
         meta_leader: MetaLeader,
         has_tenants: Callable[[str], Awaitable[bool]],
+        list_tenants: ListTenants,
         mover: Mover,
         spare_time: SpareTime,
     ) -> None:
@@ -66,6 +68,7 @@ class RouteHandlers:
         self._mover = mover
         self._spare_time = spare_time
         self._has_tenants = has_tenants
+        self._list_tenants = list_tenants
         self._meta = meta_leader.meta
 
     async def CreateRoute(
@@ -95,12 +98,23 @@ class RouteHandlers:
         # goes into the request because the leader gets that, and does not know the caller.
         request.route.etag = await self._authorized_etag(request.route.source, request.route.etag)
         etag = parse_etag("route.etag", request.route.etag)
+        await self.check_removals(request.route, request.remove, request.route.etag)
         old = self._meta.directory.routes.get(wanted.source)
         before = pb.Route() if old is None else route_proto(old)
         stored = await self._put(
             request, context, wanted, before, create=request.allow_missing, replace=True, etag=etag
         )
         return pb.UpdateRouteResponse(route=stored)
+
+    async def check_removals(self, given: pb.Route, remove: Sequence[str], etag: str = "") -> None:
+        """Raises RequestError unless `remove` names what replacing the stored route removes."""
+        if self._meta_leader.peer:
+            return  # The node that the client has called has checked it.
+        with tolerating(NotFound):
+            found = await self._route(given.source, up_to_date=True)
+            # Any other change is refused for its etag, or for targets that the caller may not see.
+            if etag in ("", found.etag) and covers(found):
+                await check_route_removals(found, given, remove, self._list_tenants)
 
     async def _put(
         self,
@@ -281,13 +295,8 @@ def check_copies(directory: d.Directory, route: d.Route) -> None:
     """Makes the checks of a route that need the directory.
 
     Raises RequestError if the route leads to a warehouse, or to more destinations than a message
-    may be copied to, if its filters may take too long, or if it opens a target by subscription to
-    all tenants. Runs on the meta group's leader. If another route changes later so that this one
-    leads to too many, messages to it are refused."""
-    old = directory.routes.get(route.source)
-    by_subscription = {
-        target.destination for target in (old.targets if old else ()) if target.by_subscription
-    }
+    may be copied to, or if its filters may take too long. Runs on the meta group's leader. If
+    another route changes later so that this one leads to too many, messages to it are refused."""
     for number, target in enumerate(route.targets):
         if warehouse_of(directory.destinations.get(target.destination)):
             raise RequestError(
@@ -295,14 +304,6 @@ def check_copies(directory: d.Directory, route: d.Route) -> None:
                 f"{target.destination!r} is a warehouse, which gets its events from the archive; "
                 "route them to the archived destination instead, and choose among them with the "
                 "warehouse's http.warehouse_routes and http.warehouse_filter",
-            )
-        # Clients before 0.5.0 drop `by_subscription` when they write a route back. The target would
-        # then get the messages of tenants that never subscribed.
-        if target.destination in by_subscription and not target.by_subscription:
-            raise RequestError(
-                f"route.targets[{number}].by_subscription",
-                f"is missing, so {target.destination!r} would get the messages of all tenants; "
-                "set it, with a client of 0.5.0 or later, or remove the target first",
             )
 
     cost = cost_of(directory, route)

@@ -8,7 +8,7 @@ to tenants. The catalog is large, so destinations with the same result share a l
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from spillway.cli.commands.catalog.plan import Plan, Request, planned
@@ -41,9 +41,10 @@ async def apply_catalog(
     plan = planned(request, stored, routes, usual_bridge(stored.values()) or first_bridge())
 
     results = {name: done.destination for name, done in plan.wanted.items()}
-    results |= await _checked(admin, plan, _differing(results.values(), stored), dry_run)
+    remove = dict.fromkeys(results, request.remove)
+    results |= await _checked(admin, plan, _differing(results.values(), stored), remove, dry_run)
     if not dry_run:
-        results |= await _store(admin, plan, _differing(results.values(), stored))
+        results |= await _store(admin, plan, _differing(results.values(), stored), remove)
 
     warnings = [(name, warning) for name, result in results.items() for warning in result.warnings]
     for warning, names in _grouped(warnings).items():
@@ -65,12 +66,16 @@ def _differing(
 
 
 async def _checked(
-    admin: Admin, plan: Plan, destinations: list[Destination], dry_run: bool
+    admin: Admin,
+    plan: Plan,
+    destinations: list[Destination],
+    remove: Mapping[str, Sequence[str]],
+    dry_run: bool,
 ) -> dict[str, Destination]:
     """Returns the destinations as they would be stored. Raises the error that would refuse one of
     them, or the route."""
     verdicts = await Validator(admin, dry_run).validate(
-        destinations, [plan.route] if plan.route else []
+        destinations, [plan.route] if plan.route else [], remove
     )
     found = {}
     for destination, verdict in zip(destinations, verdicts, strict=False):
@@ -83,13 +88,13 @@ async def _checked(
 
 
 async def _store(
-    admin: Admin, plan: Plan, destinations: list[Destination]
+    admin: Admin, plan: Plan, destinations: list[Destination], remove: Mapping[str, Sequence[str]]
 ) -> dict[str, Destination]:
     """Returns the destinations as they are stored. The route comes last, so that tenants are
     offered nothing new if a step fails, for example because of somebody else's change."""
     found = {}
     try:
-        results = await admin.update_destinations(destinations, create=True)
+        results = await admin.update_destinations(destinations, create=True, remove=remove)
         for destination, result in zip(destinations, results, strict=True):
             if isinstance(result, SpillwayError):
                 raise _with_destination_name(destination, result)

@@ -22,6 +22,7 @@ from spillway.cli.options.shared import (
     Fields,
     Format,
     Output,
+    Remove,
 )
 from spillway.cli.output.printing import print_json, print_list, say
 from spillway.cli.output.tables import print_table
@@ -195,6 +196,7 @@ async def apply(
     ] = None,
     fields: Fields = None,
     field_files: FieldFiles = None,
+    remove: Remove = None,
     reset: Annotated[
         bool, typer.Option("--reset", help="Discard your own changes to the selected destinations.")
     ] = False,
@@ -212,19 +214,22 @@ async def apply(
     Destinations that need your OAuth application are skipped until you give it with --set."""
     from spillway.cli.commands.catalog.applying import apply_catalog
     from spillway.cli.commands.catalog.plan import Request
+    from spillway.client.files.explicit_removals import emptied_texts
 
     check_one_stdin("--set-file", *(fill_files or ()), *(field_files or ()))
     entries = _selected(names, categories, excluded)
     if not entries:
         raise typer.BadParameter("leaves no destination to apply", param_hint="--exclude")
+    texts = field_texts(fields, field_files)
     request = Request(
         entries=entries,
         named=frozenset(names or ()),
         route=None if existing else route,
         bridge=_bridge(bridge, bridge_ca, bridge_secret),
         applications=_applications(entries, named_values("--set", fill, fill_files)),
-        texts=field_texts(fields, field_files),
+        texts=texts,
         reset=reset,
+        remove=[*(remove or ()), *emptied_texts(texts)],
     )
     async with admin_of(connection) as admin:
         await apply_catalog(

@@ -31,6 +31,7 @@ class Request:
     applications: Mapping[str, Mapping[str, str]]  # destination -> placeholder -> value
     texts: Mapping[str, str]  # the values of --with
     reset: bool
+    remove: Sequence[str] = ()  # the protections that each destination may lose
 
 
 class Plan(NamedTuple):

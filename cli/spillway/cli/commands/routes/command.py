@@ -18,7 +18,7 @@ import typer
 from spillway.cli.commands.dry_run import Validator
 from spillway.cli.commands.routes.order import targets_first
 from spillway.cli.frame.running import command
-from spillway.cli.options.shared import DryRun, Format, Output, SourceName, seconds
+from spillway.cli.options.shared import DryRun, Format, Output, Remove, SourceName, seconds
 from spillway.cli.output.json_values import plain
 from spillway.cli.output.printing import print_done, print_json, print_list, remark, say
 from spillway.cli.output.tables import print_table
@@ -221,23 +221,35 @@ async def remove(
             f"cannot remove a route's last target; to delete the route: {program()} route delete "
             f"{quoted(source)}",
         )
-    await _replace(admin, old, dataclasses.replace(old, targets=left), dry_run, output)
+    paths = [f"targets.{name}" for name in target]
+    await _replace(admin, old, dataclasses.replace(old, targets=left), dry_run, output, paths)
 
 
-async def _replace(admin: Admin, old: Route, wanted: Route, dry_run: bool, output: Output) -> None:
+async def _replace(
+    admin: Admin,
+    old: Route,
+    wanted: Route,
+    dry_run: bool,
+    output: Output,
+    paths: Sequence[str] = (),
+) -> None:
     """Stores a changed route, unless somebody has changed it since. One that had no targets is
-    created."""
+    created. `paths` names what is meant to be removed."""
     from spillway.client import SpillwayError
 
     result = "unchanged" if wanted == old else "changed" if old.targets else "created"
     if wanted != old:
-        for verdict in await Validator(admin, dry_run).validate([], [wanted]):
+        for verdict in await Validator(admin, dry_run).validate([], [wanted], {old.source: paths}):
             if isinstance(verdict, SpillwayError):
                 raise verdict
             for warning in verdict.warnings:
                 remark(f"spillway: warning: {warning}")
         if not dry_run:
-            await (admin.update_route(wanted) if old.targets else admin.create_route(wanted))
+            await (
+                admin.update_route(wanted, remove=paths)
+                if old.targets
+                else admin.create_route(wanted)
+            )
     if output is Output.JSON:
         print_json({"source": old.source, "result": result, "dry_run": dry_run})
     else:
@@ -266,6 +278,7 @@ async def apply(
             help="File with routes; see docs/reference/policies.md.",
         ),
     ],
+    removed: Remove = None,
     dry_run: DryRun = False,
     output: Format = Output.TABLE,
 ) -> int:
@@ -273,7 +286,11 @@ async def apply(
 
     The file may list routes in any order, and routes that it omits are left unchanged. A missing
     destination is created if a route needs it and the file defines it. If any route is rejected,
-    nothing is changed."""
+    nothing is changed.
+
+    A route is rejected if it leaves out a target that has subscribers, or a target's filter or
+    by_subscription, unless --remove names that, as in targets.crm or targets.crm.filter."""
+    from spillway.client.files.explicit_removals import emptied_in_file
     from spillway.client.files.policy_file import load_routes, only_other_tables
     from spillway.client.files.policy_text import read_tables
 
@@ -286,7 +303,13 @@ async def apply(
                 f"{quoted(str(file))}"
             )
             return 0
-        async for old, wanted in _apply(admin, file, tables, load_routes(file, tables), dry_run):
+        routes = load_routes(file, tables)
+        emptied = emptied_in_file(file, "route", tables)
+        paths = {
+            route.source: [*(removed or ()), *emptied.get(route.source, ())]
+            for route in routes.values()
+        }
+        async for old, wanted in _apply(admin, file, tables, routes, paths, dry_run):
             result = "created" if old is None else "unchanged" if _same(old, wanted) else "changed"
             done.append({"source": wanted.source, "result": result, "dry_run": dry_run})
             if output is Output.TABLE:
@@ -304,10 +327,15 @@ async def apply(
 
 
 async def _apply(
-    admin: Admin, file: Path, tables: Any, routes: dict[str, Route], dry_run: bool
+    admin: Admin,
+    file: Path,
+    tables: Any,
+    routes: dict[str, Route],
+    paths: dict[str, list[str]],
+    dry_run: bool,
 ) -> AsyncIterator[tuple[Route | None, Route]]:
     """Has the cluster check all routes of a file, then stores them. Yields each with the one that
-    it replaces."""
+    it replaces. `paths` names what each route is meant to remove."""
     from spillway.client import InvalidArgument, RouteNotFound, SpillwayError
     from spillway.client.files.policy_file import in_file
 
@@ -332,7 +360,9 @@ async def _apply(
     }
     needed = await _missing_destinations(admin, file, tables, changed.values())
 
-    verdicts = await Validator(admin, dry_run).validate([*needed.values()], [*changed.values()])
+    verdicts = await Validator(admin, dry_run).validate(
+        [*needed.values()], [*changed.values()], paths
+    )
     validated_places = [*needed, *(places[source] for source in changed)]
     # The verdicts end at the first error.
     for where, verdict in zip(validated_places, verdicts, strict=False):
@@ -358,7 +388,9 @@ async def _apply(
         if source in changed and not dry_run:
             try:
                 await admin.update_route(
-                    dataclasses.replace(wanted[source], etag=old.etag if old else ""), create=True
+                    dataclasses.replace(wanted[source], etag=old.etag if old else ""),
+                    create=True,
+                    remove=paths[source],
                 )
             except InvalidArgument as error:
                 raise placed(places[source], error) from None

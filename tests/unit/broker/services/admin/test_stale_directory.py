@@ -100,7 +100,9 @@ async def test_another_nodes_lookup_is_not_passed_on() -> None:
     names: list[str] = []
     leader = follower({}, Leader(set(), names.append))
     leader.peer = True
-    admin = DestinationHandlers(leader, None, 1 << 20, no_report, None, None, None, SPARE, None)
+    admin = DestinationHandlers(
+        leader, None, 1 << 20, no_report, None, None, None, SPARE, None, None
+    )
     with pytest.raises(Unavailable):
         await admin.GetDestination(GetDestinationRequest(name="new"), None)
     assert not names
@@ -127,7 +129,7 @@ async def test_what_the_leader_made_is_known_here_before_the_answer(
             return Asked(answer(), *told)
 
     leader = follower({}, Storing(set(), print))
-    at, asked = leader.meta, RouteHandlers(leader, None, None, None)
+    at, asked = leader.meta, RouteHandlers(leader, None, None, None, None)
     at.applied_index = 6
     assert await asked.DeleteRoute(DeleteRouteRequest(source="d"), None) == DeleteRouteResponse()
     assert at.applied_index == index
@@ -195,6 +197,7 @@ async def test_several_destinations_are_read_at_once() -> None:
         None,
         SPARE,
         None,
+        None,
     )
     found = await admin.GetDestination(
         GetDestinationRequest(name="a", other_names=["c", "new", "b"]), None
@@ -214,6 +217,7 @@ async def test_too_many_destinations_at_once_are_refused() -> None:
         None,
         SPARE,
         None,
+        None,
     )
     with pytest.raises(RequestError, match="other_names: has 101 names; at most 100"):
         await admin.GetDestination(GetDestinationRequest(name="a", other_names=["a"] * 101), None)
@@ -223,7 +227,9 @@ async def test_a_node_that_lacks_a_revision_has_the_caller_try_another() -> None
     """A dispatcher asks so after a lease has named a version that this node has not heard of."""
     leader = follower({"a": destination("a", Policy())}, Leader(set(), lambda name: None))
     leader.meta.applied_index = 13
-    admin = DestinationHandlers(leader, None, 1 << 20, no_report, None, None, None, SPARE, None)
+    admin = DestinationHandlers(
+        leader, None, 1 << 20, no_report, None, None, None, SPARE, None, None
+    )
     assert (
         await admin.GetDestination(GetDestinationRequest(name="a", revision_min=13), None)
     ).destination.name == "a"

@@ -117,6 +117,7 @@ export const edit = ({ destination }) => ({
 });
 
 const resets = (form) => form.values.reset === "true";
+const removedIn = (form) => form.values.remove.split(/[\s,]+/).filter(Boolean);
 const givenBlanks = (form) =>
   Object.fromEntries(Object.entries(filledBlanks(form)).filter(([, text]) => text || resets(form)));
 
@@ -143,9 +144,15 @@ export const applyRecipe = ({ destination }) => ({
       ),
     })),
     { key: "reset", label: "Discard my own changes", kind: "switch" },
+    {
+      key: "remove",
+      label: "Protections to remove",
+      help: "A recipe removes no field rule, signing secret or filter unless you name it here, such as `http.drop_fields`. Separate several with commas",
+    },
   ],
   request: (form) => ({
     name: destination,
+    remove: removedIn(form),
     etag: form.known.etag,
     recipe: form.values.recipe,
     set: givenBlanks(form),
@@ -155,6 +162,7 @@ export const applyRecipe = ({ destination }) => ({
     command("destination apply", [destination], {
       "--recipe": form.values.recipe,
       "--set": pairs(givenBlanks(form)),
+      "--remove": removedIn(form),
       "--reset": resets(form),
     }),
   ready: (_, answer) => answer.differences.length > 0,

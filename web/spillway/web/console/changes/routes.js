@@ -19,10 +19,11 @@ const readRoute = (source, options) =>
   );
 
 /** Returns the nodes' warnings about a route, or throws why they would refuse it. `fieldOf` finds the form's field for theirs. */
-async function warningsOf(route, options, fieldOf = () => undefined) {
+async function warningsOf(route, paths, options, fieldOf = () => undefined) {
+  const request = { routes: [route], remove: { [route.source]: { paths } } };
   const {
     verdicts: [{ code, message, warnings }],
-  } = await call("ValidateDefinitions", { routes: [route] }, options);
+  } = await call("ValidateDefinitions", request, options);
   if (!code) return warnings;
   const [, path = "", text = message] = message.match(/^(\S+): (.*)$/s) ?? [];
   throw Object.assign(new Error(text), { code: "INVALID_ARGUMENT", field: fieldOf(path) });
@@ -103,6 +104,7 @@ export const offer = ({ destination } = {}) => ({
     const route = { ...old, source, targets: [...(old?.targets ?? []), target] };
     const warnings = await warningsOf(
       route,
+      [],
       options,
       (path) => path.match(/(source|destination|filter)$/)?.[0],
     );
@@ -161,9 +163,10 @@ export const takeBack = () => ({
     const taken = old?.targets.find((one) => one.destination === destination);
     if (!taken) throw fieldError("destination", "The destination is no longer on this route.");
     const route = { ...old, targets: old.targets.filter((one) => one !== taken) };
-    const warnings = route.targets.length ? await warningsOf(route, options) : [];
+    const remove = [`targets.${destination}`];
+    const warnings = route.targets.length ? await warningsOf(route, remove, options) : [];
     this.planned = route.targets.length
-      ? ["UpdateRoute", { route }]
+      ? ["UpdateRoute", { route, remove }]
       : ["DeleteRoute", { source, etag: route.etag }];
     return { route, taken, warnings };
   },

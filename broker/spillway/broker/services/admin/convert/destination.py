@@ -18,7 +18,6 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-import msgspec
 from google.protobuf.duration_pb2 import Duration
 from spillway.broker.core import directory as d
 from spillway.broker.core.policy import (
@@ -61,7 +60,6 @@ from spillway.contract.policy import (
     NACK_POLICY,
     NEEDS,
     NUMBER,
-    OPT_OUTS,
     SECONDS,
     SWITCH,
     TENANTS,
@@ -151,57 +149,6 @@ def check_replacement(before: d.Destination | None, wanted: d.Destination) -> No
             "cannot be unset, because an erasure would then miss a tenant's additional endpoints; "
             "lower it to 1, or delete the destination",
         )
-
-
-def removed_opt_outs(before: d.Destination | None, stored: d.Destination) -> list[str]:
-    """Returns a warning for each field about opt-outs that a change has removed. These fields let a
-    Segment event's `integrations` or consent preferences keep it out of the destination. Clients
-    before 0.6.0 do not know them, and drop them when they write a destination back."""
-    names = [field.name for field in FIELDS["DeliveryPolicy"] if field.topic == OPT_OUTS]
-    return [
-        f"destination.policy.{name}: was removed, so other Segment events may reach this "
-        "destination; if that was not intended, set it again with a client of 0.6.0 or newer"
-        for name in names
-        if before and getattr(before.policy, name) and not getattr(stored.policy, name)
-    ]
-
-
-def removed_needs(before: d.Destination | None, stored: d.Destination) -> list[str]:
-    """Returns a warning if a change has removed all needs, as clients before 0.6.0 do without
-    knowing."""
-    if before is None or not before.policy.needs or stored.policy.needs:
-        return []
-    return [
-        "destination.policy.needs: were removed, so tenants are no longer checked; if that was "
-        "not intended, set them again with a client of 0.6.0 or newer"
-    ]
-
-
-def removed_descriptions(before: d.Destination | None, stored: d.Destination) -> list[str]:
-    """Returns a warning if a change has removed all that clients before 0.8.0 do not know of a
-    declaration, as they do when they write a destination back."""
-    if before is None or _descriptions(stored.policy):
-        return []
-    # What goes with a whole need is removed on purpose, or `removed_needs` reports it.
-    needs = {
-        part: need for part, need in before.policy.needs.items() if part in stored.policy.needs
-    }
-    if not (names := _descriptions(msgspec.structs.replace(before.policy, needs=needs))):
-        return []
-    return [
-        f"destination.policy: lost {', '.join(names)}, which the portal shows; if that was not "
-        "intended, apply the destination again with a client of 0.8.0 or newer"
-    ]
-
-
-def _descriptions(policy: Policy) -> list[str]:
-    present = {
-        "category": policy.category,
-        "sends": policy.sends,
-        "the choices of needs": any(need.choices for need in policy.needs.values()),
-        "the defaults of needs": any(need.default for need in policy.needs.values()),
-    }
-    return [name for name, value in present.items() if value]
 
 
 def destination_proto(stored: d.Destination, secrets: bool = True) -> pb.Destination:

@@ -12,7 +12,6 @@ from __future__ import annotations
 import secrets
 from collections.abc import Sequence
 
-from spillway.broker.core.tenant_settings import FIELD_RULES
 from spillway.broker.errors import PermissionDenied, RequestError
 from spillway.broker.services.admin.convert.patches import Path
 from spillway.broker.services.diagnosis.rule_warnings import several_path_warnings
@@ -21,7 +20,7 @@ from spillway.contract.http.customers import is_rule_part, operator_paths, rule_
 from spillway.contract.http.fields import HIDDEN, RULE_LISTS
 from spillway.contract.http.sealed import clear_size
 from spillway.contract.http.secrets import used_in
-from spillway.v1.admin_service_pb2 import Destination, HttpTarget, UpdateDestinationRequest
+from spillway.v1.admin_service_pb2 import HttpTarget
 from spillway.v1.http_pb2 import Endpoint
 
 # A receiver that knows one value and its hash could find a shorter key by trying.
@@ -100,64 +99,6 @@ def has_only_stored_rules(old: Endpoint, new: Endpoint) -> bool:
         and new.hash_key == old.hash_key
         and all(set(getattr(new, name)) <= set(getattr(old, name)) for name in RULE_LISTS)
     )
-
-
-def with_kept_rules(
-    request: UpdateDestinationRequest, old: HttpTarget
-) -> tuple[Destination, list[str]]:
-    """Returns the destination to store, with warnings. It has the stored rules if the caller may
-    not know that such rules exist. Raises RequestError if they cannot be kept.
-
-    The command line of 0.6.0 reads a destination, and writes its file with the etag that it got.
-    That of 0.7.0 sends the same bytes for a file without rules, so they are kept for it, too. Its
-    other ways to remove them write back the `hash_key` that they have read.
-    """
-    given = request.destination
-    knows_rules = request.knows_field_rules or has_rules(given.http) or given.http.hash_key
-    if knows_rules or not (has_rules(old) and request.allow_missing and given.etag):
-        return given, []
-
-    remedy = "to remove them, use --drop-field '' and --hash-field '', or upgrade the client"
-    if not given.HasField("http"):
-        raise RequestError(
-            "destination.http",
-            f"is missing, but has field rules, which this client may not know; {remedy}",
-        )
-    kept = Destination()
-    kept.CopyFrom(given)
-    for name in RULE_LISTS:
-        getattr(kept.http, name).extend(getattr(old, name))
-    return kept, [
-        f"destination.http.{name}: is kept, because this client may not know field rules; {remedy}"
-        for name in RULE_LISTS
-        if getattr(old, name)
-    ]
-
-
-def lost_rules(field: str, old: HttpTarget, new: HttpTarget | None, traits: int) -> list[str]:
-    """Returns warnings about the fields that a destination no longer hides after a change. `new`
-    is None if the change removes its `http` settings.
-
-    These are not errors, because a destination is replaced as a whole. See also `with_kept_rules`.
-    """
-    remedy = f"restore the settings under {field}" if new is None else "set the rules again"
-    found = [
-        f"{field}.{name}: this change removes the rules, so queued and later events can reveal "
-        f"those fields; if that is not intended, {remedy}"
-        for name in RULE_LISTS
-        if getattr(old, name) and (new is None or not getattr(new, name))
-    ]
-    if new is None and old.hash_key:
-        found.append(
-            f"{field}.hash_key: this change removes the key; to get the same hashes later, give "
-            "the same key again"
-        )
-    if new is None and traits & FIELD_RULES:
-        found.append(
-            f"{field}: without it, consumers get the fields that tenants drop or hash; those rules "
-            "apply again once the destination is delivered by HTTP"
-        )
-    return found
 
 
 def keep_hash_key(

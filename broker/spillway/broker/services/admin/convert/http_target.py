@@ -21,11 +21,10 @@ from spillway.broker.services.admin.convert.endpoints import (
     check_endpoint,
     check_nothing_dropped,
     hide_secrets,
-    no_longer_signed,
     unreachable,
     unresolved,
 )
-from spillway.broker.services.admin.convert.field_rules import lost_rules, several_paths
+from spillway.broker.services.admin.convert.field_rules import several_paths
 from spillway.broker.services.admin.convert.inherited_credentials import destination_warnings
 from spillway.broker.services.admin.convert.kept_headers import kept_headers
 from spillway.broker.services.admin.convert.reloads import destination_reloads
@@ -33,7 +32,6 @@ from spillway.broker.services.admin.convert.signature import check_signature, wi
 from spillway.broker.services.admin.convert.warehouses import (
     check_feed,
     lowered_tables,
-    removed_feed,
 )
 from spillway.broker.services.rpc.fields import count, duration, entry
 from spillway.broker.services.rpc.wrapper_values import values_of_wrapper, without_value_names
@@ -247,14 +245,12 @@ def warnings(
     not sealed yet."""
     old = pb.HttpTarget.FromString(b"" if before is None else before.delivery)
     if http is None:
-        return [] if before is None else lost_rules(field, old, None, traits)
+        return []
 
     given = given or http
     found = unreachable(f"{field}.url", http.url, http.allow_private_addresses)
     delivery = pb.HttpTarget.FromString(http.delivery)
     found += roles.advice(field, delivery, old)
-    found += lost_rules(field, old, delivery, traits)
-    found += removed_feed(field, old, delivery)
     found += lowered_tables(field, old, delivery)
     if traits & URLS:
         found += destination_reloads(field, old, delivery)
@@ -282,8 +278,6 @@ def warnings(
         found += kept_headers(field, delivery.mapping)
     if delivery.HasField("signature"):
         found += without_key(field, http_proto(http, secrets=True))
-    if before is not None and before.signing_secrets and not http.signing_secrets:
-        found.append(no_longer_signed(f"{field}.signing_secrets", "not signed"))
     return found
 
 

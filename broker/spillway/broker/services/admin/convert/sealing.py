@@ -249,8 +249,7 @@ def builds_on_stored(http: d.HttpTarget | None) -> bool:
     """Returns whether a stored target has something that nodes compute and a request may lack:
     sealed secrets, ends of signing secrets, an external id, or a key for hashes.
 
-    `destinations` then replaces only the revision that it has read, so that it does not bring back
-    what a concurrent change has replaced. `dry_run` returns such a target to the client.
+    `dry_run` returns such a target to the client.
     """
     delivery = HttpTarget.FromString(b"" if http is None else http.delivery)
     return says(delivery, SEALED_SECRETS) or bool(

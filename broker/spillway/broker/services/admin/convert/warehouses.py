@@ -53,17 +53,6 @@ def check_feed(field: str, http: HttpTarget) -> None:
             raise RequestError(f"{field}.warehouse_filter", str(error)) from None
 
 
-def removed_feed(field: str, old: HttpTarget, new: HttpTarget) -> list[str]:
-    """Returns a warning if a change removes a warehouse's routes or its filter. A client that
-    does not know them cannot show that among its own differences."""
-    return [
-        f"{field}.{name}: is removed, so customers' warehouses may now load other events; if that "
-        "is not intended, set it again"
-        for name in _FEED
-        if getattr(old, name) and not getattr(new, name)
-    ]
-
-
 def lowered_tables(field: str, old: HttpTarget, new: HttpTarget) -> list[str]:
     """Returns a warning if a change lowers a warehouse's limit on tables, also by removing it."""
     before, after = (one.warehouse_tables_max or EVENT_TABLES_DEFAULT for one in (old, new))

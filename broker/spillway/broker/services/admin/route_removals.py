@@ -1,0 +1,51 @@
+"""Refuses a change of a route that would cut off subscribers or remove a filter without saying so.
+
+The meta group knows nothing of subscriptions, which are in the tenants' home shards. So the node
+that the client has called makes this check, for real changes and for dry runs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
+
+from spillway.broker.core.queue_names import split_endpoint
+from spillway.broker.services.admin.convert.protections import route_removals
+from spillway.broker.services.admin.convert.removals import check_removals
+from spillway.v1 import admin_service_pb2 as pb
+
+ListTenants = Callable[[pb.ListTenantsRequest, Any], Awaitable[pb.ListTenantsResponse]]
+# The search for subscribers reads this many tenants, which takes about a second. On a route with
+# more, each target is taken to have some.
+TENANTS_READ_MAX = 10_000
+PAGE_SIZE = 1000
+
+
+async def check_route_removals(
+    before: pb.Route, wanted: pb.Route, remove: Sequence[str], list_tenants: ListTenants
+) -> None:
+    """Raises RequestError unless `remove` names what the change removes, and Unavailable if a
+    shard does not respond."""
+    left_out = {
+        target.destination
+        for target in before.targets
+        if target.by_subscription and f"targets.{target.destination}" not in remove
+    }.difference(target.destination for target in wanted.targets)
+    subscribed = await _with_subscribers(before.source, left_out, list_tenants)
+    check_removals("route", route_removals(before, wanted, subscribed), remove)
+
+
+async def _with_subscribers(source: str, targets: set[str], list_tenants: ListTenants) -> set[str]:
+    """A disabled subscription counts, too, because its tenant can enable it again."""
+    request = pb.ListTenantsRequest(destination=source, page_size=PAGE_SIZE)
+    found: set[str] = set()
+    read = 0
+    while found != targets and read < TENANTS_READ_MAX:
+        page = await list_tenants(request, None)
+        names = {name for tenant in page.tenants for name in tenant.subscriptions}
+        found |= targets & {*names, *(split_endpoint(name)[0] for name in names)}
+        if not page.next_page_token:
+            return found
+        read += len(page.tenants)
+        request.page_token = page.next_page_token
+    return targets
