@@ -3,6 +3,7 @@ package provider
 import (
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/hashicorp/terraform-plugin-framework/diag"
 	"github.com/hashicorp/terraform-plugin-framework/path"
@@ -123,6 +124,8 @@ func (a *attribute) validate(config any, at path.Path, diags *diag.Diagnostics) 
 	for _, child := range a.Attributes {
 		value, at := objectOf(config)[child.Name], at.AtName(child.Name)
 		switch {
+		case child.Kind == kindSeconds && !strings.Contains(child.Name, "seconds") && checkUnit(textOf(value)) != nil:
+			addError(at, "Invalid value", checkUnit(textOf(value)).Error(), diags)
 		case value == nil || child.Proto == "":
 		case child.Kind == kindObject:
 			child.validate(value, at, diags)

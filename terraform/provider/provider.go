@@ -62,6 +62,9 @@ func (spillwayProvider) Configure(_ context.Context, req provider.ConfigureReque
 		}
 	}
 	timeout, err := parseDuration(textOf(settings["timeout"]))
+	if err == nil {
+		err = checkUnit(textOf(settings["timeout"]))
+	}
 	if err != nil || timeout < time.Millisecond {
 		resp.Diagnostics.AddAttributeError(path.Root("timeout"), "Invalid value", `timeout must be a duration above 0, such as "2m".`)
 		return

@@ -29,13 +29,21 @@ var (
 	wholeSize     = regexp.MustCompile(`^` + decimalPattern + `([A-Za-z]*)\s*$`)
 )
 
-// parseDuration rounds to milliseconds, which is what nodes store.
+// checkUnit refuses a configured duration that is a number other than 0, because somebody who writes 7 may mean days.
+func checkUnit(text string) error {
+	if number, err := strconv.ParseFloat(strings.TrimSpace(text), 64); err != nil || number == 0 || !bareNumber.MatchString(text) {
+		return nil
+	}
+	return fmt.Errorf(`%[1]s has no unit; write "%[1]ss", "%[1]sm", "%[1]sh" or "%[1]sd"`, strings.TrimSpace(text))
+}
+
+// parseDuration rounds to milliseconds, which is what nodes store. A number means seconds, as in lease_seconds, or in a stored state.
 func parseDuration(text string) (time.Duration, error) {
 	if bareNumber.MatchString(text) {
 		text += "s"
 	}
 	if !wholeDuration.MatchString(text) {
-		return 0, fmt.Errorf(`%q is not a duration, such as "30s", "5m", "1h", "7d" or a number of seconds`, text)
+		return 0, fmt.Errorf(`%q is not a duration, such as "30s", "5m", "1h" or "7d"`, text)
 	}
 	ms := 0.0
 	for _, part := range durationPart.FindAllStringSubmatch(text, -1) {

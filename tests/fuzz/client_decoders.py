@@ -410,7 +410,7 @@ _DESTINATIONS = b"""[[destination]]
 name = "d"
 run_messages_max = 5
 lease_seconds = "1m30s"
-backoff_cap = 7.5
+backoff_cap = "7.5s"
 nack_policy = "skip"
 ordered = false
 retention = {bytes_max = "1.5 GiB", age_max = "7d"}

@@ -378,3 +378,28 @@ async def test_tokens_are_checked_as_nodes_check_them(tofu, client):
                 [TokenScope(**scope) for scope in one.get("scopes", [READ])],
                 ttl=one.get("ttl"),
             )
+
+
+async def test_a_plan_removes_no_protection_by_omission_and_needs_units(tofu, client):
+    destination = {"name": "guarded", "http": {"url": URL}}
+    target = {"destination": "${spillway_destination.d.name}"}
+    route = {"source": "guarding", "targets": [target | {"filter": "true"}]}
+    tofu.write(destination={"d": destination}, route={"r": route})
+    tofu.apply()
+    stored = await client.admin.get_destination("guarded")
+    http = replace(stored.http, drop_fields=("email",))
+    await client.admin.update_destination(replace(stored, http=http))
+
+    tofu.write(destination={"d": destination}, route={"r": route})
+    assert list(faults(tofu)) == ["d"] and "--remove http.drop_fields" in tofu.said()
+    destination["http"]["drop_fields"] = []
+    route["targets"] = [target]
+    tofu.write(destination={"d": destination}, route={"r": route})
+    assert list(faults(tofu)) == ["r"] and "targets.guarded.filter" in tofu.said()
+    route["remove"] = ["targets.guarded.filter"]
+    tofu.write(destination={"d": destination}, route={"r": route})
+    assert tofu.apply() and tofu.apply() == {}
+    assert not (await client.admin.get_destination("guarded")).http.drop_fields
+
+    tofu.write(destination={"d": destination | {"ttl": 7, "lease_seconds": 7}})
+    assert faults(tofu) == {"d": "ttl"} and "has no unit" in tofu.said()

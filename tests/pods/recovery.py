@@ -116,5 +116,5 @@ def test_a_cluster_comes_back_from_its_bucket(tmp_path: Path, image: Image) -> N
             "every shard has three replicas",
         )
         assert pods[0].container.execute(
-            [*as_shop, "consume", "orders", "--idle", "5"], 60
+            [*as_shop, "consume", "orders", "--idle", "5s"], 60
         ).stdout.split() == ["first", "second"]

@@ -506,7 +506,7 @@ def test_a_pod_is_replaced_by_one_at_another_address(cluster: Kubelet) -> None:
             lambda: status(pods["queue-spillway-0"]).get("problems") == [], "the others see it"
         )
     assert all_alive(cluster)
-    got = done(pods["queue-spillway-1"], "consume", "orders", "--count", "50", "--idle", "30")
+    got = done(pods["queue-spillway-1"], "consume", "orders", "--count", "50", "--idle", "30s")
     assert got.split() == [str(n) for n in range(50)]
 
 
@@ -586,7 +586,7 @@ def test_scaling_up_and_down(cluster: Kubelet) -> None:
         "all know",
     )
     assert (
-        done(pods["queue-spillway-1"], "consume", "events", "--count", "1", "--idle", "30")
+        done(pods["queue-spillway-1"], "consume", "events", "--count", "1", "--idle", "30s")
         == "before\n"
     )
     cluster.claim("data", fourth.name).rename(cluster.directory / "deleted")  # kubectl delete pvc

@@ -231,12 +231,12 @@ def test_deliveries_are_paused_and_parked(run: Run, node: str) -> None:
         assert gates[1].until_time is not None
         told = client.admin.explain("d", "acme", "k")
         assert told.cause in (StallCause.PAUSED, StallCause.PARKED) and told.messages == 1
-    assert run("consume", "d", "--idle", "0.5")[1] == ""
+    assert run("consume", "d", "--idle", "0.5s")[1] == ""
     assert "maintenance" in run("gates", "d")[1] and "paused" in run("explain", "d")[1]
     assert run("resume", "d")[0] == 0
-    assert run("consume", "d", "--idle", "0.5")[1] == ""
+    assert run("consume", "d", "--idle", "0.5s")[1] == ""
     assert run("unpark", "d", "acme")[0] == 0
-    assert run("consume", "d", "-n", "1", "--idle", "10")[1] == "one\n"
+    assert run("consume", "d", "-n", "1", "--idle", "10s")[1] == "one\n"
     assert done(run("gates", "d", "-o", "json")) == []
     assert done(run("explain", "d", "-o", "json"))["cause"] == "empty"
 
@@ -512,7 +512,7 @@ def test_dead_letters_are_redriven_and_purged(run: Run, node: str) -> None:
     assert code == 0 and "would be redriven: 3" in golden(out)
     code, out, _ = run("dead-letter", "redrive", "d", "acme", "--whole-tenant", "--rate", "1000")
     assert code == 0 and "redriven: 3" in golden(out)
-    assert run("consume", "d", "-n", "3", "--idle", "10")[1] == "1\n2\n3\n"
+    assert run("consume", "d", "-n", "3", "--idle", "10s")[1] == "1\n2\n3\n"
     assert run("dead-letter", "purge", "d", "--whole-destination", "-y")[:2] == (
         0,
         "removed: 3 dead letters of 'd'\n",
@@ -549,8 +549,8 @@ def test_a_route_is_made_used_and_deleted(run: Run) -> None:
         run("route", "colocate", "events")[0] == 0
         and run("route", "colocate", "events", "c")[0] == 2
     )
-    assert run("consume", "a", "-n", "4", "--idle", "10")[1] == "0\n1\n2\n3\n"
-    assert run("consume", "b", "-n", "2", "--idle", "10")[1] == "1\n3\n"
+    assert run("consume", "a", "-n", "4", "--idle", "10s")[1] == "0\n1\n2\n3\n"
+    assert run("consume", "b", "-n", "2", "--idle", "10s")[1] == "1\n3\n"
     assert (
         run("route", "delete", "events")[0] == 0 and done(run("route", "list", "-o", "json")) == []
     )

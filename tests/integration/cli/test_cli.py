@@ -120,8 +120,8 @@ def test_messages_come_from_an_argument_a_file_and_standard_input(run: Run, tmp_
 def test_a_message_that_is_given_back_comes_again(run: Run) -> None:
     """A message that a consumer gives back is delivered again."""
     assert run("produce", "again", "x", "--key", "k")[0] == 0
-    assert run("consume", "again", "-n", "1", "--no-ack", "--idle", "20")[1] == "x\n"
-    assert run("consume", "again", "-n", "1", "--idle", "20")[1] == "x\n"
+    assert run("consume", "again", "-n", "1", "--no-ack", "--idle", "20s")[1] == "x\n"
+    assert run("consume", "again", "-n", "1", "--idle", "20s")[1] == "x\n"
     assert run("consume", "again", "--idle", "200ms")[:2] == (0, "")
 
 
@@ -191,7 +191,7 @@ def test_a_tenant_is_shown_with_the_reason_why_it_waits(run: Run, node: str) -> 
         "state": "unparked",
     }
     assert done(run("tenant", "show", "d2", "acme", "-o", "json"))["gate"] is None
-    assert run("consume", "d2", "-n", "2", "--idle", "20")[1] == "0\n1\n"
+    assert run("consume", "d2", "-n", "2", "--idle", "20s")[1] == "0\n1\n"
 
 
 def test_limits_of_a_tenant_change_one_by_one(run: Run, node: str) -> None:

@@ -566,3 +566,53 @@ def test_a_route_gets_targets_of_both_kinds_one_by_one(spillway):
         == "mixed: changed\n  - mixed-some, by subscription\n"
     )
     assert "mixed-some" not in spillway("route", "show", "mixed")
+
+
+def test_a_route_file_cuts_off_subscribers_only_by_name_and_check_lists_them(spillway):
+    for name in ("filed-all", "filed-some"):
+        spillway("destination", "apply", name)
+    file = 'source = "filed"\ntargets = [{ destination = "filed-all" }]'
+    spillway("route", "add", "filed", "filed-all", "--filter", "true")
+    assert "--remove targets.filed-all.filter" in spillway("route", "apply", file=file, code=2)
+    spillway("route", "apply", file=file.replace(" }", ', filter = "" }'))
+
+    spillway("route", "add", "filed", "filed-some", "--by-subscription")
+    spillway("subscribe", "filed", "acme", "filed-some")
+    for options in (["--dry-run"], []):
+        said = spillway("route", "apply", *options, file=file, code=2)
+        assert "--remove targets.filed-some" in said
+    assert "no target" not in spillway("check", "--filter", "filed")
+    spillway("route", "apply", "--remove", "targets.filed-some", file=file)
+    assert "acme: the route 'filed' has no target 'filed-some'" in " ".join(
+        spillway("check", "--filter", "filed").split()
+    )
+
+
+def test_a_file_that_leaves_out_a_protection_changes_nothing(spillway, admin):
+    """An empty value that a person has written removes it, and one in a program's output does
+    not."""
+    file = """
+        [[destination]]
+        name = "beside"
+        [[destination]]
+        name = "guarded"
+        http.url = "https://a.example"
+    """
+    spillway("destination", "apply", "guarded", "--url", "https://a.example")
+    shown = spillway("destination", "show", "guarded", "-o", "json")
+    protect = "destination", "apply", "guarded", "--drop-field", "email"
+    spillway(*protect)
+    for text in (file, shown):
+        assert "--remove http.drop_fields" in spillway("destination", "apply", file=text, code=2)
+    assert not admin.get_destinations(["beside"])
+    spillway("destination", "apply", "guarded", "--drop-field", "phone", code=2)
+
+    for words, text in (
+        (["--remove", "http"], file),
+        ([], file + "http.drop_fields = []"),
+        (["guarded", "--drop-field", ""], None),
+        (["guarded", "--with", "http.drop_fields="], None),
+    ):
+        spillway(*protect)
+        spillway("destination", "apply", *words, file=text)
+        assert not admin.get_destination("guarded").http.drop_fields

@@ -64,6 +64,7 @@ from spillway.v1.queue_service_pb2 import (
 from spillway.v1.queue_service_pb2 import LeasedRun as LeasedRunProto
 from spillway.v1.queue_service_pb2 import Settlement as SettlementProto
 
+from tests.protections import ALL_PROTECTIONS
 from tests.simulation.cluster import clients
 from tests.simulation.cluster.backups import shard_in
 from tests.simulation.cluster.budgets import FULL
@@ -606,7 +607,11 @@ class OperatingApplication(_Application, clients.Operator):
     async def _open(self, destination: admin_pb.Destination) -> None:
         async with self.client() as client:
             await self._until_done(
-                partial(client.admin.update_destination, destination_from_pb(destination))
+                partial(
+                    client.admin.update_destination,
+                    destination_from_pb(destination),
+                    remove=ALL_PROTECTIONS,
+                )
             )
             await self._until_done(partial(client.admin.resume, destination.name))
 
@@ -635,7 +640,9 @@ class OperatingApplication(_Application, clients.Operator):
             case "update":
                 wanted = destination_from_pb(self.world.draw_destination(self.rnd, name))
                 stored, found = await self._read_back(
-                    client, admin.update_destination(wanted), admin.get_destination(name)
+                    client,
+                    admin.update_destination(wanted, remove=ALL_PROTECTIONS),
+                    admin.get_destination(name),
                 )
                 self._same(wanted, stored)
                 if found is not None:

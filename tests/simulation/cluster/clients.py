@@ -51,6 +51,7 @@ from spillway.v1.queue_service_pb2 import (
     Subscribe,
 )
 
+from tests.protections import ALL_PROTECTIONS
 from tests.simulation.cluster import opt_outs
 from tests.simulation.cluster.loop import Process
 from tests.simulation.cluster.rpc import EOF, Channel
@@ -556,7 +557,8 @@ class Operator(Client):
 
     async def _open(self, destination: admin.Destination) -> None:
         await self._call(
-            "UpdateDestination", admin.UpdateDestinationRequest(destination=destination)
+            "UpdateDestination",
+            admin.UpdateDestinationRequest(destination=destination, remove=ALL_PROTECTIONS),
         )
         await self._call(
             "ResumeDelivery", admin.ResumeDeliveryRequest(destination=destination.name)
@@ -568,7 +570,8 @@ class Operator(Client):
             case "update":
                 destination = self.world.draw_destination(self.rnd, name)
                 await self._call(
-                    "UpdateDestination", admin.UpdateDestinationRequest(destination=destination)
+                    "UpdateDestination",
+                    admin.UpdateDestinationRequest(destination=destination, remove=ALL_PROTECTIONS),
                 )
             case "pause":
                 await self._call(

@@ -42,6 +42,7 @@ from spillway.v1 import admin_service_pb2 as admin
 from spillway.v1.deliveries_pb2 import Delivery
 from spillway.v1.message_pb2 import Message
 
+from tests.protections import ALL_PROTECTIONS
 from tests.simulation.archive.world import ArchiveWorld, has_archive
 from tests.simulation.cluster.applications import (
     ConsumingApplication,
@@ -566,7 +567,14 @@ class _Operator(OperatingApplication):
         world, scene = self.world, self.world.scene
         async with self.client() as client:
             calls = [
-                (at, partial(client.admin.update_destination, _destination(world, site, at)))
+                (
+                    at,
+                    partial(
+                        client.admin.update_destination,
+                        _destination(world, site, at),
+                        remove=ALL_PROTECTIONS,
+                    ),
+                )
                 for site in scene.sites
                 for at in mappings.changes(scene, site)
             ]
@@ -593,7 +601,11 @@ class _Operator(OperatingApplication):
             for at in site.changes:
                 await asyncio.sleep(max(0.0, world.began + at - world.loop.now))
                 await self._until_done(
-                    partial(client.admin.update_destination, _destination(world, site, at))
+                    partial(
+                        client.admin.update_destination,
+                        _destination(world, site, at),
+                        remove=ALL_PROTECTIONS,
+                    )
                 )
                 if site.own_urls:
                     own = [

@@ -36,6 +36,7 @@ from spillway.v1.queue_service_pb2 import (
     Settlement,
 )
 
+from tests.protections import ALL_PROTECTIONS
 from tests.simulation.plan_child import ask_in_process
 
 
@@ -280,7 +281,8 @@ class World:
     async def change(self, **fields: Any) -> None:
         """Replaces the destination "d"."""
         await self.admin(
-            "UpdateDestination", UpdateDestinationRequest(destination={"name": "d", **fields})
+            "UpdateDestination",
+            UpdateDestinationRequest(destination={"name": "d", **fields}, remove=ALL_PROTECTIONS),
         )
 
     async def set_tenant(self, name: str = "t", **fields: Any) -> Any:

@@ -71,6 +71,7 @@ WRONG = {
     "retention": {"policy": {"retention": {}}},
     "tenant-retention": {"policy": {"tenant_retention": {}}},
     "nack-policy": {"policy": {"nack_policy": "block"}},
+    "short-durations": {"policy": {"ttl": "7s"}},
     "concurrency": {"policy": {"http": HTTP}},
     "dedup-window": {"policy": {"dedup_window": "10m"}},
     "consumers": {"consumers": 0},
@@ -179,6 +180,7 @@ def test_every_item_is_tested_and_documented():
         == {
             *WRONG,
             "certificates",
+            "subscriptions",  # in test_subscriptions.py
             "oauth-mix-up",
             "warehouse-archive",
             "warehouse-routes",

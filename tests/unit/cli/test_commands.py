@@ -617,7 +617,7 @@ def test_a_policy_file_is_applied_and_what_changed_is_told(
         code == 0
         and not state.destinations
         and "billing: would be created" in out
-        and "lease_seconds: 30 -> 60" in out
+        and "lease_seconds: 30s -> 1m" in out
     )
     code, out, _ = run("destination", "apply", "-f", str(file))
     assert code == 0 and "crm: created" in out and "limit.messages_per_second: none -> 50" in out
@@ -633,7 +633,7 @@ def test_a_policy_file_is_applied_and_what_changed_is_told(
         "result": "changed",
         "dry_run": False,
         "changes": [
-            {"field": "lease_seconds", "old": "60", "new": "90"},
+            {"field": "lease_seconds", "old": "1m", "new": "90s"},
             {"field": "http.headers.Authorization", "old": "…", "new": "…"},
         ],
     }
@@ -735,7 +735,7 @@ def test_produce_takes_times_and_ids(run: Run, cluster: FakeCluster) -> None:
         {"payload": "b"},
     )
     assert (
-        run("produce", "d", "--json", "--delay", "9", stdin="\n".join(map(json.dumps, lines)))[0]
+        run("produce", "d", "--json", "--delay", "9s", stdin="\n".join(map(json.dumps, lines)))[0]
         == 0
     )
     given, plain = sorted(sent[1:], key=lambda r: r.message.payload)

@@ -279,7 +279,7 @@ def test_produce_and_consume_on_the_command_line(
             "/w==",
         ]
         assert got[0]["tenant"] == "t" and got[0]["headers"] == {"a": "b"} and got[2]["id"] == "3"
-        assert run(capsys, "consume", "d", "--idle", "0.05")[0] == 0
+        assert run(capsys, "consume", "d", "--idle", "0.05s")[0] == 0
         assert not any(cluster.queues.values())
         for bad in (b"7", b"{", b'{"what": 1}', b'{"delay": "x"}'):
             monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(bad)))
@@ -315,7 +315,7 @@ def test_destinations_and_status_on_the_command_line(capsys: pytest.CaptureFixtu
             "apply",
             "d",
             "--timeout",
-            "3",
+            "3s",
             "--lease-seconds",
             "9",
             "-o",
@@ -334,7 +334,7 @@ def test_destinations_and_status_on_the_command_line(capsys: pytest.CaptureFixtu
             == 0
         )
         assert run(capsys, "destination", "show", "z", *at)[0] == 3
-        assert run(capsys, "destination", "apply", "e", "--timeout", "3", *at)[0] == 2
+        assert run(capsys, "destination", "apply", "e", "--timeout", "3s", *at)[0] == 2
         assert run(capsys, "destination", "apply", "e", "--nack-policy", "what", *at)[0] == 2
         code, out, _ = run(capsys, "status", *at)
         assert code == 0 and "all have a leader" in out

@@ -259,7 +259,7 @@ async def produce(
     app,
     examples=(
         "spillway consume billing --count 1",
-        "spillway consume 'billing' crm --idle 1 -o jsonl",
+        "spillway consume 'billing' crm --idle 1s -o jsonl",
         "spillway consume billing -n 1 --no-ack",
     ),
 )

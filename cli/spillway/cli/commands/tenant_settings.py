@@ -373,10 +373,12 @@ async def export(
 
     If secrets are sealed, `http.secrets` has an entry "(needs …)". This marker makes older versions
     reject the file, and needs no action."""
+    from spillway.client.files.field_keys import with_units
     from spillway.client.files.policy_export import tenant_table
 
     tables = (
-        tenant_table(tenant) async for tenant in admin.list_tenants(destination, secrets=True)
+        with_units(tenant_table(tenant))
+        async for tenant in admin.list_tenants(destination, secrets=True)
     )
     if output is Form.JSONL:
         async for table in tables:

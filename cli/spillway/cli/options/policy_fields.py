@@ -67,6 +67,8 @@ def _parameter(field: Field) -> inspect.Parameter:
             {"metavar": "|".join(field.choices)},
             "" if field.default else "'' unsets it",
         )
+    elif field.kind == kinds.SECONDS and "seconds" in field.name:
+        options = options | {"parser": _number_of_seconds}
     elif field.kind == kinds.STATUSES:
         hint += " or default; repeatable"
     elif field.kind == kinds.TEXTS:
@@ -102,6 +104,10 @@ def _status(field: Field, option: str) -> tuple[str, str]:
             param_hint=field.option,
         )
     return status.strip().lower(), outcome
+
+
+def _number_of_seconds(text: str) -> float:
+    return seconds(text, in_seconds=True)
 
 
 def _count_or_auto(text: str) -> int | str:

@@ -230,15 +230,12 @@ _UNIX_TIME = re.compile(r"@\d{1,10}(?:\.\d+)?")  # more digits are milliseconds
 _LIKE_A_TIME = re.compile(
     r"20[2-9]\d(?:0[1-9]|1[0-2])(?:0[1-9]|[12]\d|3[01])|[12]\d{9}(?:\d{3})?(?:\.\d+)?"
 )
-# Matches a number of seconds, unless it looks like a year (2030) or a month (203001), or has as
-# many digits as a Unix time.
-_SECONDS_AGO = re.compile(r"(?!20[2-9]\d(?:0[1-9]|1[0-2])?$)\d{1,8}(?:\.\d+)?")
 _TIMES = "a time such as 2030-01-31T08:00:00Z, or @1896076800 for seconds since 1970"
 
 
-def seconds(text: str | float) -> float:
-    """Parses a duration: "30s", "1h30m", or seconds. Raises BadParameter, also for a number that
-    looks like a time."""
+def seconds(text: str | float, in_seconds: bool = False) -> float:
+    """Parses a duration, such as "30s" or "1h30m"; see `parse_duration`. An option's default is a
+    number of seconds. Raises BadParameter."""
     from spillway.client.files.policy_file import parse_duration
 
     if _LIKE_A_TIME.fullmatch(str(text).strip()):
@@ -247,7 +244,7 @@ def seconds(text: str | float) -> float:
             "unit, such as 30d"
         )
     try:
-        return parse_duration(text)
+        return parse_duration(text, in_seconds or not isinstance(text, str))
     except ValueError as error:
         raise typer.BadParameter(str(error)) from None
 
@@ -280,7 +277,7 @@ def moment(text: str | datetime) -> datetime:
 def moment_or_ago(text: str | datetime) -> datetime:
     """Parses a time, or a duration that says how long ago. Raises BadParameter."""
     if isinstance(text, datetime) or not (
-        text.rstrip().endswith(("s", "m", "h", "d")) or _SECONDS_AGO.fullmatch(text.strip())
+        text.rstrip().endswith(("s", "m", "h", "d")) or text.strip() == "0"
     ):
         if isinstance(text, str) and _BARE_NUMBER.fullmatch(text.strip()):
             raise typer.BadParameter(

@@ -7,7 +7,7 @@ has generated a new field in the client's classes, so it must not import those.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from spillway.client.admin.convert import FIELDS
@@ -37,6 +37,21 @@ TENANT_KEYS = dict(
         ]
     )
 )
+# The fields that are durations, by their own names, which no other kind of field has.
+_DURATIONS = {
+    field.name: field for field in DESTINATION_KEYS.values() if field.kind == kinds.SECONDS
+}
+
+
+def with_units(table: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns a table of settings with its durations as one would type them, and not in seconds."""
+    found = dict(table)
+    for name, value in table.items():
+        if isinstance(value, Mapping):
+            found[name] = with_units(value)
+        elif name in _DURATIONS and type(value) in (int, float):
+            found[name] = text_of(_DURATIONS[name], value)
+    return found
 
 
 def text_of(field: Field, value: Any) -> str:

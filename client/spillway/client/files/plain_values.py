@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Any
 
+from spillway.client.files.field_keys import with_units
 from spillway.contract.http.fields import SECRETS, hidden
 
 
@@ -57,9 +58,10 @@ def masked(owner: Any, secrets: bool = False, for_programs: bool = False) -> dic
 
 
 def flat(value: Mapping[str, Any], prefix: str = "") -> dict[str, str]:
-    """Flattens nested fields into a table: {"limit": {"burst": 2}} becomes {"limit.burst": "2"}."""
+    """Flattens nested fields into a table: {"limit": {"burst": 2}} becomes {"limit.burst": "2"}.
+    Settings that are durations get their units."""
     rows: dict[str, str] = {}
-    for name, item in value.items():
+    for name, item in with_units(value).items():
         if isinstance(item, Mapping) and item:
             rows |= flat(item, f"{prefix}{name}.")
         elif isinstance(item, list):

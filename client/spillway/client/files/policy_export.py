@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import fields, is_dataclass
 from typing import Any
 
+from spillway.client.files.field_keys import with_units
 from spillway.client.files.policy_defaults import DEFAULT_HTTP, DEFAULT_POLICY, filled
 from spillway.client.files.policy_file import OUTPUT_ONLY
 from spillway.client.model import Destination, Route, RouteTarget, Tenant
@@ -23,8 +24,8 @@ def as_tables(
     """Returns what a file must say so that `apply` creates the same destinations and routes.
     Defaults are left out."""
     found = {
-        "destination": [destination_table(destination) for destination in destinations],
-        "route": [_route(route) for route in routes],
+        "destination": [with_units(destination_table(destination)) for destination in destinations],
+        "route": [with_units(_route(route)) for route in routes],
     }
     return {kind: tables for kind, tables in found.items() if tables}
 

@@ -22,6 +22,7 @@ from typing import Any
 
 from spillway.client.admin.convert import CLASSES, FIELDS
 from spillway.client.errors import InvalidArgument
+from spillway.client.files.field_keys import with_units
 from spillway.client.files.policy_json import from_protobuf
 from spillway.client.files.policy_text import JsonObject, read_tables
 from spillway.client.model import Destination, HttpTarget, Route, RouteTarget, Subscription, Tenant
@@ -74,21 +75,28 @@ class Cell(str):
         return str(self)
 
 
-def parse_duration(value: str | float) -> float:
-    """Returns the seconds of "30s", "1h30m", "250ms", "7d" or a number of seconds. Raises
-    ValueError saying what is wrong."""
-    if isinstance(value, int | float) and not isinstance(value, bool):
-        return _finite(value)
-    if isinstance(value, str) and re.fullmatch(r"\s*\d+(?:\.\d+)?\s*", value, re.ASCII):
-        return _finite(value)
+def parse_duration(value: str | float, in_seconds: bool = False) -> float:
+    """Returns the seconds of "30s", "1h30m", "250ms" or "7d". Raises ValueError saying what is
+    wrong.
+
+    Somebody who types `ttl = 7` may mean days. So a number other than 0 needs a unit, unless it is
+    known to be `in_seconds`, as in a field whose name says so."""
+    is_number = isinstance(value, int | float) and not isinstance(value, bool)
+    if is_number or (
+        isinstance(value, str) and re.fullmatch(r"\s*\d+(?:\.\d+)?\s*", value, re.ASCII)
+    ):
+        if (seconds := _finite(value)) and not in_seconds:
+            number = str(value).strip().removesuffix(".0")
+            raise ValueError(
+                f'{number} has no unit; write "{number}s", "{number}m", "{number}h" or "{number}d"'
+            )
+        return seconds
     if (
         not isinstance(value, str)
         or len(value) > 100
         or not re.fullmatch(r"\s*(?:\d+(?:\.\d+)?\s*(?:ms|[smhd])\s*)+", value, re.ASCII)
     ):
-        raise ValueError(
-            f'{value!r} is not a duration, such as "30s", "5m", "1h", "7d" or a number of seconds'
-        )
+        raise ValueError(f'{value!r} is not a duration, such as "30s", "5m", "1h" or "7d"')
     parts = re.findall(r"(\d+(?:\.\d+)?)\s*(ms|[smhd])\s*", value, re.ASCII)
     return round(sum(_finite(number) * _UNIT_SECONDS[unit] for number, unit in parts), 6)
 
@@ -320,6 +328,8 @@ def parser_of(field: Field) -> Parse:
         return _list(_part(kinds.ITEMS[field.kind]))
     if field.name in RULE_LISTS:
         return _field_paths
+    if field.kind == kinds.SECONDS and "seconds" in field.name:
+        return _naming_path(partial(parse_duration, in_seconds=True))
     if field.kind == kinds.STATUSES:
         return partial(_statuses, field)
     if field.kind == kinds.CHOICE:
@@ -442,7 +452,7 @@ def _parsed(kind: str, where: str, table: Mapping[str, Any]) -> Any:
     make = {"destination": _destination, "route": _route, "tenant": _tenant}[kind]
     if not isinstance(table, JsonObject):
         return make(where, table)
-    flat = _without_output(table)
+    flat = _without_output(with_units(table) if is_output(table) else table)
     if isinstance(flat.get("subscriptions"), Mapping):
         flat["subscriptions"] = {
             name: _without_output(subscription)

@@ -34,7 +34,7 @@ spec:
             unset SPILLWAY_TOKEN_FILE
           fi
           echo "$sent" | spillway produce "$DESTINATION" --tenant helm-test
-          if spillway consume "$DESTINATION" --idle 10 | grep -x "$sent"; then
+          if spillway consume "$DESTINATION" --idle 10s | grep -x "$sent"; then
             echo "produced, leased and acknowledged"
           else
             echo "the message did not come back" >&2

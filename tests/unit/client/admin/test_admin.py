@@ -310,7 +310,7 @@ async def test_an_answer_for_other_destinations_is_refused(answered: int) -> Non
             )
 
     with pytest.raises(InternalError, match=f"returned {answered} results for 2 changes"):
-        await chunked.update(Broker(), [Destination("a"), Destination("b")], False, 1.0)  # type: ignore[arg-type]
+        await chunked.update(Broker(), [Destination("a"), Destination("b")], False, {}, 1.0)  # type: ignore[arg-type]
 
 
 async def test_calls_stay_at_the_node_that_answered() -> None:

@@ -80,19 +80,19 @@ EVERY_FIELD = """\
 [[destination]]
 name = "full"
 run_messages_max = 3
-lease_seconds = 1.5
-backoff_base = 0.25
-backoff_cap = 9.0
+lease_seconds = "1.5s"
+backoff_base = "250ms"
+backoff_cap = "9s"
 nack_policy = "block_until"
 attempts_max = 4
-age_max = 60.0
+age_max = "1m"
 ordered = false
-lease_seconds_max = 90.0
+lease_seconds_max = "90s"
 dead_letters_kept = false
-ttl = 3600.0
+ttl = "1h"
 message_bytes_max = 262144
 weight = 0.5
-dedup_window = 30.0
+dedup_window = "30s"
 backoff_factor = 1.5
 backoff_jitter = 0.0
 
@@ -106,10 +106,10 @@ leases_max = 1
 
 [destination.retention]
 bytes_max = 1099511627776
-age_max = 7200.0
+age_max = "2h"
 
 [destination.tenant_retention]
-age_max = 1.0
+age_max = "1s"
 
 [destination.tenants.""]
 weight = 1.0
@@ -169,5 +169,5 @@ def test_a_file_is_the_same_byte_for_byte(tmp_path: Path) -> None:
 def test_a_file_is_short() -> None:
     """An export leaves out defaults."""
     assert as_tables([Destination("d", DeliveryPolicy(ttl=60.0, run_messages_max=64))], []) == {
-        "destination": [{"name": "d", "ttl": 60.0}]
+        "destination": [{"name": "d", "ttl": "1m"}]
     }

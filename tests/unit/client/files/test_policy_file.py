@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 import re
 import tomllib
 from pathlib import Path
@@ -75,14 +76,28 @@ def written(tmp_path: Path, text: str) -> Path:
         ("1h30m", 5400),
         ("1.5 h", 5400),
         (" 2 m 5 s ", 125),
-        ("12", 12),
-        (0.25, 0.25),
-        (3, 3),
+        ("0", 0),
+        (0, 0),
     ],
 )
 def test_durations(text: Any, seconds: float) -> None:
-    """Durations have units, or are numbers of seconds."""
+    """Durations have units, except for 0."""
     assert parse_duration(text) == seconds
+
+
+@pytest.mark.parametrize("number", [7, 7.0, "7"])
+def test_a_number_is_a_duration_only_where_it_is_known_to_be_seconds(
+    tmp_path: Path, number: Any
+) -> None:
+    """A key's name may say so, and so does the etag in a program's output."""
+
+    def policy(**table: Any) -> DeliveryPolicy:
+        return load_destinations(written(tmp_path, json.dumps({"name": "d", **table})))[""].policy
+
+    with pytest.raises(InvalidArgument, match='ttl: 7 has no unit; write "7s"'):
+        policy(ttl=number)
+    assert policy(lease_seconds=number).lease_seconds == 7
+    assert policy(policy={"ttl": float(number)}, etag="3").ttl == 7
 
 
 @pytest.mark.parametrize(
@@ -249,12 +264,12 @@ def test_the_page_tells_the_defaults() -> None:
                 assert told[field.name] == f"`{str(value).lower()}`"
             elif isinstance(value, int | float):
                 number, _, unit = told[field.name].partition(" ")
-                assert parse_duration(number + unit) == value, field.name
+                assert parse_duration(number + unit, in_seconds=True) == value, field.name
 
 
 def test_one_destination_or_route_may_be_the_file(tmp_path: Path) -> None:
     """A file with a single destination or route needs no table around it."""
-    assert load_destinations(written(tmp_path, 'name = "d"\nttl = 5\n[limit]\nburst = 3')) == {
+    assert load_destinations(written(tmp_path, 'name = "d"\nttl = "5s"\n[limit]\nburst = 3')) == {
         "": Destination("d", DeliveryPolicy(ttl=5, limit=Limit(burst=3)))
     }
     assert load_routes(written(tmp_path, 'source = "s"\ntargets = []')) == {"": Route("s", ())}

@@ -180,7 +180,8 @@ def _canonical(field: FieldDescriptor, value: Any, path: str) -> Any:
         if isinstance(value, str) and _SECONDS.fullmatch(value):
             return value
         try:
-            return f"{parse_duration(value):.6f}s"
+            # Programs send numbers, and forms send the text that a person has typed.
+            return f"{parse_duration(value, in_seconds=not isinstance(value, str)):.6f}s"
         except ValueError as error:
             raise invalid(path, str(error)) from None
     return value

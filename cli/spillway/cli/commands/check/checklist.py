@@ -42,6 +42,7 @@ ITEMS = (
     "retention",
     "tenant-retention",
     "nack-policy",
+    "short-durations",
     "concurrency",
     "dedup-window",
     "oauth-mix-up",
@@ -49,11 +50,13 @@ ITEMS = (
     "catalog",
     "warehouse-archive",
     "warehouse-routes",
+    "subscriptions",
     "consumers",
     "unchecked",
 )
 COPIES_MIN = 3  # With fewer nodes, replicas or zones, losing one loses the quorum.
 DEDUP_SECONDS_MIN = 86_400  # Apps send an event again for up to a day.
+DURATION_SECONDS_MIN = 60  # Less was probably typed without a unit, and meant as days.
 # The nodes fill this destination themselves, and using it is optional.
 NOTIFICATIONS = "spillway.events"
 ARCHIVE = "archive"
@@ -92,6 +95,7 @@ def violations(
         *_of_nodes(nodes),
         *_of_cluster(status),
         *_of_destinations(destinations),
+        *_of_durations(destinations),
         *_of_routes(routes, destinations),
         *_of_credentials(destinations),
         *_of_catalog(destinations),
@@ -201,6 +205,17 @@ def _of_destinations(destinations: Iterable[Destination]) -> _Found:
                     'http.concurrency_max = "auto"'
                 ),
             )
+
+
+def _of_durations(destinations: Iterable[Destination]) -> _Found:
+    for destination in destinations:
+        for name in ("ttl", "keep_delivered", "disable_after"):
+            if 0 < (seconds := getattr(destination.policy, name) or 0) < DURATION_SECONDS_MIN:
+                yield (
+                    "short-durations",
+                    destination.name,
+                    f'{name} is only {seconds:g}s; if you meant days, set {name} = "{seconds:g}d"',
+                )
 
 
 def _of_routes(routes: Iterable[Route], destinations: Iterable[Destination]) -> _Found:

@@ -190,7 +190,7 @@ async def check(
             if production or output not in (Form.NAGIOS, Form.PROMETHEUS):
                 violations = [
                     violation
-                    for violation in await _checklist(client, status, reports, filter_)
+                    for violation in await _checklist(client, status, reports, filter_, production)
                     if violation.item not in accepted
                 ]
     except SpillwayError as error:
@@ -223,11 +223,16 @@ def _matches(pattern: str, name: str) -> bool:
 
 
 async def _checklist(
-    client: Client, status: ClusterStatus, reports: Mapping[str, DestinationReport], pattern: str
+    client: Client,
+    status: ClusterStatus,
+    reports: Mapping[str, DestinationReport],
+    pattern: str,
+    production: bool,
 ) -> list[Violation]:
     """Returns the violations of the production checklist. If they cannot be read, that does not
     hide what else is known."""
     from spillway.cli.commands.check.checklist import Violation, violations, warehouses_among
+    from spillway.cli.commands.check.subscriptions import without_target
     from spillway.client import SpillwayError
 
     matches = partial(_matches, pattern)
@@ -240,7 +245,8 @@ async def _checklist(
         if set(warehouses_among(destinations)) - reports.keys():
             reports = {one.name: one async for one in client.admin.list_destination_stats(pattern)}
         nodes = await client.cluster.checklist()
-        return violations(status, nodes, destinations, routes, reports, others)
+        found = violations(status, nodes, destinations, routes, reports, others)
+        return found + await without_target(client.admin, routes, read_all=production)
     except SpillwayError as error:
         return [Violation("unchecked", (), f"the settings could not be read: {error}")]
 

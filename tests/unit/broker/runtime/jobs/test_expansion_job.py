@@ -25,6 +25,7 @@ from spillway.v1.message_pb2 import Message
 from spillway.v1.queue_service_pb2 import LANE_BULK, ProduceRecord
 from spillway.v1.simple_service_pb2 import SendRequest
 
+from tests.protections import ALL_PROTECTIONS
 from tests.unit.broker.hub import HOME, KEY, stored
 from tests.unit.broker.node_world import Context, Problem, payloads
 
@@ -94,7 +95,11 @@ async def test_events_are_not_held_for_a_target_with_a_time_to_live(hub, time, r
     await hub.ask(
         "UpdateDestination",
         pb.UpdateDestinationRequest(
-            destination={"name": "a", "policy": {"ttl": {"seconds": 60}, "tenant_endpoints_max": 2}}
+            destination={
+                "name": "a",
+                "policy": {"ttl": {"seconds": 60}, "tenant_endpoints_max": 2},
+            },
+            remove=ALL_PROTECTIONS,
         ),
     )
     await hub.put("s", b"later", key="next")
@@ -152,7 +157,8 @@ async def test_budgets_count_them(hub, receipts):
             destination={
                 "name": "a",
                 "policy": {"tenant_retention": {"bytes_max": 1300}, "tenant_endpoints_max": 2},
-            }
+            },
+            remove=ALL_PROTECTIONS,
         ),
     )
     with pytest.raises(Problem, match="over its storage quota"):

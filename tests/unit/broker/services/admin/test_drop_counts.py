@@ -19,6 +19,7 @@ from spillway.v1.counts_pb2 import DropReason, ListDeliveryCountsRequest
 from spillway.v1.erasure_pb2 import EraseRequest
 from spillway.v1.queue_service_pb2 import ProduceRequest
 
+from tests.protections import ALL_PROTECTIONS
 from tests.unit.broker.core.shard_log import Log
 from tests.unit.broker.hub import stored
 
@@ -89,7 +90,9 @@ async def policy(world, name, **fields):
     destination = {"name": name, "policy": {"tenant_endpoints_max": 2, **fields}}
     await world.ask(
         "UpdateDestination",
-        pb.UpdateDestinationRequest(destination=destination, allow_missing=True),
+        pb.UpdateDestinationRequest(
+            destination=destination, allow_missing=True, remove=ALL_PROTECTIONS
+        ),
     )
 
 

@@ -741,7 +741,9 @@ async def test_a_deleted_destination_leaves_nothing_to_the_next(world, saved):
 
     await world.admin(
         "UpdateRoute",
-        admin.UpdateRouteRequest(route={"source": "all", "targets": [{"destination": "u"}]}),
+        admin.UpdateRouteRequest(
+            route={"source": "all", "targets": [{"destination": "u"}]}, remove=["targets.d"]
+        ),
     )
     world.tick(1000)
     await world.admin("DeleteDestination", delete)

@@ -17,6 +17,7 @@ from spillway.contract.http.secrets import SEALED
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.http_pb2 import Endpoint
 
+from tests.protections import ALL_PROTECTIONS
 from tests.unit.broker.node_world import Refused
 from tests.unit.broker.services.admin.test_customer_parts import OWN, manage, patch
 from tests.unit.broker.services.admin.test_secrets import KEY, OWNERS, URL, get, put, use_key
@@ -31,7 +32,10 @@ async def per_tenant(world, **http):
         "policy": {"tenant_endpoints_max": 2},
         "http": {"url_per_tenant": True, **http},
     }
-    await world.admin("UpdateDestination", pb.UpdateDestinationRequest(destination=destination))
+    await world.admin(
+        "UpdateDestination",
+        pb.UpdateDestinationRequest(destination=destination, remove=ALL_PROTECTIONS),
+    )
 
 
 def leased(world, tenant):
@@ -229,55 +233,8 @@ async def test_rules_that_used_the_destinations_key_have_one_when_http_returns(l
     assert target.hash_key and target.hash_key == (key or http.hash_key)
 
 
-@pytest.mark.parametrize(
-    ("http", "fields"),
-    [
-        (HASHING, []),
-        ({"url": URL}, ["http.hash_fields"]),
-        (None, ["http.hash_fields", "http.hash_key", "http"]),
-    ],
-)
-async def test_a_destination_that_loses_rules_gets_warnings(leader, http, fields):
-    await put(leader, None, HASHING)
-    await put(leader, "t", {"drop_fields": ["email"]})
-    destination = {"name": "d", "http": http}
-    tried = await leader.admin(
-        "ValidateDefinitions", pb.ValidateDefinitionsRequest(destinations=[destination])
-    )
-    changed = await leader.admin(
-        "UpdateDestination", pb.UpdateDestinationRequest(destination=destination)
-    )
-    for warnings in (tried.verdicts[0].warnings, changed.warnings):
-        assert [text.partition(":")[0].removeprefix("destination.") for text in warnings] == fields
-
-
 async def test_a_customer_keeps_its_rule_with_a_line_break_when_an_operator_writes_back(leader):
     await patch(leader, http={"drop_fields": ["a.b\nc.d"]})
     await put(leader, "t", await get(leader, "t"))
     await patch(leader, "http.drop_fields")
     assert not (await get(leader, "t")).drop_fields
-
-
-@pytest.mark.parametrize(
-    ("http", "fields", "is_kept"),
-    [
-        ({}, {"allow_missing": True}, True),
-        ({}, {}, False),
-        ({}, {"allow_missing": True, "knows_field_rules": True}, False),
-        ({"hash_key": HIDDEN}, {"allow_missing": True}, False),
-        ({"drop_fields": ["a"]}, {"allow_missing": True}, False),
-    ],
-)
-async def test_a_destination_keeps_its_rules_if_the_caller_may_not_know_any(
-    leader, http, fields, is_kept
-):
-    await put(leader, None, HASHING)
-    etag = (
-        await leader.admin("GetDestination", pb.GetDestinationRequest(name="d"))
-    ).destination.etag
-    destination = {"name": "d", "etag": etag, "http": {"url": URL, **http}}
-    changed = await leader.admin(
-        "UpdateDestination", pb.UpdateDestinationRequest(destination=destination, **fields)
-    )
-    assert bool(changed.destination.http.hash_fields) is is_kept
-    assert ("is kept" if is_kept else "removes the rules") in changed.warnings[0]

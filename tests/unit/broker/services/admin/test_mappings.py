@@ -24,6 +24,7 @@ from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.http_pb2 import Endpoint
 
 from tests.golden import golden
+from tests.protections import ALL_PROTECTIONS
 from tests.unit.broker.demand_stream import Stream
 from tests.unit.broker.node_world import Refused
 from tests.unit.broker.services.admin.test_secrets import OWNERS, URL, get, put, use_key
@@ -64,10 +65,13 @@ async def warnings(world, **http):
     wanted = {"name": "d", "http": {"url": URL, **http}}
     (tried,) = (
         await world.admin(
-            "ValidateDefinitions", pb.ValidateDefinitionsRequest(destinations=[wanted])
+            "ValidateDefinitions",
+            pb.ValidateDefinitionsRequest(destinations=[wanted], remove={"d": {"paths": ["http"]}}),
         )
     ).verdicts
-    made = await world.admin("UpdateDestination", pb.UpdateDestinationRequest(destination=wanted))
+    made = await world.admin(
+        "UpdateDestination", pb.UpdateDestinationRequest(destination=wanted, remove=ALL_PROTECTIONS)
+    )
     assert tried.warnings == made.warnings
     return " ".join(made.warnings)
 

@@ -364,6 +364,8 @@ async def test_changes_go_to_the_meta_groups_leader(tmp_path: Path) -> None:
     ]
     for method, request in requests:
         await getattr(service, method)(request, Context())
+    # An update first reads the route, to see what it would remove.
+    requests.insert(1, ("GetRoute", pb.GetRouteRequest(source="s")))
     assert leader.calls == requests
     with pytest.raises(Refused):
         await service.CreateRoute(pb.CreateRouteRequest(route=route("s")), Context())

@@ -17,6 +17,7 @@ from spillway.v1.signing_pb2 import RotateSigningSecretRequest
 
 from tests.golden import golden
 from tests.marked_secrets import MARKED, MARKER
+from tests.protections import ALL_PROTECTIONS
 from tests.unit.broker.node_world import Refused
 
 KEY, OTHER = new_key()[1], new_key()[1]
@@ -34,7 +35,9 @@ async def put(world, tenant, http):
     if tenant is None:
         await world.admin(
             "UpdateDestination",
-            pb.UpdateDestinationRequest(destination={"name": "d", "http": http}),
+            pb.UpdateDestinationRequest(
+                destination={"name": "d", "http": http}, remove=ALL_PROTECTIONS
+            ),
         )
     else:
         await world.set_tenant(tenant, http=http)

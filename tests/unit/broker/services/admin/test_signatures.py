@@ -13,6 +13,7 @@ from spillway.contract.http.secrets import PLAIN_BYTES_MAX, signing_key
 from spillway.v1 import admin_service_pb2 as pb
 
 from tests.golden import golden
+from tests.protections import ALL_PROTECTIONS
 from tests.unit.broker.node_world import Refused
 from tests.unit.broker.services.admin.test_customer_parts import (
     NO_SHARED_URL,
@@ -131,7 +132,8 @@ async def test_a_url_without_a_key_is_warned_of(leader):
             await leader.admin(
                 "UpdateDestination",
                 pb.UpdateDestinationRequest(
-                    destination={"name": "d", "http": {"signature": SIGNATURE, **http}}
+                    destination={"name": "d", "http": {"signature": SIGNATURE, **http}},
+                    remove=ALL_PROTECTIONS,
                 ),
             )
         ).warnings

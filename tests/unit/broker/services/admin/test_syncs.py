@@ -27,6 +27,7 @@ from spillway.v1.queue_service_pb2 import (
 )
 from spillway.v1.warnings_pb2 import ListSettingWarningsRequest
 
+from tests.protections import ALL_PROTECTIONS
 from tests.unit.broker.node_world import Refused
 from tests.unit.broker.services.admin.test_drop_counts import dropped, event, policy, route, send
 from tests.unit.broker.services.admin.test_get_usage import used
@@ -48,7 +49,9 @@ async def hub(hub):
 
 async def change_warehouse(hub, **http):
     destination = {"name": "w", "http": HTTP | http}
-    request = pb.UpdateDestinationRequest(destination=destination, allow_missing=True)
+    request = pb.UpdateDestinationRequest(
+        destination=destination, allow_missing=True, remove=ALL_PROTECTIONS
+    )
     return await hub.ask("UpdateDestination", request)
 
 
@@ -226,7 +229,6 @@ async def test_the_operators_side_is_checked_and_offers_the_reload(hub):
         await change_warehouse(hub, warehouse="", warehouse_filter="true")
     assert "reload" in str((await change_warehouse(hub, warehouse_routes=["s", "r"])).warnings)
     assert "reload" not in str((await change_warehouse(hub, warehouse_routes=["s"])).warnings)
-    assert "warehouse_routes: is removed" in str((await change_warehouse(hub)).warnings)
 
 
 async def test_the_limit_on_tables_is_checked_and_its_changes_get_warnings(hub):

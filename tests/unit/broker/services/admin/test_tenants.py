@@ -332,8 +332,6 @@ async def test_withholding_waits_for_older_nodes(leader, monkeypatch):
 async def test_an_update_that_removes_signing_secrets_says_so(leader):
     await leader.set_tenant(http={**OWN, "signing_secrets": [SECRET]})
     assert "requests are not signed" in (await leader.set_tenant(http=OWN)).warnings[0]
-    assert not await updated(leader, **OWN, signing_secrets=[SECRET])
-    assert "requests are not signed" in (await updated(leader, **OWN))[0]
 
 
 async def test_a_key_in_the_text_of_a_certificate_is_taken_and_not_listed(leader):

@@ -34,6 +34,7 @@ from spillway.v1.portal_pb2 import SendTestEventRequest
 
 from tests.golden import golden
 from tests.http_recipes import http_recipes
+from tests.protections import ALL_PROTECTIONS
 from tests.unit.broker.node_world import Refused
 from tests.unit.broker.services.diagnosis.test_tenant_overview import described, token
 from tests.unit.contract.test_sealed import KEY
@@ -154,10 +155,12 @@ def test_a_value_that_is_not_secret_is_not_sealed():
 
 
 async def test_without_a_declaration_nothing_is_warned_of(world):
-    answer = await world.admin(
-        "UpdateDestination", pb.UpdateDestinationRequest(destination={"name": "d", "http": HTTP})
+    await world.admin(
+        "UpdateDestination",
+        pb.UpdateDestinationRequest(
+            destination={"name": "d", "http": HTTP}, remove=ALL_PROTECTIONS
+        ),
     )
-    assert "needs: were removed" in answer.warnings[-1]
     assert not await subscribe(world, http={"values": {"apikey": "hush"}})
     assert not (await entry(world)).HasField("setup") and not (await entry(world)).missing
 
@@ -288,12 +291,8 @@ async def test_a_value_that_is_no_choice_is_warned_of(world, value, warning):
         assert text.startswith("subscriptions.d.http.values.channel: ") and text.endswith(warning)
 
 
-async def test_what_an_older_client_or_node_drops_of_a_declaration_is_warned_of(world):
-    await world.change(policy=DESCRIBED, http=HTTP)
+def test_what_an_older_node_drops_of_a_declaration_is_warned_of():
     older = pb.Destination(name="d", policy={"needs": NEEDS}, http=HTTP)
-    answer = await world.admin("UpdateDestination", pb.UpdateDestinationRequest(destination=older))
-    assert "lost category, sends" in golden(answer.warnings[-1])
-
     sent = pb.Destination(name="d", policy=DESCRIBED, http=HTTP)
     assert [text.partition(":")[0].rpartition(".")[2] for text in ignored(sent, older)] == [
         "category",

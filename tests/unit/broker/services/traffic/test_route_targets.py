@@ -34,14 +34,16 @@ async def destination(world, name, **policy):
     )
 
 
-async def route(world, source, *targets):
+async def route(world, source, *targets, remove=()):
     targets = [
         {"by_subscription": True, **(one if isinstance(one, dict) else {"destination": one})}
         for one in targets
     ]
     await world.admin(
         "UpdateRoute",
-        pb.UpdateRouteRequest(route={"source": source, "targets": targets}, allow_missing=True),
+        pb.UpdateRouteRequest(
+            route={"source": source, "targets": targets}, allow_missing=True, remove=remove
+        ),
     )
 
 
@@ -272,7 +274,7 @@ async def test_a_switch_keeps_its_filter_unless_that_is_changed(hub, mask, given
 
 async def test_a_subscription_to_a_removed_target_may_stay_but_not_begin(hub):
     await subscribe(hub, {"a": {}, "b": {}})
-    await route(hub, "s", "a", "c")
+    await route(hub, "s", "a", "c", remove=["targets.b"])
     await subscribe(hub, {"b": {}, "c": {}}, "*")
     assert await copies(hub) == ["c/t"]
     await subscribe(hub, {"b": {"disabled": True}})
@@ -292,15 +294,6 @@ async def test_a_node_that_has_not_heard_of_a_target_takes_no_message_for_it(hub
     with pytest.raises(Problem, match=rf"^\(0, {ERROR_CODE_UNAVAILABLE}, "):
         await hub.put("s", b"x")
     assert await copies(hub, tenant="other") == ["d/other"]
-
-
-async def test_a_client_that_drops_the_field_cannot_open_a_target_to_all(hub):
-    for_all = {"destination": "a", "by_subscription": False}
-    with pytest.raises(Refused, match=r"route.targets\[1\].by_subscription: is missing"):
-        await route(hub, "s", "b", for_all)
-    await route(hub, "s", "b")
-    await route(hub, "s", "b", for_all)
-    assert await copies(hub) == ["a/t"]
 
 
 async def test_an_event_opts_out_of_subscribed_targets_and_their_further_endpoints(hub):

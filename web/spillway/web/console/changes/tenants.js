@@ -265,12 +265,12 @@ export const rotate = (subject) => ({
       label: "Overlap",
       initial: "24h",
       required: true,
-      help: "How long requests are still signed with the old secrets as well. Enter 0 to expire them immediately",
+      help: "How long requests are still signed with the old secrets as well, such as 30m, 24h or 7d. Enter 0 to expire them immediately",
     },
   ],
   request: ({ values }) => ({
     ...subject,
-    overlap: /^\d+$/.test(values.overlap.trim()) ? Number(values.overlap) : values.overlap.trim(),
+    overlap: values.overlap.trim(),
   }),
   check: dryRun,
   command: ({ values }) =>

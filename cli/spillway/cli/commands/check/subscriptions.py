@@ -1,0 +1,50 @@
+"""Finds subscriptions to targets that their routes no longer have.
+
+Such a subscription looks enabled, but has no effect: the tenant's events are accepted, and not
+delivered to that target.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from spillway.cli.commands.check.checklist import Violation
+
+if TYPE_CHECKING:
+    from spillway.client import Admin, Route
+
+# A monitoring system runs the check often, so it reads only this many tenants of each route. With
+# --production, it reads all.
+TENANTS_READ_MAX = 10_000
+_ENDPOINT_SUFFIX = re.compile(r"#\d+$")
+
+
+async def without_target(admin: Admin, routes: Iterable[Route], read_all: bool) -> list[Violation]:
+    """Returns a violation for each missing target, with the tenants that subscribe to it."""
+    from spillway.client import PermissionDenied
+
+    tenants: dict[tuple[str, str], dict[str, None]] = {}
+    for route in routes:
+        targets = {target.destination for target in route.targets}
+        read = 0
+        with suppress(PermissionDenied):
+            async for tenant in admin.list_tenants(route.source):
+                for name, subscription in tenant.subscriptions.items():
+                    target = _ENDPOINT_SUFFIX.sub("", name)
+                    if not subscription.disabled and targets.isdisjoint((name, target)):
+                        tenants.setdefault((route.source, target), {})[tenant.name] = None
+                read += 1
+                if read == TENANTS_READ_MAX and not read_all:
+                    break
+    return [
+        Violation(
+            "subscriptions",
+            tuple(names),
+            f"the route {source!r} has no target {target!r}, so subscriptions to it get no events; "
+            "add it with spillway route add --by-subscription, or unsubscribe these tenants",
+        )
+        for (source, target), names in tenants.items()
+    ]

@@ -1,0 +1,10 @@
+"""Names all protections of a destination, for tests whose updates replace them on purpose."""
+
+ALL_PROTECTIONS = (
+    "http",
+    "needs",
+    "consent_categories",
+    "segment_names",
+    "segment_all",
+    "keep_delivered",
+)
