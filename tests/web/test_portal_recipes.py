@@ -13,6 +13,7 @@ import grpc
 import pytest
 from playwright.sync_api import expect
 from spillway.client.files.recipes import recipe
+from spillway.contract.warehouses import WAITS_FOR_ROUTE
 from spillway.v1.admin_service_pb2_grpc import AdminServiceStub
 from spillway.v1.history_pb2 import RecordAttemptsRequest
 
@@ -603,3 +604,13 @@ def test_a_customer_connects_a_warehouse_and_follows_its_syncs(page, world):
     expect(dialog).to_contain_text(re.compile("would remain in the warehouse “postgres”.*denied"))
     button(dialog, "Erase").click()
     expect(dialog).to_contain_text(re.compile("may remain in the warehouse.*Erased in the cluster"))
+
+    enter(page, world, "analyst")
+    page.get_by_role("link", name="PostgreSQL").click()
+    record("SKIP", WAITS_FOR_ROUTE, failed=1, key="spillway-sync")
+    shows(page, "Loading waits until we have chosen")
+    change(page, "Disconnect", "Rows of users who were erased since", "is disconnected")
+    shows(page, "Not connected")
+    left = server.call("GetTenant", **subject)["tenant"]["http"]
+    assert not left.get("url") and left["values"].keys() == {"user", "since"}
+    assert left["hash_fields"] == ["userId"]

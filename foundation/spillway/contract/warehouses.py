@@ -50,6 +50,15 @@ URL_BYTES_MAX = 2048
 # A tenant's value that says how a Parquet warehouse keeps its files few, and what it may be.
 FILE_MODE = "file_mode"
 APPEND, IMMUTABLE, MERGE = "append", "immutable", "merge"
+# Disconnecting a warehouse clears these fields of its tenant: its URL and any credentials.
+CONNECTION_FIELDS = (
+    "http.url",
+    "http.values.password",
+    "http.values.access_key_id",
+    "http.values.secret_access_key",
+    "http.values.token",
+    "http.values.client_secret",
+)
 
 _SCHEMES = {
     "postgres": ("postgresql", "postgres"),

@@ -256,6 +256,8 @@ def test_examples_of_help_work(world: World, group: str) -> None:
             """echo '{"payload": "x", "tenant": "acme", "key": "user-1", "id": "evt-17"}' | spillway produce billing --json"""  # noqa: E501
         )
     if group == "tenant":
+        world.type("spillway destination apply postgres --recipe postgres")
+        world.type("spillway tenant apply postgres acme --url postgresql://db.example/events")
         world.type("spillway destination apply hooks --url-per-tenant")
     if group in ("map", "secret"):
         world.type("spillway destination apply hooks --url-per-tenant")

@@ -192,6 +192,27 @@ async def test_tables_wait_for_their_route_and_lose_nothing(hub):
     assert await hub.loaded() == ["m1", "m2", "m3", "m4", "m5"]
 
 
+@pytest.mark.parametrize("warehouse", ["postgres"], indirect=True)
+async def test_disconnecting_deletes_only_the_connection_and_tells_of_erasures(hub, address):
+    await hub.send(track(1))
+    await hub.connect(events=("Paid",), since="2020-01-01")
+    assert await hub.loaded() == ["m1"]
+    await hub.pause()
+    await hub.admin.erase_users(hub.name, ["ada"])
+    command = [sys.executable, "-m", "spillway.cli.main", "tenant", "disconnect", hub.name]
+    options = [hub.name, "--yes", "--output=json", f"--address={address}"]
+    printed = await asyncio.to_thread(subprocess.check_output, command + options)
+    assert json.loads(printed)["erasures_pending"]
+    left = await hub.admin.get_tenant(hub.name, hub.name)
+    assert not left.http.url and "password" not in left.http.values
+    assert left.events == ("Paid",) and "since" in left.http.values
+
+    await hub.admin.resume(hub.name)
+    await hub.send(track(2), "bob")
+    await hub.connect(since="2020-01-01")
+    assert await hub.loaded() == ["m2"]
+
+
 async def test_an_erasure_names_the_warehouse_until_its_rows_are_gone(hub):
     await hub.send(track(1))
     await hub.send(track(2), "bob")

@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from spillway.cli.commands import operations, tenant_settings
+from spillway.cli.commands import operations, tenant_disconnect, tenant_settings
 from spillway.cli.commands.dry_run import Validator
 from spillway.cli.commands.tenant_settings import DestinationOrRoute
 from spillway.cli.frame.headings import WithoutOlderNames
@@ -61,6 +61,7 @@ app = typer.Typer(
     help="Configures, shows and pauses the tenants of a destination.",
 )
 app.registered_commands += tenant_settings.app.registered_commands
+app.registered_commands += tenant_disconnect.app.registered_commands
 Tenant = Annotated[
     str, typer.Argument(help="The tenant; '' is the unnamed tenant.", metavar="TENANT")
 ]

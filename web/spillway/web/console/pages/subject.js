@@ -4,6 +4,7 @@ import { testConnection } from "../changes/connection_test.js";
 import * as changes from "../changes/deliveries.js";
 import * as destinations from "../changes/destinations.js";
 import { changeButton } from "../changes/dialog.js";
+import { disconnectWarehouse } from "../changes/disconnect_warehouse.js";
 import { openValues } from "../changes/needs.js";
 import { RELOAD_HINT, ReloadNotice, reload } from "../changes/reload.js";
 import { offer } from "../changes/routes.js";
@@ -149,7 +150,7 @@ function TenantsWarehouse({ subject, access, use, values, more, warning, notices
   const reach = loaded(listed, () => loadedUpTo(attempts) ?? "No recent sync has succeeded.");
   return html`
   <${Heading} kind="Tenant" title=${name(subject.tenant)} above=${[link({ destination: subject.destination })]}>
-    ${[tenants.edit(subject), !use.missing.length && testConnection(use)].map(changeButton)}
+    ${[tenants.edit(subject), !use.missing.length && testConnection(use), use.has_own_url && disconnectWarehouse(subject)].map(changeButton)}
   <//>
   <${State} subject=${subject} access=${access} letters=${use.dead_letters} warning=${warning || (word && `${sentence(word)}. ${why}`)}
     more=${{ "Loaded up to": reach, "Table layout": layoutOf(attempts), ...more, Stuck: undefined }}>

@@ -1,6 +1,7 @@
 // Shows a customer its warehouse: how far it is loaded, its settings, and its last syncs.
 import { useCall } from "../api.js";
 import { changeButton } from "../changes/dialog.js";
+import { disconnectWarehouse } from "../changes/disconnect_warehouse.js";
 import { needLabel } from "../changes/needs.js";
 import { RELOAD_HINT, ReloadNotice, reload } from "../changes/reload.js";
 import { textsOf } from "../changes/settings.js";
@@ -18,9 +19,7 @@ import { chooseEvents, editConnection, retry, turn } from "./warehouse_changes.j
 import { warningNotices } from "./warnings.js";
 import { stateOf, untold } from "./words.js";
 
-function Settings({ use }) {
-  const subject = { destination: use.destination, tenant: use.tenant };
-  const { tenant } = useCall("GetTenant", subject, { live: false }).data ?? {};
+function Settings({ use, tenant }) {
   const { "http.url": url, filter } = textsOf(tenant ?? {});
   return facts([
     ["URL", url && visible(url)],
@@ -39,6 +38,10 @@ export function Warehouse({ customer, use }) {
   const attempts = listed.data?.attempts ?? [];
   const lately = useLately(customer, use);
   const [tone, word, more] = stateOf(use, lately);
+  const subject = { destination: use.destination, tenant: use.tenant };
+  const { tenant } = useCall("GetTenant", subject, { live: false }).data ?? {};
+  // Only an operator can remove a URL that an operator has set.
+  const isOwn = tenant?.http?.set_by_customer.includes("url");
   const connected = use.missing.length === 0;
   const step = connected ? tone === "bad" && retry(use) : editConnection(use);
   return html`
@@ -55,9 +58,9 @@ export function Warehouse({ customer, use }) {
       use.has_settings &&
       html`
       <${Section} title="Settings">
-        <${Settings} use=${use} />
+        <${Settings} use=${use} tenant=${tenant} />
         <div class="row">
-          ${[connected && editConnection(use), chooseEvents(customer, use), hideFields(use), connected && reload(use), turn(use)].map(changeButton)}
+          ${[connected && editConnection(use), chooseEvents(customer, use), hideFields(use), connected && reload(use), turn(use), isOwn && disconnectWarehouse(use)].map(changeButton)}
         </div>
       <//>
       <${Funnel} subject=${use} warehouse hint=${RELOAD_HINT} />
