@@ -598,7 +598,10 @@ type GetNodeStatusResponse struct {
 	// Ids of the other nodes to which it has had no connection for some seconds.
 	NodesUnreachable []string `protobuf:"bytes,13,rep,name=nodes_unreachable,json=nodesUnreachable,proto3" json:"nodes_unreachable,omitempty"`
 	// Set if the request asks for it, unless the node runs an older version.
-	Checklist     *NodeChecklist `protobuf:"bytes,14,opt,name=checklist,proto3" json:"checklist,omitempty"`
+	Checklist *NodeChecklist `protobuf:"bytes,14,opt,name=checklist,proto3" json:"checklist,omitempty"`
+	// Identifies the machine and the file system that have the node's data, so that a backup can tell
+	// whether it shares that disk. Since 0.9.0.
+	DiskId        string `protobuf:"bytes,15,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -729,6 +732,13 @@ func (x *GetNodeStatusResponse) GetChecklist() *NodeChecklist {
 		return x.Checklist
 	}
 	return nil
+}
+
+func (x *GetNodeStatusResponse) GetDiskId() string {
+	if x != nil {
+		return x.DiskId
+	}
+	return ""
 }
 
 // Says how a node's settings and machine differ from the production checklist.
@@ -1178,7 +1188,11 @@ type NodeReport struct {
 	// As in GetNodeStatusResponse; empty if the node did not respond.
 	SealKeyId string `protobuf:"bytes,11,opt,name=seal_key_id,json=sealKeyId,proto3" json:"seal_key_id,omitempty"`
 	// As in GetNodeStatusResponse; unset if the node did not respond.
-	Checklist     *NodeChecklist `protobuf:"bytes,12,opt,name=checklist,proto3" json:"checklist,omitempty"`
+	Checklist *NodeChecklist `protobuf:"bytes,12,opt,name=checklist,proto3" json:"checklist,omitempty"`
+	// As in GetNodeStatusResponse; 0 if the node did not respond. Since 0.9.0.
+	DiskFreeBytesMin uint64 `protobuf:"varint,13,opt,name=disk_free_bytes_min,json=diskFreeBytesMin,proto3" json:"disk_free_bytes_min,omitempty"`
+	// As in GetNodeStatusResponse; empty if the node did not respond. Since 0.9.0.
+	DiskId        string `protobuf:"bytes,14,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1295,6 +1309,20 @@ func (x *NodeReport) GetChecklist() *NodeChecklist {
 		return x.Checklist
 	}
 	return nil
+}
+
+func (x *NodeReport) GetDiskFreeBytesMin() uint64 {
+	if x != nil {
+		return x.DiskFreeBytesMin
+	}
+	return 0
+}
+
+func (x *NodeReport) GetDiskId() string {
+	if x != nil {
+		return x.DiskId
+	}
+	return ""
 }
 
 // Describes one group in GetClusterStatus.
@@ -2200,7 +2228,7 @@ const file_spillway_v1_cluster_service_proto_rawDesc = "" +
 	"\btopology\x18\x01 \x01(\v2\x15.spillway.v1.TopologyR\btopology\"W\n" +
 	"\x14GetNodeStatusRequest\x12!\n" +
 	"\fprocess_only\x18\x01 \x01(\bR\vprocessOnly\x12\x1c\n" +
-	"\tchecklist\x18\x02 \x01(\bR\tchecklist\"\xb1\x04\n" +
+	"\tchecklist\x18\x02 \x01(\bR\tchecklist\"\xca\x04\n" +
 	"\x15GetNodeStatusResponse\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\tR\aversion\x120\n" +
@@ -2219,7 +2247,8 @@ const file_spillway_v1_cluster_service_proto_rawDesc = "" +
 	"\tprocesses\x18\v \x03(\v2\x1a.spillway.v1.ProcessReportR\tprocesses\x12\x1e\n" +
 	"\vseal_key_id\x18\f \x01(\tR\tsealKeyId\x12+\n" +
 	"\x11nodes_unreachable\x18\r \x03(\tR\x10nodesUnreachable\x128\n" +
-	"\tchecklist\x18\x0e \x01(\v2\x1a.spillway.v1.NodeChecklistR\tchecklist\"\x9a\x01\n" +
+	"\tchecklist\x18\x0e \x01(\v2\x1a.spillway.v1.NodeChecklistR\tchecklist\x12\x17\n" +
+	"\adisk_id\x18\x0f \x01(\tR\x06diskId\"\x9a\x01\n" +
 	"\rNodeChecklist\x12J\n" +
 	"\n" +
 	"violations\x18\x01 \x03(\v2*.spillway.v1.NodeChecklist.ViolationsEntryR\n" +
@@ -2256,7 +2285,7 @@ const file_spillway_v1_cluster_service_proto_rawDesc = "" +
 	"\x05nodes\x18\x02 \x03(\v2\x17.spillway.v1.NodeReportR\x05nodes\x120\n" +
 	"\x06groups\x18\x03 \x03(\v2\x18.spillway.v1.GroupReportR\x06groups\x120\n" +
 	"\bproblems\x18\x04 \x03(\v2\x14.spillway.v1.ProblemR\bproblems\x12#\n" +
-	"\rfeature_level\x18\x05 \x01(\rR\ffeatureLevel\"\xb5\x03\n" +
+	"\rfeature_level\x18\x05 \x01(\rR\ffeatureLevel\"\xfd\x03\n" +
 	"\n" +
 	"NodeReport\x12%\n" +
 	"\x04node\x18\x01 \x01(\v2\x11.spillway.v1.NodeR\x04node\x12\x1c\n" +
@@ -2273,7 +2302,9 @@ const file_spillway_v1_cluster_service_proto_rawDesc = "" +
 	"\tprocesses\x18\n" +
 	" \x03(\v2\x1a.spillway.v1.ProcessReportR\tprocesses\x12\x1e\n" +
 	"\vseal_key_id\x18\v \x01(\tR\tsealKeyId\x128\n" +
-	"\tchecklist\x18\f \x01(\v2\x1a.spillway.v1.NodeChecklistR\tchecklist\"\xeb\x01\n" +
+	"\tchecklist\x18\f \x01(\v2\x1a.spillway.v1.NodeChecklistR\tchecklist\x12-\n" +
+	"\x13disk_free_bytes_min\x18\r \x01(\x04R\x10diskFreeBytesMin\x12\x17\n" +
+	"\adisk_id\x18\x0e \x01(\tR\x06diskId\"\xeb\x01\n" +
 	"\vGroupReport\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\rR\x05group\x12\x16\n" +
 	"\x06leader\x18\x02 \x01(\tR\x06leader\x12\x12\n" +

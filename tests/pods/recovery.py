@@ -115,6 +115,7 @@ def test_a_cluster_comes_back_from_its_bucket(tmp_path: Path, image: Image) -> N
             lambda: {len(g["voters"]) for g in status(pods[0]).get("groups", [])} == {3},
             "every shard has three replicas",
         )
+        done(pods[0], "cluster", "resume", "--yes")
         assert pods[0].container.execute(
             [*as_shop, "consume", "orders", "--idle", "5s"], 60
         ).stdout.split() == ["first", "second"]

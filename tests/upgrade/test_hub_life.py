@@ -201,6 +201,7 @@ def lose_the_machine_and_restore(life):
     assert "is lost" in said and "write-key create" in said and "of tenant 'acme'" in said
     life.start(LEVEL_MAX)
     life.receiver.requests.clear()
+    assert "still paused" in hub.run("cluster", "resume", "--yes")
     hub.run("resume", "crm")
     block_until(lambda: life.delivered() == {"not-loaded", "not-archived"}, life.delivered)
     assert {headers["X-Api-Key"] for _, headers in life.receiver.requests} == {API_KEY}

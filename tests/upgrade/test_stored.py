@@ -105,6 +105,9 @@ async def test_what_a_release_stored_opens_whole(previous: Release, tmp_path: Pa
             processes.end()
             node.argv[node.argv.index("--data-dir") + 1] = str(directory)
             await asyncio.to_thread(processes.start)
+            if directory != node.data_dir:
+                resume = [*SPILLWAY, "cluster", "resume", "--yes", "-a", node.address]
+                await asyncio.to_thread(subprocess.run, resume, check=True)
             async with Client(node.address) as client:
                 assert await stored(client) == before
 

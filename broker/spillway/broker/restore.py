@@ -3,8 +3,8 @@ runs meanwhile.
 
 It restores everything except the list of nodes, the placement of shards, and usually portal links.
 `serve` places the shards, as it does when a cluster is founded. The new cluster gets an identity of
-its own, and notes which cluster it continues. The directory becomes valid only when all of it is
-written and synced (see `datadir`).
+its own, and notes which cluster it continues. Its destinations are paused (see `restore_pause`).
+The directory becomes valid only when all of it is written and synced (see `datadir`).
 """
 
 from __future__ import annotations
@@ -17,11 +17,14 @@ from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
 
+from msgspec.structs import replace
 from spillway.broker import datadir
 from spillway.broker.config import NodeConfig
 from spillway.broker.core.access import Link
 from spillway.broker.core.directory import Directory, is_restored, restored_identity_row
+from spillway.broker.core.directory.items import OperatorStop, encode_item, key_of
 from spillway.broker.core.errors import CorruptEntry
+from spillway.broker.core.queue_names import Subject, encode_destination
 from spillway.broker.core.shard import Shard
 from spillway.broker.core.uid_tags import tag_from
 from spillway.broker.core.view import Checkpoint
@@ -32,6 +35,7 @@ from spillway.cluster.errors import SnapshotInvalid
 from spillway.cluster.raft import restored
 from spillway.cluster.raft.journal import JournalStore
 from spillway.cluster.state_store import GroupRows, StateStore
+from spillway.contract.restore_pause import RestorePause, restore_pause_of
 from spillway.system.backup import (
     META_GROUP,
     BackupInvalid,
@@ -95,6 +99,7 @@ def restore_into(
                 store.group(META_GROUP),
                 cluster_id,
                 where(backup, file_name(META_GROUP)),
+                manifest.begun,
                 keep_links=kept_links is not None,
             )
             if kept_links is not None:
@@ -156,9 +161,11 @@ def _tag_anew(rows: GroupRows, cluster_id: str) -> None:
         rows.commit(rows.applied_index, rows.applied_term, checkpoint.puts, [], [])
 
 
-def _adopt_directory(rows: GroupRows, cluster_id: str, file: str, *, keep_links: bool) -> Directory:
-    """Removes the rows that a restore does not keep, and stores the new identity. Returns the old
-    cluster's directory."""
+def _adopt_directory(
+    rows: GroupRows, cluster_id: str, file: str, begun: datetime, *, keep_links: bool
+) -> Directory:
+    """Removes the rows that a restore does not keep, stores the new identity, and pauses all
+    destinations. Returns the old cluster's directory."""
     directory = Directory()
     try:
         # A row that does not decode is refused now, not only by `serve`.
@@ -173,5 +180,18 @@ def _adopt_directory(rows: GroupRows, cluster_id: str, file: str, *, keep_links:
         if directory.identity is None
         else [restored_identity_row(directory.identity, cluster_id)]
     )
-    rows.commit(rows.applied_index, rows.applied_term, identity, stale, [])
+    pauses = [
+        _pause_row(subject, directory.operator_stops.get(subject), begun)
+        for subject in map(encode_destination, directory.destinations)
+    ]
+    rows.commit(rows.applied_index, rows.applied_term, identity + pauses, stale, [])
     return directory
+
+
+def _pause_row(subject: Subject, old: OperatorStop | None, begun: datetime) -> tuple[bytes, bytes]:
+    """Returns the row that pauses a destination. A cluster that was itself still paused after a
+    restore lacks the erasures since that earlier backup, so the earlier time stays."""
+    stop = old or OperatorStop(subject, None, 0)
+    pause = restore_pause_of(stop.paused) or RestorePause(begun, stop.paused)
+    stop = replace(stop, paused=pause.reason)
+    return key_of(stop), encode_item(stop)

@@ -1389,6 +1389,8 @@ class NodeReport:
     # The id of the key that encrypts secrets. Empty if the node has none or did not respond.
     seal_key_id: str = ""
     demoted: str = ""  # Why the node avoids leading shards. Empty if it is not demoted.
+    disk_free_bytes_min: int = 0  # With less free space, the node refuses new messages.
+    disk_id: str = ""  # Identifies the data disk. Empty if the node did not respond.
 
 
 @dataclass(frozen=True, slots=True)

@@ -319,6 +319,7 @@ class GetNodeStatusResponse(_message.Message):
     SEAL_KEY_ID_FIELD_NUMBER: _builtins.int
     NODES_UNREACHABLE_FIELD_NUMBER: _builtins.int
     CHECKLIST_FIELD_NUMBER: _builtins.int
+    DISK_ID_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     """The node's id."""
     version: _builtins.str
@@ -343,6 +344,10 @@ class GetNodeStatusResponse(_message.Message):
     """
     seal_key_id: _builtins.str
     """The id of the key with which it seals secrets; empty if it has none."""
+    disk_id: _builtins.str
+    """Identifies the machine and the file system that have the node's data, so that a backup can tell
+    whether it shares that disk. Since 0.9.0.
+    """
     @_builtins.property
     def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupStatus]:
         """The node's replicas, by group. Group 0 is the meta group."""
@@ -378,10 +383,11 @@ class GetNodeStatusResponse(_message.Message):
         seal_key_id: _builtins.str = ...,
         nodes_unreachable: _abc.Iterable[_builtins.str] | None = ...,
         checklist: Global___NodeChecklist | None = ...,
+        disk_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["checklist", b"checklist"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checklist", b"checklist", "disk_free_bytes", b"disk_free_bytes", "disk_free_bytes_min", b"disk_free_bytes_min", "feature_level", b"feature_level", "feature_max", b"feature_max", "feature_min", b"feature_min", "groups", b"groups", "node", b"node", "nodes_unreachable", b"nodes_unreachable", "processes", b"processes", "seal_key_id", b"seal_key_id", "streams", b"streams", "streams_max", b"streams_max", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checklist", b"checklist", "disk_free_bytes", b"disk_free_bytes", "disk_free_bytes_min", b"disk_free_bytes_min", "disk_id", b"disk_id", "feature_level", b"feature_level", "feature_max", b"feature_max", "feature_min", b"feature_min", "groups", b"groups", "node", b"node", "nodes_unreachable", b"nodes_unreachable", "processes", b"processes", "seal_key_id", b"seal_key_id", "streams", b"streams", "streams_max", b"streams_max", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -635,6 +641,8 @@ class NodeReport(_message.Message):
     PROCESSES_FIELD_NUMBER: _builtins.int
     SEAL_KEY_ID_FIELD_NUMBER: _builtins.int
     CHECKLIST_FIELD_NUMBER: _builtins.int
+    DISK_FREE_BYTES_MIN_FIELD_NUMBER: _builtins.int
+    DISK_ID_FIELD_NUMBER: _builtins.int
     reachable: _builtins.bool
     """The node responded."""
     version: _builtins.str
@@ -653,6 +661,10 @@ class NodeReport(_message.Message):
     """As in GetNodeStatusResponse; 0 if the node did not respond."""
     seal_key_id: _builtins.str
     """As in GetNodeStatusResponse; empty if the node did not respond."""
+    disk_free_bytes_min: _builtins.int
+    """As in GetNodeStatusResponse; 0 if the node did not respond. Since 0.9.0."""
+    disk_id: _builtins.str
+    """As in GetNodeStatusResponse; empty if the node did not respond. Since 0.9.0."""
     @_builtins.property
     def node(self) -> Global___Node:
         """The node, as in the topology."""
@@ -680,10 +692,12 @@ class NodeReport(_message.Message):
         processes: _abc.Iterable[Global___ProcessReport] | None = ...,
         seal_key_id: _builtins.str = ...,
         checklist: Global___NodeChecklist | None = ...,
+        disk_free_bytes_min: _builtins.int = ...,
+        disk_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["checklist", b"checklist", "node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checklist", b"checklist", "disk_free_bytes", b"disk_free_bytes", "feature_max", b"feature_max", "leads", b"leads", "node", b"node", "processes", b"processes", "reachable", b"reachable", "replicas", b"replicas", "seal_key_id", b"seal_key_id", "streams", b"streams", "streams_max", b"streams_max", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checklist", b"checklist", "disk_free_bytes", b"disk_free_bytes", "disk_free_bytes_min", b"disk_free_bytes_min", "disk_id", b"disk_id", "feature_max", b"feature_max", "leads", b"leads", "node", b"node", "processes", b"processes", "reachable", b"reachable", "replicas", b"replicas", "seal_key_id", b"seal_key_id", "streams", b"streams", "streams_max", b"streams_max", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

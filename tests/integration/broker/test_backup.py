@@ -5,16 +5,19 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
+import shutil
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from spillway.broker.core.features import WRITE_KEY_SETTINGS
 from spillway.client import (
+    BackupError,
     BackupProgress,
     Client,
     ClusterStatus,
@@ -54,6 +57,12 @@ async def spillway(*arguments: str) -> tuple[int, str, str]:
     )
     out, err = await asyncio.wait_for(process.communicate(), 60)
     return process.returncode or 0, out.decode(), err.decode()
+
+
+async def resume(address: str) -> None:
+    """Ends the pause with which a restored cluster starts."""
+    code, _, err = await spillway("cluster", "resume", "--yes", "-a", address)
+    assert code == 0, err
 
 
 def settled(found: ClusterStatus, *node_ids: str) -> bool:
@@ -215,6 +224,7 @@ async def test_a_cluster_is_backed_up_under_load_and_restored(
     new.nodes["r1"] = restored(tmp_path, "r1", old, tmp_path / "new", *new.flags)
     try:
         new.start()
+        await resume(new.addresses[0])
         async with Client(new.addresses) as client:
             assert {d.name async for d in client.admin.list_destinations()} == {
                 "orders",
@@ -306,6 +316,7 @@ async def test_a_backup_outlives_the_leaders_of_its_groups(cluster: Make, tmp_pa
         tmp_path, victim.node_id, victim, tmp_path / "new", *FLAGS
     )
     node.start()
+    await resume(node.address)
     async with Client(node.address) as client:
         assert numbers(await take(client, "d", 5 * len(QUEUES))) == {
             key: [*range(5)] for key in QUEUES
@@ -334,6 +345,7 @@ async def test_producers_and_consumers_live_through_a_restore(
             assert code == 0, err
             again = processes.nodes["n1"] = restored(tmp_path, "n1", node, tmp_path / "new", *FLAGS)
             again.start()
+            await resume(again.address)
             await producer.send("d", b"3", key="k")
             await run.ack()  # the lease was alive when the backup was made, and still is
         assert [int(r.payloads[0]) for r in await take(client, "d", 3, run_messages_max=1)] == [
@@ -388,6 +400,25 @@ async def test_imported_write_keys_outlast_a_restore_and_a_lost_key_is_put_back(
         assert created and back is not None and back.token_id == lost.token_id
 
 
+async def test_a_backup_leaves_the_node_its_disk(
+    cluster: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """When the disk has no more than the node needs, the backup stops and removes its files."""
+    processes = cluster(nodes=1, flags=[*FLAGS, "--disk-free-bytes-min", str(1 << 20)])
+    async with Client(processes.addresses) as client, client.producer() as producer:
+        await producer.send("d", bytes(100_000))
+        disk = SimpleNamespace(free=1 << 30)
+        monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
+
+        def fill(progress: BackupProgress) -> None:
+            if progress.groups_done == SHARDS:
+                disk.free = (2 << 20) + 150_000  # too little for the backlog to grow
+
+        with pytest.raises(BackupError, match="must stay free"):
+            await client.cluster.back_up(tmp_path / "b", on_progress=fill)
+    assert not list((tmp_path / "b").iterdir())
+
+
 async def test_the_founders_are_several(cluster: Make, tmp_path: Path) -> None:
     """The restored node can also be started with a list of all members, as deployments do. The
     others start empty, and recover from it like nodes that lost their disk."""
@@ -417,6 +448,7 @@ async def test_the_founders_are_several(cluster: Make, tmp_path: Path) -> None:
                 return False
 
         await until(grown, "all three have replicas")
+        await resume(three.addresses[0])
         three.nodes["n2"].kill()  # the others have everything that it had
         assert numbers(await take(client, "d", 5 * len(QUEUES))) == {
             key: [*range(5)] for key in QUEUES

@@ -10,6 +10,8 @@ import time
 from contextlib import contextmanager
 
 import pytest
+from spillway.archive import erasures
+from spillway.archive.erasures import Entry
 from spillway.archive.objects import HOUR_MS, Archive
 from spillway.contract.http.seal_keys import new_key
 from spillway.system.stores import open_store
@@ -109,14 +111,30 @@ def test_a_hub_leaves_the_backups_of_another_alone(hub, tmp_path):
     assert "inside" in back_up(hub, hub.tables / "backups", code=1)
 
 
-def test_backups_do_not_fill_the_nodes_disk(hub):
-    settings = hub.config / "node.env"
+def test_check_warns_if_the_chosen_directory_is_on_the_hubs_own_disk(hub, tmp_path):
+    settings = hub.config / "backup.env"
     own = settings.read_text()
-    settings.write_text(f"OPTIONS=--disk-free-bytes-min {1 << 60}\n")
+    settings.write_text(f"OPTIONS=--to {tmp_path}\n")
     try:
-        assert "backup.env" in back_up(hub, hub.directory / "var/backups/spillway", code=1)
+        back_up(hub, tmp_path)
+        assert "mount its volume" in hub.run("check", code=1)
+        back_up(hub, tmp_path, "--any-disk")
+        assert "mount its volume" not in hub.run("check", code=None)
     finally:
         settings.write_text(own)
+
+
+def test_an_older_backup_gets_the_erasures_of_the_newest(hub, tmp_path):
+    archive, erased = Archive(open_store(str(hub.archive))), Entry("erased", "", 1)
+    back_up(hub, tmp_path)
+    (older,) = tmp_path.glob("hub-2*")
+    asyncio.run(erasures.put(archive, erasures.DONE, erasures.File("", [erased])))
+    back_up(hub, tmp_path)
+    with empty_machine(hub):
+        assert f"cluster resume --archive {hub.archive}" in restore(hub, older)
+        ((path, file),) = asyncio.run(erasures.read_stored(archive)).items()
+        assert path.startswith(erasures.NEW) and file.erasures == [erased]
+    shutil.rmtree(hub.archive / "erasures")
 
 
 def test_a_restore_that_is_refused_or_fails_leaves_nothing(hub, tmp_path):

@@ -172,6 +172,7 @@ async def test_a_login_outlasts_dispatchers_nodes_its_own_file_and_a_restore(
             "n1",
         )
         await asyncio.to_thread(restored.start)
+        await run("cluster", "resume", "--yes", "--address", node.address)
         dispatcher()
         await deliver(refreshes=3)
 

@@ -33,7 +33,9 @@ async def test_uids_differ_between_new_clusters_and_between_restores_of_one_back
                 assert code == 0, error
             await asyncio.to_thread(processes.start)
             async with Client(processes.addresses) as client, client.producer() as producer:
-                if not restores:
+                if restores:
+                    await client.admin.resume("d")
+                else:
                     await client.admin.create_destination(destination(receiver))
                 await producer.send("d", b"%d" % number)
             if number == 0:

@@ -57,5 +57,5 @@ async def test_the_page_brings_back_the_backup_and_the_gap(s3, cluster, tmp_path
 
     assert (
         Page(ROOT / "docs/operate/recovery.md", tmp_path, {**ENVIRONMENT, "BUCKET": bucket}).run()
-        == 5
+        == 6
     )

@@ -3,7 +3,7 @@
 `status` shows nodes and shards. `drain` and `remove` move a node's replicas to other nodes, and can
 poll until that is done. `demote` moves only the leadership of shards, and `stoppable` says whether
 every shard keeps its majority without a node. No command adds a node, because nodes join by
-themselves with `spillway serve --join`.
+themselves with `spillway serve --join`. `resume` ends the pause that follows a restore.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from spillway.cli.options.shared import (
     Yes,
     seconds,
 )
-from spillway.cli.output.formatting import plural
+from spillway.cli.output.formatting import plural, when
 from spillway.cli.output.printing import print_done
 from spillway.client.programs.exit_codes import EXIT_UNAVAILABLE
 
@@ -34,8 +34,8 @@ app = typer.Typer(
     name="cluster",
     no_args_is_help=True,
     help=(
-        "Shows the cluster, and drains, demotes or removes nodes. To add a node, start it with "
-        "`spillway serve --join HOST:PORT`."
+        "Shows the cluster, drains, demotes or removes nodes, and resumes it after a restore. To "
+        "add a node, start it with `spillway serve --join HOST:PORT`."
     ),
 )
 NodeId = Annotated[str, typer.Argument(help="The node's id.", metavar="NODE")]
@@ -131,6 +131,50 @@ async def demote(
         node=node,
         demoted=True,
     )
+
+
+@command(app, "resume", examples=("spillway cluster resume --yes",))
+async def resume(
+    archive: Annotated[
+        str | None,
+        typer.Option(
+            metavar="STORE",
+            help="First repeat the erasures that this archive lists for the time since the backup.",
+        ),
+    ] = None,
+    yes: Yes = False,
+    output: Format = Output.TABLE,
+    connection: Connection = CONNECTION_OPTIONS,
+) -> None:
+    """Starts the deliveries of a restored cluster or hub.
+
+    A restore pauses all destinations, because the backup has the events of users who were erased
+    after it. Repeat those erasures first. A destination that was paused in the backup stays so."""
+    from spillway.cli.commands import restored
+    from spillway.cli.commands.archive import opened_archive
+
+    async with connect(connection) as client:
+        admin, repeated = client.admin, restored.Repeated()
+        paused = [one.name async for one in admin.list_destination_stats() if one.stats.paused]
+        if not (pauses := await restored.restore_pauses(admin, paused)):
+            print_done("no restore keeps a destination paused", output, resumed=[])
+            return
+        since = min(pause.backup_time for pause in pauses.values())
+        erasures = "the erasures" if archive is None else "any erasures that the archive lacks"
+        confirm_or_exit(f"have you repeated {erasures}, from {when(since)} on?", yes)
+        if archive is not None:
+            async with opened_archive(archive, "--archive") as opened:
+                repeated = await restored.repeat_erasures(admin, opened, since)
+        await restored.end_pauses(admin, pauses)
+
+    resumed = [name for name, pause in pauses.items() if pause.earlier is None]
+    lines = [f"resumed {plural(len(resumed), 'destination')}"]
+    if archive is not None:
+        erased = f"erased {plural(repeated.users, 'user')} and {plural(repeated.tenants, 'tenant')}"
+        lines.insert(0, f"{erased} again; {plural(repeated.users_not_found, 'user')} not found")
+    if others := len(pauses) - len(resumed):
+        lines.append(f"still paused, as in the backup: {plural(others, 'destination')}")
+    print_done("\n".join(lines), output, resumed=resumed, **repeated._asdict())
 
 
 @command(app, "promote", examples=("spillway cluster promote n2",))

@@ -13,12 +13,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Self
 
-from spillway.client.admin.backup_files import LocalFile, make_directory, write_last
+from spillway.client.admin.backup_files import LocalFile, check_room, make_directory, write_last
+from spillway.client.admin.backup_room import Room
 from spillway.client.errors import BackupError, InternalError, InvalidArgument, Unavailable
 from spillway.client.model import BackupProgress
 from spillway.contract.snapshot import ChunkInvalid
@@ -43,14 +44,21 @@ SILENCE_SECONDS = 30.0
 
 class BackupWriter:
     """Writes a backup into a directory or a bucket, as a context manager. The meta group comes
-    last, so that it has every destination whose messages are in the shards."""
+    last, so that it has every destination whose messages are in the shards. If the backup
+    fails, its files are removed from a directory."""
 
     def __init__(
-        self, directory: str | Path, on_progress: Callable[[BackupProgress], None]
+        self,
+        directory: str | Path,
+        on_progress: Callable[[BackupProgress], None],
+        room_in: Callable[[Path], Awaitable[Room]] | None = None,
     ) -> None:
-        """Raises InvalidArgument."""
+        """`room_in` says how much a directory's disk must keep free. Raises InvalidArgument."""
         self._location = _located(directory)
         self._on_progress = on_progress
+        self._room_in = room_in
+        self._room: Room | None = None
+        self._files: set[Path] = set()
         self._begun = datetime.now(UTC)
         self._cluster: pb.BackupCluster | None = None
         self._groups: list[GroupFile] = []
@@ -74,11 +82,15 @@ class BackupWriter:
         """Begins the file of a group. Errors of a local file are BackupError, and those of an
         upload are StoreError."""
         name = file_name(group)
-        return (
-            self._location.upload(name)
-            if isinstance(self._location, Bucket)
-            else LocalFile(self._location / name)
-        )
+        if isinstance(self._location, Bucket):
+            return self._location.upload(name)
+        self._files.add(self._location / name)
+        return LocalFile(self._location / name)
+
+    def check_room(self, more: int, bytes_: int) -> None:
+        """Raises NoRoom if the present group, of which `bytes_` are written, cannot get `more`."""
+        if self._room is not None:
+            check_room(self._room, more, sum(group.bytes for group in self._groups) + bytes_)
 
     def belongs(self, cluster: pb.BackupCluster) -> None:
         """Remembers the cluster that the first stream names. Raises InternalError if a later stream
@@ -123,6 +135,7 @@ class BackupWriter:
             with _as_backup_error():
                 await self._location.put(manifest_name, encode_manifest(manifest).encode())
         else:
+            self._files.add(self._location / manifest_name)
             write_last(self._location / manifest_name, encode_manifest(manifest))
         return manifest
 
@@ -141,11 +154,16 @@ class BackupWriter:
                 f"{self._location} is not empty, and a backup never overwrites anything; choose "
                 "a new or empty location",
             )
+        if isinstance(self._location, Path) and self._room_in is not None:
+            self._room = await self._room_in(self._location)
         return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def __aexit__(self, failure: object, *_: object) -> None:
         for reader in self._readers:
             reader.close()
+        for file in self._files if failure else ():
+            with contextlib.suppress(OSError):  # The first error is the one to report.
+                file.unlink()
 
 
 class ChunkReader:
@@ -186,6 +204,7 @@ class ChunkReader:
 
                 chain.take(part.chunk)
                 framed = LENGTH.pack(len(part.chunk)) + part.chunk
+                self._writer.check_room(len(framed), size)
                 digest.update(framed)
                 size += len(framed)
                 await file.write(framed)

@@ -5,19 +5,33 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import os
 from collections.abc import Iterator
 from pathlib import Path
 
+from spillway.client.admin.backup_room import NoRoom, Room
 from spillway.client.errors import BackupError
+from spillway.system.disks import missing_volume
 from spillway.system.durable import sync_folder, write_whole
 
 
 def make_directory(directory: Path) -> bool:
     """Makes the directory if it is missing. Returns whether it is empty."""
+    if volume := missing_volume(directory):
+        raise BackupError(
+            f"{directory} belongs on the volume {volume}, which is not mounted; mount it, or "
+            "choose another directory"
+        )
     with _as_backup_error(directory):
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)  # it holds payloads and secrets
         return next(directory.iterdir(), None) is None
+
+
+def check_room(room: Room, more: int, written: int) -> None:
+    """Does `Room.check`, but raises no OSError."""
+    with _as_backup_error(room.directory):
+        room.check(more, written)
 
 
 class LocalFile:
@@ -61,4 +75,5 @@ def _as_backup_error(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise BackupError(f"{path} cannot be written: {error.strerror or error}") from None
+        kind = NoRoom if error.errno in (errno.ENOSPC, errno.EDQUOT) else BackupError
+        raise kind(f"{path} cannot be written: {error.strerror or error}") from None

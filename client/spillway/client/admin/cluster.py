@@ -8,7 +8,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from spillway.client.admin.backup import BackupWriter, ChunkReader
-from spillway.client.admin.calls import TIMEOUT_SECONDS, Calls
+from spillway.client.admin.backup_room import Room, room_in
+from spillway.client.admin.calls import TIMEOUT_SECONDS, Calls, IgnoreIfUnsupported
 from spillway.client.admin.convert import from_pb, member
 from spillway.client.errors import NodeNotFound, Unavailable
 from spillway.client.model import BackupProgress, ClusterStatus, NodeReport, NodeState
@@ -18,6 +19,7 @@ from spillway.client.net.topology import Router
 from spillway.system.backup import Manifest
 from spillway.v1 import cluster_service_pb2 as pb
 from spillway.v1 import cluster_service_pb2_grpc as rpc
+from spillway.v1.admin_service_pb2_grpc import AdminServiceStub
 
 # How often a backup asks for each Raft group. The pauses in between grow, and together they outlast
 # an election or a node's restart.
@@ -36,6 +38,7 @@ class Cluster(Calls):
 
     def __init__(self, router: Router, channels: Channels) -> None:
         super().__init__(router, channels, rpc.ClusterServiceStub)
+        self._admin = Calls(router, channels, AdminServiceStub)
 
     async def status(self, *, timeout: float = TIMEOUT_SECONDS) -> ClusterStatus:
         """Returns the state of nodes and Raft groups, with any problems and suggested fixes. Nodes
@@ -98,14 +101,21 @@ class Cluster(Calls):
         is begun again, up to BACKUP_ATTEMPTS times in total. `directory` may be a URL as a string:
         `s3://bucket/prefix`, `gs://…` or `az://…`. That needs the extra `archive`.
 
-        Raises InvalidArgument if the directory is not empty, BackupError if it cannot be written,
-        and Unavailable if a group's leader cannot be reached; then what was written is no backup,
-        and may be removed.
+        Raises InvalidArgument if the directory is not empty, and Unavailable if a group's leader
+        cannot be reached. Raises BackupError if the backup cannot be written, if the directory's
+        volume is not mounted, or if the backup would take the space that a node on the same disk
+        needs. A failed backup leaves no files in a directory. What it leaves in a bucket may be
+        removed.
         """
-        async with BackupWriter(directory, on_progress) as writer:
+        async with BackupWriter(directory, on_progress, self._room_in) as writer:
             while (group := writer.next_group()) is not None:
                 await self._back_up_group(writer.reader(group))
             return await writer.finish()
+
+    async def _room_in(self, directory: Path) -> Room:
+        with IgnoreIfUnsupported():
+            return await room_in(directory, await self.status(), self._admin)
+        return Room(directory)
 
     async def _back_up_group(self, reader: ChunkReader) -> None:
         backoff = Backoff(0.1, 4.0)

@@ -1573,7 +1573,9 @@ class Cluster:
         is begun again, up to BACKUP_ATTEMPTS times in total. `directory` may be a URL as a string:
         `s3://bucket/prefix`, `gs://…` or `az://…`. That needs the extra `archive`.
 
-        Raises InvalidArgument if the directory is not empty, BackupError if it cannot be written,
-        and Unavailable if a group's leader cannot be reached; then what was written is no backup,
-        and may be removed."""
+        Raises InvalidArgument if the directory is not empty, and Unavailable if a group's leader
+        cannot be reached. Raises BackupError if the backup cannot be written, if the directory's
+        volume is not mounted, or if the backup would take the space that a node on the same disk
+        needs. A failed backup leaves no files in a directory. What it leaves in a bucket may be
+        removed."""
         return self._loop.run(self._cluster.back_up(directory, on_progress=on_progress))

@@ -15,12 +15,13 @@ from pathlib import Path
 
 from spillway.system.stores.bucket import Bucket, Upload
 from spillway.system.stores.directory import Directory
-from spillway.system.stores.store import Cold, Interrupted, Missing, Store, StoreError
+from spillway.system.stores.store import Cold, Full, Interrupted, Missing, Store, StoreError
 
 __all__ = [
     "Bucket",
     "Cold",
     "Directory",
+    "Full",
     "Interrupted",
     "Missing",
     "Store",

@@ -19,7 +19,14 @@ from pathlib import Path
 from typing import TypeVar
 
 from spillway.system.durable import sync_folder
-from spillway.system.stores.store import Missing, Store, StoreError, checked_folder, checked_path
+from spillway.system.stores.store import (
+    Full,
+    Missing,
+    Store,
+    StoreError,
+    checked_folder,
+    checked_path,
+)
 
 # The folder of files that are being written, where no listing and no warehouse looks.
 UNFINISHED = ".unfinished"
@@ -80,12 +87,10 @@ class Directory(Store):
         try:
             return await asyncio.to_thread(work, self._root / path)
         except OSError as error:
-            why = (
-                "the disk is full"
-                if error.errno in (errno.ENOSPC, errno.EDQUOT)
-                else error.strerror or str(error)
-            )
-            raise StoreError(f"{self.where(path)} cannot be {verb}: {why}") from None
+            failure = f"{self.where(path)} cannot be {verb}"
+            if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                raise Full(f"{failure}: the disk is full") from None
+            raise StoreError(f"{failure}: {error.strerror or error}") from None
 
     def _put(self, file: Path, data: bytes) -> None:
         unfinished = self._root / UNFINISHED

@@ -20,6 +20,10 @@ class Missing(StoreError):
     """The object does not exist. A missing bucket is a plain StoreError."""
 
 
+class Full(StoreError):
+    """The disk of a directory has no room for the object."""
+
+
 class Cold(StoreError):
     """The object is in a storage class that cannot be read until somebody restores it."""
 

@@ -58,6 +58,7 @@ class NodeStatus(NamedTuple):
             feature_min=self.levels.low,
             feature_max=self.levels.high,
             feature_level=self.meta.directory.level,
+            disk_id=disk.id,
             disk_free_bytes=disk.free_bytes,
             disk_free_bytes_min=config.disk_free_bytes_min,
             streams=self.load.streams,

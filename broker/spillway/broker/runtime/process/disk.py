@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from spillway.broker.config import NodeConfig
+from spillway.system.disks import disk_id
 
 # Operators' log filters may name this logger, so it keeps the name under which it was released.
 log = logging.getLogger("spillway.broker.runtime.base.disk")
@@ -29,13 +30,15 @@ class Disk:
 
     def __init__(self, config: NodeConfig) -> None:
         self._config = config
+        self.id = ""  # until it is measured
         self.free_bytes = 1 << 62  # plenty, until it is measured
         self.full = False
         """Whether producers are refused, as less than `disk_free_bytes_min` is free."""
 
     def measure(self) -> DiskSpace:
         """Measures the disk, and updates `free_bytes` and `full`."""
-        usage = shutil.disk_usage(Path(self._config.data_dir))
+        usage = shutil.disk_usage(path := Path(self._config.data_dir))
+        self.id = self.id or disk_id(path)
         # Scrubs and compactions check `free_bytes` before they rewrite files.
         free = self.free_bytes = usage.free
         full = free < self._config.disk_free_bytes_min

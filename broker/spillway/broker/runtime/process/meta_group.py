@@ -37,7 +37,7 @@ from spillway.broker.core.directory import (
 from spillway.broker.core.directory.commands import CYCLE_SEPARATOR
 from spillway.broker.core.directory.items import MoveItem, with_default_log
 from spillway.broker.core.policy import Policy, level_of
-from spillway.broker.core.queue_names import DestinationName, Subject, encode_destination
+from spillway.broker.core.queue_names import DestinationName, Subject, encode_destination, is_tenant
 from spillway.broker.core.redaction import named
 from spillway.broker.core.tenant_settings import UNIFORM, URLS, Tenancy
 from spillway.broker.errors import (
@@ -57,6 +57,7 @@ from spillway.contract.filters import level_in_batch, level_of_filter
 from spillway.contract.http.fields import levels
 from spillway.contract.limits import CONCURRENCY, NOTIFICATIONS, TENANT_WRITE_KEYS_MAX
 from spillway.contract.mapping.fields import OF_BATCH
+from spillway.contract.restore_pause import RestorePause, restore_pause_of
 from spillway.v1.admin_service_pb2 import HttpTarget
 
 # Further changes are refused while this many wait to be proposed.
@@ -209,13 +210,25 @@ class MetaRuntime:
         # This turns the delivery log on by default for a new HTTP target, and keeps that default
         # across later changes. A warehouse's messages are syncs, which are no deliveries.
         logs = self.feature(features.DELIVERY_LOG) and not warehouse_of(destination)
-        destination = with_default_log(destination, self.get(destination.name), logs)
+        before = self.get(destination.name)
+        destination = with_default_log(destination, before, logs)
         change = await self._change(
             lambda number: directory.PutDestination(
                 self.node_id, number, destination, create, replace, etag
             )
         )
-        return stored_destination(change, destination, etag, field)
+        stored = stored_destination(change, destination, etag, field)
+        # A new destination could get erased users' events, too, by a replay or as a warehouse.
+        if before is None and (pause := self._restore_pause()):
+            await self.set_operator_stop(encode_destination(stored.name), pause.reason, paused=True)
+        return stored
+
+    def _restore_pause(self) -> RestorePause | None:
+        """Returns the pause for a new destination, while a restore keeps any other paused."""
+        for subject, stop in self.directory.operator_stops.items():
+            if not is_tenant(subject) and (pause := restore_pause_of(stop.paused)):
+                return RestorePause(pause.backup_time)
+        return None
 
     async def add_traits(self, name: str, traits: int) -> None:
         """Notes what kinds of settings the tenants of a destination have. Raises NotFound,

@@ -24,7 +24,15 @@ STREAMS_PART = 0.9
 NAMED_MAX = 20
 # These fields are copied from each node's own status. Before the command line seals secrets anew,
 # it checks by `seal_key_id` that all nodes have the same key.
-_RESOURCES = ("disk_free_bytes", "streams", "streams_max", "processes", "seal_key_id")
+_RESOURCES = (
+    "disk_id",
+    "disk_free_bytes",
+    "disk_free_bytes_min",
+    "streams",
+    "streams_max",
+    "processes",
+    "seal_key_id",
+)
 
 
 def cluster_status(

@@ -146,13 +146,14 @@ async def check(
     does one whose warehouse waits for you to choose its route.
 
     On the machine of a hub from `spillway init`, a backup that is missing or too old is a warning.
+    So is a cluster that is still paused after a restore.
 
     The report also lists unmet items of the production checklist. They affect the exit code only
     with --production.
 
     If there are many destinations, only the worst by each measure are checked. The JSON and
     Prometheus formats report all of them."""
-    from spillway.cli.commands.check.backups import backup_findings
+    from spillway.cli.commands.check.backups import backup_findings, restore_findings
     from spillway.cli.commands.check.checklist import ITEMS
     from spillway.cli.commands.check.formats import print_checklist, print_report
     from spillway.cli.commands.check.health import SEVERITY, Bounds, Finding, Level, judge, worst
@@ -185,6 +186,7 @@ async def check(
                     client.admin, filter_, bounds, output is Form.NAGIOS
                 )
             backlogs = await _backlogs(client.admin, reports)
+            after_restore = await restore_findings(client.admin, reports)
             settings = await _setting_warnings(client.admin, filter_)
             waiting = await waiting_warehouses(client.admin, partial(_matches, filter_))
             if production or output not in (Form.NAGIOS, Form.PROMETHEUS):
@@ -205,7 +207,9 @@ async def check(
             settings,
             violations if production else (),
         )
-        findings = sorted([*findings, *waiting], key=lambda finding: SEVERITY.index(finding.level))
+        findings = sorted(
+            [*findings, *waiting, *after_restore], key=lambda finding: SEVERITY.index(finding.level)
+        )
     if backup_warning and (hub := hub_with_ca(connection.tls_ca)):
         findings += backup_findings(hub, backup_warning, datetime.now(UTC))
         findings.sort(key=lambda finding: -finding.level)

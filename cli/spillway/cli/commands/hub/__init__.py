@@ -2,7 +2,9 @@
 
 command.py     the commands
 upgrading.py   adds what the `init` of an earlier release did not write
-backing_up.py  writes a backup, and deletes old ones
+backing_up.py  writes a backup
+place.py       checks that backups go to the right disk
+retention.py   deletes old backups, and makes room
 restoring.py   puts a backup onto an empty machine
 losses.py      says what a restore has lost
 status.py      the record of the last backup, which `spillway check` reads

@@ -1,15 +1,14 @@
 """Writes a backup of a whole hub while it keeps running, for `spillway hub backup`.
 
 It takes a lock, checks that the store is suitable, and copies the node's data, the tables, the
-archive and the encrypted settings. The manifest comes last, and makes the backup complete. Only
-then are old backups deleted. `backups` describes the files.
+archive and the encrypted settings. The manifest comes last, and makes the backup complete. A run
+that fails frees what it wrote into a directory. `retention` deletes old backups, and `backups`
+describes the files.
 """
 
 from __future__ import annotations
 
 import fcntl
-import os
-import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -17,7 +16,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import msgspec
-from spillway.cli.commands.hub import settings, status
+from spillway.cli.commands.hub import place, settings, status
 from spillway.cli.commands.hub.backups import (
     FILES,
     FORMAT,
@@ -28,17 +27,20 @@ from spillway.cli.commands.hub.backups import (
     Manifest,
     absolute,
     checksum,
-    kept,
     name_at,
 )
 from spillway.cli.commands.hub.copying import Copier
 from spillway.cli.commands.hub.installed import HubError, InstalledHub, read_toml
+from spillway.cli.commands.hub.retention import Retention
 from spillway.cli.commands.init.plan import BACKUP
 from spillway.cli.frame.running import connect
-from spillway.cli.output.formatting import size
+from spillway.cli.output.formatting import plural
+from spillway.client import Client
+from spillway.client.admin.backup_room import MARGIN, NoRoom, Room, largest_backlog_bytes, room_in
 from spillway.client.programs.connecting import ADDRESS, Connection
 from spillway.contract.http.seal_keys import PrivateKeys
-from spillway.system.stores import Directory, StoreError, open_store
+from spillway.system.disks import disk_id
+from spillway.system.stores import Directory, Full, StoreError, open_store
 
 
 @dataclass
@@ -53,13 +55,37 @@ class Written:
     warnings: list[str] = field(default_factory=list)
 
 
-async def back_up(hub: InstalledHub, to: str, keep: int, keep_days: int) -> Written:
-    """Writes a backup, and then deletes old ones. Raises HubError, SpillwayError, StoreError and
-    OSError."""
+async def back_up(
+    hub: InstalledHub, to: str, keep: int, keep_days: int, *, any_disk: bool = False
+) -> Written:
+    """Writes a backup, and deletes old ones. `any_disk` accepts a directory on whichever disk it
+    is. Raises HubError, SpillwayError, StoreError and OSError."""
     backups = Backups(open_store(absolute(to)))
+    directory = Path(backups.store.url) if isinstance(backups.store, Directory) else None
+    retention = Retention(backups, keep, keep_days)
     with _backup_lock(hub):
-        written, files = await _write(hub, backups)
-        await _delete_old(backups, keep, keep_days, files, written)
+        place.check_apart(hub, backups.store.url)
+        if directory is not None:
+            if not any_disk:
+                place.check_mounted(hub, directory)
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        retention.protect(*await _newest_intact(backups, _id_of(hub)))
+        await retention.delete_old()
+        async with connect(_connection(hub)) as client:
+            if directory is None:
+                room, written = None, await _write(hub, client, backups, retention, None)
+            else:
+                room = await _room(hub, client, directory)
+                written = await _write_making_room(hub, client, backups, retention, room)
+        try:
+            await _clean_up(retention, room)
+        except (HubError, StoreError) as error:
+            raise HubError(
+                f"{written.place} is complete, but old backups or their pieces remain, and may "
+                f"have erased users: {error}"
+            ) from None
+        finally:
+            _report(hub, written, retention, directory, any_disk=any_disk)
     return written
 
 
@@ -77,31 +103,81 @@ def _backup_lock(hub: InstalledHub) -> Iterator[None]:
         yield
 
 
-async def _write(hub: InstalledHub, backups: Backups) -> tuple[Written, Files]:
-    store, hub_id = backups.store, str(read_toml(hub.layout.identity).get("id", ""))
+async def _room(hub: InstalledHub, client: Client, directory: Path) -> Room:
+    """Returns the room for backups. On the disk of the archive or of the tables, they leave as much
+    free as the node wants on its own."""
+    nodes = await client.cluster.status()
+    room = await room_in(directory, nodes, client.admin)
+    neighbours = (hub.data, Path(hub.archive), hub.tables)
+    if room.is_on_node_disk or not any(_share_a_disk(directory, one) for one in neighbours):
+        return room
+    return Room(directory, MARGIN * max(node.disk_free_bytes_min for node in nodes.nodes))
+
+
+def _share_a_disk(directory: Path, other: Path) -> bool:
+    return other.exists() and disk_id(directory) == disk_id(other)
+
+
+async def _write_making_room(
+    hub: InstalledHub, client: Client, backups: Backups, retention: Retention, room: Room
+) -> Written:
+    """Writes a backup into a directory. While it does not fit, older ones go, unless it is known
+    not to fit even without them."""
+    needed = await largest_backlog_bytes(client.admin)
+    while True:
+        # A damaged old backup must not prevent a new one. It is reported after that is complete.
+        with suppress(HubError):
+            await _clean_up(retention, room)
+        spare = room.spare_bytes()
+        try:
+            room.check(needed)
+            return await _write(hub, client, backups, retention, room)
+        except BaseException as error:
+            with suppress(HubError, StoreError):
+                await retention.delete_old()
+                await retention.delete_unused_pieces()
+            if not isinstance(error, NoRoom | Full):
+                raise
+            older = await retention.older_bytes()
+            if not older or needed > spare + older:
+                raise HubError(
+                    f"{error}, and deleting older backups would not help; free some space, or set "
+                    f"--to in {hub.layout.environment(BACKUP)} to another disk or a bucket"
+                ) from None
+            # The room at least doubles, so that few attempts are needed.
+            await retention.shrink_older_to(older - max(needed - spare, spare, 1))
+
+
+async def _clean_up(retention: Retention, room: Room | None) -> None:
+    await retention.delete_old()
+    await retention.delete_unused_pieces()
+    if room is not None and room.is_on_node_disk:
+        await retention.give_way_to_events(room.spare_bytes())
+
+
+async def _write(
+    hub: InstalledHub, client: Client, backups: Backups, retention: Retention, room: Room | None
+) -> Written:
+    def check_room(more: int) -> None:
+        if room is not None:
+            room.check(more)
+
+    store, previous = backups.store, retention.newest_files
     keys = settings.read_keys(hub.layout.seal_keys)
     key_id, configuration = _key_in_use(hub, keys), settings.read_settings(hub.layout)
-    is_on_data_disk = _check_place(hub, backups)
-
-    complete, unfinished = await backups.names()
-    previous = await _previous_files(backups, complete, hub_id)
-    for name in unfinished:
-        await backups.delete(name)
     stored = await backups.stored_pieces()
-    tables = Copier(hub.tables, backups, stored, previous.tables)
+    tables = Copier(hub.tables, backups, stored, previous.tables, check_room)
     archive = None
     if "://" not in hub.archive:
-        archive = Copier(Path(hub.archive), backups, stored, previous.archive)
-    if is_on_data_disk:
-        _check_room(hub, tables.bytes_to_copy() + (archive.bytes_to_copy() if archive else 0))
+        archive = Copier(Path(hub.archive), backups, stored, previous.archive, check_room)
 
+    complete, _ = await backups.names()
     moment = datetime.now(UTC)
     while (name := name_at(moment)) in complete:
         moment += timedelta(seconds=1)
     # The archive comes last. It then has each event that has left the node's copy, and each one
     # that the tables have.
-    async with connect(_connection(hub)) as client:
-        node = await client.cluster.back_up(store.where(name))
+    node = await client.cluster.back_up(store.where(name), on_progress=lambda _: check_room(0))
     files = Files(tables=await tables.tables())
     if archive is not None:
         files.archive = await archive.archive()
@@ -115,7 +191,7 @@ async def _write(hub: InstalledHub, backups: Backups) -> tuple[Written, Files]:
     manifest = msgspec.json.encode(
         Manifest(
             format=FORMAT,
-            hub_id=hub_id,
+            hub_id=_id_of(hub),
             begun=node.begun,
             version=node.version,
             key_id=key_id,
@@ -127,18 +203,44 @@ async def _write(hub: InstalledHub, backups: Backups) -> tuple[Written, Files]:
             files_sha256=checksum(packed),
         )
     )
+    check_room(len(packed))
     await store.put(f"{name}/{FILES}", packed)
     await store.put(f"{name}/{SETTINGS}", settings.encrypted(configuration, keys, key_id, manifest))
     await store.put(f"{name}/{MANIFEST}", manifest)
-    status.record(hub.layout, status.LastBackup(node.begun, store.where(name), is_on_data_disk))
+    retention.protect(name, files)
 
     written = Written(store.where(name), node.begun, key_id, len(files.archive) + len(files.tables))
     written.warnings += sorted(tables.warnings | (archive.warnings if archive else set()))
-    if is_on_data_disk:
+    return written
+
+
+def _report(
+    hub: InstalledHub,
+    written: Written,
+    retention: Retention,
+    directory: Path | None,
+    *,
+    any_disk: bool,
+) -> None:
+    """Completes the description of a backup, and records it for `spillway check`."""
+    last = status.LastBackup(written.begun, written.place, False, False, retention.deleted_early)
+    written.deleted = retention.deleted
+    if retention.deleted_early:
         written.warnings.append(
-            f"{store} is on the same disk as the hub's data, so both would be lost together"
+            f"the disk is too small for --keep and --keep-days, so "
+            f"{plural(retention.deleted_early, 'backup')} had to go early"
         )
-    return written, files
+    if directory is not None and _share_a_disk(directory, hub.data):
+        is_misplaced = not any_disk and place.is_meant_for_another_disk(hub, directory)
+        last = last._replace(is_on_data_disk=True, is_misplaced=is_misplaced)
+        written.warnings.append(
+            f"{directory} is on the same disk as the hub's data, so both would be lost together"
+        )
+    status.record(hub.layout, last)
+
+
+def _id_of(hub: InstalledHub) -> str:
+    return str(read_toml(hub.layout.identity).get("id", ""))
 
 
 def _key_in_use(hub: InstalledHub, keys: PrivateKeys) -> str:
@@ -164,37 +266,11 @@ def _connection(hub: InstalledHub) -> Connection:
     )
 
 
-def _check_place(hub: InstalledHub, backups: Backups) -> bool:
-    """Refuses a place inside what is backed up. Returns whether it is on the node's disk."""
-    url = backups.store.url
-    for source in (hub.layout.config, hub.data, hub.tables, hub.archive):
-        if f"{url}/".startswith(f"{str(source).rstrip('/')}/"):
-            raise HubError(f"--to lies inside {source}; give the backups a place of their own")
-    if not isinstance(backups.store, Directory):
-        return False
-    Path(url).mkdir(mode=0o700, parents=True, exist_ok=True)
-    return Path(url).stat().st_dev == hub.data.stat().st_dev
-
-
-def _check_room(hub: InstalledHub, file_bytes: int) -> None:
-    """Keeps backups from filling the node's disk, which would make it refuse events."""
-    needed = file_bytes
-    for folder, _, names in os.walk(hub.data / "state"):
-        for name in names:
-            with suppress(FileNotFoundError):
-                needed += (Path(folder) / name).stat().st_size
-    reserve = 2 * int(hub.node_setting("disk_free_bytes_min") or 0)
-    if (free := shutil.disk_usage(hub.data).free) < needed + reserve:
-        raise HubError(
-            f"the backup needs about {size(needed)} of the node's own disk, which has "
-            f"{size(free)} free and must keep {size(reserve)}; set --to in "
-            f"{hub.layout.environment(BACKUP)} to another disk or a bucket"
-        )
-
-
-async def _previous_files(backups: Backups, complete: list[str], hub_id: str) -> Files:
-    """Returns the files of the newest backup that is intact. Refuses the store of another hub:
-    a hub that is set up anew after a disaster would otherwise delete the backups of the old one."""
+async def _newest_intact(backups: Backups, hub_id: str) -> tuple[str, Files]:
+    """Returns the name and the files of the newest backup that is intact. Refuses the store of
+    another hub: a hub that is set up anew after a disaster would otherwise delete the backups of
+    the old one."""
+    complete, _ = await backups.names()
     for name in reversed(complete):
         try:
             manifest, _ = await backups.manifest(name)
@@ -206,30 +282,5 @@ async def _previous_files(backups: Backups, complete: list[str], hub_id: str) ->
                 "restore that hub with `spillway hub restore`"
             )
         with suppress(HubError):
-            return await backups.files(name, manifest)
-    return Files()
-
-
-async def _delete_old(
-    backups: Backups, keep: int, keep_days: int, files: Files, written: Written
-) -> None:
-    newest = written.place.rpartition("/")[2]
-    try:
-        complete, _ = await backups.names()
-        # After the clock was set back, the new backup may not have the last name.
-        staying = kept(complete, keep, keep_days) | {newest}
-        for name in complete:
-            if name not in staying:
-                await backups.delete(name)
-                written.deleted.append(name)
-        unused = await backups.stored_pieces() - files.pieces()
-        for name in sorted(staying - {newest}):
-            if unused:
-                manifest, _ = await backups.manifest(name)
-                unused -= (await backups.files(name, manifest)).pieces()
-        await backups.delete_pieces(unused)
-    except (HubError, StoreError) as error:
-        raise HubError(
-            f"{written.place} is complete, but old backups or their pieces remain, and may have "
-            f"erased users: {error}"
-        ) from None
+            return name, await backups.files(name, manifest)
+    return (complete[-1] if complete else ""), Files()

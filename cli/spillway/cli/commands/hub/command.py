@@ -135,6 +135,13 @@ def backup(
         int,
         typer.Option(min=0, metavar="N", help="Also keep the last backup of this many days (UTC)."),
     ] = BACKUP_DAYS_KEPT,
+    any_disk: Annotated[
+        bool,
+        typer.Option(
+            "--any-disk",
+            help="Accept the directory although it has left its volume, or is on the hub's disk.",
+        ),
+    ] = False,
     root: Root = Path("/"),
     output: Format = Output.TABLE,
 ) -> None:
@@ -142,6 +149,7 @@ def backup(
 
     The backup has the node, the settings, keys and units, the archive unless that is in a bucket,
     and the dir:// tables. Settings and keys are encrypted with the seal key, but events are not.
+    If a disk has too little room, older backups go early. The newest always stays.
 
     A timer runs this command. To run it with the timer's options, use `systemctl start
     spillway-backup`. See docs/operate/hub-backup.md."""
@@ -150,7 +158,9 @@ def backup(
 
     async def work() -> None:
         with _reported_errors():
-            written = await back_up(InstalledHub(root.resolve()), to, keep, keep_days)
+            written = await back_up(
+                InstalledHub(root.resolve()), to, keep, keep_days, any_disk=any_disk
+            )
         for warning in written.warnings:
             remark(f"warning: {warning}")
         print_done(
@@ -204,8 +214,8 @@ def restore(
     """Restores a whole hub on an empty machine, and says what was lost.
 
     Creates the system users, and puts the settings, keys, units, queues, archive and dir:// tables
-    where they were. The command does not start the services, and never overwrites a file. See
-    docs/operate/hub-backup.md."""
+    where they were. The command does not start the services, and never overwrites a file.
+    Deliveries stay paused until `spillway cluster resume`. See docs/operate/hub-backup.md."""
     from spillway.cli.commands.hub import losses, restoring
 
     async def work() -> None:
@@ -224,12 +234,16 @@ def restore(
             links = await restoring.restore(found, installed_program(), keep_links=keep_links)
             lines = [f"restored: the hub from {found.place}", *_finish(found, context)]
         lost = await losses.losses(found, links if keep_links else None)
+        archive = found.manifest.archive
+        has_archive = "://" in archive or bool(found.files.archive)
         lines += [
             losses.heading(found),
             *(f"  - {loss}" for loss in lost),
-            f"make sure that the old machine stays off, and start the node: systemctl "
+            "make sure that the old machine stays off, and start the node: systemctl "
             f"daemon-reload && systemctl start {NODE}",
-            f"after the erasures and revocations, start the hub: systemctl enable --now {TARGET}",
+            "deliveries are paused; after the erasures and revocations, run: spillway cluster "
+            + (f"resume --archive {archive}" if has_archive else "resume"),
+            f"then start the hub: systemctl enable --now {TARGET}",
         ]
         print_done(
             "\n".join(lines),

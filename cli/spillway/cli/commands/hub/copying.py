@@ -49,20 +49,24 @@ async def for_each(work: Callable[[T], Awaitable[None]], items: Iterable[T]) -> 
 class Copier:
     """Copies one directory. Its methods raise HubError, StoreError and OSError."""
 
-    def __init__(self, top: Path, backups: Backups, stored: set[str], previous: Copied) -> None:
+    def __init__(
+        self,
+        top: Path,
+        backups: Backups,
+        stored: set[str],
+        previous: Copied,
+        check_room: Callable[[int], None] = lambda more: None,
+    ) -> None:
         """`stored` has the pieces in the store, and grows. `previous` is the last backup's copy,
-        whose files are not read again."""
+        whose files are not read again. `check_room` raises unless so many bytes may be written."""
         self.warnings: set[str] = set()
         self._top, self._backups, self._stored = top, backups, stored
+        self._check_room = check_room
+        self._bytes_under_way = 0
         self._previous = {
             path: file for path, file in previous.items() if stored.issuperset(file.pieces)
         }
         self._copied = dict(self._previous)
-
-    def bytes_to_copy(self) -> int:
-        """Returns the size of the files that the previous backup lacks."""
-        scan = self._scan("")
-        return sum(scan[path][0] for path in self._lacking(scan))
 
     async def archive(self) -> Copied:
         """Copies an archive. New objects do no harm. But if one has vanished, `spillway scrub` is
@@ -153,7 +157,11 @@ class Copier:
             modified_ns, size, pieces = os.fstat(descriptor).st_mtime_ns, 0, []
             while content := await asyncio.to_thread(file.read, PART_BYTES):
                 if (piece := checksum(content)) not in self._stored:
+                    # Other files may be on their way to the disk.
+                    self._check_room(self._bytes_under_way + len(content))
+                    self._bytes_under_way += len(content)
                     await self._backups.store.put(piece_path(piece), content)
+                    self._bytes_under_way -= len(content)
                     self._stored.add(piece)
                 pieces.append(piece)
                 size += len(content)

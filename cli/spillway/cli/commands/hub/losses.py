@@ -21,8 +21,8 @@ async def losses(backup: Backup, links: list[str] | None) -> list[str]:
         await _of_events(backup),
         "newer write keys get 401; put each back with `spillway write-key create TENANT --source "
         "ROUTE --secret-file FILE`",
-        "erased users are back, and revoked tokens and write keys work again; repeat those "
-        "erasures and revocations before you start the other programs",
+        "erasures and suppressions are undone, and revoked tokens and write keys work again; "
+        "repeat them before you resume the deliveries",
         "changes to destinations, routes, customers' settings and the files in "
         f"{backup.layout.config} are undone, and usage is not counted",
         "events that were waiting at that time are delivered again",

@@ -8,7 +8,7 @@ import os
 import shutil
 import sys
 from collections.abc import Iterable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -82,12 +82,8 @@ async def open_backup(place: str, seal_keys: Path) -> Backup:
 
 async def verify(backup: Backup) -> None:
     """Reads every byte. Raises HubError, SpillwayError and StoreError."""
-
-    async def read(piece: str) -> None:
-        await backup.backups.piece(piece)
-
     await asyncio.to_thread(verify_backup, backup.place)
-    await for_each(read, backup.files.pieces())
+    await for_each(partial(_read_piece, backup.backups), backup.files.pieces())
 
 
 async def restore(backup: Backup, program: Path, *, keep_links: bool) -> list[str]:
@@ -97,7 +93,7 @@ async def restore(backup: Backup, program: Path, *, keep_links: bool) -> list[st
     data, tables = Path(manifest.data), Path(manifest.tables)
     copies = {tables: backup.files.tables}
     if "://" not in manifest.archive:
-        copies[Path(manifest.archive)] = backup.files.archive
+        copies[Path(manifest.archive)] = backup.files.archive | await _later_erasures(backup)
     missing = [file for file in backup.settings if not _is_in_place(file)]
     _check_empty([Path(file.path) for file in missing], [data, *copies])
 
@@ -124,6 +120,32 @@ async def restore(backup: Backup, program: Path, *, keep_links: bool) -> list[st
         status.record(layout, last)
         undo.pop_all()
     return links
+
+
+async def _later_erasures(backup: Backup) -> Copied:
+    """Returns the files of erasures that only newer backups have. They become new erasures of the
+    restored archive, so that an older backup does not bring their users back."""
+    from spillway.archive.erasures import DONE, NEW
+
+    def lists_erasures(path: str) -> bool:
+        return path.rpartition("/")[0] in (NEW, DONE)
+
+    known = {path.rpartition("/")[2] for path in backup.files.archive if lists_erasures(path)}
+    for name in reversed(backup.newer):
+        with suppress(HubError):  # Damage there may be why the operator has chosen an older one.
+            manifest, _ = await backup.backups.manifest(name)
+            later = {
+                f"{NEW}/{file_name}": file
+                for path, file in (await backup.backups.files(name, manifest)).archive.items()
+                if lists_erasures(path) and (file_name := path.rpartition("/")[2]) not in known
+            }
+            await for_each(partial(_read_piece, backup.backups), Files(archive=later).pieces())
+            return later
+    return {}
+
+
+async def _read_piece(backups: Backups, piece: str) -> None:
+    await backups.piece(piece)
 
 
 def _is_in_place(file: settings.SettingsFile) -> bool:

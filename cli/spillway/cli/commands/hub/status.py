@@ -9,7 +9,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from spillway.cli.commands.init.plan import Layout
+from spillway.system.disks import volume_of
 from spillway.system.durable import write_whole
+
+# The record has the volumes of this many directories. A hub rarely uses more than two.
+VOLUMES_MAX = 16
 
 
 class LastBackup(NamedTuple):
@@ -18,11 +22,20 @@ class LastBackup(NamedTuple):
     begun: datetime
     place: str
     is_on_data_disk: bool
+    is_misplaced: bool = False  # it is on that disk, although the operator has chosen another place
+    deleted_early: int = 0  # how many backups had to go for lack of room
 
 
 def record(layout: Layout, backup: LastBackup) -> None:
-    """Raises OSError."""
-    fields = backup._asdict() | {"begun": backup.begun.isoformat()}
+    """Also notes the volume of the backup's directory. Raises OSError."""
+    known, directory = volumes(layout), Path(backup.place).parent
+    if "://" not in backup.place and (volume := volume_of(directory)):
+        known.pop(str(directory), None)
+        known[str(directory)] = str(volume)
+    fields = backup._asdict() | {
+        "begun": backup.begun.isoformat(),
+        "volumes": dict(list(known.items())[-VOLUMES_MAX:]),
+    }
     layout.last_backup.parent.mkdir(parents=True, exist_ok=True)
     layout.last_backup.parent.chmod(0o755)
     write_whole(layout.last_backup, json.dumps(fields) + "\n")
@@ -34,9 +47,24 @@ def last_backup(layout: Layout) -> LastBackup | None:
     try:
         fields = json.loads(layout.last_backup.read_text())
         begun = datetime.fromisoformat(fields["begun"]).astimezone(UTC)
-        return LastBackup(begun, str(fields["place"]), bool(fields["is_on_data_disk"]))
+        return LastBackup(
+            begun,
+            str(fields["place"]),
+            bool(fields["is_on_data_disk"]),
+            bool(fields.get("is_misplaced")),
+            int(fields.get("deleted_early", 0)),
+        )
     except (OSError, ValueError, KeyError, TypeError):
         return None
+
+
+def volumes(layout: Layout) -> dict[str, str]:
+    """Returns the mount point that each directory of backups had at its last backup."""
+    try:
+        recorded = dict(json.loads(layout.last_backup.read_text())["volumes"])
+    except (OSError, ValueError, KeyError, TypeError):
+        return {}
+    return {directory: str(volume) for directory, volume in recorded.items()}
 
 
 def is_gone(backup: LastBackup) -> bool:
