@@ -38,12 +38,14 @@ async def test_a_tracking_plan_from_creation_to_removal(tofu, client):
     assert tofu.plan() == {}
     assert tofu.import_again() == {}
 
-    await admin.set_plan("acme", "{}")
+    await admin.set_plan("acme", '{"on_violation": "report"}')
     assert tofu.apply() == {"tracking_plan.it": "update"}
     assert json.loads((await admin.get_plan("acme")).document) == PLAN
 
     export = {"rules": [{"key": "Paid", "type": "TRACK", "jsonSchema": {"type": "any"}}]}
     write(export)
+    assert "leaves out on_violation" in tofu.errors("plan")[0]["detail"]
+    await admin.set_plan("acme", '{"on_violation": "report"}')
     assert tofu.apply() == {"tracking_plan.it": "update"}
     assert tofu.plan() == {}
     await admin.set_plan("acme", "{}")

@@ -49,6 +49,16 @@ def routes_of(warehouse: Destination) -> Sequence[str]:
     return () if http is None else HttpTarget.FromString(http.delivery).warehouse_routes
 
 
+def follows_routes(destination: Destination) -> bool:
+    """Returns whether a destination is a warehouse to which the filters of routes apply."""
+    http = destination.http
+    return (
+        http is not None
+        and bool(warehouse_of(destination))
+        and not HttpTarget.FromString(http.delivery).warehouse_filter
+    )
+
+
 class WarehouseSearch:
     """Says whether a cluster has any warehouse. It is cheap enough to be asked for each entry."""
 

@@ -32,7 +32,7 @@ from spillway.broker.services.rpc.pages import page_size, shard_position, shard_
 from spillway.broker.services.rpc.principal import current
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.contract.hashing import shard_of_tenant
-from spillway.contract.plans.plan import Plan, fits_level_7, parse_plan
+from spillway.contract.plans.plan import ALLOW, REPORT, Plan, fits_level_7, parse_plan
 from spillway.v1 import plans_pb2 as pb
 
 NO_PLAN = "none"  # the etag of a tenant without a plan
@@ -105,6 +105,8 @@ class PlanHandlers:
             return response
         if request.etag not in ("", etag):
             raise EtagMismatch("etag", "is not that of the tenant's present plan; read it again")
+        before = Plan() if old is None else parse_plan(old.document)
+        _check_actions_kept(before, document)
         if not request.validate_only:
             row = rows.PlanRow(
                 rows.VERSION,
@@ -115,7 +117,6 @@ class PlanHandlers:
                 document,
             )
             await self._put(shard, subject, rows.encode_row(row))
-        before = Plan() if old is None else parse_plan(old.document)
         response.differences.extend(
             [line async for line in self._shards.sliced(_differences(before, plan)) if line]
         )
@@ -211,6 +212,23 @@ class PlanHandlers:
         await stored
         # This process's deliveries follow at once, and those of others at their next poll.
         self._cache.changed(shard.number)
+
+
+def _check_actions_kept(old: Plan, document: bytes) -> None:
+    """Raises RequestError if a document would let events through only because it does not mention
+    what now stops them. An export of Segment never mentions that."""
+    given = msgspec.json.decode(document, type=dict[str, msgspec.Raw])
+    for field, actions, remedy in (
+        ("on_violation", {old.on_violation}, "or pass --on-violation"),
+        ("unplanned_events", {old.unplanned_events}, "or pass --unplanned-events"),
+        ("actions", {*old.actions.values()}, "as {} if no event shall have its own"),
+    ):
+        if field not in given and (strict := actions - {ALLOW, REPORT}):
+            raise RequestError(
+                "document",
+                f"leaves out {field}, which has {' and '.join(sorted(strict))} in the present "
+                f"plan; to keep or change that, write {field} at the top of the file, {remedy}",
+            )
 
 
 def _summary(subject: Subject, row: rows.PlanRow) -> pb.TrackingPlan:

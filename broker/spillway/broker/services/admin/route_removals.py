@@ -9,9 +9,11 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
+from spillway.broker.core.directory import Directory
 from spillway.broker.core.queue_names import split_endpoint
+from spillway.broker.runtime.destinations.warehouses import follows_routes
 from spillway.broker.services.admin.convert.protections import route_removals
-from spillway.broker.services.admin.convert.removals import check_removals
+from spillway.broker.services.admin.convert.removals import Removal, check_removals
 from spillway.v1 import admin_service_pb2 as pb
 
 ListTenants = Callable[[pb.ListTenantsRequest, Any], Awaitable[pb.ListTenantsResponse]]
@@ -22,7 +24,11 @@ PAGE_SIZE = 1000
 
 
 async def check_route_removals(
-    before: pb.Route, wanted: pb.Route, remove: Sequence[str], list_tenants: ListTenants
+    directory: Directory,
+    before: pb.Route,
+    wanted: pb.Route,
+    remove: Sequence[str],
+    list_tenants: ListTenants,
 ) -> None:
     """Raises RequestError unless `remove` names what the change removes, and Unavailable if a
     shard does not respond."""
@@ -32,7 +38,42 @@ async def check_route_removals(
         if target.by_subscription and f"targets.{target.destination}" not in remove
     }.difference(target.destination for target in wanted.targets)
     subscribed = await _with_subscribers(before.source, left_out, list_tenants)
-    check_removals("route", route_removals(before, wanted, subscribed), remove)
+    removals = [
+        *route_removals(before, wanted, subscribed),
+        *_lifted_from_warehouses(directory, before, wanted),
+    ]
+    check_removals("route", removals, remove)
+
+
+def _lifted_from_warehouses(
+    directory: Directory, before: pb.Route, wanted: pb.Route
+) -> list[Removal]:
+    """Warehouses leave out what filters keep from all targets that customers can connect; see
+    `contract.withholding`. Without any such target, they would load those events."""
+
+    def for_customers(route: pb.Route) -> list[pb.RouteTarget]:
+        return [
+            target
+            for target in route.targets
+            if target.by_subscription
+            or (
+                (found := directory.destinations.get(target.destination)) is not None
+                and found.http is not None
+                and found.http.url_per_tenant
+            )
+        ]
+
+    old = for_customers(before)
+    if not old or for_customers(wanted) or not all(target.filter for target in old):
+        return []
+    if not any(map(follows_routes, directory.destinations.values())):
+        return []
+    # Its path is not the target's, because whoever removes that may not think of warehouses.
+    what = (
+        "the last filter that keeps events from customers, so that warehouses without "
+        "http.warehouse_filter would load them"
+    )
+    return [Removal("filter_for_warehouses", what)]
 
 
 async def _with_subscribers(source: str, targets: set[str], list_tenants: ListTenants) -> set[str]:

@@ -114,7 +114,9 @@ class RouteHandlers:
             found = await self._route(given.source, up_to_date=True)
             # Any other change is refused for its etag, or for targets that the caller may not see.
             if etag in ("", found.etag) and covers(found):
-                await check_route_removals(found, given, remove, self._list_tenants)
+                await check_route_removals(
+                    self._meta.directory, found, given, remove, self._list_tenants
+                )
 
     async def _put(
         self,

@@ -201,6 +201,7 @@ async def remove(
     admin: Admin,
     source: SourceName,
     target: Annotated[list[str], typer.Argument(help="The targets to remove.", metavar="TARGET")],
+    confirmed: Remove = None,
     dry_run: DryRun = False,
     output: Format = Output.TABLE,
 ) -> None:
@@ -221,7 +222,7 @@ async def remove(
             f"cannot remove a route's last target; to delete the route: {program()} route delete "
             f"{quoted(source)}",
         )
-    paths = [f"targets.{name}" for name in target]
+    paths = [*(f"targets.{name}" for name in target), *(confirmed or ())]
     await _replace(admin, old, dataclasses.replace(old, targets=left), dry_run, output, paths)
 
 

@@ -67,6 +67,22 @@ def endpoint(run):
     return Endpoint.FromString(run.endpoint)
 
 
+@pytest.mark.parametrize(
+    ("field", "strict", "lenient"),
+    [
+        ("on_violation", "omit", "report"),
+        ("unplanned_events", "hold", "allow"),
+        ("actions", {"Paid": "dead_letter"}, {}),
+    ],
+)
+async def test_an_action_is_not_lifted_by_leaving_it_out(leader, field, strict, lenient):
+    await put(leader, PLAN | {field: strict})
+    with pytest.raises(Refused, match=f"leaves out {field}"):
+        await put(leader, PLAN)
+    assert (await put(leader, PLAN | {field: lenient})).differences
+    await put(leader, PLAN)
+
+
 async def test_a_plan_is_stored_compared_and_deleted(leader):
     tried = await put(leader, validate_only=True)
     assert tried.created and not (await get(leader)).digest

@@ -275,12 +275,15 @@ async def test_mistyped_routes_and_filters_get_warnings(hub, time):
     assert "all events are dropped" in mistakes[1]
 
 
-async def test_removing_the_last_target_for_customers_gets_a_warning(hub):
-    await route(hub, {"destination": "archive"}, {"destination": "a", "by_subscription": True})
-    request = pb.ValidateDefinitionsRequest(
-        routes=[{"source": "s", "targets": [{"destination": "archive"}]}]
-    )
-    assert "warehouses may now load" in str(await hub.ask("ValidateDefinitions", request))
+async def test_the_filter_that_warehouses_follow_goes_only_if_it_is_named(hub):
+    offered = {"destination": "a", "by_subscription": True, "filter": "key != 'internal'"}
+    await route(hub, {"destination": "archive"}, offered)
+    request = pb.UpdateRouteRequest(route={"source": "s", "targets": [{"destination": "archive"}]})
+    request.remove.append("targets.a")
+    with pytest.raises(Refused, match="warehouse_filter would load them"):
+        await hub.ask("UpdateRoute", request)
+    request.remove.append("filter_for_warehouses")
+    await hub.ask("UpdateRoute", request)
 
 
 @pytest.mark.parametrize(

@@ -32,7 +32,6 @@ from spillway.broker.services.admin.convert.subscriptions import OfferedTargets
 from spillway.broker.services.admin.warnings.examination import Examiner
 from spillway.broker.services.admin.warnings.warehouse_feeds import (
     filter_warnings,
-    lost_withholding,
     unknown_routes,
 )
 from spillway.broker.services.auth.access import denied, restricted, visible
@@ -202,14 +201,12 @@ class SettingWarnings:
     async def add_to_routes(
         self, routes: Sequence[RouteProto], verdicts: Sequence[DefinitionVerdict]
     ) -> None:
-        """Warns of the new filters of routes that no tenant's events pass, and of changes to what
-        routes keep from warehouses."""
+        """Warns of the new filters of routes that no tenant's events pass."""
         left = CHANGES_MAX
         with suppress(*_TOLERATED_ERRORS):
             async with asyncio.timeout(CHANGE_SECONDS):
                 for route, verdict in zip(routes, verdicts, strict=False):
                     old = self._meta.directory.routes.get(route.source)
-                    verdict.warnings.extend(lost_withholding(self._meta.directory, old, route))
                     before = {
                         (target.destination, target.filter)
                         for target in (old.targets if old else ())

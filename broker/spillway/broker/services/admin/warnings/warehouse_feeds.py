@@ -1,15 +1,13 @@
 """Warns of changes that probably give warehouses other events than the operator intends.
 
-`contract.withholding` decides what they load. A mistyped route or filter there causes no error, and
-the default depends on the targets of routes.
+`contract.withholding` decides what they load. A mistyped route or filter there causes no error.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
-from spillway.broker.core.directory import Directory, Route, Target
-from spillway.broker.runtime.destinations.warehouses import warehouse_of
+from spillway.broker.core.directory import Directory
 from spillway.broker.services.diagnosis import setting_rules as rules
 from spillway.broker.services.diagnosis.event_names import EventNames
 from spillway.v1 import admin_service_pb2 as pb
@@ -41,28 +39,3 @@ async def filter_warnings(
     if verdicts and all(verdict is False for verdict in verdicts):
         return [f"destination.http.warehouse_filter: {rules.filter_warning().text}"]
     return []
-
-
-def lost_withholding(directory: Directory, old: Route | None, new: pb.Route) -> list[str]:
-    """Returns a warning if a route loses its last target that customers can connect."""
-
-    def is_for_customers(targets: Sequence[Target | pb.RouteTarget]) -> bool:
-        return any(
-            target.by_subscription
-            or (
-                (found := directory.destinations.get(target.destination)) is not None
-                and found.http is not None
-                and found.http.url_per_tenant
-            )
-            for target in targets
-        )
-
-    if old is None or not is_for_customers(old.targets) or is_for_customers(new.targets):
-        return []
-    if not any(map(warehouse_of, directory.destinations.values())):
-        return []
-    return [
-        f"route {new.source!r}: no target is left that customers can connect, so warehouses may "
-        "now load all of its events or none; to decide that, set their http.warehouse_routes and "
-        "http.warehouse_filter"
-    ]
