@@ -39,6 +39,7 @@ from tests.go.tofu import MODULE, SOURCE, Tofu, started
 from tests.go.toolchain import go
 from tests.integration.certificates import ADMIN_TOKEN, Authority, SecureCluster
 from tests.integration.cluster_process import ClusterProcesses
+from tests.protections import ALL_PROTECTIONS
 from tests.scripts import load
 from tests.waiting import until
 
@@ -181,7 +182,7 @@ async def test_the_hub_of_the_example(
         before = await everything()
         await admin.update_destination(Destination("warehouse", DeliveryPolicy(lease_seconds=5)))
         await admin.update_destination(
-            replace(before[0], http=replace(before[0].http, mapping=None))
+            replace(before[0], http=replace(before[0].http, mapping=None)), remove=["http.mapping"]
         )
         await admin.update_route(replace(before[2], dedup_window=60))
         await admin.subscribe("track", "acme", "crm")
@@ -443,7 +444,7 @@ async def test_every_field_goes_round_trip(tofu: Tofu, client: Client, tmp_path:
     )
     route = {
         "source": "every",
-        "dedup_window": 90,
+        "dedup_window": "90s",
         "targets": [
             {
                 "destination": "${spillway_destination.d0.name}",
@@ -556,8 +557,12 @@ async def test_every_field_goes_round_trip(tofu: Tofu, client: Client, tmp_path:
     del destinations["d3"]["http"]
     tenants = {label: {"name": one["name"]} for label, one in tenants.items()}
     tenants["t0"] |= {"limit": {}, "http": {"signing_secrets": []}, "secrets_version": 2}
+    for one in destinations.values():
+        one["remove"] = list(ALL_PROTECTIONS)
     write()
     tofu.apply()
+    for one in destinations.values():
+        del one["remove"]
     del (
         tenants["t0"]["http"],
         tenants["t0"]["secrets_version"],

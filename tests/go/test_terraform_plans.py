@@ -344,7 +344,7 @@ async def test_tokens_are_checked_as_nodes_check_them(tofu, client):
     wrong = {
         "scopes": {"scopes": []},
         "many": {"scopes": [READ] * 65},
-        "short": {"ttl": 0.5},
+        "short": {"ttl": "0.5s"},
         "long": {"ttl": 3651 * 86400},
         "name": {"name": "é" * 128},
         "control": {"scopes": [READ | {"destinations": "a\x85"}]},

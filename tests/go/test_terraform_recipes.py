@@ -17,6 +17,7 @@ from spillway.client.files.recipes import read_filled, recipes
 from tests.go.tofu import Tofu
 from tests.integration.certificates import ADMIN_TOKEN
 from tests.integration.doc_page import ROOT, blocks
+from tests.protections import ALL_PROTECTIONS
 
 pytestmark = pytest.mark.xdist_group("terraform-recipes")
 SECRET = "hush"
@@ -69,7 +70,8 @@ async def test_every_recipe_is_stored_as_the_command_line_stores_it(tofu, client
         replace(slack, http=replace(slack.http, mapping=replace(slack.http.mapping, filter="true")))
     )
     await admin.update_destination(
-        replace(amplitude, policy=replace(amplitude.policy, consent_categories=()))
+        replace(amplitude, policy=replace(amplitude.policy, consent_categories=())),
+        remove=["consent_categories"],
     )
     await admin.update_destination(
         replace(
@@ -205,7 +207,8 @@ async def test_the_file_lies_over_the_recipe(tofu, client):
     )
 
     own |= {"recipe": "firehose", "recipe_values": {"region": "eu-west-1", "stream": "s"}}
-    each = {"name": "each", "http": {"url_per_tenant": True}}
+    own["remove"] = list(ALL_PROTECTIONS)
+    each = {"name": "each", "http": {"url_per_tenant": True}, "remove": own["remove"]}
     first, second = await apply()
     assert (first.http.url, set(first.http.headers)) == (
         "https://firehose.eu-west-1.amazonaws.com",

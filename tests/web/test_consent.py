@@ -235,15 +235,6 @@ async def test_a_recipe_brings_the_fields_and_options_replace_them(hub, client):
     ) == ((), ("C1", "C2"), "ignore")
 
 
-async def test_a_change_that_removes_the_fields_warns_as_older_clients_make_it_unknowingly(client):
-    await tools(client, "older")
-    assert not (
-        await client.admin.update_destination(await client.admin.get_destination("older-crm"))
-    ).warnings
-    (warning,) = (await client.admin.update_destination("older-crm")).warnings
-    assert "segment_names: was removed" in warning
-
-
 @pytest.mark.parametrize(
     ("field", "value"),
     [

@@ -98,7 +98,7 @@ def test_a_destination_is_tried_created_read_and_changed(server):
     changed = apply(
         server, "crm", fields=SHOWN | {"ttl": "", "http.timeout": "5s"}, etag=made["etag"]
     )
-    assert changed["differences"] == ["ttl: 3600 -> none", "http.timeout: 10 -> 5"]
+    assert changed["differences"] == ["ttl: 1h -> none", "http.timeout: 10s -> 5s"]
     assert stored(server, "crm")["http"] == before | {"timeout": "5s"} and before["headers"][
         "X-Key"
     ].startswith("sealed:")

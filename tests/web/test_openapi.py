@@ -111,7 +111,8 @@ class Requests:
                 "CreateDestination",
                 destination={
                     "name": self._destination,
-                    "policy": {"keep_delivered": "1h"},
+                    # A replay needs this, and an update would have to name its removal.
+                    "policy": {"keep_delivered": "1h"} if "Replay" in self.call else {},
                     "http": {"url": URL},
                 },
             )

@@ -198,7 +198,7 @@ def test_a_destination_of_a_typing_error_is_removed(run: Run) -> None:
     """A destination that was created by a typing error can be deleted once it is empty. Monitoring
     no longer mentions it, and the name can be used again."""
     assert run("produce", "bililng", "oops")[0] == 0
-    code, _, err = run("destination", "delete", "bililng", "--whole-destination", "--yes")
+    code, _, err = run("destination", "delete", "bililng", "--yes")
     assert code == 2 and golden(err, "has 1 messages.*")
     assert run("purge", "bililng", "--yes")[0] == 0
     assert run("destination", "delete", "bililng", stdin="n\n")[0] == 1

@@ -245,11 +245,11 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
 def test_examples_of_help_work(world: World, group: str) -> None:
     """All examples in the help of a command or group work, one after the other."""
     if group == "destination":
-        world.type("spillway destination apply -f policy.toml")
+        world.type("spillway destination apply -f policy.toml --remove keep_delivered")
         world.type("spillway destination apply crm")
     if group == "route":
         world.fill()
-        world.type("spillway destination apply -f policy.toml")
+        world.type("spillway destination apply -f policy.toml --remove keep_delivered")
         world.type("spillway route apply -f policy.toml")
     if group == "find":
         world.type(

@@ -162,7 +162,7 @@ def test_apply_prints_only_what_changed(run: Run) -> None:
     code, out, err = run(*apply, "--url", "https://a.example/", *secret)
     assert code == 0 and out.startswith("terse: created\n") and "X-Key" in out
     assert "s3cret" not in out + err and "lease_seconds" not in out + err
-    assert run(*apply, "--ttl", "1h")[:2] == (0, "terse: changed\n  ttl: none -> 3600\n")
+    assert run(*apply, "--ttl", "1h")[:2] == (0, "terse: changed\n  ttl: none -> 1h\n")
     assert run(*apply, "--ttl", "1h")[:2] == (0, "terse: unchanged\n")
     assert json.loads(run(*apply, "-o", "json")[1])["policy"]["ttl"] == 3600
     assert "lease_seconds" in run("destination", "show", "terse")[1]

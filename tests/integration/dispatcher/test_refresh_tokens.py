@@ -131,7 +131,7 @@ async def test_a_login_outlasts_dispatchers_nodes_its_own_file_and_a_restore(
         json.dumps(
             {
                 "name": "crm",
-                "policy": {"backoff_base": 0.05, "backoff_cap": 0.2},
+                "policy": {"backoff_base": "50ms", "backoff_cap": "200ms"},
                 "http": {
                     "url": api.url,
                     "allow_private_addresses": True,

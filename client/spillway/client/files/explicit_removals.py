@@ -13,6 +13,9 @@ from typing import Any
 
 from spillway.client.files.policy_file import is_output, tables_of_kind
 
+# Recipes guess these names, and operators give the options in order to replace them with their own.
+RENAMED_LISTS = frozenset(("consent_categories", "segment_names"))
+
 
 def emptied(table: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
     """Yields the dotted keys whose values are empty, false or 0."""
@@ -24,8 +27,13 @@ def emptied(table: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
 
 
 def emptied_texts(texts: Mapping[str, str]) -> list[str]:
-    """Returns the keys that `--with` or a form empties or switches off."""
-    return [key for key, text in texts.items() if text.strip().lower() in ("", "false", "no", "0")]
+    """Returns the keys that `--with` or a form empties or switches off, and any of
+    RENAMED_LISTS that it sets."""
+    return [
+        key
+        for key, text in texts.items()
+        if key in RENAMED_LISTS or text.strip().lower() in ("", "false", "no", "0")
+    ]
 
 
 def emptied_in_file(path: Path, kind: str, tables: Any) -> dict[str, list[str]]:
